@@ -3,14 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use weave_overlay::ForwardingTable;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Ipv6Range, PeerKey, PeerName, PeerUid};
-
-/// Delay before the node requests an address for itself again.
-pub(crate) const EXPOSE_RETRY: Duration = Duration::from_secs(2);
 
 /// What the kernel of this node must be configured for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,24 +60,4 @@ pub struct UnlinkedPeer {
     /// The peer's UID, which changes when its agent restarts. `None` unless the peer is *distant*: it needs no link with this
     /// one, because the mesh is large. A distant peer does not ask for keys unless it has traffic.
     pub distant_uid: Option<PeerUid>,
-}
-
-/// The state of the request for the node's own address in the overlay, which `weave expose` shows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExposeState {
-    /// The allocator has not answered yet.
-    Requested,
-    /// The allocator refused. The node requests again at this time.
-    RetryAt(Instant),
-    /// The node has this address.
-    Assigned(IpAddr),
-}
-
-impl ExposeState {
-    pub(crate) const fn address(self) -> Option<IpAddr> {
-        match self {
-            Self::Assigned(address) => Some(address),
-            Self::Requested | Self::RetryAt(_) => None,
-        }
-    }
 }

@@ -4,6 +4,7 @@
 //! which turns outputs of one module into events of another. Work that takes time for each peer waits until `poll_output`. That
 //! method *publishes* the changes: it passes them to the overlay, and outputs the state that the kernel must have.
 
+mod directories;
 mod directory;
 mod ipam_gossip;
 mod ipv6;
@@ -11,14 +12,18 @@ mod keys;
 mod labels;
 mod lockout;
 mod outside;
+mod own_addresses;
 mod publish;
 mod queries;
+mod reachable;
 mod rejections;
+mod removals;
 mod settings;
 mod status;
+mod unpublished;
 mod unstored;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
@@ -26,25 +31,27 @@ use weave_ipam::{Answer, Ipam, Mode, ReachablePeer, Request, RequestError, Reque
 use weave_overlay::{Overlay, ProbeReply, TransportEvent};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::Entries;
-use weave_proto::peer::labels::NodeLabels;
-use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::{
     Digest, DirectoryMessage, Features, IpamUnicast, Message, PodAddress, RefusalCode, RoutedBody,
     SpaceMessage, Summary,
 };
 use weave_proto::{Cidr, PeerName};
-use weave_topology::{DialId, LinkId, LinkUp, LocalInfo, Reason, Target, Topology};
+use weave_topology::{DialId, LinkId, LinkUp, Reason, Target, Topology};
 
-use self::directory::{DirectoryState, Mesh};
+use self::directories::Directories;
+use self::directory::Mesh;
 use self::ipam_gossip::IpamGossip;
 pub use self::outside::{Roster, RosterStep};
-use self::publish::{Published, Unpublished};
+use self::own_addresses::OwnAddresses;
+use self::publish::Published;
 use self::queries::Queries;
 pub use self::queries::Question;
+use self::reachable::ReachablePeers;
 use self::rejections::RejectionCounters;
+use self::removals::Removals;
+use self::unpublished::Unpublished;
 use self::unstored::Unstored;
 use crate::api::{Config, Notice, Output, StoreOp};
-use crate::node::{EXPOSE_RETRY, ExposeState};
 
 /// The id of the router's own request for the node's address. Callers use ids from 1.
 const EXPOSE_REQUEST: RequestId = RequestId(0);
@@ -61,41 +68,21 @@ pub struct Router {
     ipam: Ipam,
     overlay: Overlay,
     queries: Queries,
-    /// The node's own address, which `weave expose` shows, or the request for it.
-    expose: ExposeState,
+    own_addresses: OwnAddresses,
     ipv6: ipv6::Ipv6State,
     outside: outside::OutsidePeers,
     lockout: lockout::Lockout,
-    directory: DirectoryState<Entries>,
-    labels: DirectoryState<NodeLabels>,
-    settings: DirectoryState<ListedSettings>,
+    directories: Directories,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
     published: Published,
     unpublished: Unpublished,
     outputs: VecDeque<Output>,
     unstored: Unstored,
-    /// The time of the last publication.
-    published_at: Instant,
     ipam_gossip: IpamGossip,
-    /// The information about this peer that the topology last received.
-    local_info: LocalInfo,
-    /// The number of free addresses to advertise. It waits for `update_local_info`, so that a new peer's first donation
-    /// changes this number and the node's own address in one advertisement.
-    free_hint: u64,
-    /// The reachable peers that the allocator last received.
-    reachable: BTreeMap<PeerName, ReachablePeer>,
-    /// The peers for which `reachable` may be out of date.
-    changed_peers: BTreeSet<PeerName>,
-    /// The removed peers that the topology has forgotten.
-    removed: BTreeSet<PeerName>,
-    /// The hash of the allocator's state when `removed` was last updated. `None` if peers have changed since.
-    removed_at_digest: Option<u64>,
-    /// The hash of the allocator's state when the topology last received the keys in it.
-    ring_keys_at_digest: Option<u64>,
+    reachable: ReachablePeers,
+    removals: Removals,
     ring_rivals: keys::RingRivals,
-    /// Whether [`Output::Rejoin`] was sent.
-    is_rejoining: bool,
     refused: RejectionCounters,
     /// Number of established links that have ended.
     terminations: u64,
@@ -123,9 +110,7 @@ impl Router {
         };
         let ipam = Ipam::new(config.ipam, config.restored, seed, now)?;
         let mut router = Self {
-            directory: DirectoryState::new(me, config.topology.signer.clone(), now),
-            labels: DirectoryState::new(me, config.topology.signer.clone(), now),
-            settings: DirectoryState::new(me, config.topology.signer.clone(), now),
+            directories: Directories::new(me, &config.topology.signer, now),
             me,
             range,
             seeds,
@@ -133,26 +118,19 @@ impl Router {
             ipam,
             overlay: Overlay::new(overlay, seed),
             queries: Queries::default(),
-            expose: ExposeState::Requested,
+            own_addresses: OwnAddresses::default(),
             ipv6: ipv6::Ipv6State::default(),
             outside: outside::OutsidePeers::restore(config.outside),
             lockout: lockout::Lockout::restore(config.trust, now),
             address_requests: BTreeSet::new(),
             published: Published::default(),
-            unpublished: Unpublished { ranges: true, other: true, ..Unpublished::default() },
+            unpublished: Unpublished::new(now),
             outputs: VecDeque::new(),
             unstored: Unstored::default(),
-            published_at: now,
             ipam_gossip: IpamGossip::default(),
-            local_info: LocalInfo::default(),
-            free_hint: 0,
-            reachable: BTreeMap::new(),
-            changed_peers: known,
-            removed: BTreeSet::new(),
-            removed_at_digest: None,
-            ring_keys_at_digest: None,
+            reachable: ReachablePeers::new(known),
+            removals: Removals::default(),
             ring_rivals: keys::RingRivals::default(),
-            is_rejoining: false,
             refused: RejectionCounters::default(),
             terminations: 0,
         };
@@ -165,9 +143,7 @@ impl Router {
 
     /// Handles a new link. Both ends have sent their hello.
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
-        self.directory.add_link(up.link);
-        self.labels.add_link(up.link);
-        self.settings.add_link(up.link);
+        self.directories.add_link(up.link);
         self.topology.handle_link_up(up, now);
         self.run_until_idle(now);
     }
@@ -208,19 +184,23 @@ impl Router {
             (Message::Donations(donations), Some(from)) => self.on_donations(from, &donations, now),
             (Message::Directory(message), Some(from)) => {
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                let result = self.directory.handle_message(mesh, link, message, now);
+                let result = self.directories.names.handle_message(mesh, link, message, now);
                 self.count_rejected(from, result);
             }
             (Message::Labels(message), Some(from)) => {
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                self.unpublished.listings |= matches!(message, DirectoryMessage::Listing(_));
-                let result = self.labels.handle_message(mesh, link, message, now);
+                if matches!(message, DirectoryMessage::Listing(_)) {
+                    self.unpublished.note_listings();
+                }
+                let result = self.directories.labels.handle_message(mesh, link, message, now);
                 self.count_rejected(from, result);
             }
             (Message::Settings(message), Some(from)) => {
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                self.unpublished.listings |= matches!(message, DirectoryMessage::Listing(_));
-                let result = self.settings.handle_message(mesh, link, message, now);
+                if matches!(message, DirectoryMessage::Listing(_)) {
+                    self.unpublished.note_listings();
+                }
+                let result = self.directories.settings.handle_message(mesh, link, message, now);
                 self.count_rejected(from, result);
             }
             // The link has ended, or is not accepted yet.
@@ -237,7 +217,7 @@ impl Router {
                 {
                     self.ipam.handle_digest(ipam, now);
                     if let Some(from) = from.filter(|_| ipam == self.ipam.digest()) {
-                        self.ring_rivals.ignored.remove(&from);
+                        self.ring_rivals.on_same_ring(from);
                     }
                 }
                 let result = self.topology.handle_message(link, message, now);
@@ -278,7 +258,7 @@ impl Router {
 
     /// Returns the overlay to handle an event. [`Self::poll_output`] publishes the effects.
     const fn overlay_for_event(&mut self, now: Instant) -> &mut Overlay {
-        self.unpublished.last_event = Some(now);
+        self.unpublished.note_event(now);
         &mut self.overlay
     }
 
@@ -306,7 +286,7 @@ impl Router {
 
     /// Sets the names and groups of this node. They must be valid.
     pub fn set_entries(&mut self, entries: Entries, now: Instant) {
-        self.directory.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), entries);
+        self.directories.names.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), entries);
         self.run_until_idle(now);
     }
 
@@ -353,9 +333,9 @@ impl Router {
         if !is_other_timer_due {
             return;
         }
-        if matches!(self.expose, ExposeState::RetryAt(at) if at <= now) {
+        if self.own_addresses.next_request().is_some_and(|at| at <= now) {
             self.request_own_address(now);
-            self.unpublished.other = true;
+            self.unpublished.note_other();
         }
         self.topology.handle_timeout(now);
         self.ipam.handle_timeout(now);
@@ -372,12 +352,10 @@ impl Router {
                 return Some(output);
             }
             // The queue is empty. If an event has happened, the next steps turn its changes into further outputs.
-            let Some(now) = self.unpublished.last_event else {
-                return self.unstored.take_due(self.topology.is_large(), self.published_at);
+            let Some(now) = self.unpublished.last_event() else {
+                return self.unstored.take_due(self.topology.is_large(), self.unpublished.last_publication());
             };
-            if self.changed_peers.is_empty() {
-                self.unpublished.last_event = None;
-                self.published_at = now;
+            if self.reachable.is_up_to_date() {
                 self.publish(now);
             } else {
                 self.update_ipam_peers(now);
@@ -388,7 +366,8 @@ impl Router {
     /// Returns the time of the next [`Self::handle_timeout`], and its purpose.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let probes = self.overlay.poll_timeout().map(|at| (at, "probe the paths to a peer"));
-        let peers = self.next_publication().map(|at| (at, "publish changes of other peers"));
+        let peers =
+            self.unpublished.due(self.topology.is_large()).map(|at| (at, "publish changes of other peers"));
         let store = self.unstored.deadline().map(|at| (at, "store changes of other peers"));
         [probes, peers, store, self.next_timeout_besides_probes()]
             .into_iter()
@@ -398,26 +377,18 @@ impl Router {
 
     /// Returns the next timer of all modules except the overlay.
     fn next_timeout_besides_probes(&self) -> Option<(Instant, &'static str)> {
-        let expose = match self.expose {
-            ExposeState::RetryAt(at) => Some((at, "request the node's own address")),
-            ExposeState::Requested | ExposeState::Assigned(_) => None,
-        };
+        let expose = self.own_addresses.next_request().map(|at| (at, "request the node's own address"));
         let gossip = self.next_ipam_send().map(|at| (at, "send the allocator's state"));
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
-        let directory = self.directory.poll_timeout().map(|at| (at, "send or compare names and groups"));
-        let labels = self.labels.poll_timeout().map(|at| (at, "send or compare labels"));
-        let settings = self.settings.poll_timeout().map(|at| (at, "send or compare settings"));
         let roster =
-            self.outside.next_check.map(|at| (at, "ask whether the cluster has saved new addresses"));
+            self.outside.next_check().map(|at| (at, "ask whether the cluster has saved new addresses"));
         let timers = [
             self.topology.poll_timeout(),
             self.ipam.poll_timeout(),
             expose,
             gossip,
             queries,
-            directory,
-            labels,
-            settings,
+            self.directories.poll_timeout(),
             roster,
             self.lockout.next_check().map(|at| (at, "look for peers with a withdrawn secret")),
         ];
@@ -427,9 +398,7 @@ impl Router {
     /// Forgets what was to be exchanged on a link that has ended.
     fn forget_link(&mut self, link: LinkId, now: Instant) {
         self.ipam_gossip.drop_link(link);
-        self.directory.drop_link(link, now);
-        self.labels.drop_link(link, now);
-        self.settings.drop_link(link, now);
+        self.directories.drop_link(link, now);
     }
 
     /// Returns the links in use with all neighbours.
@@ -443,10 +412,10 @@ impl Router {
 
     fn request_own_address(&mut self, now: Instant) {
         if self.topology.duplicate_identity(now).is_some() {
-            self.expose = ExposeState::RetryAt(now + EXPOSE_RETRY);
+            self.own_addresses.on_refused(now);
             return;
         }
-        self.expose = ExposeState::Requested;
+        self.own_addresses.on_requested();
         let request = Request::Allocate { key: AttachmentKey::expose(), port: None };
         self.ipam.handle_request(EXPOSE_REQUEST, request, now);
     }
@@ -487,12 +456,9 @@ impl Router {
         self.send_ipam_changes(now);
         self.list_ipv6_range();
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-        self.directory.sync(mesh, now);
-        self.labels.sync(mesh, now);
-        self.settings.sync(mesh, now);
-        self.unpublished.last_event = Some(now);
-        if self.ipam.removed().is_some() && !self.is_rejoining {
-            self.is_rejoining = true;
+        self.directories.sync(mesh, now);
+        self.unpublished.note_event(now);
+        if self.ipam.removed().is_some() && self.removals.note_own() {
             self.outputs.push_back(Output::Rejoin);
         }
     }
@@ -509,40 +475,29 @@ impl Router {
 
     /// Passes what the allocator knows about this peer to the topology. Returns whether it has changed.
     fn update_local_info(&mut self, now: Instant) -> bool {
-        let info = LocalInfo {
-            overlay: self.expose.address(),
-            free: self.free_hint,
-            universe: self.ipam.universe_id(),
-            founders: self.ipam.expected_founders(),
-        };
-        let changed = info != self.local_info;
-        if changed {
-            self.local_info = info.clone();
-            self.topology.set_local_info(info, now);
-        }
-        changed
+        let (universe, founders) = (self.ipam.universe_id(), self.ipam.expected_founders());
+        let Some(info) = self.own_addresses.take_changed_info(universe, founders) else { return false };
+        self.topology.set_local_info(info, now);
+        true
     }
 
     /// Passes the changed peers to the allocator and the directory, and notes them for the next publication.
     fn update_ipam_peers(&mut self, now: Instant) {
         let mut has_changed = false;
-        for name in std::mem::take(&mut self.changed_peers) {
+        for name in self.reachable.take_outdated() {
             let peer = self.topology.peer(name).filter(|peer| peer.reachable && name != self.me);
             let reachable = peer.map(|peer| ReachablePeer { free: peer.advertisement.free });
-            has_changed |= self.reachable.remove(&name) != reachable;
-            self.reachable.extend(reachable.map(|peer| (name, peer)));
-            self.unpublished.peers.insert(name);
+            has_changed |= self.reachable.update(name, reachable);
+            self.unpublished.note_peer(name);
             self.update_outside_peer(name);
             self.review_lockout(name);
             let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-            self.directory.update_peer(mesh, name, now);
-            self.labels.update_peer(mesh, name, now);
-            self.settings.update_peer(mesh, name, now);
+            self.directories.update_peer(mesh, name, now);
         }
         let has_new_outside = self.pass_outside_peers(now);
         if has_changed {
             self.ipam.set_expected_peers(self.topology.expected_peers());
-            self.ipam.handle_peers(self.reachable.clone(), now);
+            self.ipam.handle_peers(self.reachable.all().clone(), now);
         }
         if has_changed || has_new_outside {
             self.run_until_idle(now);
@@ -552,15 +507,12 @@ impl Router {
     /// Forgets the peers that were removed for good. A reachable one is kept until it has learned of its removal and leaves.
     /// Returns whether a peer was forgotten.
     fn apply_removals(&mut self, now: Instant) -> bool {
-        if self.removed_at_digest == Some(self.ipam.digest()) {
-            return false;
-        }
-        self.removed_at_digest = Some(self.ipam.digest());
-        let mut removed = self.ipam.removed_peers();
-        // This peer itself always counts as reachable.
-        removed.retain(|&peer| !self.topology.is_reachable(peer));
-        let new: Vec<PeerName> = removed.difference(&self.removed).copied().collect();
-        self.removed = removed;
+        let new = self.removals.take_new(self.ipam.digest(), || {
+            let mut removed = self.ipam.removed_peers();
+            // This peer itself always counts as reachable.
+            removed.retain(|&peer| !self.topology.is_reachable(peer));
+            removed
+        });
         if new.is_empty() {
             return false;
         }
@@ -568,7 +520,7 @@ impl Router {
             self.topology.remove_peer(peer, "this peer was removed from the mesh for good", now);
         }
         self.persist(StoreOp::ForgetPeers(new));
-        self.unpublished.other = true;
+        self.unpublished.note_other();
         true
     }
 
@@ -587,20 +539,20 @@ impl Router {
             }
             Event::PersistTargets(targets) => {
                 self.persist(StoreOp::Targets(targets));
-                self.unpublished.other = true;
+                self.unpublished.note_other();
             }
             Event::PersistPeers(mut peers) => {
                 // A neighbour that does not know of a removal yet may still send the removed peer's advertisement.
-                peers.retain(|peer| !self.removed.contains(&peer.name));
+                peers.retain(|peer| !self.removals.is_forgotten(peer.name));
                 self.persist(StoreOp::Peers(peers));
             }
             Event::PeersGivenUp(peers) => self.on_peers_given_up(peers),
             Event::PeersChanged(peers) => {
-                self.changed_peers.extend(peers);
-                self.removed_at_digest = None;
+                self.reachable.invalidate(peers);
+                self.removals.invalidate();
             }
             Event::KeyForgotten(peer) => self.on_key_forgotten(peer),
-            Event::LinksChanged => self.unpublished.other = true,
+            Event::LinksChanged => self.unpublished.note_other(),
             Event::IpamDiffers { link } => self.send_ipam_state(link),
             // Another agent with this identity may give away the same addresses. The sender asks another peer.
             Event::Space(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
@@ -614,11 +566,11 @@ impl Router {
             }
             Event::Terms { from, terms } => {
                 self.overlay.handle_terms(from, terms, now);
-                self.unpublished.other = true;
+                self.unpublished.note_other();
             }
             Event::VxlanSource { from, addr } => {
                 self.overlay.handle_vxlan_source(from, addr, now);
-                self.unpublished.other = true;
+                self.unpublished.note_other();
             }
             Event::Ipv6Range { from, range } => self.on_ipv6_range(from, range),
             Event::PodAddresses { src, mut pods } => {
@@ -654,7 +606,7 @@ impl Router {
         peers.retain(|peer| !ranges.contains_key(peer));
         self.topology.forget_peers(&peers);
         if !peers.is_empty() {
-            self.changed_peers.extend(&peers);
+            self.reachable.invalidate(peers.iter().copied());
             self.persist(StoreOp::ForgetPeers(peers));
         }
     }
@@ -673,33 +625,39 @@ impl Router {
                 let _ = self.topology.send_unicast(message, Message::Directed);
             }
             Event::Reply { request: EXPOSE_REQUEST, result } => {
-                self.expose = match result {
-                    Ok(Answer::Allocated { allocation, .. }) => ExposeState::Assigned(allocation.address),
-                    Ok(_) | Err(_) => ExposeState::RetryAt(now + EXPOSE_RETRY),
-                };
-                self.unpublished.other = true;
+                match result {
+                    Ok(Answer::Allocated { allocation, .. }) => {
+                        self.own_addresses.on_assigned(allocation.address)
+                    }
+                    Ok(_) | Err(_) => self.own_addresses.on_refused(now),
+                }
+                self.unpublished.note_other();
             }
             Event::Reply { request, result } => {
                 self.address_requests.remove(&request);
-                self.unpublished.other |= result.as_ref().is_ok_and(changes_node_addresses);
+                if result.as_ref().is_ok_and(changes_node_addresses) {
+                    self.unpublished.note_other();
+                }
                 self.outputs.push_back(Output::Reply { request, result });
             }
             Event::RangesChanged => {
-                self.unpublished.ranges = true;
+                self.unpublished.note_ranges();
                 // Labels count only for the addresses of the peer that lists them.
-                if !self.labels.listings().is_empty() {
+                if !self.directories.labels.listings().is_empty() {
                     self.outputs.push_back(Output::LabelsChanged);
                 }
             }
             Event::Lost(allocations) => {
                 if allocations.iter().any(|lost| lost.key == AttachmentKey::expose()) {
-                    self.expose = ExposeState::RetryAt(now);
+                    self.own_addresses.on_lost(now);
                 }
                 self.outputs.push_back(Output::Lost(allocations));
             }
-            Event::FreeHint(free) => self.free_hint = free,
+            Event::FreeHint(free) => self.own_addresses.set_free(free),
             Event::Notify(notice) => {
-                self.unpublished.own_ranges |= matches!(notice, weave_ipam::Notice::OwnRanges(_));
+                if matches!(notice, weave_ipam::Notice::OwnRanges(_)) {
+                    self.unpublished.note_own_ranges();
+                }
                 self.outputs.push_back(Output::Notify(Notice::Ipam(notice)));
             }
         }

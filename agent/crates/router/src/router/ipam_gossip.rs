@@ -122,7 +122,7 @@ impl Router {
         }
         let (last_round_at, _) = self.ipam_gossip.last_round.as_ref()?;
         let links = u32::try_from(self.topology.linked_peers()).unwrap_or(u32::MAX);
-        let owners = u32::try_from(self.published.ranges.len()).unwrap_or(u32::MAX);
+        let owners = u32::try_from(self.published.owners()).unwrap_or(u32::MAX);
         let mut interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
         if self.ipam_gossip.were_donations && self.topology.is_large() {
             interval = interval.max(LARGE_DONATIONS_INTERVAL);

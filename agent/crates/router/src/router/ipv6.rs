@@ -40,22 +40,26 @@ impl Router {
 
     pub(super) fn on_ipv6_range(&mut self, from: PeerName, range: Ipv6Range) {
         self.ipv6.last_received.insert(from, range);
-        self.unpublished.other |= Some(range) != self.ipv6_range();
+        if Some(range) != self.ipv6_range() {
+            self.unpublished.note_other();
+        }
     }
 
     /// Lists the range once it is known. With [`Ipv6Prefix::Auto`], that is after the first split.
     pub(super) fn list_ipv6_range(&mut self) {
         let ipv6_range = self.ipv6_range();
-        if self.settings.own().is_none_or(|own| own.ipv6_range != ipv6_range) {
-            let own = ListedSettings { ipv6_range, ..self.settings.own().cloned().unwrap_or_default() };
-            self.settings.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), own);
+        if self.directories.settings.own().is_none_or(|own| own.ipv6_range != ipv6_range) {
+            let own =
+                ListedSettings { ipv6_range, ..self.directories.settings.own().cloned().unwrap_or_default() };
+            self.directories.settings.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), own);
         }
     }
 
     /// Returns the ranges of the peers with another prefix. Unreachable peers count, because their pods may still run.
     pub(super) fn other_ipv6_ranges(&self) -> BTreeSet<Cidr> {
         let own = self.ipv6_range();
-        let listed = self.settings.listings().values().filter_map(|peer| peer.listing.entries.ipv6_range);
+        let listed =
+            self.directories.settings.listings().values().filter_map(|peer| peer.listing.entries.ipv6_range);
         let all = listed.chain(self.ipv6.last_received.values().copied());
         // A member must not name any other addresses than the twins of the mesh's range, because the node blocks them.
         all.filter(|&range| Some(range) != own).filter_map(|range| range.part(self.range)).collect()

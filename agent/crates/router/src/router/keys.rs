@@ -27,7 +27,26 @@ pub(super) struct RingRivals {
     /// The names in which a rival has signed this peer's ring. They stay after a checkpoint has replaced the signatures.
     accepted: BTreeSet<PeerName>,
     /// The neighbours whose last ring was ignored, each with the name in which a rival has signed it.
-    pub(super) ignored: BTreeMap<PeerName, PeerName>,
+    ignored: BTreeMap<PeerName, PeerName>,
+    /// The hash of the allocator's state when its ring was last searched for rivals.
+    searched_digest: Option<u64>,
+}
+
+impl RingRivals {
+    /// Notes that a neighbour has the same ring as this peer, so that it is no longer ignored.
+    pub(super) fn on_same_ring(&mut self, neighbour: PeerName) {
+        self.ignored.remove(&neighbour);
+    }
+
+    /// Notes the hash of this peer's ring. Returns whether it has changed.
+    fn note_digest(&mut self, digest: u64) -> bool {
+        self.searched_digest.replace(digest) != Some(digest)
+    }
+
+    fn note_accepted(&mut self, names: impl Iterator<Item = PeerName>) {
+        let room = MAX_NAMED.saturating_sub(self.accepted.len());
+        self.accepted.extend(names.take(room));
+    }
 }
 
 /// Why a message for the allocator is ignored.
@@ -46,24 +65,17 @@ impl Router {
         if !forgotten.is_empty() {
             self.persist(StoreOp::ForgetPeers(forgotten));
         }
-        self.note_rivals_in_ring();
+        self.ring_rivals.note_accepted(self.topology.rivals_in_ring());
         self.run_until_idle(now);
     }
 
     /// Passes the keys in the ring to the topology, if the ring has changed.
     pub(super) fn update_ring_keys(&mut self) {
-        let digest = Some(self.ipam.digest());
-        if self.ring_keys_at_digest != digest {
-            self.ring_keys_at_digest = digest;
+        if self.ring_rivals.note_digest(self.ipam.digest()) {
             let keys = signers(&self.ipam.state()).into_iter().map(|(_, key)| key).collect();
             self.topology.set_ring_keys(&keys);
-            self.note_rivals_in_ring();
+            self.ring_rivals.note_accepted(self.topology.rivals_in_ring());
         }
-    }
-
-    fn note_rivals_in_ring(&mut self) {
-        let room = MAX_NAMED.saturating_sub(self.ring_rivals.accepted.len());
-        self.ring_rivals.accepted.extend(self.topology.rivals_in_ring().take(room));
     }
 
     /// Checks the signers of a neighbour's state, and notes for the status whether the state is ignored.

@@ -15,7 +15,7 @@ use super::directory::Mesh;
 impl Router {
     /// Sets the labels of this node's containers, the hash of its policies, and its TCP port. They must be valid.
     pub fn set_labels(&mut self, labels: NodeLabels, now: Instant) {
-        self.labels.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), labels);
+        self.directories.labels.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), labels);
         self.run_until_idle(now);
     }
 
@@ -23,12 +23,12 @@ impl Router {
     /// to it.
     pub fn restore_labels(&mut self, listings: Vec<Listing<NodeLabels>>, now: Instant) {
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-        listings.into_iter().for_each(|listing| self.labels.restore(mesh, listing, now));
+        listings.into_iter().for_each(|listing| self.directories.labels.restore(mesh, listing, now));
     }
 
     /// Returns the listings of the other peers.
     pub fn label_listings(&self) -> Vec<Arc<Listing<NodeLabels>>> {
-        let others = self.labels.listings().values().filter(|peer| peer.listing.owner != self.me);
+        let others = self.directories.labels.listings().values().filter(|peer| peer.listing.owner != self.me);
         others.map(|peer| Arc::clone(&peer.listing)).collect()
     }
 
@@ -57,7 +57,7 @@ impl Router {
 
     /// Returns the addresses at which other agents accept links by TCP: the TCP targets, and the ports that peers list.
     pub(super) fn tcp_listeners(&self) -> BTreeSet<SocketAddr> {
-        let listed = self.labels.listings().iter().filter_map(|(&peer, listed)| {
+        let listed = self.directories.labels.listings().iter().filter_map(|(&peer, listed)| {
             let port = listed.listing.entries.tcp_port?;
             Some(SocketAddr::new(self.topology.untranslated_address(peer)?, port))
         });

@@ -109,7 +109,7 @@ impl Router {
         for peer in self.lockout.saved.unconfirmed.clone() {
             has_changed |= self.lockout.check(peer, self.contact(peer));
             if self.lockout.contains(peer) {
-                self.unpublished.peers.insert(peer);
+                self.unpublished.note_peer(peer);
                 self.outputs.push_back(Output::CloseSessions(peer));
             }
         }

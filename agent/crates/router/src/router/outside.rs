@@ -70,12 +70,16 @@ pub(super) struct OutsidePeers {
     /// On an outside machine: the Node that it has asked last about its unsaved addresses.
     last_asked: Option<PeerName>,
     /// When the machine asks again. `None` while it awaits no reply.
-    pub(super) next_check: Option<Instant>,
+    next_check: Option<Instant>,
 }
 
 impl OutsidePeers {
     pub(super) fn restore(saved: OutsideMachines) -> Self {
         Self { listed: saved.clone(), saved, ..Self::default() }
+    }
+
+    pub(super) const fn next_check(&self) -> Option<Instant> {
+        self.next_check
     }
 
     fn all(&self) -> BTreeSet<PeerName> {
@@ -150,7 +154,7 @@ impl Router {
             return false;
         };
         let outside = self.outside.all();
-        let nodes = || self.reachable.keys().copied().filter(|peer| !outside.contains(peer));
+        let nodes = || self.reachable.all().keys().copied().filter(|peer| !outside.contains(peer));
         let next = nodes().find(|&node| Some(node) > self.outside.last_asked).or_else(|| nodes().next());
         let Some(node) = next else { return false };
         self.outside.last_asked = Some(node);

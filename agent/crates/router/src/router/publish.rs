@@ -7,8 +7,7 @@
 //! * A *distant* peer has no link with this one and normally needs none, because the mesh is large.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use weave_overlay::PeerInfo;
 use weave_proto::local::cni::AttachmentKey;
@@ -17,73 +16,38 @@ use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::LinkId;
 
 use super::Router;
+use super::unpublished::Changes;
 use crate::node::{NodeSnapshot, UnlinkedPeer};
 use crate::{Notice, Output, StoreOp};
-
-/// In a large mesh, changes of other peers make one snapshot per interval, after a burst of [`SNAPSHOT_BURST`]. A snapshot costs
-/// a write to the disk, and time for each peer. Without a limit, each message would cause one while many peers join.
-const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
-const SNAPSHOT_BURST: u32 = 3;
 
 /// What was last published.
 #[derive(Debug, Default)]
 pub(super) struct Published {
     /// The addresses of each owner.
-    pub(super) ranges: BTreeMap<PeerName, Vec<AddressRange>>,
+    ranges: BTreeMap<PeerName, Vec<AddressRange>>,
     unlinked: BTreeMap<PeerName, UnlinkedPeer>,
     snapshot: Option<NodeSnapshot>,
     /// The terms that each neighbour got, and on which link.
     terms: BTreeMap<PeerName, (LinkId, EncryptionTerms)>,
-    /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by [`SNAPSHOT_INTERVAL`]. The next
-    /// snapshot must wait while it is more than [`SNAPSHOT_BURST`] intervals ahead.
-    burst_until: Option<Instant>,
 }
 
-/// What has changed since the last publication.
-#[derive(Debug, Default)]
-pub(super) struct Unpublished {
-    pub(super) peers: BTreeSet<PeerName>,
-    /// The ranges of any owner.
-    pub(super) ranges: bool,
-    pub(super) own_ranges: bool,
-    /// The TCP ports and IPv6 ranges that other peers list.
-    pub(super) listings: bool,
-    /// Anything else that the overlay or the kernel depends on.
-    pub(super) other: bool,
-    /// The time of the last event. `None` if there was none.
-    pub(super) last_event: Option<Instant>,
+impl Published {
+    /// Returns the number of peers that own addresses.
+    pub(super) fn owners(&self) -> usize {
+        self.ranges.len()
+    }
 }
 
 impl Router {
-    /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
-    pub(super) fn next_publication(&self) -> Option<Instant> {
-        let has_changes =
-            self.unpublished.ranges || self.unpublished.listings || !self.unpublished.peers.is_empty();
-        if !has_changes || !self.topology.is_large() {
-            return None;
-        }
-        self.published.burst_until?.checked_sub(SNAPSHOT_INTERVAL * SNAPSHOT_BURST)
-    }
-
-    /// Counts a snapshot for other peers against the burst.
-    fn count_snapshot(&mut self, now: Instant) {
-        let until = self.published.burst_until.map_or(now, |until| until.max(now)) + SNAPSHOT_INTERVAL;
-        self.published.burst_until = Some(until.min(now + SNAPSHOT_INTERVAL * (SNAPSHOT_BURST + 1)));
-    }
-
     /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never wait.
     pub(super) fn publish(&mut self, now: Instant) {
-        // Changes of other peers may have to wait, unless this peer's own ranges have changed, too.
-        let has_own_ranges = take(&mut self.unpublished.own_ranges);
-        let are_peers_due = has_own_ranges || self.next_publication().is_none_or(|at| at <= now);
-        let has_ranges = are_peers_due && self.unpublished.ranges;
+        let Changes { mut peers, ranges: has_ranges, listings: has_listings, other: has_other } =
+            self.unpublished.take_due(self.topology.is_large(), now);
         if has_ranges {
-            self.unpublished.ranges = false;
-            self.update_ranges();
+            self.update_ranges(&mut peers);
         }
-        let mut peers = if are_peers_due { take(&mut self.unpublished.peers) } else { BTreeSet::new() };
         let has_peers = !peers.is_empty();
-        let changed = take(&mut self.unpublished.other) || has_ranges || has_peers;
+        let changed = has_other || has_ranges || has_peers;
         if changed {
             self.update_overlay(&peers, now);
             self.send_terms();
@@ -93,9 +57,8 @@ impl Router {
         self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
         let table_changed = self.overlay.take_changed();
-        let has_listings = are_peers_due && take(&mut self.unpublished.listings);
         if (table_changed && has_peers) || has_listings {
-            self.count_snapshot(now);
+            self.unpublished.count_snapshot(now);
         }
         if table_changed || changed || has_listings {
             self.publish_snapshot(table_changed);
@@ -117,15 +80,15 @@ impl Router {
         }
     }
 
-    /// Reads the ranges of all owners, and notes the peers that this concerns.
-    fn update_ranges(&mut self) {
+    /// Reads the ranges of all owners, and adds those that this concerns to `peers`.
+    fn update_ranges(&mut self, peers: &mut BTreeSet<PeerName>) {
         let old = std::mem::replace(&mut self.published.ranges, self.ipam.ranges());
         if old.is_empty() {
-            self.unpublished.peers.extend(self.topology.known_peers().map(|peer| peer.name));
+            peers.extend(self.topology.known_peers().map(|peer| peer.name));
         }
         for (one, other) in [(&old, &self.published.ranges), (&self.published.ranges, &old)] {
             let changed = one.iter().filter(|(peer, ranges)| other.get(peer) != Some(ranges));
-            self.unpublished.peers.extend(changed.map(|(peer, _)| peer));
+            peers.extend(changed.map(|(peer, _)| peer));
         }
     }
 
@@ -155,7 +118,7 @@ impl Router {
             match output {
                 weave_overlay::Output::Probe(probe) => self.outputs.push_back(Output::Probe(probe)),
                 // A neighbour that does not know of a removal yet may still send the removed peer's advertisement.
-                weave_overlay::Output::Persist(path) if self.removed.contains(&path.peer) => {}
+                weave_overlay::Output::Persist(path) if self.removals.is_forgotten(path.peer) => {}
                 weave_overlay::Output::Persist(path) => self.persist(StoreOp::Path(path)),
                 weave_overlay::Output::Notify(change) => {
                     let nickname = self.nickname(change.peer);
@@ -183,7 +146,7 @@ impl Router {
         // In a large mesh, a peer without a link asks for keys if it has encrypted traffic, or if VXLAN fails. This node must
         // probe, too.
         if self.topology.known_peer(from).is_some_and(|peer| self.topology.is_distant(peer)) {
-            if self.unpublished.peers.contains(&from) {
+            if self.unpublished.has_peer(from) {
                 self.overlay.handle_changed_peers([(from, self.peer_info(from))].into(), now);
             }
             self.overlay.handle_urgent_probe(from, now);
@@ -235,7 +198,7 @@ impl Router {
         let extra = reserved.filter(|allocation| allocation.key == AttachmentKey::extra(allocation.address));
         let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
         extra_addresses.sort_unstable();
-        let (address, own_ranges) = (self.expose.address(), self.ranges_of(self.me));
+        let (address, own_ranges) = (self.own_addresses.exposed(), self.ranges_of(self.me));
         let (ipv6, tcp_listeners) = (self.ipv6_range(), self.tcp_listeners());
         let other_ipv6 = self.other_ipv6_ranges();
         let table = table_changed.then(|| self.overlay.table());

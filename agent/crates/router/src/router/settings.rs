@@ -14,7 +14,7 @@ impl Router {
     pub fn with_dns_domain(mut self, domain: Option<String>) -> Self {
         let dns_domain = domain.filter(|domain| domain != DEFAULT_DOMAIN);
         let own = ListedSettings { dns_domain, ipv6_range: self.ipv6_range() };
-        self.settings.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), own);
+        self.directories.settings.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), own);
         self
     }
 
@@ -30,9 +30,13 @@ impl Router {
 
     /// Returns the reachable peers that have multicast if this one has none, and the reverse.
     pub fn peers_with_other_multicast(&self) -> Vec<Nickname> {
-        let Some(own) = self.directory.own() else { return Vec::new() };
+        let Some(own) = self.directories.names.own() else { return Vec::new() };
         let has_multicast = |peer: &Advertisement| {
-            self.directory.listings().get(&peer.name).is_some_and(|it| it.listing.entries.groups.is_some())
+            self.directories
+                .names
+                .listings()
+                .get(&peer.name)
+                .is_some_and(|it| it.listing.entries.groups.is_some())
         };
         let differing = self.reachable_peers().filter(|peer| has_multicast(peer) != own.groups.is_some());
         differing.map(|peer| peer.nickname.clone()).collect()
@@ -49,8 +53,9 @@ impl Router {
     /// Returns the reachable peers with another folder of policies than this one. Having none counts as another.
     pub fn peers_with_other_policies(&self) -> Vec<Nickname> {
         let own = self.topology.own_advertisement();
-        let policies =
-            |peer: &Advertisement| self.labels.listings().get(&peer.name)?.listing.entries.policies;
+        let policies = |peer: &Advertisement| {
+            self.directories.labels.listings().get(&peer.name)?.listing.entries.policies
+        };
         // The Nodes of a cluster have its policies, and cannot have the folder of an outside machine.
         let is_outside = |peer: &Advertisement| peer.features.has(Features::OUTSIDE);
         let comparable = self.reachable_peers().filter(|peer| is_outside(peer) == is_outside(own));
@@ -59,7 +64,7 @@ impl Router {
 
     /// Returns what a peer has listed since its last start.
     pub(super) fn listed_settings(&self, peer: &Advertisement) -> Option<&ListedSettings> {
-        let listing = &self.settings.listings().get(&peer.name)?.listing;
+        let listing = &self.directories.settings.listings().get(&peer.name)?.listing;
         (listing.uid == peer.uid).then_some(&listing.entries)
     }
 

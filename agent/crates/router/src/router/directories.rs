@@ -1,0 +1,64 @@
+//! Passes the events of the mesh to all three directories.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use weave_proto::PeerName;
+use weave_proto::peer::Signer;
+use weave_proto::peer::directory::Entries;
+use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::settings::ListedSettings;
+use weave_topology::LinkId;
+
+use super::directory::{DirectoryState, Mesh};
+
+/// The directories do not depend on each other, so callers read and write each one directly.
+pub(super) struct Directories {
+    pub(super) names: DirectoryState<Entries>,
+    pub(super) labels: DirectoryState<NodeLabels>,
+    pub(super) settings: DirectoryState<ListedSettings>,
+}
+
+impl Directories {
+    pub(super) fn new(me: PeerName, signer: &Arc<dyn Signer>, now: Instant) -> Self {
+        Self {
+            names: DirectoryState::new(me, Arc::clone(signer), now),
+            labels: DirectoryState::new(me, Arc::clone(signer), now),
+            settings: DirectoryState::new(me, Arc::clone(signer), now),
+        }
+    }
+
+    pub(super) fn add_link(&mut self, link: LinkId) {
+        self.names.add_link(link);
+        self.labels.add_link(link);
+        self.settings.add_link(link);
+    }
+
+    pub(super) fn drop_link(&mut self, link: LinkId, now: Instant) {
+        self.names.drop_link(link, now);
+        self.labels.drop_link(link, now);
+        self.settings.drop_link(link, now);
+    }
+
+    pub(super) fn update_peer(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, now: Instant) {
+        self.names.update_peer(mesh, peer, now);
+        self.labels.update_peer(mesh, peer, now);
+        self.settings.update_peer(mesh, peer, now);
+    }
+
+    pub(super) fn sync(&mut self, mesh: &mut Mesh<'_>, now: Instant) {
+        self.names.sync(mesh, now);
+        self.labels.sync(mesh, now);
+        self.settings.sync(mesh, now);
+    }
+
+    /// Returns when to call [`Self::sync`], and the reason.
+    pub(super) fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        let timers = [
+            (self.names.poll_timeout(), "send or compare names and groups"),
+            (self.labels.poll_timeout(), "send or compare labels"),
+            (self.settings.poll_timeout(), "send or compare settings"),
+        ];
+        timers.into_iter().filter_map(|(at, reason)| Some((at?, reason))).min_by_key(|&(at, _)| at)
+    }
+}

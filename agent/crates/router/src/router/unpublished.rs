@@ -1,0 +1,138 @@
+//! Collects what has changed since the last publication, and decides which changes must wait.
+
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+
+/// In a large mesh, changes of other peers make one snapshot per interval, after a burst of [`SNAPSHOT_BURST`]. A snapshot costs
+/// a write to the disk, and time for each peer. Without a limit, each message would cause one while many peers join.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
+const SNAPSHOT_BURST: u32 = 3;
+
+/// What one publication covers.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Changes {
+    pub(super) peers: BTreeSet<PeerName>,
+    /// The ranges of any owner.
+    pub(super) ranges: bool,
+    /// The TCP ports and IPv6 ranges that other peers list.
+    pub(super) listings: bool,
+    /// Anything else that the overlay or the kernel depends on. It never waits.
+    pub(super) other: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Unpublished {
+    changes: Changes,
+    has_own_ranges: bool,
+    last_event: Option<Instant>,
+    last_publication: Instant,
+    /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by [`SNAPSHOT_INTERVAL`]. The next
+    /// snapshot must wait while it is more than [`SNAPSHOT_BURST`] intervals ahead.
+    burst_until: Option<Instant>,
+}
+
+impl Unpublished {
+    /// Begins with a publication of the restored state.
+    pub(super) fn new(now: Instant) -> Self {
+        let changes = Changes { ranges: true, other: true, ..Changes::default() };
+        Self { changes, has_own_ranges: false, last_event: None, last_publication: now, burst_until: None }
+    }
+
+    pub(super) fn note_peer(&mut self, peer: PeerName) {
+        self.changes.peers.insert(peer);
+    }
+
+    pub(super) const fn note_ranges(&mut self) {
+        self.changes.ranges = true;
+    }
+
+    /// Notes that this peer's ranges have changed. Then no change waits.
+    pub(super) const fn note_own_ranges(&mut self) {
+        self.has_own_ranges = true;
+    }
+
+    pub(super) const fn note_listings(&mut self) {
+        self.changes.listings = true;
+    }
+
+    pub(super) const fn note_other(&mut self) {
+        self.changes.other = true;
+    }
+
+    pub(super) const fn note_event(&mut self, now: Instant) {
+        self.last_event = Some(now);
+    }
+
+    pub(super) fn has_peer(&self, peer: PeerName) -> bool {
+        self.changes.peers.contains(&peer)
+    }
+
+    /// Returns the time of the last event. `None` if there was none since the last publication.
+    pub(super) const fn last_event(&self) -> Option<Instant> {
+        self.last_event
+    }
+
+    pub(super) const fn last_publication(&self) -> Instant {
+        self.last_publication
+    }
+
+    /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
+    pub(super) fn due(&self, is_large: bool) -> Option<Instant> {
+        let has_changes = self.changes.ranges || self.changes.listings || !self.changes.peers.is_empty();
+        if !has_changes || !is_large {
+            return None;
+        }
+        self.burst_until?.checked_sub(SNAPSHOT_INTERVAL * SNAPSHOT_BURST)
+    }
+
+    /// Begins a publication. Returns the changes that need not wait.
+    pub(super) fn take_due(&mut self, is_large: bool, now: Instant) -> Changes {
+        self.last_event = None;
+        self.last_publication = now;
+        if take(&mut self.has_own_ranges) || self.due(is_large).is_none_or(|at| at <= now) {
+            take(&mut self.changes)
+        } else {
+            Changes { other: take(&mut self.changes.other), ..Changes::default() }
+        }
+    }
+
+    /// Counts a snapshot for other peers against the burst.
+    pub(super) fn count_snapshot(&mut self, now: Instant) {
+        let until = self.burst_until.map_or(now, |until| until.max(now)) + SNAPSHOT_INTERVAL;
+        self.burst_until = Some(until.min(now + SNAPSHOT_INTERVAL * (SNAPSHOT_BURST + 1)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
+    fn after_burst() -> (Unpublished, Instant) {
+        let now = Instant::now();
+        let mut unpublished = Unpublished::new(now);
+        (0..100).for_each(|_| unpublished.count_snapshot(now));
+        (unpublished, now)
+    }
+
+    #[test]
+    fn ranges_of_others_wait_one_interval_after_a_burst() {
+        let (mut unpublished, now) = after_burst();
+        assert_eq!(unpublished.take_due(true, now), Changes { other: true, ..Changes::default() });
+        assert_eq!(unpublished.due(true), Some(now + SNAPSHOT_INTERVAL));
+        assert!(unpublished.take_due(true, now + SNAPSHOT_INTERVAL).ranges);
+        assert_eq!(unpublished.due(true), None);
+    }
+
+    #[test]
+    fn own_ranges_and_small_meshes_never_wait() {
+        let (mut unpublished, now) = after_burst();
+        assert!(unpublished.take_due(false, now).ranges);
+        unpublished.note_ranges();
+        unpublished.note_own_ranges();
+        assert!(unpublished.take_due(true, now).ranges);
+    }
+}
