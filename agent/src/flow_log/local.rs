@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
+use weave_base::sync::lock;
 use weave_base::time::unix_time_ms;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
@@ -103,7 +104,7 @@ impl LocalEnds {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 
     fn update(&self) {

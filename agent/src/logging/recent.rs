@@ -7,7 +7,9 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use weave_base::sync::lock;
 
 /// The most bytes that are kept: some thousand lines.
 const MAX_BYTES: usize = 256 * 1024;
@@ -45,7 +47,7 @@ impl Lines {
 
 /// Returns the kept lines, the oldest first.
 pub(crate) fn recent_lines() -> Vec<String> {
-    LINES.lock().unwrap_or_else(PoisonError::into_inner).lines.iter().cloned().collect()
+    lock(&LINES).lines.iter().cloned().collect()
 }
 
 /// Adds lines. Each call of `write` has a whole one.
@@ -54,7 +56,7 @@ pub(super) struct RecentLines;
 impl io::Write for RecentLines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line).trim_end().to_owned();
-        LINES.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+        lock(&LINES).push(text);
         Ok(line.len())
     }
 

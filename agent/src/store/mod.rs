@@ -44,7 +44,7 @@ mod table;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 pub(crate) use error::StoreError;
@@ -53,6 +53,7 @@ use redb::Database;
 pub(crate) use rows::Loaded;
 use table::{Changes, Table};
 use weave_base::identity::Machine;
+use weave_base::sync::lock;
 pub(crate) use weave_router::StoreOp;
 
 /// The name of the store's file in the data directory.
@@ -179,7 +180,7 @@ impl Store {
     }
 
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.writer)
     }
 
     fn path(&self) -> &Path {

@@ -5,6 +5,7 @@ pub mod listen;
 pub mod notes;
 pub mod random;
 pub mod recorder;
+pub mod sync;
 pub mod task;
 pub mod text;
 pub mod time;

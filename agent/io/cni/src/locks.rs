@@ -1,9 +1,10 @@
 //! Locks that let requests for the same attachment run one after the other.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use weave_base::sync::lock;
 use weave_proto::local::cni::AttachmentKey;
 
 type Locks = Arc<Mutex<BTreeMap<AttachmentKey, Arc<AsyncMutex<()>>>>>;
@@ -23,7 +24,7 @@ pub(super) struct KeyGuard {
 impl KeyLocks {
     pub(super) async fn lock(&self, key: &AttachmentKey) -> KeyGuard {
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = lock(&self.0);
             Arc::clone(locks.entry(key.clone()).or_default())
         };
         // Created before the wait. So the entry is also removed if the request is cancelled while it waits.
@@ -35,7 +36,7 @@ impl KeyLocks {
 
 impl Drop for KeyGuard {
     fn drop(&mut self) {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = lock(&self.locks);
         self.guard = None;
         // If only the map refers to the lock, no request uses it or waits for it.
         if locks.get(&self.key).is_some_and(|lock| Arc::strong_count(lock) == 1) {

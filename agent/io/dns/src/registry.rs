@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use weave_base::sync::lock;
 use weave_base::notes::{Notes, Topic};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::NameSelection;
@@ -180,7 +181,7 @@ impl NameRegistry {
 
     /// Notes why a container lacks a name, or forgets that. The status shows one such container.
     fn set_invalid(&self, attachment: &AttachmentKey, error: Option<NameError>) {
-        let mut invalid = self.invalid.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut invalid = lock(&self.invalid);
         invalid.remove(attachment);
         invalid.extend(error.map(|error| (attachment.clone(), error)));
         let first = invalid.first_key_value();
@@ -247,7 +248,7 @@ impl NameRegistry {
     pub async fn save(&self) -> Result<(), String> {
         let (names, path) = (self.names.clone(), Arc::clone(&self.path));
         let write = move || {
-            let path = path.lock().unwrap_or_else(PoisonError::into_inner);
+            let path = lock(&path);
             let text = serde_json::to_vec(&*names.borrow()).map_err(io::Error::from);
             let written = text.and_then(|text| weave_files::replace(&path, &text, 0o600));
             written.map_err(|error| {

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use weave_base::sync::lock;
 use tokio::sync::watch;
 
 /// The time for which a client's queries are counted. It is short, because a client above the limit waits so long.
@@ -104,10 +105,6 @@ impl QueryRates {
         }
         *count
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use netlink_packet_core::{
@@ -20,6 +20,7 @@ use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{RecvFlags, SendFlags, sockopt};
 
+use weave_base::sync::lock;
 pub use weave_nftables::attributes;
 use weave_nftables::describe;
 
@@ -230,7 +231,7 @@ impl Netlink {
     }
 
     fn exchange(&self) -> MutexGuard<'_, Exchange> {
-        self.exchange.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.exchange)
     }
 
     fn send(&self, datagram: &[u8]) -> io::Result<()> {

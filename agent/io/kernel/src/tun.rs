@@ -13,7 +13,9 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use weave_base::sync::lock;
 
 use super::sys;
 
@@ -96,7 +98,7 @@ enum SteeringState {
 impl Steering {
     /// Gives the device a socket filter that returns the queue of each packet. Does nothing if it has one.
     pub fn attach(&self, program: BorrowedFd<'_>) -> io::Result<()> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if let SteeringState::Waiting(queue) = &*state {
             sys::tun_set_steering(queue.as_fd(), Some(program))?;
             *state = SteeringState::Attached(program.try_clone_to_owned()?);
@@ -107,7 +109,7 @@ impl Steering {
     /// Moves this handle, its clones and its program to the device that replaces a deleted one.
     pub fn move_to(&self, tun: &Tun) -> io::Result<()> {
         let new = tun.queues.first().ok_or(io::ErrorKind::NotFound)?;
-        match &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &mut *lock(&self.state) {
             SteeringState::Waiting(queue) => *queue = new.file.try_clone()?,
             SteeringState::Attached(program) => {
                 sys::tun_set_steering(new.as_fd(), Some(OwnedFd::as_fd(program)))?

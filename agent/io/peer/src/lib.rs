@@ -41,7 +41,6 @@ use connection_manager::{Command, ConnectionManager, Shared};
 pub use data::{DataConfig, DataConnectionEvent};
 pub use endpoint::Protocol;
 pub use event::PeerEvent;
-use link::lock;
 #[cfg(any(test, feature = "testing"))]
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
@@ -52,6 +51,7 @@ pub use tls::TrustError;
 pub use token::{JoinToken, PREFIX as TOKEN_PREFIX, TokenError};
 use tokio::sync::{mpsc, watch};
 use weave_base::identity::Identity;
+use weave_base::sync::lock;
 use weave_base::task::{self, Task};
 use weave_proto::PeerKey;
 use weave_proto::peer::{Hello, Message, Refusal, RefusalCode};

@@ -15,7 +15,7 @@
 //! dropped connection closes.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quinn::{Connection, ReadError, RecvStream, SendStream, VarInt, WriteError};
@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weave_base::identity;
 use weave_base::random::random_bytes;
 use weave_base::recorder::recorder;
+use weave_base::sync::lock;
 use weave_proto::codec::{self, Encoder, Framer, Kind};
 use weave_proto::peer::{Hello, Message, Refusal, RefusalCode, WireVersion};
 use weave_proto::{PeerKey, RateLimit, TokenBucket};
@@ -390,9 +391,4 @@ fn explain_write(connection: &Connection, error: &WriteError, stage: Stage) -> R
 fn malformed(what: &str) -> LinkEnd {
     let text = format!("this peer sent something that cannot be read: {}", printable(what));
     LinkEnd::Refuse(Refusal { code: RefusalCode::Malformed, text })
-}
-
-/// Locks a mutex, also if a thread panicked while it held the lock: no change under these locks takes two steps.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

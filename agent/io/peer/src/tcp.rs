@@ -25,10 +25,10 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
+use weave_base::sync::lock;
 use weave_topology::{Reason, Target};
 
 use super::endpoint::{self, Protocol};
-use super::link::lock;
 use super::proxy::ProxySettings;
 use super::reason::explain_tls;
 use super::tls::{SERVER_NAME, TCP_ALPN, Trust};

@@ -7,9 +7,10 @@ mod plan;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
+use weave_base::sync::lock;
 use weave_proto::local::control::{Failure, FailureCode, PeerAnswer, PeerQuery};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::CheckReport;
@@ -97,7 +98,7 @@ fn ask_groups(
     let paths = if plan.is_sample { "a sample of the paths" } else { "the paths" };
     terminal.progress(&format!("testing {paths} between {nodes} nodes; this takes about {seconds} s"));
     let groups = Mutex::new(plan.groups.iter());
-    let next_group = || groups.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next_group = || lock(&groups).next();
     let (sender, results) = mpsc::channel();
     std::thread::scope(|scope| {
         // Each thread takes one group after the other, and sends the answers to the calling thread.

@@ -10,13 +10,14 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 use weave_base::random::random_bytes;
+use weave_base::sync::lock;
 use weave_base::task::{self, Task};
 use weave_proto::local::control::{Failure, FailureCode};
 
@@ -43,7 +44,7 @@ impl ProbePorts {
     /// Opens a port on `address` for one connection from `client`. Returns the port, and the random token with which the
     /// connection must begin.
     pub(super) fn open(&self, address: Ipv4Addr, client: Ipv4Addr) -> Result<(u16, String), Failure> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.0);
         open.retain(|task| !task.is_finished());
         if open.len() >= MAX_PORTS {
             let message = "its agent has too many open test ports: try again in a few seconds";

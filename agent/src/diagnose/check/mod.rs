@@ -26,12 +26,13 @@ mod wire;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::Instant;
+use weave_base::sync::lock;
 use weave_node::firewall::arrival_probe;
 use weave_node::net::NodeNetwork;
 use weave_proto::ipv6::IPV6_MIN_MTU;
@@ -118,7 +119,7 @@ impl Checker {
     }
 
     fn next_test(&self) -> MutexGuard<'_, Instant> {
-        self.next_test.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.next_test)
     }
 
     /// Tests the paths to `peers`. If `only` is not empty, a path is tested only if this node or the peer is in it.

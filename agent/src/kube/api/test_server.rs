@@ -1,13 +1,14 @@
 //! An HTTP server that replies to the requests of [`super`] as a test decides. It keeps the responses to watches open.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use kube::{Client, Config};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
+use weave_base::sync::lock;
 use weave_base::task::{self, Task};
 use weave_peer::ProxySettings;
 
@@ -85,10 +86,6 @@ impl TestServer {
         let watches = open.iter().filter(|(line, _)| line.contains(&format!("{path}?")));
         watches.filter(|(_, stream)| stream.try_write(format!("{event}\n").as_bytes()).is_ok()).count() > 0
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the first line of a request. `None` if the connection ends.

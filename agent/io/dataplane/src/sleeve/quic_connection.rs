@@ -5,11 +5,12 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use quinn::{Connection, SendDatagramError, VarInt};
 use tokio::sync::Notify;
+use weave_base::sync::lock;
 use weave_peer::Protocol;
 use weave_proto::PeerName;
 use weave_sleeve::encapsulate::Batch;
@@ -93,7 +94,7 @@ impl QuicConnection {
     }
 
     fn backlog(&self) -> MutexGuard<'_, Backlog> {
-        self.0.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.backlog)
     }
 
     pub(super) fn connection(&self) -> &Connection {

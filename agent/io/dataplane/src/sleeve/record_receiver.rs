@@ -7,10 +7,11 @@
 //! is to decrypt it. Consecutive packets of a flow are *coalesced*: written to `weave-tun` as one GSO packet.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use arc_swap::{ArcSwap, Cache};
+use weave_base::sync::lock;
 use weave_kernel::tun::Queue;
 use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, PacketSink, Record};
 use weave_sleeve::ecn::Ecn;
@@ -298,7 +299,7 @@ impl RecordReceiver {
         let (engine, old_range) = (&shared.count, shared.old_range.get());
         let mut device =
             DeviceWriter { tun, count: engine, table, slot, old_range, accepted: 0, coalescing, delivered };
-        let mut window = queue.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = lock(&queue.window);
         let next_counter_before = window.next_counter();
         let outer = Ecn::of(info.traffic_class);
         // Each record confirms the newest epoch that its sender has received from this node.

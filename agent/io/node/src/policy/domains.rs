@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weave_base::sync::lock;
 use weave_base::time::unix_time;
 use weave_policy::{
     Compiler, Connection, Direction, MAX_RESOLUTIONS, PodNetwork, Resolutions, Ruleset, allowing_domains,
@@ -32,7 +33,6 @@ use weave_proto::local::cni::PodPort;
 pub use self::journal::FILE;
 use self::reader::Reader;
 use self::shared::Shared;
-use super::lock::lock;
 use super::table::{Denial, PolicyTable};
 
 /// The longest time between two searches for expired resolutions. One that finds any makes the engine list all connections.

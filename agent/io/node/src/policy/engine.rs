@@ -25,6 +25,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use weave_base::sync::lock;
 use weave_base::notes::{Notes, Topic};
 use weave_kernel::Netlink;
 use weave_policy::{
@@ -44,7 +45,6 @@ use super::denials::{DenialCounter, full_list_warning};
 use super::domains::{DomainOptions, Domains};
 use super::gate::AttachGate;
 use super::ipv6_gaps;
-use super::lock::lock;
 use super::saved::SavedState;
 use super::table::PolicyTable;
 use super::warnings::{Enforcement, IPVS_DEVICE, UnknownPods};

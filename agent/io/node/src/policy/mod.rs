@@ -10,7 +10,6 @@ mod domains;
 mod engine;
 mod gate;
 mod ipv6_gaps;
-mod lock;
 mod saved;
 pub mod table;
 mod warnings;

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weave_base::sync::lock;
 use weave_policy::{ClusterState, Snapshot};
 
-use super::lock::lock;
 
 /// How long a change of a policy may wait, so that many changes cause one write.
 const POLICY_DELAY: Duration = Duration::from_secs(1);

@@ -5,9 +5,10 @@ use std::io::{BufRead, BufReader, Read};
 use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use weave_base::sync::lock;
 use weave_kernel::names::BRIDGE_MAC;
 use weave_lab::TempNetns;
 pub(crate) use weave_lab::{TIMEOUT, eventually};
@@ -23,7 +24,7 @@ static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Waits until no other test uses namespaces.
 pub(crate) fn lab() -> MutexGuard<'static, ()> {
-    ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&ONE_TEST_AT_A_TIME)
 }
 
 /// A node or a pod.

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use weave_base::sync::lock;
 use weave_base::time::unix_time;
 use weave_kernel::Netlink;
 use weave_kernel::queue::{HeldPacket, PacketQueue};
@@ -21,7 +22,6 @@ use weave_policy::nftables::{DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, q
 use super::journal::Journal;
 use super::lookups::Lookups;
 use super::shared::Shared;
-use crate::policy::lock::lock;
 
 /// The thread may wait this long for a packet just before a heartbeat is due, so the longest gap is twice this time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);

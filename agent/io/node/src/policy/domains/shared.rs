@@ -7,10 +7,10 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use weave_base::sync::lock;
 use weave_base::time::unix_time;
 use weave_policy::{Resolution, Resolutions, Ruleset};
 
-use crate::policy::lock::lock;
 use crate::policy::table::PolicyTable;
 
 #[derive(Debug, Clone)]
