@@ -7,6 +7,7 @@
 //! * [`codec`]: frames, wire versions and limits;
 //! * [`local`]: JSON between the CNI shim or the command line tool and the agent of the same node;
 //! * [`names`] and [`ports`]: how an agent names its devices, and where it listens;
+//! * [`text`]: shortens the lists in messages for the operator;
 //! * [`Backoff`]: the delays after which a failed exchange is repeated;
 //! * [`TokenBucket`]: limits the rate at which something is sent or accepted.
 //!
@@ -27,6 +28,7 @@ pub mod names;
 pub mod peer;
 pub mod ports;
 mod rate_limit;
+pub mod text;
 
 pub use addr::{AddressRange, Cidr, CidrError};
 pub use backoff::Backoff;

@@ -5,6 +5,7 @@
 
 use clap::{Args, Subcommand};
 use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetworkKind};
+use weave_proto::text::abridged;
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
@@ -144,11 +145,7 @@ fn ensure_safe(status: &MigrationStatus) -> Result<(), String> {
 fn nodes_where(status: &MigrationStatus, condition: fn(&MigratingNode) -> bool) -> Option<String> {
     let names: Vec<_> =
         status.nodes.iter().filter(|node| condition(node)).map(|node| node.name.as_str()).collect();
-    match names.len() {
-        0 => None,
-        1..=MAX_NAMES => Some(names.join(", ")),
-        count => Some(format!("{} and {} more", names[..MAX_NAMES].join(", "), count - MAX_NAMES)),
-    }
+    (!names.is_empty()).then(|| abridged(names, MAX_NAMES))
 }
 
 fn relabel(node: &str, label: &str) -> String {
@@ -229,7 +226,7 @@ mod tests {
     fn unsafe_steps_are_refused_and_going_back_is_not() {
         let status = cluster(&[(false, true, 1); 7]);
         let refusal = commands(&status, &Step::Finish).unwrap_err();
-        assert_eq!(refusal, "these Nodes still need the old network: n0, n1, n2, n3, n4 and 2 more");
+        assert_eq!(refusal, "these Nodes still need the old network: n0, n1, n2, n3, n4, 2 more");
         assert!(commands(&status, &Step::Switch { node: "other".to_owned() }).is_err());
         assert!(
             commands(&status, &Step::Back { node: "n1".to_owned() }).unwrap().contains("weave-net/migrated-")

@@ -15,12 +15,12 @@ use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
+use weave_proto::text::abridged;
 
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};
 use super::terminal::Terminal;
 use crate::status::peers::{host_names, resolve_peer};
-use crate::status::problems::abridged;
 use crate::status::render::{self, View};
 use crate::status::selection::{MAX_SELECTED, PeerSelection};
 

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_base::notes::{Notes, Topic};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{Change, Compiler, Labels, ObjectName, PodPool, Pods, Policy, Problem, Update};
+use weave_proto::text::abridged_with;
 
 use super::Cluster;
 use super::api::{ApiBackoff, ApiError, ApiErrorKind, random_delay};
@@ -394,13 +395,10 @@ impl<K> PolicySink<'_, K> {
 
     /// Shows the problems in the status, and starts the other watchers if there are policies now.
     fn publish(&self) {
-        let mut problems = self.problems.values().flatten();
-        let mut texts: Vec<_> = problems.by_ref().take(MAX_SHOWN_PROBLEMS).map(ToString::to_string).collect();
-        match problems.count() {
-            0 => {}
-            more => texts.push(format!("{more} more, see the log")),
-        }
-        self.feed.notes.show(self.topic, (!texts.is_empty()).then(|| texts.join("; ")));
+        let problems = Vec::from_iter(self.problems.values().flatten());
+        let hint = if problems.len() > MAX_SHOWN_PROBLEMS { ", see the log" } else { "" };
+        let text = abridged_with("; ", problems, MAX_SHOWN_PROBLEMS) + hint;
+        self.feed.notes.show(self.topic, (!text.is_empty()).then_some(text));
         self.feed.policies.send_if_modified(|kinds| {
             if self.problems.is_empty() { kinds.remove(self.kind) } else { kinds.insert(self.kind) }
         });

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weave_ipam::universe_id;
 use weave_proto::peer::ipam::Founding;
+use weave_proto::text::abridged;
 use weave_proto::{Cidr, PeerName};
 
 use super::nodes::{self, Nodes};
@@ -145,11 +146,7 @@ pub(super) fn next_step(
 /// Returns the first names, and the number of the others.
 pub(super) fn some_of(names: &BTreeSet<String>) -> String {
     const SHOWN: usize = 3;
-    let shown: Vec<_> = names.iter().take(SHOWN).map(String::as_str).collect();
-    match names.len().saturating_sub(SHOWN) {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    abridged(names, SHOWN)
 }
 
 #[cfg(test)]

@@ -10,12 +10,12 @@ use anyhow::Result;
 use weave_base::notes::{Notes, Topic};
 use weave_proto::Nickname;
 use weave_proto::peer::settings::DEFAULT_DOMAIN;
+use weave_proto::text::abridged;
 use weave_router::Router;
 
 use crate::config::advice::{DNS_DOMAIN, MULTICAST, POLICY_DIR};
 use crate::event_loop::EventLoopHandle;
 use crate::status::StatusReceiver;
-use crate::status::problems::abridged;
 
 /// The shortest time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,7 +76,7 @@ pub(super) async fn watch(
 /// Names the peers that both checks have found. `None` if there are none.
 fn lasting(last: &BTreeSet<String>, found: &BTreeSet<String>) -> Option<String> {
     let both = last & found;
-    (!both.is_empty()).then(|| abridged(both.into_iter(), MAX_NAMED))
+    (!both.is_empty()).then(|| abridged(both, MAX_NAMED))
 }
 
 impl OwnSettings {

@@ -1,8 +1,8 @@
 //! Says which packets of the mesh are encrypted.
 
 use weave_proto::local::status::{DataEncryption, MethodStatus, PlaintextPeers, RouterStatus};
+use weave_proto::text::abridged;
 
-use super::problems::abridged;
 use crate::config::advice::ENCRYPT;
 
 /// The most trusted peers that the summary names.

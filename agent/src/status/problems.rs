@@ -26,6 +26,7 @@ use weave_proto::local::status::{
     ProblemStatus, Status,
 };
 use weave_proto::ports::SLEEVE_PORT;
+use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
 
 use model::Affected;
@@ -234,16 +235,6 @@ impl ProblemTracker {
         }
         problems
     }
-}
-
-/// Joins the first `max` texts with commas, and counts the others: `a, b, 3 more`.
-pub(crate) fn abridged(texts: impl ExactSizeIterator<Item = String>, max: usize) -> String {
-    let others = texts.len().saturating_sub(max);
-    let mut shown: Vec<String> = texts.take(max).collect();
-    if others > 0 {
-        shown.push(format!("{others} more"));
-    }
-    shown.join(", ")
 }
 
 /// Another peer that is listed or owns addresses.

@@ -19,10 +19,11 @@ use weave_proto::local::status::{
     IpamStatus, MethodStatus, NatStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, ProblemStatus,
     RemovalState, Severity, ShareStatus, Status, TunnelStatus,
 };
+use weave_proto::text::abridged;
 use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 
 use super::containers::{find, label, short_id};
-use super::problems::{abridged, has_left};
+use super::problems::has_left;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum View {
@@ -283,7 +284,7 @@ fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
     let outside = ipam.shares.iter().filter(|share| share.outside);
     let outside: Vec<_> = outside.map(|share| named(share.peer, share.nickname.as_ref())).collect();
     if !outside.is_empty() {
-        out.line("Outside", &abridged(outside.into_iter(), MAX_OUTSIDE));
+        out.line("Outside", &abridged(outside, MAX_OUTSIDE));
     }
     for pending in ipam.pending.iter().filter_map(|pending| without_repetition(pending, &ipam.state)) {
         out.line("Pending", pending);

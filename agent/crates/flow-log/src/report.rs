@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::text::abridged;
 
 use crate::end::EndPool;
 use crate::flow::{Flow, FlowKey};
@@ -87,7 +88,7 @@ impl FlowReport {
             groups.entry((*kind, message)).or_default().extend(node.as_deref());
         }
         let gaps = groups.into_iter().map(|((kind, message), nodes)| {
-            let node = (!nodes.is_empty()).then(|| list(&nodes));
+            let node = (!nodes.is_empty()).then(|| abridged(&nodes, MAX_NAMED_NODES));
             Gap { node, kind, message: message.clone() }.to_string()
         });
         let remainders = self.flows.iter().filter(|flow| flow.key.is_remainder());
@@ -96,15 +97,6 @@ impl FlowReport {
             format!("{unlisted} connections did not fit into the log, and are summed in the flows with the end (many)")
         });
         gaps.chain(remainder).collect()
-    }
-}
-
-fn list(nodes: &[&str]) -> String {
-    match nodes.split_at_checked(MAX_NAMED_NODES) {
-        Some((named, others)) if !others.is_empty() => {
-            format!("{} and {} more", named.join(", "), others.len())
-        }
-        Some(_) | None => nodes.join(", "),
     }
 }
 

@@ -304,7 +304,7 @@ fn report_names_what_it_lacks() {
         report.add(&format!("n{number}"), Err(Failure::new(FailureCode::TimedOut, "too slow")))
     });
     let expected = [
-        "no answer from n0, n1, n2, n3, n4, n5, n6, n7 and 2 more: too slow",
+        "no answer from n0, n1, n2, n3, n4, n5, n6, n7, 2 more: too slow",
         "no flow log on old: update it",
         "up to 2 further flows are left out: select fewer with a filter",
     ];

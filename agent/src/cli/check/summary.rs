@@ -14,6 +14,7 @@ use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::PlaintextPeers;
 use weave_proto::peer::check::{CheckReport, Finding, FirewallDrop, PathProblem};
 use weave_proto::ports::SLEEVE_PORT;
+use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
 
 use super::plan::{CheckPlan, SAMPLE_GROUP};
@@ -89,12 +90,7 @@ impl Summary {
     fn list(&self, peers: &BTreeSet<PeerName>) -> String {
         let mut labels: Vec<String> = peers.iter().map(|&peer| self.label(peer)).collect();
         labels.sort();
-        let others = labels.len().saturating_sub(MAX_NAMES);
-        labels.truncate(MAX_NAMES);
-        if others > 0 {
-            labels.push(format!("{others} others"));
-        }
-        labels.join(", ")
+        abridged(labels, MAX_NAMES)
     }
 
     fn lines(&self) -> Vec<Line> {

@@ -3,12 +3,12 @@
 //! Only the agent on a pod's node knows what the pod has *resolved*: which addresses it has got for which names.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use weave_policy::{
     ClusterState, Connection, DomainName, Endpoint, Resolution, Verdict, allowing_domains, evaluate,
 };
+use weave_proto::text::abridged;
 
 use crate::api::control::policies::Resolved;
 use crate::status::render::Table;
@@ -55,7 +55,7 @@ pub(in crate::cli) fn judge<'a>(
     };
     let hint = format!(
         "It is allowed if the pod has got this address for one of these names: {}. {state}.",
-        shortened(&Vec::from_iter(allowing))
+        abridged(allowing, MAX_LISTED)
     );
     Judgement { verdict, hint: Some(hint), is_uncertain: known.is_none() }
 }
@@ -68,16 +68,8 @@ pub(super) fn resolutions_text(resolutions: &[Resolution]) -> String {
     }
     let mut table = Table::default();
     for (name, addresses) in &by_name {
-        table.row([format!("  {name}"), shortened(addresses)]);
+        table.row([format!("  {name}"), abridged(addresses, MAX_LISTED)]);
     }
     let rows = if by_name.is_empty() { "  none\n".to_owned() } else { table.to_string() };
     format!("Names that it has resolved:\n{rows}")
-}
-
-fn shortened(items: &[impl ToString]) -> String {
-    let mut text = items.iter().take(MAX_LISTED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    if items.len() > MAX_LISTED {
-        let _ = write!(text, " and {} more", items.len() - MAX_LISTED);
-    }
-    text
 }

@@ -143,7 +143,7 @@ impl Node {
             ("policy why lab/confined 198.18.0.2 7000", "annotation weave-net/egress-domains"),
             ("policy why lab/confined2 198.18.0.2 7000", "names: *.example.test. It has not"),
             ("status policy lab/confined", "*.example.test[Domain]"),
-            ("status policy lab/confined", "198.18.0.103 and"),
+            ("status policy lab/confined", "198.18.0.103, 398 more"),
             ("flows --denied", "12.other.test (198.18.0.12)"),
             ("trace lab/confined 2.example.test:7000", "annotation weave-net/egress-domains"),
         ] {

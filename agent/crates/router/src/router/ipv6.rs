@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::{Features, Message};
+use weave_proto::text::abridged;
 use weave_proto::{Cidr, Ipv6Prefix, Ipv6Range, PeerName};
 use weave_topology::{LinkId, PeerView};
 
@@ -94,15 +95,11 @@ impl Router {
         if differing.is_empty() {
             return None;
         }
-        if differing.len() > MAX_NAMED {
-            let more = differing.split_off(MAX_NAMED).len();
-            differing.push(format!("{more} more differ"));
-        }
         Some(format!(
             "peers disagree about IPv6, so their pods reach each other only by IPv4: this peer has {}, {}; start all \
              peers with the same --ipv6-prefix",
             describe(self.ipv6.prefix.is_some(), own.as_ref()),
-            differing.join(", ")
+            abridged(differing, MAX_NAMED)
         ))
     }
 }

@@ -10,6 +10,7 @@ use std::time::Instant;
 use weave_proto::peer::IpamState;
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::{Donation, IpamPhase, Removal};
+use weave_proto::text::abridged;
 use weave_proto::{PeerKey, PeerName};
 
 use super::Router;
@@ -153,11 +154,7 @@ impl Router {
             Some(nickname) => format!("{name}({nickname})"),
             None => name.to_string(),
         };
-        let mut texts: Vec<String> = names.iter().take(MAX_NAMED).map(describe).collect();
-        if names.len() > MAX_NAMED {
-            texts.push(format!("{} more", names.len() - MAX_NAMED));
-        }
-        (!texts.is_empty()).then(|| texts.join(", "))
+        (!names.is_empty()).then(|| abridged(names.iter().map(describe), MAX_NAMED))
     }
 }
 

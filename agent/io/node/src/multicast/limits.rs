@@ -11,6 +11,7 @@ use weave_kernel::names::MAX_GROUPS_PER_POD;
 use weave_proto::Names;
 use weave_proto::local::cni::PodPort;
 use weave_proto::peer::directory::MAX_GROUPS;
+use weave_proto::text::abridged;
 
 use super::entries::is_link_local;
 
@@ -98,8 +99,7 @@ fn labels(ports: &BTreeSet<String>, pods: &[PodPort]) -> String {
         Some(pod) => format!("{} at {}", pod.pod.as_ref().unwrap_or(port), pod.address),
         None => port.clone(),
     };
-    let more = (ports.len() > MAX_NAMED).then(|| format!("and {} more", ports.len() - MAX_NAMED));
-    ports.iter().take(MAX_NAMED).map(label).chain(more).collect::<Vec<_>>().join(", ")
+    abridged(ports.iter().map(label), MAX_NAMED)
 }
 
 #[cfg(test)]
@@ -132,7 +132,7 @@ mod tests {
             limited((10..30).map(|port| groups(port, 60)).chain([groups(0, 3), groups(99, 3)]));
         assert_eq!(members.len(), MAX_GROUPS);
         assert!(groups(99, 3).1.iter().all(|group| members.contains_key(group)));
-        assert!(warning.unwrap().ends_with("port10, port11, port12, port13, port14, and 15 more"));
+        assert!(warning.unwrap().ends_with("port10, port11, port12, port13, port14, 15 more"));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use weave_policy::nftables::MAX_DENIALS;
 use weave_policy::{Compiler, Connection, Decision, Direction, Packet, Protocol, evaluate};
 use weave_proto::local::status::DeniedPackets;
+use weave_proto::text::abridged;
 
 use super::table::Denial;
 
@@ -142,13 +143,7 @@ fn reason(compiler: &Compiler, denial: &Denial) -> String {
     match decision {
         Decision::Denied(rule) => rule.to_string(),
         Decision::Unlabelled(_) => UNKNOWN_LABELS.to_owned(),
-        Decision::Isolated(policies) => {
-            let mut names: Vec<_> = policies.iter().take(MAX_NAMED).map(ToString::to_string).collect();
-            if policies.len() > MAX_NAMED {
-                names.push(format!("{} more", policies.len() - MAX_NAMED));
-            }
-            names.join(", ")
-        }
+        Decision::Isolated(policies) => abridged(policies, MAX_NAMED),
         _ if own.pod.is_none() => UNKNOWN_LABELS.to_owned(),
         // The current policies allow the connection, so they have changed since the packet was denied.
         Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {

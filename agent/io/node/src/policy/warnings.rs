@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_policy::ObjectName;
+use weave_proto::text::abridged;
 
 /// Why policies do not work with IPVS. IPVS takes a packet after the input hook and sends it on through the output hook. So the
 /// packet never passes the forward hook.
@@ -71,18 +72,12 @@ impl UnknownPods {
         now: Instant,
     ) -> Option<String> {
         self.0 = pods.map(|name| (name.clone(), self.0.get(name).copied().unwrap_or(now))).collect();
-        let mut overdue = self.0.iter().filter(|(_, since)| **since + UNKNOWN_POD_TIMEOUT <= now);
-        let mut names: Vec<_> =
-            overdue.by_ref().take(MAX_NAMED_PODS).map(|(name, _)| name.to_string()).collect();
-        match overdue.count() {
-            0 => {}
-            more => names.push(format!("{more} more")),
-        }
+        let overdue = self.0.iter().filter(|(_, since)| **since + UNKNOWN_POD_TIMEOUT <= now);
+        let names = abridged(overdue.map(|(name, _)| name), MAX_NAMED_PODS);
         (!names.is_empty()).then(|| {
             format!(
-                "network policies cut off pods for which the API server has no object with their name and UID: {}; \
-                 for a static pod, the kubelet's log says why it cannot create the mirror pod",
-                names.join(", ")
+                "network policies cut off pods for which the API server has no object with their name and UID: {names}; \
+                 for a static pod, the kubelet's log says why it cannot create the mirror pod"
             )
         })
     }

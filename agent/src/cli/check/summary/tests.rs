@@ -118,7 +118,7 @@ fn check_of_chosen_nodes_is_silent_about_others_that_are_off() {
 fn many_old_agents_are_one_line_and_a_slow_path_is_a_warning() {
     let old = |number| (number, Failure::new(FailureCode::Unsupported, "its agent is older"));
     let text = summary(9, &[], &(3..=9).map(old).collect::<Vec<_>>()).to_string();
-    assert!(text.contains("FAILED node3, node4, node5, node6, 3 others not tested by its agent"), "{text}");
+    assert!(text.contains("FAILED node3, node4, node5, node6, 3 more not tested by its agent"), "{text}");
 
     let slow = summary(3, &[(1, finding(2, PathProblem::SlowMethod, "packets take quic"))], &[]);
     assert!(slow.is_ok());
