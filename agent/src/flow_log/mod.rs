@@ -6,6 +6,7 @@
 //!                       local    other agents     └── queries of any node: `weave flows`, and mesh
 //! ```
 
+mod collector;
 mod file;
 mod kernel;
 mod local;
@@ -21,10 +22,10 @@ use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::FlowLogStatus;
 use weave_proto::peer::flows::{FlowFilter, MAX_ADDRESSES};
 
+pub(crate) use collector::{FlowCollector, NODE_TIMEOUT};
 pub(crate) use file::{DIRECTORY, remove_files};
 pub(crate) use local::{LocalEnds, OwnPods};
 pub(crate) use mesh::MeshFlows;
-pub(crate) use mesh::parse_answer;
 pub(crate) use naming::Namer;
 pub(crate) use task::FlowLogger;
 

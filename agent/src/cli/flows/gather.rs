@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weave_flow_log::{FlowReport, ReportBuilder};
+use weave_flow_log::FlowReport;
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::peer::Query;
@@ -11,11 +11,9 @@ use weave_proto::peer::flows::FlowFilter;
 use crate::cli::client::{AgentClient, ClientError};
 use crate::cli::error::CommandResult;
 use crate::cli::terminal::Terminal;
-use crate::flow_log::parse_answer;
+use crate::flow_log::{FlowCollector, NODE_TIMEOUT};
 use crate::status::peers::{host_names, resolve_peer};
 
-/// Limits the time for one node, in seconds. A node that is known to be unreachable takes none.
-const NODE_TIMEOUT: u32 = 5;
 /// Limits the nodes that are asked at the same time, and so the memory that their answers take in this node's agent.
 const MAX_PARALLEL: u32 = 64;
 /// Limits the memory of a report. This is room for about 75,000 flows, and the command may run in the agent's pod.
@@ -63,12 +61,11 @@ pub(super) fn ask(
         timeout: NODE_TIMEOUT,
         parallel: MAX_PARALLEL,
     };
-    let (mut report, mut done) = (ReportBuilder::new(MAX_REPORT_BYTES), 0);
+    let (mut collector, mut done) = (FlowCollector::new(nodes.clone(), MAX_REPORT_BYTES), 0);
     agent.ask(query, |PeerAnswer { peer, result }| {
-        let node = nodes.get(&peer).map_or("", String::as_str);
-        report.add(node, result.and_then(|answer| parse_answer(serde_json::from_value(answer))));
+        collector.add(peer, result.map(serde_json::from_value));
         done += 1;
         on_progress(done);
     })?;
-    Ok(report.finish())
+    Ok(collector.finish())
 }
