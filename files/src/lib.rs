@@ -9,11 +9,14 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use tempfile::{Builder, NamedTempFile};
+
+/// How the name of a file begins while it is written. A crash can leave such a file behind.
+pub const TEMPORARY_PREFIX: &str = ".weave-tmp";
 
 /// Writes a file, or replaces it. Its permissions are `mode`, regardless of the umask.
 ///
@@ -32,7 +35,9 @@ pub fn replace_with(
     mode: u32,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut file = Builder::new().tempfile_in(directory(path))?;
+    // `tempfile_in` would put the random name into its error, so that each attempt would look like a new problem.
+    let create = |temporary: &Path| File::options().write(true).create_new(true).mode(0o600).open(temporary);
+    let mut file = Builder::new().prefix(TEMPORARY_PREFIX).make_in(directory(path), create)?;
     write(file.as_file_mut())?;
     file.as_file().set_permissions(Permissions::from_mode(mode))?;
     file.as_file().sync_all()?;

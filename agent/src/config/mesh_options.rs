@@ -3,10 +3,10 @@
 //! The token has them as words of a command line, without those that have their default value. The node saves these words, and
 //! uses them at each later start without a token. An option that the operator sets takes precedence.
 
-use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use weave_base::data_dir::{DataFile, MESH_OPTIONS};
 use weave_base::text::{self, MAX_SETTINGS_MIB};
 use weave_peer::JoinToken;
 use weave_proto::names;
@@ -14,10 +14,6 @@ use weave_proto::peer::settings::DEFAULT_DOMAIN;
 
 use super::values::parse_switch;
 use super::{DEFAULT_RANGE, Settings, parse_ipv6_prefix, parse_range};
-
-/// The file in the data directory with the options of the last token. It is not in the store, because it must remain when the
-/// agent restarts as a new peer.
-pub(crate) const FILE: &str = "mesh-options";
 
 impl Settings {
     /// Returns the options for a join token, except `--encrypt`: that one also depends on the other nodes.
@@ -39,11 +35,11 @@ impl Settings {
     /// # Errors
     /// Returns an error if the options cannot be read, or if they contradict those of the operator.
     pub(crate) fn inherit(&mut self) -> Result<()> {
-        let path = self.paths.data_dir.join(FILE);
+        let file = MESH_OPTIONS.at(&self.paths.data_dir);
         let (source, line) = match &self.identity.join {
             _ if self.kubernetes.kubernetes => return Ok(()),
             Some(token) => ("the join token".to_owned(), Ok(token.options.clone())),
-            None => (path.display().to_string(), read(&path)),
+            None => (file.path().display().to_string(), read(&file)),
         };
         let inherited = line.and_then(|line| self.inherit_all(&line, &source)).with_context(|| {
             format!("cannot use the options of {source}, so start with a new token from `weave token` on another node")
@@ -96,28 +92,24 @@ impl Settings {
 
 /// Saves the options of a token for later starts.
 pub(crate) fn save(data_dir: &Path, token: &JoinToken) -> Result<()> {
-    let path = data_dir.join(FILE);
-    if read(&path).is_ok_and(|saved| saved == token.options) {
+    let file = MESH_OPTIONS.at(data_dir);
+    if read(&file).is_ok_and(|saved| saved == token.options) {
         return Ok(());
     }
-    weave_files::replace(&path, format!("{}\n", token.options).as_bytes(), 0o600)
-        .with_context(|| format!("cannot save the options of the join token in {}", path.display()))
+    Ok(file.write(format!("{}\n", token.options))?)
 }
 
 /// Returns whether the agent gets `--second-names` from the token in this process's environment, or from an earlier one.
 pub(crate) fn inherits_second_names(data_dir: &Path) -> bool {
     let token = std::env::var_os("WEAVE_TOKEN").and_then(|text| text.to_str()?.parse::<JoinToken>().ok());
-    let line = token.map_or_else(|| read(&data_dir.join(FILE)).unwrap_or_default(), |token| token.options);
+    let line =
+        token.map_or_else(|| read(&MESH_OPTIONS.at(data_dir)).unwrap_or_default(), |token| token.options);
     parse(&line).is_ok_and(|options| options.contains(&("second-names", "true")))
 }
 
-fn read(path: &Path) -> Result<String> {
-    match text::read_file(path, MAX_SETTINGS_MIB) {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            Ok(String::new())
-        }
-        line => Ok(line?.trim().to_owned()),
-    }
+fn read(file: &DataFile) -> Result<String> {
+    let line = file.read(|reader| text::decode(text::read_bytes(reader, MAX_SETTINGS_MIB)?))?;
+    Ok(line.unwrap_or_default().trim().to_owned())
 }
 
 /// Returns the name and the last value of each option in `--switch --name value --name=value`.

@@ -23,7 +23,6 @@ use weave_proto::local::status::FlowLogStatus;
 use weave_proto::peer::flows::{FlowFilter, MAX_ADDRESSES};
 
 pub(crate) use collector::{FlowCollector, NODE_TIMEOUT};
-pub(crate) use file::{DIRECTORY, remove_files};
 pub(crate) use local::{LocalEnds, OwnPods};
 pub(crate) use mesh::MeshFlows;
 pub(crate) use naming::Namer;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
+use weave_base::data_dir::FLOW_LOG;
 use weave_base::notes::{Notes, Topic};
 use weave_base::time::unix_time;
 use weave_flow_log::{Baseline, FlowLog, NamespaceTotals, NodeFlows, Sighting};
@@ -31,8 +32,6 @@ const OPEN_COST_FACTOR: u32 = 200;
 const MAX_FIRST_IDLE: Duration = Duration::from_secs(120);
 /// Time between two writes, per started mebibyte of the file. The kernel's counters live longer, so a crash loses nothing.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long the status reports that the saved log could not be read.
-const UNREAD_WARNING_LIFETIME: Duration = Duration::from_secs(3600);
 /// Capacity of the queue of queries. Further ones wait.
 const MAX_QUERIES: usize = 16;
 
@@ -53,7 +52,6 @@ pub(crate) struct FlowLogger {
     queries: mpsc::Receiver<Query>,
     query_sender: mpsc::Sender<Query>,
     status: watch::Sender<FlowLogStatus>,
-    started: Instant,
     /// When the open connections were last read. `None` before the first time.
     last_open: Option<Instant>,
     open_due: Instant,
@@ -77,13 +75,12 @@ impl FlowLogger {
             baseline: Baseline::default(),
             namer,
             totals: NamespaceTotals::default(),
-            file: LogFile::open(data_dir),
+            file: LogFile(FLOW_LOG.at(data_dir).reporting_to(&notes)),
             snapshots,
             notes,
             queries,
             query_sender,
             status: watch::Sender::default(),
-            started: now,
             last_open: None,
             open_due: now,
             open_error: None,
@@ -116,13 +113,9 @@ impl FlowLogger {
     }
 
     fn load(&mut self) {
-        match self.file.load(unix_time()) {
-            Ok(Some(State { log, baseline, pending })) => {
-                (self.log, self.baseline) = (log, baseline);
-                pending.into_iter().for_each(|sighting| self.namer.push(sighting));
-            }
-            Ok(None) => {}
-            Err(warning) => self.notes.set(Topic::UnreadFlowLog, Some(warning)),
+        if let Some(State { log, baseline, pending }) = self.file.load(unix_time()) {
+            (self.log, self.baseline) = (log, baseline);
+            pending.into_iter().for_each(|sighting| self.namer.push(sighting));
         }
         self.publish();
     }
@@ -210,9 +203,6 @@ impl FlowLogger {
         if self.save_due <= Instant::now() {
             self.save();
         }
-        if self.started.elapsed() > UNREAD_WARNING_LIFETIME {
-            self.notes.set(Topic::UnreadFlowLog, None);
-        }
     }
 
     fn publish(&self) {
@@ -229,6 +219,5 @@ impl FlowLogger {
             let mebibytes = u32::try_from(length.div_ceil(1 << 20)).unwrap_or(u32::MAX);
             self.save_due = Instant::now() + SAVE_INTERVAL * mebibytes;
         }
-        self.notes.set(Topic::UnsavedFlowLog, saved.err());
     }
 }

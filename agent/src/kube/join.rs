@@ -11,13 +11,14 @@
 //! server. It only reads its own Node, for at most [`REMOVAL_CHECK_TIMEOUT`]. [`super::tasks`] does the rest while the
 //! agent runs.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{self, ConfigMap, Secret};
 use kube::Api;
 use kube::api::ListParams;
 use tokio::time::{sleep, timeout};
+use weave_base::data_dir::DataFile;
 use weave_base::random::random_bytes;
 use weave_proto::Ipv6Prefix;
 use weave_proto::peer::ipam::Founding;
@@ -137,7 +138,7 @@ impl Joiner<'_> {
 
     async fn try_join(&mut self) -> Result<JoinResult, JoinError> {
         let Cluster { has_ring, init, .. } = self.cluster;
-        let secret_file = self.cluster.secret_copy.clone();
+        let secret_file = self.cluster.secret_copy.as_ref().map(|copy| copy.path().to_owned());
         // Without a path for the copy, the operator has configured a secret.
         let has_secret = secret_file.as_ref().is_none_or(|copy| copy.is_file());
         if *has_ring && has_secret {
@@ -152,8 +153,8 @@ impl Joiner<'_> {
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
         self.check_services(None).await?;
-        if let Some(copy) = &secret_file {
-            self.fetch_secret(&nodes, copy).await?;
+        if let Some(copy) = self.cluster.secret_copy.clone() {
+            self.fetch_secret(&nodes, &copy).await?;
         }
         let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
         let founding = if needs_founding { Some(self.fetch_founding(&nodes).await?) } else { None };
@@ -216,7 +217,7 @@ impl Joiner<'_> {
     }
 
     /// Copies the Secret to this node. Fills it first if it is empty.
-    async fn fetch_secret(&mut self, nodes: &Nodes, copy: &Path) -> Result<(), JoinError> {
+    async fn fetch_secret(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<(), JoinError> {
         let api: Api<Secret> = self.cluster.objects();
         let found = api::request("read the Secret", api.get_opt(secret::NAME)).await?;
         let found = found.ok_or_else(|| JoinError::Wait(missing(secret::NAME)))?;
@@ -230,13 +231,11 @@ impl Joiner<'_> {
                 text
             }
         };
-        secret::write(copy, &text).map_err(|error| {
-            JoinError::Wait(format!("cannot write the cluster secret to {}: {error}", copy.display()))
-        })
+        secret::write(copy, &text).map_err(|error| JoinError::Wait(error.to_string()))
     }
 
     /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has a copy to offer.
-    fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &Path) -> Result<String, JoinError> {
+    fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<String, JoinError> {
         let now = Instant::now();
         let empty_since = *self.secret_empty_since.get_or_insert(now);
         if let Ok(text) = secret::read_copy(copy) {

@@ -56,7 +56,6 @@ mod universe;
 mod watcher;
 mod workloads;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +68,7 @@ use list_delay::{MAX_NODE_LIST_DELAY, watch_nodes};
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use watcher::ObjectCache;
+use weave_base::data_dir::DataFile;
 use weave_base::task::{self, Task};
 use weave_proto::{Cidr, Ipv6Prefix, PeerKey, PeerName};
 
@@ -80,7 +80,6 @@ pub(crate) use context::{AgentContext, Membership};
 pub(crate) use join::JoinResult;
 pub(crate) use membership::has_pods;
 pub(crate) use migration::{SKIP as SKIP_MIGRATION, status as migration_status};
-pub(crate) use secret::FILE as SECRET_COPY;
 pub(crate) use secret::{random as random_secret, write as write_secret};
 pub(crate) use service_lookup::find_service;
 pub(crate) use tasks::RemovedForGood;
@@ -104,8 +103,8 @@ pub(crate) struct Cluster {
     init: IpallocInit,
     /// Whether the store contains a ring.
     has_ring: bool,
-    /// Path of this node's copy of the Secret. `None` if the operator configured a secret.
-    secret_copy: Option<PathBuf>,
+    /// This node's copy of the Secret. `None` if the operator configured a secret.
+    secret_copy: Option<DataFile>,
     /// Whether the Nodes are the targets. Otherwise the operator configured a list of peers.
     uses_node_targets: bool,
     /// How long a peer must be gone before it is removed.
@@ -140,7 +139,7 @@ impl Cluster {
     pub(crate) fn open(
         config: &KubernetesSettings,
         ipam: &IpamSettings,
-        secret_copy: Option<PathBuf>,
+        secret_copy: Option<DataFile>,
         loaded: &Loaded,
     ) -> Result<Self, ClusterError> {
         let saved_peers = loaded.peers.len();

@@ -42,15 +42,11 @@ impl Cluster {
             Err(error) => Reaction::Warn(error),
             Ok(Some(text)) => match secret::write(copy, &text) {
                 Ok(()) => Reaction::Accept,
-                Err(error) => {
-                    Reaction::Warn(format!("cannot write the cluster secret to {}: {error}", copy.display()))
-                }
+                Err(error) => Reaction::Warn(error.to_string()),
             },
             Ok(None) => match secret::read_copy(copy) {
                 Ok(text) => Reaction::Fill(secret::content(&text)),
-                Err(error) => {
-                    Reaction::Warn(format!("cannot read the cluster secret from {}: {error}", copy.display()))
-                }
+                Err(error) => Reaction::Warn(error.to_string()),
             },
         };
         sync(self.objects(), secret::NAME, Topic::ClusterSecret, context, react).await;

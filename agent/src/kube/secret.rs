@@ -9,11 +9,11 @@
 //! agents then use. A *holder* is another agent that probably has a copy, because its Node shows that it is in a mesh.
 
 use std::io;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
+use weave_base::data_dir::DataFile;
 use weave_base::random::random_bytes;
 use weave_base::text::{self, MAX_SETTINGS_MIB};
 use weave_peer::Secrets;
@@ -23,8 +23,6 @@ use super::universe::some_of;
 
 pub(super) const NAME: &str = "weave-net-secret";
 const KEY: &str = "secrets";
-/// File name of the copy in the data directory.
-pub(crate) const FILE: &str = "cluster-secret";
 
 /// How long an agent without a copy waits until another one fills the Secret. Others may need several attempts.
 pub(super) const HOLDER_WAIT: Duration = Duration::from_secs(30);
@@ -55,16 +53,19 @@ pub(super) fn reason_to_wait(nodes: &Nodes, own: &str, since: Instant, now: Inst
         .then(|| format!("waiting for the agent of {} to fill the Secret {NAME} again", some_of(&holders)))
 }
 
-pub(super) fn read_copy(path: &Path) -> io::Result<String> {
-    text::read_file(path, MAX_SETTINGS_MIB)
+pub(super) fn read_copy(copy: &DataFile) -> io::Result<String> {
+    let text = copy.read(|reader| text::decode(text::read_bytes(reader, MAX_SETTINGS_MIB)?))?;
+    text.ok_or_else(|| {
+        io::Error::other(format!("the copy of the secret, {}, is missing", copy.path().display()))
+    })
 }
 
-/// Replaces the copy in one step. Only root can read it.
-pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
-    if std::fs::read_to_string(path).is_ok_and(|old| old == text) {
+/// Replaces the copy if it differs.
+pub(crate) fn write(copy: &DataFile, text: &str) -> io::Result<()> {
+    if read_copy(copy).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    weave_files::replace(path, text.as_bytes(), 0o600)
+    copy.write(text)
 }
 
 #[cfg(test)]
@@ -105,11 +106,11 @@ mod tests {
     #[test]
     fn copy_is_private_and_replaced_without_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
-        write(&path, "one\n").unwrap();
-        write(&path, "two\n").unwrap();
-        assert_eq!(std::fs::read_to_string(&path).unwrap(), "two\n");
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        let copy = weave_base::data_dir::SECRET.at(dir.path());
+        write(&copy, "one\n").unwrap();
+        write(&copy, "two\n").unwrap();
+        assert_eq!(std::fs::read_to_string(copy.path()).unwrap(), "two\n");
+        assert_eq!(std::fs::metadata(copy.path()).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 

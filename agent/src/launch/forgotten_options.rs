@@ -5,9 +5,8 @@
 //! its manifest has the options.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::{fs, io};
 
+use weave_base::data_dir::{EXPECTED_OPTIONS, FOLDER_POLICIES, json};
 use weave_overlay::{Method, Path as PeerPath};
 use weave_proto::peer::Features;
 
@@ -15,11 +14,7 @@ use crate::config::Settings;
 use crate::config::advice::{
     self, ENCRYPT, IPV6_PREFIX, LaunchOption, NO_GATEWAY, NO_POLICIES, POLICY_DIR, TCP_PORT,
 };
-use crate::policy_dir::POLICIES_FILE;
 use crate::store::Loaded;
-
-/// The file in the data directory with the expected options.
-pub(super) const FILE: &str = "expected-options.json";
 
 /// The value of `encrypt` if only the store of 0.2.0 suggests the option.
 const GUESSED: &str = "guessed";
@@ -86,13 +81,10 @@ fn watched_options(settings: &Settings) -> [WatchedOption; 5] {
 
 /// Logs a warning for each forgotten option, and adds it to those of the status. Saves the options that the next start expects.
 pub(super) fn warn(settings: &mut Settings, loaded: &Loaded) {
-    let path = settings.paths.data_dir.join(FILE);
+    let file = EXPECTED_OPTIONS.at(&settings.paths.data_dir);
     let mut warnings = Vec::new();
-    let saved = read(&path).inspect_err(|error| {
-        warnings.push(format!(
-            "cannot compare the options with those of the last start: {}: {error}; check them, and restart the agent",
-            path.display()
-        ));
+    let saved = file.read(json::<ExpectedOptions>).inspect_err(|error| {
+        warnings.push(format!("{error}; check that this start lacks none, and restart the agent"));
     });
     let saved = saved.ok().flatten();
     let mut expected = saved.clone().unwrap_or_default();
@@ -107,17 +99,16 @@ pub(super) fn warn(settings: &mut Settings, loaded: &Loaded) {
             "the IPv6 prefix was {last}: recreate this node's containers, whose IPv6 addresses no longer work"
         );
     }
-    if settings.paths.data_dir.join(POLICIES_FILE).exists() {
+    if FOLDER_POLICIES.at(&settings.paths.data_dir).exists() {
         // An agent of 0.2.0 has saved its policies, but not the name of their folder.
         expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| "FOLDER".to_owned());
     }
     warnings.extend(watched_options(settings).into_iter().filter_map(|option| option.update(&mut expected)));
     if saved.as_ref() != Some(&expected)
-        && let Err(error) = write(&path, &expected)
+        && let Err(error) = file.write_json(&expected)
     {
         warnings.push(format!(
-            "the next start cannot warn of forgotten options: cannot write {}: {error}; repair the disk, and restart the agent",
-            path.display()
+            "the next start cannot warn of forgotten options: {error}; repair the disk, and restart the agent"
         ));
     }
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -138,7 +129,8 @@ fn was_encrypted(loaded: &Loaded) -> bool {
 
 /// Returns whether this node has encrypted, and the operator has not switched that off.
 pub(super) fn expects_encryption(settings: &Settings) -> bool {
-    let expected = read(&settings.paths.data_dir.join(FILE)).ok().flatten().unwrap_or_default();
+    let file = EXPECTED_OPTIONS.at(&settings.paths.data_dir);
+    let expected: ExpectedOptions = file.read(json).ok().flatten().unwrap_or_default();
     !settings.kubernetes.kubernetes && expected.get(ENCRYPT.name).is_some_and(|value| value != GUESSED)
 }
 
@@ -180,15 +172,4 @@ impl WatchedOption {
             off_option.with_value(off_value)
         ))
     }
-}
-
-fn read(path: &Path) -> io::Result<Option<ExpectedOptions>> {
-    match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        bytes => Ok(serde_json::from_slice(&bytes?)?),
-    }
-}
-
-fn write(path: &Path, expected: &ExpectedOptions) -> io::Result<()> {
-    weave_files::replace(path, &serde_json::to_vec(expected)?, 0o600)
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use weave_base::data_dir::IPV6_RANGES;
 use weave_base::notes::{Notes, Topic};
 use weave_node::net::{NodeHealth, ipv6, overlap};
 use weave_node::policy::PolicyHandle;
@@ -46,6 +47,7 @@ impl Ipv6Gate {
     pub(super) fn new(sysctl_root: PathBuf, data_dir: &Path, notes: Notes) -> Self {
         Self {
             sysctl_root,
+            history: Ipv6History::load(IPV6_RANGES.at(data_dir).reporting_to(&notes)),
             notes,
             free_range: None,
             are_policies_informed: false,
@@ -53,7 +55,6 @@ impl Ipv6Gate {
             kernel_check: None,
             is_refused: false,
             has_earlier_range: false,
-            history: Ipv6History::load(data_dir),
             overlaps: BTreeMap::new(),
         }
     }
@@ -91,7 +92,7 @@ impl Ipv6Gate {
     ) {
         let own = own.map(Cidr::from);
         self.history.update(own.into_iter().chain(of_peers.iter().copied()), Instant::now());
-        self.notes.set(Topic::UnsavedIpv6Ranges, self.history.save().err());
+        self.history.save();
         let mut others = self.history.ranges();
         // Without a prefix, the guard drops all IPv6 packets of pods. So such a node keeps no route for an earlier range.
         others.retain(|range| own.map_or_else(|| of_peers.contains(range), |own| own != *range));

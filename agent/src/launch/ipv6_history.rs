@@ -4,13 +4,11 @@
 //! the node blocks all other ranges of this history. It is saved, because pods send before the agent has a link after its start.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::io::{self, BufRead as _};
 use std::time::{Duration, Instant};
 
+use weave_base::data_dir::DataFile;
 use weave_proto::{Cidr, Ipv6Range};
-
-/// The file in the data directory. It has one range per line.
-pub(super) const FILE: &str = "ipv6-ranges";
 
 /// How long a range is kept after the last node has given it up. Pods that were not recreated still have such addresses.
 const RANGE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -18,20 +16,27 @@ const RANGE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_RANGES: usize = 16;
 
 pub(super) struct Ipv6History {
-    path: PathBuf,
+    /// Has one range per line.
+    file: DataFile,
     /// When each range expires. `None` while a node has it.
     expiries: BTreeMap<Cidr, Option<Instant>>,
-    saved: BTreeSet<Cidr>,
+    /// `None` while the file is damaged, or after a failed write.
+    saved: Option<BTreeSet<Cidr>>,
 }
 
 impl Ipv6History {
-    /// Reads the saved ranges. If the file is damaged, the peers list the present ones again.
-    pub(super) fn load(data_dir: &Path) -> Self {
-        let path = data_dir.join(FILE);
-        let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let ranges = text.lines().filter_map(|line| Ipv6Range::try_from(line.parse::<Cidr>().ok()?).ok());
-        let saved: BTreeSet<_> = ranges.map(Cidr::from).take(MAX_RANGES).collect();
-        Self { path, expiries: saved.iter().map(|&range| (range, None)).collect(), saved }
+    /// Reads the saved ranges, up to the first damaged line. The peers list the present ones again.
+    pub(super) fn load(file: DataFile) -> Self {
+        let mut expiries = BTreeMap::new();
+        let read = file.read(|reader| {
+            for line in reader.lines().take(MAX_RANGES) {
+                let range = line?.parse::<Cidr>().ok().filter(|&range| Ipv6Range::try_from(range).is_ok());
+                expiries.insert(range.ok_or_else(|| io::Error::other("a line is no IPv6 range"))?, None);
+            }
+            Ok(())
+        });
+        let is_intact = read.inspect_err(|error| file.handle_damage(error)).is_ok();
+        Self { file, saved: is_intact.then(|| expiries.keys().copied().collect()), expiries }
     }
 
     pub(super) fn ranges(&self) -> BTreeSet<Cidr> {
@@ -52,38 +57,36 @@ impl Ipv6History {
 
     /// Returns whether a range has expired, or a change is not saved.
     pub(super) fn is_outdated(&self, now: Instant) -> bool {
-        self.expiries.values().flatten().any(|&expiry| expiry <= now) || self.expiries.keys().ne(&self.saved)
+        self.expiries.values().flatten().any(|&expiry| expiry <= now) || self.saved != Some(self.ranges())
     }
 
     /// Writes the file if the ranges have changed.
-    pub(super) fn save(&mut self) -> Result<(), String> {
-        if self.expiries.keys().ne(&self.saved) {
+    pub(super) fn save(&mut self) {
+        if self.saved != Some(self.ranges()) {
             let text: String = self.expiries.keys().map(|range| format!("{range}\n")).collect();
-            weave_files::replace(&self.path, text.as_bytes(), 0o600).map_err(|error| {
-                format!("cannot save the IPv6 ranges in {}: {error}", self.path.display())
-            })?;
-            self.saved = self.ranges();
+            self.saved = self.file.write(text).is_ok().then(|| self.ranges());
         }
-        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use weave_base::data_dir::IPV6_RANGES;
+
     use super::*;
 
     #[test]
     fn earlier_range_outlasts_a_restart_and_expires_after_a_day() {
         let [old, new] = ["fd00:1::a20:0/108", "fd00:2::a20:0/108"].map(|it| it.parse::<Cidr>().unwrap());
         let (folder, start) = (tempfile::tempdir().unwrap(), Instant::now());
-        let mut history = Ipv6History::load(folder.path());
+        let mut history = Ipv6History::load(IPV6_RANGES.at(folder.path()));
         history.update([old].into_iter(), start);
-        history.save().unwrap();
+        history.save();
 
-        let mut history = Ipv6History::load(folder.path());
+        let mut history = Ipv6History::load(IPV6_RANGES.at(folder.path()));
         for now in [start, start + RANGE_LIFETIME / 2] {
             history.update([new].into_iter(), now);
-            history.save().unwrap();
+            history.save();
             assert_eq!((history.ranges(), history.is_outdated(now)), ([old, new].into(), false));
         }
         assert!(history.is_outdated(start + RANGE_LIFETIME));

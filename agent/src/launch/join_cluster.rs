@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
+use weave_base::data_dir::SECRET;
 use weave_base::notes::ProblemKind;
 use weave_base::task;
 use weave_kernel::KernelError;
@@ -21,7 +22,7 @@ use super::derived::first_status;
 use crate::api::control::{Control, ControlSocket};
 use crate::api::http::{HttpServer, MapSource};
 use crate::config::Settings;
-use crate::kube::{Cluster, JoinResult, RemovedForGood, SECRET_COPY, has_pods};
+use crate::kube::{Cluster, JoinResult, RemovedForGood, has_pods};
 use crate::status::StatusSnapshot;
 use crate::status::problems::Problem;
 use crate::store::Loaded;
@@ -49,7 +50,7 @@ pub(super) async fn join(
     map_source: &MapSource,
 ) -> Result<ClusterMembership> {
     let has_own_secret = settings.identity.secret_file.is_some();
-    let secret_copy = (!has_own_secret).then(|| settings.paths.data_dir.join(SECRET_COPY));
+    let secret_copy = (!has_own_secret).then(|| SECRET.at(&settings.paths.data_dir));
     let cluster = Cluster::open(&settings.kubernetes, &settings.ipam, secret_copy, loaded)?;
     let (served_status, status) =
         watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));

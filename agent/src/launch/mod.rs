@@ -49,10 +49,6 @@ use crate::kube::RemovedForGood;
 use crate::policy_dir::Folder;
 use crate::store::Store;
 use agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
-#[cfg(test)]
-pub(crate) use hidden::FILE as HIDDEN_FILE;
-#[cfg(test)]
-pub(crate) use trust::OUTSIDE_FILE;
 use wiring::Prepared;
 
 /// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits for them.
@@ -138,6 +134,7 @@ async fn start(mut settings: Settings) -> Result<Agent> {
         None => Machine::this(),
     };
     let (store, mut loaded) = Store::open(&settings.paths.data_dir, &machine)?;
+    weave_base::data_dir::remove_temporary_files(&settings.paths.data_dir);
     // Refuse a range that overlaps a route of this node. After the first split the range is fixed, so the agent only warns.
     if loaded.founding().is_none() {
         for range in settings.ipam.ranges() {

@@ -2,33 +2,14 @@
 
 use std::{fs, io};
 
+use weave_base::data_dir;
 use weave_kernel::KernelError;
-use weave_node::{net, policy};
+use weave_node::net;
 use weave_proto::Names;
 
 use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
-use crate::config::mesh_options;
 use crate::diagnose::weave_net::{self, WeaveNetPaths};
-use crate::{flow_log, kube, policy_dir, store};
-
-/// The agent's directories in the data directory.
-const DIRECTORIES: [&str; 2] = ["cni", flow_log::DIRECTORY];
-
-/// The agent's files in the data directory, except the store.
-const FILES: [&str; 12] = [
-    mesh_options::FILE,
-    super::forgotten_options::FILE,
-    super::ipv6_history::FILE,
-    kube::SECRET_COPY,
-    policy::SAVED_FILE,
-    policy::RESOLUTIONS_FILE,
-    policy_dir::POLICIES_FILE,
-    policy_dir::LABELS_FILE,
-    super::hidden::FILE,
-    super::trust::OUTSIDE_FILE,
-    weave_dns::FILE,
-    weave_dns::DAMAGED_FILE,
-];
+use crate::store;
 
 /// Removes everything, also after failures. Returns the outcome for each object.
 pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
@@ -36,13 +17,13 @@ pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     for file in store::files(&paths.data_dir) {
         items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
     }
-    for name in FILES {
-        let path = paths.data_dir.join(name);
-        items.push(ResetItem::of_file(format!("file {}", path.display()), fs::remove_file(&path)));
-    }
-    for name in DIRECTORIES {
-        let path = paths.data_dir.join(name);
-        items.push(ResetItem::of_file(format!("directory {}", path.display()), fs::remove_dir_all(&path)));
+    for path in data_dir::own_entries(&paths.data_dir) {
+        let (what, removed) = if path.is_dir() {
+            ("directory", fs::remove_dir_all(&path))
+        } else {
+            ("file", fs::remove_file(&path))
+        };
+        items.push(ResetItem::of_file(format!("{what} {}", path.display()), removed));
     }
     items
 }

@@ -25,17 +25,14 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use weave_base::data_dir::{OUTSIDE, SECRET};
 use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
 
 use crate::config::{IpallocInit, Settings, mesh_options};
-use crate::kube::{SECRET_COPY, random_secret, write_secret};
+use crate::kube::{random_secret, write_secret};
 use crate::store::{Loaded, Store, StoreOp};
-
-/// This file exists in the data directory of a machine outside a cluster. It is not in the store, because it must remain when the
-/// agent restarts as a new peer.
-pub(crate) const OUTSIDE_FILE: &str = "outside-cluster";
 
 const NO_CLUSTER: &str =
     "--outside-cluster needs a cluster to join: run the command that `kubectl weave token` prints";
@@ -88,7 +85,8 @@ pub(super) fn complete(
         remember_outside(settings)?;
         return Ok(false);
     }
-    let path = settings.paths.data_dir.join(SECRET_COPY);
+    let file = SECRET.at(&settings.paths.data_dir);
+    let path = file.path().to_owned();
     let token = settings.identity.join.take();
     settings.kubernetes.outside_cluster |= token.as_ref().is_some_and(|token| token.is_outside);
     let action = decide(token, settings, loaded, path.exists(), has_lost_state)?;
@@ -96,7 +94,8 @@ pub(super) fn complete(
         && universe(loaded).is_none()
         && !Secrets::from_file(&path).is_ok_and(|saved| saved.overlaps(&token.secrets))
     {
-        forget_outside(settings)?;
+        // The machine joins another mesh, and has never reached the earlier one.
+        OUTSIDE.at(&settings.paths.data_dir).remove()?;
     }
     remember_outside(settings)?;
     let founds = matches!(action, Action::Found);
@@ -107,7 +106,7 @@ pub(super) fn complete(
             mesh_options::save(&settings.paths.data_dir, &token)?;
             store.commit(vec![StoreOp::Targets(token.peers.clone())])?;
             if universe(loaded).is_none() || !path.exists() {
-                write(&path, &token.secrets.to_lines())?;
+                write_secret(&file, &token.secrets.to_lines())?;
             } else if !Secrets::from_file(&path)?.overlaps(&token.secrets) {
                 // An old token must not bring back an old secret, and the agent cannot tell which one is newer.
                 let note = other_secret_warning(&path);
@@ -120,7 +119,7 @@ pub(super) fn complete(
         Action::Found => {
             // A stored list of targets, even an empty one, tells the next start that the secret belongs to this store.
             store.commit(vec![StoreOp::Targets(Vec::new())])?;
-            write(&path, &random_secret())?;
+            write_secret(&file, &random_secret())?;
         }
         Action::ConnectToGiven => {}
         Action::Resume => settings.mesh.resume = true,
@@ -135,21 +134,11 @@ pub(super) fn complete(
 
 /// Saves that this machine is outside a cluster, or adds that to the settings if an earlier start has saved it.
 fn remember_outside(settings: &mut Settings) -> Result<()> {
-    let path = settings.paths.data_dir.join(OUTSIDE_FILE);
-    if path.exists() {
+    let file = OUTSIDE.at(&settings.paths.data_dir);
+    if file.exists() {
         settings.kubernetes.outside_cluster = true;
     } else if settings.kubernetes.is_outside() {
-        weave_files::replace(&path, b"", 0o600)
-            .with_context(|| format!("cannot create {}", path.display()))?;
-    }
-    Ok(())
-}
-
-/// Deletes what [`remember_outside`] has saved. The machine joins another mesh, and has never reached the earlier one.
-fn forget_outside(settings: &Settings) -> Result<()> {
-    let path = settings.paths.data_dir.join(OUTSIDE_FILE);
-    if path.exists() {
-        std::fs::remove_file(&path).with_context(|| format!("cannot delete {}", path.display()))?;
+        file.write("")?;
     }
     Ok(())
 }
@@ -216,10 +205,6 @@ fn check_init(init: &IpallocInit, founds: bool) -> Result<()> {
         IpallocInit::Observer => bail!(NO_SECRET),
         IpallocInit::Consensus(_) | IpallocInit::Seed(_) => bail!("--ipalloc-init {init} {FOUNDS_TOGETHER}"),
     }
-}
-
-fn write(path: &Path, secrets: &str) -> Result<()> {
-    write_secret(path, secrets).with_context(|| format!("cannot save the mesh secret in {}", path.display()))
 }
 
 /// Returns the mesh that this node belongs to.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
+use weave_base::data_dir::expire_damage_warnings;
 use weave_base::identity::Identity;
 use weave_base::notes::Notes;
 use weave_cni_server::server::Server;
@@ -109,8 +110,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let has_tun = tunnels.opened.is_ok();
     let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
-    let mut router = derived::router(settings, loaded, founding, has_tun)?;
-    policy_dir::prepare_router(&mut router, folder.is_some(), settings);
+    let router = derived::router(settings, loaded, founding, has_tun)?;
     router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
     let static_status = derived::static_status(settings, &secrets, tunnels.opened.as_ref().err());
     let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, prepared.node);
@@ -135,6 +135,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.spawn_node_sync(settings, node_parts)?;
     wiring.spawn_sockets(settings, prepared.control, inviter.clone(), folder)?;
 
+    wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
     wiring.watch_differences(settings);
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings);
@@ -211,13 +212,14 @@ impl Wiring {
     /// Creates all channels, and the event loop around the router.
     fn new(
         settings: &Settings,
-        router: Router,
+        mut router: Router,
         identity: &Identity,
         static_status: StaticStatus,
         node: NodeNetwork,
     ) -> (Self, Channels) {
         let PathSettings { run_dir, data_dir, .. } = settings.paths.clone();
         let notes = Notes::default();
+        policy_dir::prepare_router(&mut router, settings, &notes);
         let open_names = || NameRegistry::open(&data_dir, settings.dns.dns_domain.clone(), notes.clone());
         let dns_names = (!settings.kubernetes.kubernetes).then(open_names);
         let (node_status, node_reader) = watch::channel(NodeStatus::default());

@@ -3,7 +3,7 @@
 //! While any manifest has an error, the *last good* policies of the whole folder stay in force. They are saved, so that this also
 //! holds after a restart.
 
-use std::io::ErrorKind;
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Result, ensure};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use weave_base::data_dir::{DataFile, FOLDER_POLICIES, json};
 use weave_base::notes::{Notes, Topic};
 
 use super::content::{Content, FiledPolicies, FolderPolicies};
-use super::saved::{self, POLICIES_FILE};
 use super::stamp::{Stamp, stamp};
 use super::summary::first_of;
 use super::writers::Writers;
@@ -32,7 +32,9 @@ type FolderId = (u64, u64, Option<SystemTime>);
 /// The folder, and its last good policies.
 pub(crate) struct Folder {
     path: PathBuf,
-    saved_file: PathBuf,
+    saved_file: DataFile,
+    /// Why that file could not be read, until the status shows it.
+    read_error: Option<io::Error>,
     writers: Writers,
     last_stamp: Result<Stamp, String>,
     /// Whether `content` belongs to `last_stamp`.
@@ -55,12 +57,15 @@ impl Folder {
     /// # Errors
     /// Returns the folder's errors if there are no saved policies. A missing folder is no error if the node never had policies.
     pub(crate) fn open(path: &Path, data_dir: &Path) -> Result<Self> {
-        let (saved_file, mut writers) = (data_dir.join(POLICIES_FILE), Writers::default());
+        let (saved_file, mut writers) = (FOLDER_POLICIES.at(data_dir), Writers::default());
         let last_stamp = stamp(path, &mut writers);
         let content = read(path, &last_stamp);
-        let saved = saved::read::<FiledPolicies>(&saved_file);
-        if let Err(error) = &saved {
-            let is_first_start = error.kind() == ErrorKind::NotFound;
+        let (saved, read_error) = match saved_file.read(json::<FiledPolicies>) {
+            Ok(saved) => (saved, None),
+            Err(error) => (None, Some(error)),
+        };
+        if saved.is_none() {
+            let is_first_start = read_error.is_none();
             let errors =
                 content.as_ref().map_or_else(Vec::clone, |content| content.unreadable(is_first_start));
             ensure!(
@@ -77,6 +82,7 @@ impl Folder {
         let mut folder = Self {
             path: path.to_owned(),
             saved_file,
+            read_error,
             writers,
             last_stamp,
             is_read: true,
@@ -112,13 +118,13 @@ impl Folder {
 
     /// Saves and publishes the policies after each change, and reports the folder's errors. Runs until the agent stops.
     pub(super) async fn watch(mut self, notes: &Notes) -> Result<()> {
+        self.saved_file = self.saved_file.reporting_to(notes);
+        if let Some(error) = self.read_error.take() {
+            self.saved_file.handle_damage(&error);
+        }
         loop {
             if !self.is_saved {
-                let error = saved::write(&self.saved_file, &self.in_force).await.err();
-                self.is_saved = error.is_none();
-                let warning =
-                    error.map(|error| format!("cannot save the last good network policies: {error}"));
-                notes.set(Topic::UnsavedPolicies, warning);
+                self.is_saved = self.saved_file.write_json_async(&self.in_force).await.is_ok();
                 let objects = &self.in_force.objects;
                 if *objects != *self.policies.borrow() {
                     tracing::info!(policies = objects.policies.len(), "read changed network policies");

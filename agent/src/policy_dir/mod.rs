@@ -45,7 +45,6 @@ use weave_router::{NodeSnapshot, Router};
 use self::cluster::{Objects, labelled};
 use self::content::FolderPolicies;
 pub(crate) use self::folder::Folder;
-pub(crate) use self::saved::{LABELS_FILE, POLICIES_FILE, read_listings};
 use crate::event_loop::EventLoopHandle;
 use crate::flow_log::OwnPods;
 

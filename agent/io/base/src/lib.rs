@@ -1,5 +1,6 @@
-//! What all parts of the agent share: tasks, sockets, the peer's key, warnings, metrics, text, time and random bytes.
+//! What all parts of the agent share: tasks, locks, sockets, files, the peer's key, warnings, metrics, text, time and random bytes.
 
+pub mod data_dir;
 pub mod identity;
 pub mod listen;
 pub mod notes;

@@ -36,6 +36,14 @@ impl Notes {
         }
     }
 
+    /// Logs a note, and adds it to the one that the kind already has.
+    pub fn append(&self, kind: ProblemKind, note: String) {
+        tracing::warn!("{note}");
+        self.notes.send_modify(|notes| {
+            notes.entry(kind).and_modify(|earlier| *earlier = format!("{earlier}; {note}")).or_insert(note);
+        });
+    }
+
     /// Like [`Self::set`], but logs nothing. Returns true if the note has changed.
     pub fn show(&self, kind: ProblemKind, note: Option<String>) -> bool {
         self.notes.send_if_modified(|notes| match note {

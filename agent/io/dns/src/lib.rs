@@ -19,7 +19,7 @@ mod zone;
 
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, NameError};
-pub use registry::{DAMAGED_FILE, FILE, NameRegistry};
+pub use registry::NameRegistry;
 pub use server::{Network, Server};
 pub use zone::Zone;
 

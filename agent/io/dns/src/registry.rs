@@ -4,27 +4,24 @@
 //! of the directory, which gossip carries to the other peers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weave_base::sync::lock;
+use weave_base::data_dir::{DNS_NAMES, DataFile, json};
 use weave_base::notes::{Notes, Topic};
+use weave_base::sync::lock;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::NameSelection;
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry, is_valid_name};
 
 use crate::domain::{Domain, NameError};
-
-/// Name of the file in the data directory.
-pub const FILE: &str = "dns-names.json";
-/// The name that the file gets if it cannot be read.
-pub const DAMAGED_FILE: &str = "dns-names.damaged";
 
 /// The minimum interval between two writes. An ADD does not wait for them, and containers that start together share one.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,7 +46,7 @@ pub struct NameRegistry {
     domain: Domain,
     names: watch::Sender<BTreeSet<Registration>>,
     /// Locked during a write, so that an older state cannot replace a newer one.
-    path: Arc<Mutex<PathBuf>>,
+    file: Arc<Mutex<DataFile>>,
     /// The interfaces for which an invalid name was skipped, for the warning in the status.
     invalid: Arc<Mutex<BTreeMap<AttachmentKey, NameError>>>,
     notes: Notes,
@@ -58,21 +55,12 @@ pub struct NameRegistry {
 impl NameRegistry {
     /// Reads the names of the last run. A file that cannot be read is renamed, and the status says so.
     pub fn open(data_dir: &Path, domain: Domain, notes: Notes) -> Self {
-        let path = data_dir.join(FILE);
-        let names = read(&path).unwrap_or_else(|error| {
-            let renamed = data_dir.join(DAMAGED_FILE);
-            let kept = if weave_files::rename(&path, &renamed).is_ok() { &renamed } else { &path };
-            let warning = format!(
-                "the DNS names of the last run are lost, because {} cannot be read: {error}. Add them with `weave dns-add`",
-                kept.display()
-            );
-            notes.set(Topic::UnreadNames, Some(warning));
-            BTreeSet::new()
-        });
+        let file = DNS_NAMES.at(data_dir).reporting_to(&notes);
+        let names = file.load(parse).unwrap_or_default();
         Self {
             domain,
             names: watch::Sender::new(names),
-            path: Arc::new(Mutex::new(path)),
+            file: Arc::new(Mutex::new(file)),
             invalid: Arc::default(),
             notes,
         }
@@ -246,18 +234,14 @@ impl NameRegistry {
     /// # Errors
     /// Returns an error if the file cannot be written. The status shows it, too.
     pub async fn save(&self) -> Result<(), String> {
-        let (names, path) = (self.names.clone(), Arc::clone(&self.path));
+        let (names, file) = (self.names.clone(), Arc::clone(&self.file));
         let write = move || {
-            let path = lock(&path);
-            let text = serde_json::to_vec(&*names.borrow()).map_err(io::Error::from);
-            let written = text.and_then(|text| weave_files::replace(&path, &text, 0o600));
-            written.map_err(|error| {
-                format!("a restart would lose DNS names: cannot write {}: {error}", path.display())
-            })
+            let file = lock(&file);
+            // With a copy, no change of the names waits for the disk.
+            let names = names.borrow().clone();
+            file.write_json(&names).map(drop).map_err(|error| error.to_string())
         };
-        let result = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.to_string()));
-        self.notes.set(Topic::UnsavedNames, result.clone().err());
-        result
+        tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.to_string()))
     }
 
     /// Returns a task that saves the names after each later change, and ends when `shutdown` is true.
@@ -289,11 +273,8 @@ async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
     let _ = shutdown.wait_for(|stops| *stops).await;
 }
 
-fn read(path: &Path) -> io::Result<BTreeSet<Registration>> {
-    let names: BTreeSet<Registration> = match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
-        text => serde_json::from_slice(&text?)?,
-    };
+fn parse(reader: BufReader<File>) -> io::Result<BTreeSet<Registration>> {
+    let names: BTreeSet<Registration> = json(reader)?;
     // Other peers close a link on which an invalid listing arrives.
     if names.len() > MAX_NAMES || !names.iter().all(|one| is_valid_name(&one.name)) {
         return Err(io::Error::other("it has invalid or too many names"));

@@ -156,13 +156,13 @@ fn node_with_a_token_never_founds_and_needs_the_token_once() {
     }
     // After a change of the secret, the node still starts with the old token.
     for (kept, notes) in [("the next\nthe secret\n", 0), ("the next\n", 1)] {
-        std::fs::write(node.folder.path().join(SECRET_COPY), kept).unwrap();
+        std::fs::write(node.folder.path().join(SECRET.name), kept).unwrap();
         let again = node.start(&["--token", &token], Some(founding(1))).unwrap();
         assert_eq!((&*again.secret, again.notes.len()), (kept, notes), "{:?}", again.notes);
-        assert!(again.notes.iter().all(|note| note.contains(SECRET_COPY)), "{:?}", again.notes);
+        assert!(again.notes.iter().all(|note| note.contains(SECRET.name)), "{:?}", again.notes);
     }
     // The note names this remedy for a node that was away during the change.
-    std::fs::remove_file(node.folder.path().join(SECRET_COPY)).unwrap();
+    std::fs::remove_file(node.folder.path().join(SECRET.name)).unwrap();
     assert_eq!(node.start(&["--token", &token], Some(founding(1))).unwrap().secret, "the secret\n");
 }
 

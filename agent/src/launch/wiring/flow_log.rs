@@ -1,11 +1,12 @@
 //! Starts the tasks of the flow log.
 
 use tokio::sync::watch;
+use weave_base::data_dir;
 use weave_base::notes::Topic;
 use weave_ipam::Allocation;
 
 use super::Wiring;
-use crate::flow_log::{self, FlowLogHandle, FlowLogger, LocalEnds, Namer};
+use crate::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
 
 /// The name of the task that saves the log when the agent ends.
 const FLOW_LOG: &str = "the flow log";
@@ -30,8 +31,7 @@ impl Wiring {
 
     /// Removes the flow log of an earlier run. If it stayed, a later run would claim to know the time in between.
     fn remove_flow_log(&self) {
-        let error = flow_log::remove_files(&self.paths.data_dir).err();
-        let warning = error.map(|error| format!("cannot remove the flow log of an earlier run: {error}"));
-        self.notes.set(Topic::UnsavedFlowLog, warning);
+        let error = data_dir::FLOW_LOG.at(&self.paths.data_dir).remove().err();
+        self.notes.set(Topic::UnsavedFlowLog, error.map(|error| error.to_string()));
     }
 }

@@ -6,21 +6,23 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
+use weave_base::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, PEER_LABELS, RESOLUTIONS, json};
+use weave_base::notes::Notes;
 use weave_cni_server::Cni;
 use weave_node::policy::table::PolicyTable;
-use weave_node::policy::{RESOLUTIONS_FILE, SAVED_FILE};
 use weave_proto::peer::labels::NodeLabels;
 use weave_router::Router;
 
 use super::Wiring;
 use crate::config::Settings;
 use crate::launch::adapters::{AllocatorAdapter, NodeAdapter};
-use crate::policy_dir::{Folder, LABELS_FILE, POLICIES_FILE, PolicyDir, UpdateRequests, read_listings};
+use crate::policy_dir::{Folder, PolicyDir, UpdateRequests};
 
 /// Gives the router the labels that an agent starts with.
-pub(super) fn prepare_router(router: &mut Router, has_policy_dir: bool, settings: &Settings) {
-    if has_policy_dir {
-        router.restore_labels(read_listings(&settings.paths.data_dir), Instant::now());
+pub(super) fn prepare_router(router: &mut Router, settings: &Settings, notes: &Notes) {
+    if settings.policies.policy_dir.is_some() {
+        let file = PEER_LABELS.at(&settings.paths.data_dir).reporting_to(notes);
+        router.restore_labels(file.load(json::<Vec<_>>).unwrap_or_default(), Instant::now());
     } else {
         // This replaces the labels that peers may have from an earlier run with a folder.
         let tcp_port = settings.tcp.tcp_port.map(NonZeroU16::get);
@@ -30,12 +32,12 @@ pub(super) fn prepare_router(router: &mut Router, has_policy_dir: bool, settings
 
 /// Removes the rules and the files of an earlier run that had a folder of policies.
 pub(super) fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
-    if data_dir.join(POLICIES_FILE).exists() {
+    if FOLDER_POLICIES.at(data_dir).exists() {
         tracing::info!("network policies are no longer enforced, because --policy-dir is not set");
         let failed = "cannot remove the network policies of the last run";
         PolicyTable::open().and_then(|mut table| table.remove()).context(failed)?;
-        for file in [SAVED_FILE, RESOLUTIONS_FILE, LABELS_FILE, POLICIES_FILE] {
-            weave_files::remove(&data_dir.join(file)).context(failed)?;
+        for file in [ENFORCED_POLICIES, RESOLUTIONS, PEER_LABELS, FOLDER_POLICIES] {
+            file.at(data_dir).remove()?;
         }
     }
     Ok(())

@@ -50,7 +50,7 @@ impl Lab {
     }
 
     fn restart(&mut self, saved: &impl serde::Serialize) {
-        fs::write(&self.folder.saved_file, serde_json::to_vec(saved).unwrap()).unwrap();
+        fs::write(self.folder.saved_file.path(), serde_json::to_vec(saved).unwrap()).unwrap();
         self.folder = Folder::open(&self.folder.path, self.data.path()).unwrap();
     }
 
@@ -151,7 +151,7 @@ fn missing_folder_keeps_policies_that_were_saved_without_files() {
     lab.restart(&without_files);
     assert_eq!(lab.after(60), "ab");
     lab.assert_warning("is missing, so the last good network policies stay in force");
-    fs::write(&lab.folder.saved_file, "damaged").unwrap();
+    fs::write(lab.folder.saved_file.path(), "damaged").unwrap();
     assert!(Folder::open(&lab.folder.path, lab.data.path()).is_err());
     lab.write("c.yaml", &policy("c"));
     assert_eq!((&*lab.after(6), lab.folder.warning()), ("c", None));

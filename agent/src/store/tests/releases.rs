@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use weave_base::data_dir::{self, DNS_NAMES, ENFORCED_POLICIES, SECRET};
 use weave_base::identity::Identity;
 use weave_base::notes::Notes;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_ipam::{Config, Ipam, Mode};
 use weave_lab::releases::{self, assert_contains};
-use weave_node::policy;
 use weave_peer::{JoinToken, Secrets};
+use weave_policy::ClusterState;
 use weave_proto::local::cni::{PENDING_DELS, PendingDel};
 use weave_proto::local::status::IpamStatus;
 
 use super::*;
-use crate::{flow_log, kube, launch, policy_dir};
 
 /// The release whose stores have the unsigned ring.
 const UNSIGNED_RING: &str = "43ffc2c";
@@ -97,23 +97,21 @@ fn released_stores_open_with_identity_ring_and_pods() {
 
 #[tokio::test]
 async fn released_files_next_to_the_store_are_read_whole() {
+    let empty = [data_dir::HIDDEN, data_dir::OUTSIDE];
+    let tested_elsewhere =
+        [data_dir::RESOLUTIONS, data_dir::FOLDER_POLICIES, data_dir::PEER_LABELS, data_dir::FLOW_LOG];
     for Golden { dir, .. } in unpack(|_| true) {
         let attachments: Vec<_> =
             AttachmentFiles::new(dir.path()).list().iter().map(|attachment| json!(attachment)).collect();
         for path in files_below(dir.path()) {
             let read = match path.strip_prefix(&dir).unwrap().to_str().unwrap() {
-                FILE_NAME | "report.json" | launch::HIDDEN_FILE | launch::OUTSIDE_FILE => continue,
-                // The modules that read these files test them.
-                policy::RESOLUTIONS_FILE
-                | policy_dir::POLICIES_FILE
-                | policy_dir::LABELS_FILE
-                | "roster.json" => continue,
-                name if name.starts_with(flow_log::DIRECTORY) => continue,
-                kube::SECRET_COPY => {
+                FILE_NAME | "report.json" | "roster.json" => continue,
+                name if empty.iter().chain(&tested_elsewhere).any(|file| file.name == name) => continue,
+                name if name == SECRET.name => {
                     Secrets::from_file(&path).unwrap();
                     continue;
                 }
-                weave_dns::FILE => {
+                name if name == DNS_NAMES.name => {
                     let stored = read_json(&path);
                     let names =
                         NameRegistry::open(dir.path(), "weave.local".parse().unwrap(), Notes::default());
@@ -121,7 +119,9 @@ async fn released_files_next_to_the_store_are_read_whole() {
                     assert_contains(&read_json(&path), &stored);
                     continue;
                 }
-                policy::SAVED_FILE => json!(policy::read_saved(&path).unwrap()),
+                name if name == ENFORCED_POLICIES.name => {
+                    json!(ENFORCED_POLICIES.at(dir.path()).load(data_dir::json::<ClusterState>).unwrap())
+                }
                 name if name.starts_with(PENDING_DELS) => {
                     json!(serde_json::from_value::<PendingDel>(read_json(&path)).unwrap())
                 }

@@ -113,6 +113,42 @@ fn agent_starts_on_a_read_only_disk_with_its_state() {
 }
 
 #[test]
+fn status_names_damaged_files_and_reset_removes_all_files() {
+    const FILES: [&str; 6] = [
+        "dns-names.json",
+        "expected-options.json",
+        "ipv6-ranges",
+        "network-policies.json",
+        "peer-labels.json",
+        "policy-dir.json",
+    ];
+    run_in_lab(|lab| {
+        let host = lab.host("one")?;
+        let policies = host.folder().join("policies");
+        std::fs::create_dir(&policies)?;
+        std::fs::create_dir_all(host.data_dir())?;
+        for name in FILES {
+            std::fs::write(host.data_dir().join(name), "damaged")?;
+        }
+        host.launch(&AgentOptions::founder(1, &[]).flag(&format!("--policy-dir={}", policies.display())))?;
+        host.wait_ready()?;
+        FILES.iter().try_for_each(|name| wait_status(&host, name))?;
+        eventually(TIMEOUT, "the damaged files are replaced", || {
+            for name in FILES {
+                ensure!(
+                    std::fs::read(host.data_dir().join(name)).unwrap_or_default() != b"damaged",
+                    "{name}"
+                );
+            }
+            Ok(())
+        })?;
+        let output = host.reset()?;
+        ensure!(!host.data_dir().exists(), "{output}");
+        Ok(())
+    });
+}
+
+#[test]
 fn reset_of_a_stopped_node_says_how_to_free_its_addresses() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["stays", "leaves"])?;

@@ -108,6 +108,8 @@ kinds! {
         PolicyFiles: Warning,
         /// The policies of the folder cannot be saved.
         UnsavedPolicies: Warning,
+        /// The policies that this node enforces cannot be saved.
+        UnsavedEnforcedPolicies: Warning,
         /// The labels of other nodes' containers cannot be saved.
         UnsavedLabels: Warning,
         /// Other peers enforce other policies.
@@ -243,6 +245,8 @@ kinds! {
         ApiServer: Warning,
         /// A machine outside the cluster would lose its addresses while it is offline.
         OutsideMachines: Warning,
+        /// Files of the data directory could not be read, and the agent fills them again.
+        DamagedFiles: Warning,
         /// A NetworkPolicy has an unusable field.
         NetworkPolicies: Warning,
         /// A ClusterNetworkPolicy has an unusable field.

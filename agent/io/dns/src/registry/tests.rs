@@ -49,7 +49,7 @@ fn file_of_this_version_stays_readable() {
     let dir = tempfile::tempdir().unwrap();
     let text = r#"[{"name":"web","address":"10.32.0.9","attachment":{"container":"0123456789abcdef","interface":"eth0"}},
         {"name":"printer","address":"fd00::1","attachment":null}]"#;
-    std::fs::write(dir.path().join(FILE), text).unwrap();
+    std::fs::write(dir.path().join(DNS_NAMES.name), text).unwrap();
     let entries = open(dir.path(), &Notes::default()).entries();
     assert_eq!(entries.iter().map(|it| it.container.as_str()).collect::<Vec<_>>(), ["", "0123456789ab"]);
 }
@@ -58,7 +58,7 @@ fn file_of_this_version_stays_readable() {
 fn damaged_file_is_kept_and_named() {
     for text in ["[{", r#"[{"name":"No Name","address":"10.0.0.1","attachment":null}]"#] {
         let (dir, notes) = (tempfile::tempdir().unwrap(), Notes::default());
-        std::fs::write(dir.path().join(FILE), text).unwrap();
+        std::fs::write(dir.path().join(DNS_NAMES.name), text).unwrap();
         assert_eq!(open(dir.path(), &notes).entries(), []);
         assert!(notes.has(Topic::UnreadNames));
         assert_eq!(std::fs::read_to_string(dir.path().join("dns-names.damaged")).unwrap(), text);

@@ -17,11 +17,13 @@ mod shared;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weave_base::data_dir::{DataFile, RESOLUTIONS};
+use weave_base::notes::Notes;
 use weave_base::sync::lock;
 use weave_base::time::unix_time;
 use weave_policy::{
@@ -30,7 +32,6 @@ use weave_policy::{
 };
 use weave_proto::local::cni::PodPort;
 
-pub use self::journal::FILE;
 use self::reader::Reader;
 use self::shared::Shared;
 use super::table::{Denial, PolicyTable};
@@ -57,7 +58,7 @@ pub struct DomainOptions {
 pub(super) struct Domains {
     options: DomainOptions,
     shared: Shared,
-    journal_path: PathBuf,
+    journal_file: DataFile,
     /// Runs while a policy with domain names applies to a pod of this node.
     reader: Option<Reader>,
     /// Why the reader is needed but does not run.
@@ -69,16 +70,16 @@ pub(super) struct Domains {
 
 impl Domains {
     /// Starts with the resolutions that the last run has left in `data_dir`.
-    pub(super) fn new(data_dir: &Path, table: Arc<Mutex<PolicyTable>>) -> Self {
-        let journal_path = data_dir.join(FILE);
-        let resolutions = Resolutions::restore(journal::read(&journal_path), unix_time());
+    pub(super) fn new(data_dir: &Path, notes: &Notes, table: Arc<Mutex<PolicyTable>>) -> Self {
+        let journal_file = RESOLUTIONS.at(data_dir).reporting_to(notes);
+        let resolutions = Resolutions::restore(journal::read(&journal_file), unix_time());
         let shared =
             Shared { table, resolutions: Arc::new(Mutex::new(resolutions)), last_error: Arc::default() };
         let options = DomainOptions::default();
         Self {
             options,
             shared,
-            journal_path,
+            journal_file,
             reader: None,
             start_error: None,
             unanswered_pod: None,
@@ -121,7 +122,7 @@ impl Domains {
         if ruleset.domain_sets.is_empty() {
             (self.reader, self.start_error) = (None, None);
         } else if self.reader.is_none() && self.start_error.is_none() {
-            match Reader::start(self.shared.clone(), &self.journal_path, self.options.min_ttl) {
+            match Reader::start(self.shared.clone(), &self.journal_file, self.options.min_ttl) {
                 Ok(reader) => self.reader = Some(reader),
                 Err(error) => self.start_error = Some(error.to_string()),
             }

@@ -25,8 +25,8 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use weave_base::sync::lock;
 use weave_base::notes::{Notes, Topic};
+use weave_base::sync::lock;
 use weave_kernel::Netlink;
 use weave_policy::{
     Change, ClusterState, Compiler, DomainName, ObjectName, Packet, Resolution, Resolutions, Update, ipv4,
@@ -261,7 +261,8 @@ impl PolicyEngine {
     /// Returns an error if there is no access to the kernel's rules.
     pub fn new(data_dir: &Path, names: &'static Names, inputs: Inputs) -> io::Result<(Self, PolicyHandle)> {
         let (sender, requests) = mpsc::channel(MAX_BATCH);
-        let (saved, cluster) = SavedState::open(data_dir);
+        let notes = inputs.notes.clone();
+        let (saved, cluster) = SavedState::open(data_dir, &notes);
         // Kubernetes would never replace the ranges that a run with a folder of policies has saved.
         let cluster = cluster.map(|saved| ClusterState { container_ranges: None, ..saved });
         let now = Instant::now();
@@ -274,7 +275,7 @@ impl PolicyEngine {
             startup: Startup::new(cluster.is_some(), has_earlier_rules, now),
             compiler: Compiler::new(cluster.unwrap_or_default()).with_names(names),
             table_watch,
-            domains: Domains::new(data_dir, Arc::clone(&table)),
+            domains: Domains::new(data_dir, &notes, Arc::clone(&table)),
             tracking: Netlink::open_netfilter().map_err(io::Error::other)?,
             table,
             saved,
@@ -526,7 +527,6 @@ impl PolicyEngine {
         }
         self.enforcement.has_ipvs =
             !self.compiler.cluster().policies.is_empty() && own::has_device(IPVS_DEVICE);
-        self.enforcement.save_error = self.saved.last_error();
         notes.set(Topic::DomainNames, self.domains.warning(&self.compiler));
         notes.set(Topic::PolicyEnforcement, self.enforcement.warning(now));
         let ipv6 = self.compiler.ruleset().ipv6;

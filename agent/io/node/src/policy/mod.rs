@@ -16,8 +16,7 @@ mod warnings;
 
 pub use containers::ContainerNames;
 pub use denials::denied_by;
-pub use domains::{DomainOptions, FILE as RESOLUTIONS_FILE};
+pub use domains::DomainOptions;
 pub use engine::{Inputs, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
-pub use saved::{FILE as SAVED_FILE, read as read_saved};
 pub use warnings::IPVS_PROBLEM;

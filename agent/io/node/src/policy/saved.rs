@@ -1,16 +1,15 @@
 //! Keeps the last known policies on the disk, so that they are in force after a reboot without the API server.
 
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Seek};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weave_base::data_dir::{DataFile, ENFORCED_POLICIES, json};
+use weave_base::notes::Notes;
 use weave_base::sync::lock;
 use weave_policy::{ClusterState, Snapshot};
-
 
 /// How long a change of a policy may wait, so that many changes cause one write.
 const POLICY_DELAY: Duration = Duration::from_secs(1);
@@ -21,12 +20,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time until the next attempt while a write is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Name of the file in the data directory.
-pub const FILE: &str = "network-policies.json";
-
 /// Bytes that are written per second on average. In a large cluster, the file has several megabytes, and pods change all the
 /// time.
-const BYTES_PER_SECOND: usize = 50_000;
+const BYTES_PER_SECOND: u64 = 50_000;
 
 /// The file, and whether it is up to date.
 #[derive(Debug)]
@@ -40,35 +36,28 @@ pub(super) struct SavedState {
 /// The part that the writing thread shares.
 #[derive(Debug)]
 struct SavedFile {
-    path: PathBuf,
+    file: DataFile,
     /// The state to write, until a thread takes it.
     newest: Mutex<Option<Snapshot>>,
     /// Locked during a write.
     writing: Mutex<()>,
     /// The length of the last written state in bytes.
-    len: AtomicUsize,
-    /// Why the last write has failed.
-    last_error: Mutex<Option<String>>,
+    len: AtomicU64,
+    /// Whether the last write has failed.
+    has_failed: AtomicBool,
 }
 
 impl SavedState {
     /// Opens the file in the data directory, and returns what it has. `None` if there is no usable file.
-    pub(super) fn open(data_dir: &Path) -> (Self, Option<ClusterState>) {
-        let path = data_dir.join(FILE);
-        let cluster = match read(&path) {
-            Ok(cluster) => Some(cluster),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "cannot read the last known network policies");
-                None
-            }
-        };
+    pub(super) fn open(data_dir: &Path, notes: &Notes) -> (Self, Option<ClusterState>) {
+        let file = ENFORCED_POLICIES.at(data_dir).reporting_to(notes);
+        let cluster = file.load(json);
         let file = SavedFile {
-            path,
+            file,
             newest: Mutex::default(),
             writing: Mutex::default(),
-            len: AtomicUsize::new(0),
-            last_error: Mutex::default(),
+            len: AtomicU64::new(0),
+            has_failed: AtomicBool::new(false),
         };
         (Self { file: Arc::new(file), due: None, last_write: Instant::now() }, cluster)
     }
@@ -77,7 +66,7 @@ impl SavedState {
     pub(super) fn mark_changed(&mut self, has_new_policies: bool) {
         // This pause after a write limits the average rate to `BYTES_PER_SECOND`. A changed policy waits only a tenth of the
         // pause.
-        let pause = Duration::from_secs((self.file.len.load(Ordering::Relaxed) / BYTES_PER_SECOND) as u64);
+        let pause = Duration::from_secs(self.file.len.load(Ordering::Relaxed) / BYTES_PER_SECOND);
         let next = if has_new_policies {
             (self.last_write + pause / 10).max(Instant::now() + POLICY_DELAY)
         } else {
@@ -88,12 +77,9 @@ impl SavedState {
 
     /// Returns when [`Self::write`] should be called.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.due.or_else(|| self.last_error().map(|_| self.last_write + RETRY_INTERVAL))
-    }
-
-    /// Returns why the last write has failed.
-    pub(super) fn last_error(&self) -> Option<String> {
-        lock(&self.file.last_error).clone()
+        self.due.or_else(|| {
+            self.file.has_failed.load(Ordering::Relaxed).then(|| self.last_write + RETRY_INTERVAL)
+        })
     }
 
     /// Writes the state in another thread, because ADDs wait for the caller. Ten thousand pods take 50 ms, and a slow disk
@@ -125,24 +111,12 @@ impl SavedFile {
     fn write_newest(&self) {
         let _writing = lock(&self.writing);
         let Some(cluster) = lock(&self.newest).take() else { return };
-        // The text is larger than the state, so it is never in memory as a whole.
-        let written = weave_files::replace_with(&self.path, 0o600, |file| {
-            let mut writer = BufWriter::new(file);
-            serde_json::to_writer(&mut writer, &cluster)?;
-            let len = writer.into_inner()?.stream_position()?;
-            self.len.store(usize::try_from(len).unwrap_or_default(), Ordering::Relaxed);
-            Ok(())
-        });
-        if let Err(error) = &written {
-            tracing::warn!(%error, path = %self.path.display(), "cannot save the network policies");
+        let written = self.file.write_json(&cluster);
+        self.has_failed.store(written.is_err(), Ordering::Relaxed);
+        if let Ok(len) = written {
+            self.len.store(len, Ordering::Relaxed);
         }
-        *lock(&self.last_error) = written.err().map(|error| format!("{}: {error}", self.path.display()));
     }
-}
-
-/// Reads the file.
-pub fn read(path: &Path) -> io::Result<ClusterState> {
-    Ok(serde_json::from_reader(BufReader::new(File::open(path)?))?)
 }
 
 #[cfg(test)]
@@ -154,7 +128,7 @@ mod tests {
     #[test]
     fn state_is_the_same_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let (saved, found) = SavedState::open(dir.path());
+        let (saved, found) = SavedState::open(dir.path(), &Notes::default());
         assert_eq!(found, None);
         let object = serde_json::from_str(
             r#"{"metadata": {"namespace": "x", "name": "p"}, "spec": {"podSelector": {}, "ingress": [
@@ -165,15 +139,15 @@ mod tests {
             ClusterState { policies: [(policy.object_name(), policy)].into(), ..cluster_with_pod("a") };
         *lock(&saved.file.newest) = Some((&cluster).into());
         saved.file.write_newest();
-        assert_eq!(SavedState::open(dir.path()).1, Some(cluster));
-        std::fs::write(dir.path().join(FILE), "{").unwrap();
-        assert_eq!(SavedState::open(dir.path()).1, None);
+        assert_eq!(SavedState::open(dir.path(), &Notes::default()).1, Some(cluster));
+        std::fs::write(dir.path().join(ENFORCED_POLICIES.name), "{").unwrap();
+        assert_eq!(SavedState::open(dir.path(), &Notes::default()).1, None);
     }
 
     #[test]
     fn failed_write_is_repeated() {
         let dir = tempfile::tempdir().unwrap();
-        let (saved, _) = SavedState::open(&dir.path().join("missing"));
+        let (saved, _) = SavedState::open(&dir.path().join("missing"), &Notes::default());
         assert_eq!(saved.due(), None);
         *lock(&saved.file.newest) = Some((&cluster_with_pod("a")).into());
         saved.file.write_newest();
@@ -183,14 +157,14 @@ mod tests {
     #[test]
     fn slow_disk_delays_no_caller_and_the_newest_state_is_written() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut saved, _) = SavedState::open(dir.path());
+        let (mut saved, _) = SavedState::open(dir.path(), &Notes::default());
         let file = Arc::clone(&saved.file);
         let slow_write = lock(&file.writing);
         *lock(&file.newest) = Some((&cluster_with_pod("a")).into());
         saved.write(|| panic!("a second copy of the state is made"));
         drop(slow_write);
         saved.finish(|| (&cluster_with_pod("c")).into());
-        assert_eq!(SavedState::open(dir.path()).1, Some(cluster_with_pod("c")));
+        assert_eq!(SavedState::open(dir.path(), &Notes::default()).1, Some(cluster_with_pod("c")));
     }
 
     fn cluster_with_pod(name: &str) -> ClusterState {

@@ -29,8 +29,6 @@ pub(super) struct Enforcement {
     pub(super) has_ipvs: bool,
     /// When the rules were last restored after a change by another program.
     pub(super) restored: Option<Instant>,
-    /// Why the last known policies are not on the disk.
-    pub(super) save_error: Option<String>,
     /// Why connections that the policies forbid continue.
     pub(super) cut_error: Option<String>,
 }
@@ -48,14 +46,11 @@ impl Enforcement {
              the rules are restored: remove `flush ruleset` from the host's firewall configuration"
                 .to_owned()
         });
-        let unsaved = self.save_error.as_ref().map(|error| {
-            format!("cannot save the network policies, so outdated ones count after a reboot: {error}")
-        });
         let uncut = self
             .cut_error
             .as_ref()
             .map(|error| format!("cannot stop existing connections that network policies forbid: {error}"));
-        let found: Vec<_> = [ipvs, restored, unsaved, uncut].into_iter().flatten().collect();
+        let found: Vec<_> = [ipvs, restored, uncut].into_iter().flatten().collect();
         (!found.is_empty()).then(|| found.join("; "))
     }
 }

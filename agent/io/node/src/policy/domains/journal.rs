@@ -3,47 +3,39 @@
 //! A restarted agent needs them to tell which running connections the policies allow. A line is written before the pod gets its
 //! answer, so a killed agent loses none. The file need not survive a power cut, because no pod does.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::io::{self, BufRead};
 
+use weave_base::data_dir::DataFile;
 use weave_policy::Resolution;
 
-/// The file's name in the data directory.
-pub const FILE: &str = "domain-addresses.jsonl";
-
-/// Only root may see which names pods have resolved.
-const MODE: u32 = 0o600;
 /// The file is not rewritten for fewer obsolete lines than this.
 const MIN_OBSOLETE_LINES: usize = 10_000;
 
 /// Returns the resolutions in a file. Skips damaged lines, such as one that a full disk has cut short.
-pub(super) fn read(path: &Path) -> impl Iterator<Item = Resolution> + use<> {
-    lines(path).filter_map(|line| serde_json::from_slice(&line).ok())
+pub(super) fn read(file: &DataFile) -> impl Iterator<Item = Resolution> + use<> {
+    file.load(Ok).into_iter().flat_map(lines).filter_map(|line| serde_json::from_slice(&line).ok())
 }
 
-fn lines(path: &Path) -> impl Iterator<Item = Vec<u8>> + use<> {
-    let file = File::open(path).into_iter();
-    file.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok))
+fn lines(reader: impl BufRead) -> impl Iterator<Item = Vec<u8>> {
+    reader.split(b'\n').map_while(Result::ok)
 }
 
 /// Writes the file.
 #[derive(Debug)]
 pub(super) struct Journal {
-    path: PathBuf,
+    file: DataFile,
     lines: usize,
 }
 
 impl Journal {
-    pub(super) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), lines: lines(path).count() }
+    pub(super) fn new(file: &DataFile) -> Self {
+        let reader = file.read(Ok).ok().flatten();
+        Self { file: file.clone(), lines: reader.into_iter().flat_map(lines).count() }
     }
 
     pub(super) fn append(&mut self, resolutions: &[Resolution]) -> io::Result<()> {
         self.lines += resolutions.len();
-        let mut file = OpenOptions::new().create(true).append(true).mode(MODE).open(&self.path)?;
-        file.write_all(&encode(resolutions)?)
+        self.file.append(&encode(resolutions)?)
     }
 
     /// Returns whether most lines are obsolete, if this number of resolutions exists.
@@ -54,7 +46,7 @@ impl Journal {
     pub(super) fn rewrite(&mut self, resolutions: &[Resolution]) -> io::Result<()> {
         // After a failure, the next attempt waits until the file has grown again.
         self.lines = resolutions.len();
-        weave_files::replace(&self.path, &encode(resolutions)?, MODE)
+        self.file.write(encode(resolutions)?)
     }
 }
 
@@ -70,6 +62,7 @@ fn encode(resolutions: &[Resolution]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use weave_base::data_dir::RESOLUTIONS;
     use weave_lab::releases::{assert_contains, stored_texts};
 
     use super::*;
@@ -77,7 +70,7 @@ mod tests {
     #[test]
     fn damaged_line_costs_no_other() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
+        let file = RESOLUTIONS.at(dir.path());
         let resolution = |expires| Resolution {
             pod: [10, 32, 0, 2].into(),
             device: "veth".into(),
@@ -85,23 +78,24 @@ mod tests {
             address: [192, 0, 2, 1].into(),
             expires,
         };
-        let mut journal = Journal::new(&path);
+        let mut journal = Journal::new(&file);
         journal.append(&[resolution(1), resolution(2)]).unwrap();
-        let written = std::fs::read(&path).unwrap();
-        std::fs::write(&path, &written[..written.len() - 5]).unwrap();
+        let written = std::fs::read(file.path()).unwrap();
+        std::fs::write(file.path(), &written[..written.len() - 5]).unwrap();
         journal.append(&[resolution(3)]).unwrap();
-        assert_eq!(read(&path).collect::<Vec<_>>(), [resolution(1), resolution(3)]);
+        assert_eq!(read(&file).collect::<Vec<_>>(), [resolution(1), resolution(3)]);
         journal.rewrite(&[resolution(4)]).unwrap();
-        assert_eq!(read(&path).collect::<Vec<_>>(), [resolution(4)]);
+        assert_eq!(read(&file).collect::<Vec<_>>(), [resolution(4)]);
     }
 
     #[test]
     fn released_journals_are_read_whole() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        for text in stored_texts(FILE) {
-            std::fs::write(&file, &text).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = RESOLUTIONS.at(dir.path());
+        for text in stored_texts(RESOLUTIONS.name) {
+            std::fs::write(file.path(), &text).unwrap();
             let stored = text.trim().lines().map(|line| line.parse::<serde_json::Value>().unwrap());
-            assert_contains(&serde_json::json!(Vec::from_iter(read(file.path()))), &stored.collect());
+            assert_contains(&serde_json::json!(Vec::from_iter(read(&file))), &stored.collect());
         }
     }
 }

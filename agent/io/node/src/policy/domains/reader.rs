@@ -5,12 +5,12 @@
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use weave_base::data_dir::DataFile;
 use weave_base::sync::lock;
 use weave_base::time::unix_time;
 use weave_kernel::Netlink;
@@ -45,9 +45,9 @@ struct Sockets {
 impl Reader {
     /// # Errors
     /// Returns an error if the kernel cannot queue packets, or another program reads the queue.
-    pub(super) fn start(shared: Shared, journal_path: &Path, min_ttl: u32) -> io::Result<Self> {
+    pub(super) fn start(shared: Shared, journal_file: &DataFile, min_ttl: u32) -> io::Result<Self> {
         let sockets = Arc::new(Sockets::open()?);
-        let journal = Journal::new(journal_path);
+        let journal = Journal::new(journal_file);
         let worker =
             Worker { sockets: Arc::clone(&sockets), shared, journal, lookups: Lookups::default(), min_ttl };
         let thread = std::thread::Builder::new().name("dns-reader".to_owned()).spawn(|| worker.run())?;
@@ -132,7 +132,7 @@ impl Worker {
     fn learn(&mut self, answer: &DnsAnswer) {
         let learned = lock(&self.shared.resolutions).learn(answer, self.min_ttl, unix_time());
         if !learned.is_empty() {
-            self.shared.report("cannot save resolved addresses", self.journal.append(&learned));
+            self.shared.report("a restart would close addresses", self.journal.append(&learned));
             self.shared.report("cannot open resolved addresses", self.shared.open(learned));
         }
     }
@@ -144,7 +144,7 @@ impl Worker {
         if self.journal.needs_rewrite(resolutions.count()) {
             let all: Vec<_> = resolutions.all().collect();
             drop(resolutions);
-            self.shared.report("cannot save resolved addresses", self.journal.rewrite(&all));
+            self.shared.report("a restart would close addresses", self.journal.rewrite(&all));
         }
     }
 }

@@ -1,0 +1,220 @@
+//! Keeps the files that are next to the store in the data directory. They remain when the agent restarts as a new peer.
+//!
+//! Each file is an entry of one table, and [`DataFile`] treats all alike. A missing file is no error. A write replaces the file in
+//! one step, and only its owner can read it. An error names the content and the path. The module that uses a file decides what is
+//! in it, and when to write it.
+
+mod kinds;
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read as _, Seek as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use weave_proto::local::cni::PENDING_DELS;
+
+pub use self::kinds::*;
+use crate::notes::{Notes, ProblemKind};
+
+const MODE: u32 = 0o600;
+/// How long the status names an unreadable file that needs nothing from the operator.
+const DAMAGE_WARNING_LIFETIME: Duration = Duration::from_secs(3600);
+
+impl FileKind {
+    /// Returns this file in a data directory.
+    pub fn at(&'static self, data_dir: &Path) -> DataFile {
+        DataFile { kind: self, path: data_dir.join(self.name), notes: Notes::default() }
+    }
+}
+
+/// A file in the data directory.
+#[derive(Debug, Clone)]
+pub struct DataFile {
+    kind: &'static FileKind,
+    path: PathBuf,
+    notes: Notes,
+}
+
+impl DataFile {
+    /// Makes the status show this file's warnings.
+    #[must_use]
+    pub fn reporting_to(self, notes: &Notes) -> Self {
+        Self { notes: notes.clone(), ..self }
+    }
+
+    /// Returns the path, including the data directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns whether the file exists, even if it is damaged.
+    pub fn exists(&self) -> bool {
+        self.path.exists()
+    }
+
+    /// Returns the parsed content, or `None` if there is no file. Changes nothing.
+    ///
+    /// # Errors
+    /// Returns an error if the file is unreadable, is damaged, or has the format of another version.
+    pub fn read<T>(&self, parse: impl FnOnce(BufReader<File>) -> io::Result<T>) -> io::Result<Option<T>> {
+        let parsed = File::open(&self.path).and_then(|file| {
+            let (mut reader, mut header) = (BufReader::new(file), Vec::new());
+            reader.by_ref().take(self.kind.header.len() as u64).read_to_end(&mut header)?;
+            if header != self.kind.header.as_bytes() {
+                return Err(io::Error::other("it is damaged, or has the format of another version"));
+            }
+            parse(reader)
+        });
+        match parsed {
+            Ok(content) => Ok(Some(content)),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            Err(error) => Err(self.describe("read", &error)),
+        }
+    }
+
+    /// Like [`Self::read`], for a file without which the agent can run. Passes an error to [`Self::handle_damage`].
+    pub fn load<T>(&self, parse: impl FnOnce(BufReader<File>) -> io::Result<T>) -> Option<T> {
+        self.read(parse).inspect_err(|error| self.handle_damage(error)).ok().flatten()
+    }
+
+    /// Shows an error of [`Self::read`] in the status. Renames the file if its content has no other source.
+    pub fn handle_damage(&self, error: &io::Error) {
+        let kept = match self.damaged_path() {
+            Some(new) if weave_files::rename(&self.path, &new).is_ok() => {
+                format!(" (the file is kept as {})", new.display())
+            }
+            Some(_) | None => String::new(),
+        };
+        self.notes.append(self.kind.unread, format!("{error}{kept}; {}", self.kind.loss));
+    }
+
+    /// Replaces the file with what `encode` writes, and returns its length in bytes. Sets or ends the warning of a failed write.
+    ///
+    /// # Errors
+    /// Returns an error if `encode` fails or the disk cannot be written. The old file is unchanged then.
+    pub fn write_with(
+        &self,
+        encode: impl FnOnce(&mut BufWriter<&mut File>) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        let mut length = 0;
+        let written = self.create_folder().and_then(|()| {
+            weave_files::replace_with(&self.path, MODE, |file| {
+                let mut writer = BufWriter::new(file);
+                writer.write_all(self.kind.header.as_bytes())?;
+                encode(&mut writer)?;
+                length = writer.into_inner()?.stream_position()?;
+                Ok(())
+            })
+        });
+        self.report_write(written).map(|()| length)
+    }
+
+    /// Like [`Self::write_with`], for content that is in memory.
+    pub fn write(&self, content: impl AsRef<[u8]>) -> io::Result<()> {
+        self.write_with(|writer| writer.write_all(content.as_ref())).map(drop)
+    }
+
+    /// Like [`Self::write_with`], for JSON. The text is never in memory as a whole.
+    pub fn write_json(&self, content: &impl Serialize) -> io::Result<u64> {
+        self.write_with(|writer| Ok(serde_json::to_writer(writer, content)?))
+    }
+
+    /// Like [`Self::write_json`], but another thread waits for the disk.
+    pub async fn write_json_async(&self, content: &(impl Serialize + Sync)) -> io::Result<u64> {
+        let (file, text) = (self.clone(), serde_json::to_vec(content));
+        tokio::task::spawn_blocking(move || file.write_with(|writer| writer.write_all(&text?))).await?
+    }
+
+    /// Adds to a file that has no header, and does not wait for the disk. After an error, a part may have been added.
+    pub fn append(&self, content: &[u8]) -> io::Result<()> {
+        let file = File::options().create(true).append(true).mode(MODE).open(&self.path);
+        self.report_write(file.and_then(|mut file| file.write_all(content)))
+    }
+
+    /// Removes the file if it exists, and its folder if it has its own.
+    pub fn remove(&self) -> io::Result<()> {
+        let removed = match self.own_folder() {
+            Some(folder) if folder.exists() => fs::remove_dir_all(folder),
+            None if self.exists() => weave_files::remove(&self.path),
+            // A read-only disk refuses to remove even a missing file.
+            Some(_) | None => Ok(()),
+        };
+        removed.map_err(|error| self.describe("remove", &error))
+    }
+
+    fn own_folder(&self) -> Option<&Path> {
+        self.path.parent().filter(|_| self.kind.name.contains('/'))
+    }
+
+    fn create_folder(&self) -> io::Result<()> {
+        let missing = self.own_folder().filter(|folder| !folder.is_dir());
+        missing.map_or(Ok(()), |folder| DirBuilder::new().mode(0o700).create(folder))
+    }
+
+    fn damaged_path(&self) -> Option<PathBuf> {
+        self.kind.damaged_name.map(|name| self.path.with_file_name(name))
+    }
+
+    fn report_write(&self, written: io::Result<()>) -> io::Result<()> {
+        let written = written.map_err(|error| self.describe("save", &error));
+        if let Some(problem) = self.kind.unsaved {
+            let warning =
+                |error| format!("{error}; free or repair the disk, or a restart loses the latest changes");
+            self.notes.set(problem, written.as_ref().err().map(warning));
+        }
+        written
+    }
+
+    fn describe(&self, action: &str, error: &io::Error) -> io::Error {
+        let (content, path) = (self.kind.content, self.path.display());
+        io::Error::new(error.kind(), format!("cannot {action} {content} in {path}: {error}"))
+    }
+}
+
+/// Parses JSON, for [`DataFile::read`] and [`DataFile::load`].
+pub fn json<T: DeserializeOwned>(reader: BufReader<File>) -> io::Result<T> {
+    Ok(serde_json::from_reader(reader)?)
+}
+
+/// Waits, and then ends the warnings of the files that were unreadable at the start. That of lost DNS names stays.
+pub async fn expire_damage_warnings(notes: Notes) {
+    tokio::time::sleep(DAMAGE_WARNING_LIFETIME).await;
+    notes.set(ProblemKind::DamagedFiles, None);
+    notes.set(ProblemKind::UnreadFlowLog, None);
+}
+
+/// Returns the files and folders that weave may have created in a data directory, except those of the store.
+pub fn own_entries(data_dir: &Path) -> BTreeSet<PathBuf> {
+    // The attachments of pods are in the same folder as the pending DELs.
+    let names = ALL.iter().map(|kind| kind.name).chain([PENDING_DELS]);
+    let entries = names.filter_map(|name| name.split('/').next()).map(|name| data_dir.join(name));
+    let damaged = ALL.iter().filter_map(|kind| kind.at(data_dir).damaged_path());
+    let temporary = files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX);
+    entries.chain(damaged.filter(|path| path.parent() == Some(data_dir))).chain(temporary).collect()
+}
+
+/// Removes the temporary files of writes that a crash has interrupted. The caller must have locked the data directory.
+pub fn remove_temporary_files(data_dir: &Path) {
+    // Releases up to 0.2.0 use a prefix that other programs use, too. It is safe to match only in weave's own folders.
+    let in_folders =
+        ALL.iter().filter_map(|kind| Some(files_with_prefix(kind.at(data_dir).own_folder()?, ".")));
+    for path in in_folders.flatten().chain(files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX)) {
+        // If the disk cannot be written, the next write reports that.
+        let _ = fs::remove_file(path);
+    }
+}
+
+fn files_with_prefix(folder: &Path, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
+        .map(|entry| entry.path())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

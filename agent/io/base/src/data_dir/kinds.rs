@@ -1,0 +1,67 @@
+//! The table of the files in the data directory.
+
+use crate::notes::ProblemKind;
+
+/// One entry of the table.
+#[derive(Debug)]
+pub struct FileKind {
+    /// The path below the data directory.
+    pub name: &'static str,
+    /// What the file has, for messages.
+    pub(super) content: &'static str,
+    /// The first line, with the version of the format. A format without one can only get further optional fields.
+    pub(super) header: &'static str,
+    /// The new name of an unreadable file whose content has no other source. Without one, the next write replaces the file.
+    pub(super) damaged_name: Option<&'static str>,
+    /// What an unreadable file means for the operator, if the agent runs without it.
+    pub(super) loss: &'static str,
+    pub(super) unread: ProblemKind,
+    /// The problem of a failed write. `None` if the caller fails, or has its own warning.
+    pub(super) unsaved: Option<ProblemKind>,
+}
+
+const DEFAULTS: FileKind = FileKind {
+    name: "",
+    content: "",
+    header: "",
+    damaged_name: None,
+    loss: "the agent collects them again",
+    unread: ProblemKind::DamagedFiles,
+    unsaved: None,
+};
+
+/// Defines a constant for each entry, and the list of all, so that `weave reset` cannot miss one.
+macro_rules! files {
+    ($($kind:ident: $name:literal, $content:literal $(, $field:ident: $value:expr)*;)*) => {
+        $(
+            #[doc = concat!("`", $name, "` has ", $content, ".")]
+            #[allow(clippy::needless_update, reason = "an entry may set all fields")]
+            pub const $kind: &FileKind = &FileKind { name: $name, content: $content, $($field: $value,)* ..DEFAULTS };
+        )*
+        pub(super) const ALL: &[&FileKind] = &[$($kind),*];
+    };
+}
+
+files! {
+    SECRET: "cluster-secret", "the mesh secret";
+    MESH_OPTIONS: "mesh-options", "the options of the join token";
+    EXPECTED_OPTIONS: "expected-options.json", "the options of the last start";
+    HIDDEN: "hidden", "the mark of a hidden node";
+    OUTSIDE: "outside-cluster", "the mark of an outside machine";
+    IPV6_RANGES: "ipv6-ranges", "the IPv6 ranges", unsaved: Some(ProblemKind::UnsavedIpv6Ranges);
+    ENFORCED_POLICIES: "network-policies.json", "the network policies", unsaved: Some(ProblemKind::UnsavedEnforcedPolicies);
+    FOLDER_POLICIES: "policy-dir.json", "the last good network policies", unsaved: Some(ProblemKind::UnsavedPolicies);
+    PEER_LABELS: "peer-labels.json", "the labels of other nodes' containers", unsaved: Some(ProblemKind::UnsavedLabels);
+    RESOLUTIONS: "domain-addresses.jsonl", "the resolved addresses";
+    DNS_NAMES: "dns-names.json", "the DNS names",
+        damaged_name: Some("dns-names.damaged"),
+        loss: "the names of the last run are lost, so add them with `weave dns-add`",
+        unread: ProblemKind::UnreadNames,
+        unsaved: Some(ProblemKind::UnsavedNames);
+    FLOW_LOG: "flow-log/flows", "the flow log",
+        header: "weave flow log, format 1\n",
+        damaged_name: Some("flows.unreadable"),
+        loss: "the flow log has begun again",
+        unread: ProblemKind::UnreadFlowLog,
+        unsaved: Some(ProblemKind::UnsavedFlowLog);
+}
