@@ -6,6 +6,7 @@ use std::path::Path;
 use clap::{ArgAction, Args};
 use weave_base::text::trim;
 use weave_proto::local::directory::{DnsRequest, DnsStatus, NameSelection, NameStatus};
+use weave_proto::ports::DNS_ADDRESS;
 
 use super::attach::find_attached;
 use super::client::AgentClient;
@@ -44,7 +45,8 @@ Remove names on the node that has them. Without --name, all names of the contain
 lose only the names that `weave dns-add` gave them.";
 
 pub(super) const ARGS: &str = "\
-Print the options with which a container of Docker or podman finds others by name. If DNS is off, print nothing.
+Print the options with which a container of Docker or podman finds others by name. They are the same on all nodes. If DNS is off, \
+print nothing.
 
   docker run --network weave $(weave dns-args) …";
 
@@ -121,12 +123,12 @@ pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_
 }
 
 pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
-    let Some((server, domain)) = server(agent)? else { return Ok(writeln!(terminal.err, "note: {OFF}")?) };
+    let Some((_, domain)) = server(agent)? else { return Ok(writeln!(terminal.err, "note: {OFF}")?) };
     if agent.status()?.node.hidden {
-        writeln!(terminal.err, "note: containers cannot reach {server} until `weave expose`")?;
+        writeln!(terminal.err, "note: containers cannot reach {DNS_ADDRESS} until `weave expose`")?;
     }
     // Override Docker's ndots:0. With that, Docker's own resolver would answer short names, and it knows only this node.
-    Ok(writeln!(terminal.out, "--dns={server} --dns-search={domain}. --dns-option=ndots:1")?)
+    Ok(writeln!(terminal.out, "--dns={DNS_ADDRESS} --dns-search={domain}. --dns-option=ndots:1")?)
 }
 
 /// Returns the server's address and its domain. `None` if DNS is off.

@@ -92,7 +92,7 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
     if present.contains(&own) && agent.dns(DnsRequest::Settings).is_ok_and(|dns| dns.domain.is_some()) {
         writeln!(
             terminal.err,
-            "note: containers with the DNS server {own} resolve no names now; `weave expose` opens it again"
+            "note: containers that ask this node's DNS server resolve no names now; `weave expose` opens it again"
         )?;
     }
     print(present, args, terminal)

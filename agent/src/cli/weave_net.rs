@@ -59,7 +59,7 @@ const OPTIONS: &[(&[&str], Verdict, &str)] = &[
     (
         &["docker-bridge=", "dns-listen-address="],
         Verdict::Warn,
-        "DNS is at the node's own address, which `weave dns-args` prints",
+        "DNS is at the address that `weave dns-args` prints",
     ),
     (&["dns-fallback-timeout="], Verdict::Warn, "each of the host's resolvers has two seconds"),
     (

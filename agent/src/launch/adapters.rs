@@ -44,6 +44,7 @@ pub(super) struct NodeAdapter {
     pub(super) range: Cidr,
     pub(super) is_ipv6_only: bool,
     pub(super) has_multicast: bool,
+    pub(super) dns_domain: Option<String>,
     pub(super) notes: Notes,
 }
 
@@ -124,6 +125,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
             ipv6: bridge.ipv6,
             is_ipv6_only: self.is_ipv6_only,
             has_multicast: self.has_multicast,
+            dns_domain: self.dns_domain.clone(),
         })
     }
 

@@ -468,6 +468,7 @@ impl Wiring {
             range: settings.ipam.range,
             is_ipv6_only: settings.ipam.ipv6_only,
             has_multicast: settings.multicast.rate().is_some(),
+            dns_domain: derived::dns_domain(settings),
             notes: self.notes.clone(),
         };
         let cni = Cni::new(addresses, ports, self.paths.clone());

@@ -104,6 +104,7 @@ impl Objects {
             objects.ipv6 = snapshot.ipv6;
             // The agent's own DNS server listens at the node's address.
             objects.cluster.resolvers.extend(snapshot.address);
+            objects.cluster.resolvers.insert(weave_proto::ports::DNS_ADDRESS.into());
             snapshot
                 .address
                 .iter()

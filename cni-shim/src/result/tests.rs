@@ -17,6 +17,7 @@ fn attached() -> AddResult {
             gateway: Some(gateway),
         }],
         routes: vec![Route { dst: "0.0.0.0/0".parse().unwrap(), gw: Some(gateway) }],
+        dns_domain: None,
     }
 }
 

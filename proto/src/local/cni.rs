@@ -361,6 +361,9 @@ pub struct AddResult {
     pub addresses: Vec<Address>,
     /// The pod's routes, except those to the gateways.
     pub routes: Vec<Route>,
+    /// The domain of the agent's DNS server, if the pod can ask it at [`DNS_ADDRESS`](crate::ports::DNS_ADDRESS).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_domain: Option<String>,
 }
 
 /// The result of ADD of `weave-ipam`.

@@ -328,6 +328,8 @@ pub enum Expression {
     Trace,
     /// Passes the packet to the program that reads this queue. Accepts it if there is none.
     Queue(u16),
+    /// Translates the destination address of the connection, and keeps the port.
+    DestinationNat(IpAddr),
     /// Translates the source address of the connection.
     SourceNat(IpAddr),
     /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
@@ -483,6 +485,10 @@ impl Rule {
     /// Applies the map's verdict for the field, if there is one.
     pub fn map(self, field: Field, map: &str) -> Self {
         self.load([field]).with(Expression::Map(map.to_owned()))
+    }
+
+    pub fn destination_nat(self, address: IpAddr) -> Self {
+        self.with(Expression::DestinationNat(address))
     }
 
     pub fn source_nat(self, address: IpAddr) -> Self {

@@ -24,7 +24,9 @@ use super::del::DetachRequest;
 use super::device::{MAX_NAME_ATTEMPTS, find_device, remove_host_end};
 use super::forwarding::wait_for_forwarding;
 use super::plan::{self, PodPlan};
-use super::pod::{CreateError, PodNetns, VethPlan, add_ipv6, add_multicast_routes, configure, create_veth};
+use super::pod::{
+    CreateError, PodNetns, VethPlan, add_dns_route, add_ipv6, add_multicast_routes, configure, create_veth,
+};
 use super::server::ShimConnection;
 use super::{AddressAllocator, BridgeInfo, Cni, NO_IPV6, PortManager, is_attached_interface, routes};
 
@@ -163,6 +165,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut result = answer(plan, port, &primary);
         let netns = Arc::clone(pod);
         result.routes = self.blocking(move || configure(&netns, &primary)).await?;
+        if result.dns_domain.is_some() && result.routes.iter().all(|route| route.dst.prefix() > 0) {
+            let (pod, interface, gateway) = (Arc::clone(pod), plan.add.key.interface.clone(), plan.gateway);
+            self.blocking(move || add_dns_route(&pod, &interface, gateway)).await?;
+        }
         if let Some(ipv6) = additional_ipv6 {
             let address = Address {
                 address: ipv6.address,
@@ -355,5 +361,7 @@ fn answer(plan: &AddPlan<'_>, port: &PodPort, first: &PodPlan) -> AddResult {
         pod: Device { name: add.key.interface.clone(), mac: port.mac, mtu: Some(*mtu) },
         addresses: vec![Address { address: first.address, prefix, gateway: Some(first.gateway) }],
         routes: Vec::new(),
+        // The server answers only IPv4 addresses of the node's share.
+        dns_domain: bridge.dns_domain.clone().filter(|_| add.given.is_none() && !plan.is_ipv6_only),
     }
 }

@@ -186,6 +186,8 @@ pub struct BridgeInfo {
     pub is_ipv6_only: bool,
     /// Whether pods can use multicast.
     pub has_multicast: bool,
+    /// The domain of the agent's DNS server. `None` if it has no server.
+    pub dns_domain: Option<String>,
 }
 
 /// The directories of this crate's files, and the names of its plugin and devices.

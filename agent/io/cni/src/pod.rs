@@ -236,6 +236,15 @@ fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {
     Ok(pod.netlink.device(name)?.ok_or_else(missing)?.header.index)
 }
 
+/// Routes the agent's DNS address through an interface that does not have the default route.
+pub(super) fn add_dns_route(pod: &PodNetns, interface: &str, gateway: IpAddr) -> Result<(), KernelError> {
+    match pod.netlink.apply(vec![routes::dns(interface_index(pod, interface)?, gateway)]) {
+        // The interface has it as a standby route.
+        Err(error) if error.errno() == Some(Errno::EXIST) => Ok(()),
+        result => result,
+    }
+}
+
 /// Makes the `changes`, and then adds the gateway's neighbour entry and the routes. Returns those in the main table.
 fn add_gateway(
     pod: &PodNetns,

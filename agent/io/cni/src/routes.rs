@@ -29,6 +29,7 @@ use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::cni::Route;
+use weave_proto::ports::DNS_ADDRESS;
 use weave_proto::{Cidr, Ipv6Range};
 
 use super::is_attached_interface;
@@ -137,6 +138,15 @@ fn of_other_networks(existing: Vec<FoundRoute>, index: u32, gateway: IpAddr) -> 
         first.is_ipv4() == gateway.is_ipv4() && !is_special
     };
     others.map(|found| found.route).filter(leads_to_hosts).collect()
+}
+
+/// Returns the change that routes the agent's DNS address through the interface with this index. Each interface has its own
+/// metric, so a route remains if another interface is removed.
+pub(super) fn dns(index: u32, gateway: IpAddr) -> ChangeRequest {
+    let mut route = message(index, &Route { dst: Cidr::host(DNS_ADDRESS.into()), gw: Some(gateway) });
+    route.header.flags = RouteFlags::Onlink;
+    route.attributes.push(RouteAttribute::Priority(index));
+    ChangeRequest::create(format!("add a route to {DNS_ADDRESS}"), RouteNetlinkMessage::NewRoute(route))
 }
 
 /// Returns the destinations of multicast and broadcast in the family of `address`.

@@ -15,6 +15,7 @@ use hickory_proto::rr::{Name, RecordType};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use weave_base::notes::{Notes, Topic};
+use weave_proto::ports::DNS_ADDRESS;
 
 use crate::client::{Transport, exchange, query, resolvers};
 use crate::domain::Domain;
@@ -128,7 +129,9 @@ impl Forwarder {
     /// Reads the file. It is small, and DHCP may change it at any time.
     fn resolvers(&self) -> io::Result<Vec<SocketAddr>> {
         let mut resolvers = resolvers(&self.resolv_conf)?;
-        resolvers.retain(|resolver| Some(resolver.ip()) != *self.own_address.borrow());
+        resolvers.retain(|resolver| {
+            resolver.ip() != DNS_ADDRESS && Some(resolver.ip()) != *self.own_address.borrow()
+        });
         Ok(resolvers)
     }
 }

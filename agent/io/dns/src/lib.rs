@@ -24,4 +24,4 @@ pub use server::{Network, Server};
 pub use zone::Zone;
 
 /// The port of DNS, for UDP and TCP.
-pub const PORT: u16 = 53;
+pub const PORT: u16 = weave_proto::ports::DNS_PORT;

@@ -29,6 +29,7 @@ use weave_base::notes::Notes;
 use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
 use weave_proto::Cidr;
 use weave_proto::local::cni::{CniError, ContainerDescription, mac_from_text};
+use weave_proto::ports::DNS_ADDRESS;
 
 use crate::config::advice::{IPV6_PREFIX, MULTICAST};
 
@@ -270,6 +271,11 @@ fn routes(bridge: &BridgeInfo, gateway: IpAddr, has_ipv6: bool, publishes_ports:
         if !publishes_ports {
             answer[field] = json!(gateway);
         }
+    }
+    if bridge.dns_domain.is_some() {
+        // Another network of the container may have the default route.
+        let server = Cidr::host(DNS_ADDRESS.into()).to_string();
+        routes.push(json!({ "Destination": server, "RouteType": NEXT_HOP, "NextHop": gateway }));
     }
     if bridge.has_multicast {
         routes.extend(IPV4_GROUPS.map(|groups| json!({ "Destination": groups, "RouteType": CONNECTED })));

@@ -104,7 +104,9 @@ impl Mesh {
             eventually(CURE_TIMEOUT, "the name resolves", || {
                 dns::Client::new(pod.ns(), node)?.resolve(&name)
             })?;
-            ensure!(dns::resolve_by_tcp(pod.ns(), node, &name)? == pod.address());
+            for server in [node, IpAddr::from([169, 254, 67, 83])] {
+                ensure!(dns::resolve_by_tcp(pod.ns(), server, &name)? == pod.address());
+            }
             ensure!(
                 probe::ask_tcp(pod.ns(), SocketAddr::new(node, PORT)).is_err(),
                 "the node is open to pods"

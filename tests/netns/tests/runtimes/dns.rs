@@ -273,8 +273,13 @@ fn only_the_node_and_its_containers_get_answers() {
             Client::new(ns, &hosts[0])?.wait("far.weave.local", &[far.address()])?;
         }
         outside.ip(&format!("route add 10.32.0.0/12 via {}", hosts[0].address()))?;
+        let shared = Client::new(&outside, &hosts[0])?;
+        outside.ip(&format!("route add {} via {}", shared.server, hosts[0].address()))?;
+        let own_address = hosts[0].weave(&["expose"])?;
+        let at_bridge = |ns| Client { ns, server: own_address.trim().to_owned() };
+        at_bridge(near.ns()).wait("far.weave.local", &[far.address()])?;
         let at_uplink = Client { ns: &outside, server: hosts[0].address().to_string() };
-        for client in [Client::new(&outside, &hosts[0])?, Client::new(far.ns(), &hosts[0])?, at_uplink] {
+        for client in [shared, at_bridge(&outside), at_bridge(far.ns()), at_uplink] {
             for transport in ["+notcp", "+tcp"] {
                 let answer = client.dig(&format!("+timeout=1 {transport} far.weave.local"));
                 ensure!(answer.is_err(), "{} got {answer:?}", client.ns.name());

@@ -8,6 +8,9 @@ use crate::message::{LIST_ELEM, Message};
 /// Flags of a translation (`NF_NAT_RANGE_…`). Later kernels add `MAP_IPS` themselves and list it, so it is set here for the
 /// comparison.
 const MAP_IPS: u32 = 0x1;
+/// The kinds of translation (`NFT_NAT_SNAT`, `NFT_NAT_DNAT`).
+const SOURCE_NAT: u32 = 0;
+const DESTINATION_NAT: u32 = 1;
 const PROTO_SPECIFIED: u32 = 0x2;
 const PROTO_RANDOM_FULLY: u32 = 0x10;
 /// Length of an iptables comment (`XT_MAX_COMMENT_LEN`).
@@ -57,11 +60,15 @@ impl Expression {
             Self::Limit(per_second) => append(list, "limit", |data| rate(data, *per_second)),
             Self::Trace => trace(list),
             Self::Queue(number) => queue(list, *number),
+            Self::DestinationNat(address) => {
+                load_constant(list, Register::FIRST, &octets(*address));
+                nat(list, DESTINATION_NAT, IpFamily::of(*address), MAP_IPS);
+            }
             Self::SourceNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
-                source_nat(list, IpFamily::of(*address), PROTO_RANDOM_FULLY | MAP_IPS);
+                nat(list, SOURCE_NAT, IpFamily::of(*address), PROTO_RANDOM_FULLY | MAP_IPS);
             }
-            Self::SourceNatToRegister => source_nat(list, IpFamily::V4, MAP_IPS),
+            Self::SourceNatToRegister => nat(list, SOURCE_NAT, IpFamily::V4, MAP_IPS),
             Self::Masquerade => append(list, "masq", |data| data.number(1, PROTO_RANDOM_FULLY)), // NFTA_MASQ_FLAGS
             Self::MasqueradeToPorts(first, last) => masquerade_to_ports(list, *first, *last),
             Self::Verdict(verdict) => append(list, "immediate", |data| {
@@ -184,9 +191,9 @@ fn queue(list: &mut Message, number: u16) {
     });
 }
 
-fn source_nat(list: &mut Message, family: IpFamily, flags: u32) {
+fn nat(list: &mut Message, kind: u32, family: IpFamily, flags: u32) {
     append(list, "nat", |data| {
-        data.number(1, 0); // NFTA_NAT_TYPE: the source
+        data.number(1, kind); // NFTA_NAT_TYPE
         data.number(2, u32::from(family.number())); // NFTA_NAT_FAMILY
         data.number(3, FIRST_REGISTER); // NFTA_NAT_REG_ADDR_MIN
         data.number(7, flags); // NFTA_NAT_FLAGS

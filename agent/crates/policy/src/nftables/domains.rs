@@ -23,7 +23,7 @@ use crate::{Opening, Ruleset};
 /// The number of the queue.
 pub const DNS_QUEUE: u16 = 6783;
 /// The port of DNS servers.
-pub const DNS_PORT: u16 = 53;
+pub const DNS_PORT: u16 = weave_proto::ports::DNS_PORT;
 /// Where the agent sends its heartbeats. The chain [`heartbeats`] drops them before they get there.
 pub const HEARTBEAT_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 67, 83, 1), DNS_PORT);
 /// How long the queue is used after a heartbeat. A client whose packet was held repeats its question after five seconds.

@@ -5,9 +5,10 @@
 //!
 //! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With `--multicast`,
 //! [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds some to the first. So does
-//! [`flow_log`], unless the log is off, and [`no_gateway`] with the option of that name.
+//! [`flow_log`], unless the log is off, [`dns`] if the agent has a DNS server, and [`no_gateway`] with the option of that name.
 
 mod common;
+mod dns;
 mod flow_log;
 mod guard;
 mod icmp;
@@ -47,6 +48,9 @@ impl SkeletonInputs {
         let mut routed = table(TableFamily::Inet, self.routed_chains());
         if self.has_flow_log {
             flow_log::extend(&mut routed, self.names, IpFamily::enabled(has_ipv6));
+        }
+        if let Some(server) = self.dns_server {
+            dns::extend(&mut routed, self.names, server);
         }
         if !self.is_gateway {
             no_gateway::extend(&mut routed, self);

@@ -31,6 +31,7 @@ use std::net::IpAddr;
 use weave_kernel::names::{Mac, TUN, UNREACHABLE_METRIC, VXLAN, VXLAN6, probe_mac};
 use weave_proto::Cidr;
 use weave_proto::local::cni::PodPort;
+use weave_proto::ports::DNS_ADDRESS;
 
 use super::error::{NetError, Problem};
 use super::state::{DesiredState, Device, DeviceKind, PortPod, Route, RouteKey};
@@ -157,7 +158,9 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
             };
             routes.extend(peer.ranges.iter().map(|&range| (key(range), route.clone())));
         }
-        for &range in &spec.own_ranges {
+        // With this route, the node's own queries have a source address that the DNS server accepts.
+        let dns = spec.options.serves_dns.then(|| Cidr::host(DNS_ADDRESS.into()));
+        for &range in spec.own_ranges.iter().chain(&dns) {
             let device = spec.options.names.bridge.to_owned();
             routes.insert(key(range), Route::Direct { device, source: Some(source), mtu: None });
         }

@@ -31,6 +31,7 @@ use weave_policy::{
     ipv4,
 };
 use weave_proto::local::cni::PodPort;
+use weave_proto::ports::DNS_ADDRESS;
 
 use self::reader::Reader;
 use self::shared::Shared;
@@ -139,7 +140,7 @@ impl Domains {
         let mut ruleset = compiler.ruleset().clone();
         // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all policies.
         if self.reader.is_some() {
-            ruleset.resolvers.clone_from(self.resolvers(compiler));
+            ruleset.resolvers = self.resolvers(compiler);
         }
         let has_changed = self.shared.apply(ruleset)?;
         if has_changed {
@@ -153,12 +154,16 @@ impl Domains {
         self.reader.iter().for_each(Reader::send_heartbeat);
     }
 
-    fn resolvers<'a>(&'a self, compiler: &'a Compiler) -> &'a BTreeSet<IpAddr> {
-        if self.options.resolvers.is_empty() {
-            &compiler.cluster().resolvers
-        } else {
-            &self.options.resolvers
+    fn resolvers(&self, compiler: &Compiler) -> BTreeSet<IpAddr> {
+        let usual = &compiler.cluster().resolvers;
+        let mut trusted =
+            if self.options.resolvers.is_empty() { usual } else { &self.options.resolvers }.clone();
+        // If the agent's DNS server is trusted at the node's address, it is also trusted at the address that all nodes share.
+        let is_agent = |address: &IpAddr| compiler.endpoint(*address).node.is_some();
+        if usual.contains(&DNS_ADDRESS.into()) && trusted.intersection(usual).any(is_agent) {
+            trusted.insert(DNS_ADDRESS.into());
         }
+        trusted
     }
 
     /// Searches the denied connections for a pod that gets its addresses where the agent does not see them.

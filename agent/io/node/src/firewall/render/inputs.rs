@@ -24,6 +24,8 @@ pub(crate) struct SkeletonInputs {
     pub mesh_range: Cidr,
     /// The node's overlay address.
     pub address: Option<IpAddr>,
+    /// Where the agent's DNS server listens, if it has one.
+    pub dns_server: Option<IpAddr>,
     /// The IPv6 addresses that belong to the mesh's range, if pods have IPv6.
     pub ipv6: Option<Ipv6Range>,
     /// The destinations to which packets of pods are not masqueraded.
@@ -84,6 +86,7 @@ impl SkeletonInputs {
             mac: spec.bridge_mac,
             mesh_range: spec.mesh_range,
             address: spec.address,
+            dns_server: spec.address.filter(|_| spec.options.serves_dns),
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),
             keep_client_addresses: spec.options.keep_client_addresses,

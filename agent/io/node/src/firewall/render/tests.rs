@@ -41,6 +41,7 @@ pub(crate) fn spec() -> NodeSpec {
             http_ports: [6782, 6784].into(),
             tcp_listeners: [([192, 168, 0, 2], 443).into(), "[fd00::3]:443".parse().unwrap()].into(),
             has_flow_log: true,
+            serves_dns: true,
             ..HostOptions::default()
         },
         ..lab::spec(1)

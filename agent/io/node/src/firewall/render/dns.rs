@@ -1,0 +1,29 @@
+//! The rules that lead queries for [`DNS_ADDRESS`] to the DNS server at the node's own address.
+//!
+//! No device has that address, so the node does not answer ARP for it, and other hosts cannot reach it. Network policies,
+//! `weave hide` and other firewalls see the translated packets. So their rules for the node's address apply to both addresses.
+
+use std::net::IpAddr;
+
+use weave_nftables::{BaseHook, Field, Hook, Rule, Table};
+use weave_proto::Names;
+use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
+
+use super::common::{DESTINATION, DSTNAT, PORT, base_chain, rule};
+use crate::firewall::elements::device;
+
+/// Before the rules of other programs, such as those for a container that publishes port 53.
+const PRIORITY: i32 = DSTNAT - 5;
+
+/// Extends the table `inet weave`. `server` is the node's own address.
+pub(super) fn extend(table: &mut Table, names: &Names, server: IpAddr) {
+    let to_address = rule().ipv4().equals(DESTINATION, DNS_ADDRESS.octets());
+    let from_pods = to_address.clone().equals(Field::INPUT_NAME, device(names.bridge));
+    let translate = |rule: Rule| rule.equals(PORT, DNS_PORT.to_be_bytes()).destination_nat(server);
+    for (name, hook, queries) in
+        [("dns_of_pods", Hook::Prerouting, from_pods), ("dns_of_node", Hook::Output, to_address)]
+    {
+        let rules = vec![translate(queries.clone().udp()), translate(queries.tcp())];
+        table.chains.push(base_chain(name, BaseHook::nat(hook, PRIORITY), rules));
+    }
+}
