@@ -35,6 +35,10 @@ const CNI_VERSION: &str = "1.0.0";
 /// The options of a network. They are keys of the CNI configuration, too.
 const OPTIONS: [&str; 3] = ["mtu", "runDir", "dataDir"];
 
+/// The key in a network's `ipam_options` that gives its containers the agent's DNS server. podman clears `dns_enabled` in a network
+/// without its IPAM, and the plugin of 0.2.0 would refuse a new key in `options`.
+const AGENT_DNS: &str = "weave_dns";
+
 /// Where `portmap` is searched, after the directory of this program.
 const PLUGIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 
@@ -105,8 +109,11 @@ fn create(mut network: Map<String, Value>) -> Result<Value, CniError> {
             return Err(unsupported(&format!("the setting {key} {value} for a network")));
         }
     }
-    network.insert("dns_enabled".to_owned(), json!(false));
-    network.insert("ipam_options".to_owned(), json!({ "driver": "none" }));
+    let mut ipam_options = json!({ "driver": "none" });
+    if network.insert("dns_enabled".to_owned(), json!(false)) == Some(json!(true)) {
+        ipam_options[AGENT_DNS] = json!("true");
+    }
+    network.insert("ipam_options".to_owned(), ipam_options);
     Ok(Value::Object(network))
 }
 
@@ -141,9 +148,12 @@ fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
     let addresses = result["ips"].as_array().into_iter().flatten();
     let subnets: Vec<_> =
         addresses.map(|it| json!({ "ipnet": it["address"], "gateway": it["gateway"] })).collect();
+    // podman prefers a network's server even to `podman run --dns`. So a network with `--disable-dns` names none.
+    let has_dns = container.network.get("ipam_options").is_some_and(|options| options[AGENT_DNS] == "true");
+    let dns_list = |key: &str| result["dns"][key].as_array().filter(|_| has_dns).cloned().unwrap_or_default();
     Ok(json!({
-        "dns_search_domains": [],
-        "dns_server_ips": [],
+        "dns_search_domains": dns_list("search"),
+        "dns_server_ips": dns_list("nameservers"),
         "interfaces": { interface: { "mac_address": mac, "subnets": subnets } },
     }))
 }

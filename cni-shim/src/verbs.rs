@@ -11,9 +11,10 @@ use weave_proto::local::cni::{
     ExpectedAttachment, Gc, PendingDel, Route, mac_from_text,
 };
 use weave_proto::names::{SECOND, USUAL};
+use weave_proto::ports::DNS_ADDRESS;
 
 use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
-use crate::conf::{Conf, Version, cidr, split_prefix};
+use crate::conf::{Conf, Dns, Version, cidr, split_prefix};
 use crate::delegate::{Delegate, Lease};
 use crate::env::{Environment, Verb};
 use crate::netns::{NetnsError, PodNetns};
@@ -88,6 +89,14 @@ fn add(
     result.dns = conf.dns.clone().or_else(|| lease.map(|lease| lease.dns)).unwrap_or_default();
     if let Some(previous) = previous {
         result = result.appended_to(previous);
+    }
+    // The configuration and earlier plugins take precedence over the agent's DNS server.
+    if conf.dns.is_none()
+        && result.dns.is_empty()
+        && let Some(domain) = attached.dns_domain
+    {
+        result.dns =
+            Dns { nameservers: vec![DNS_ADDRESS.to_string()], search: vec![domain], ..Dns::default() };
     }
     Ok(result.to_json(conf.version))
 }

@@ -17,7 +17,7 @@ fn range_of_ports_has_one_mapping_per_port_and_protocol() {
 }
 
 #[test]
-fn network_keeps_its_settings_but_gets_no_dns_server() {
+fn network_keeps_its_settings_but_gets_no_ipam_of_podman() {
     let network = json!({
         "name": "apps", "id": "4f2a", "driver": "weave", "created": "2026-01-01T00:00:00Z", "subnets": null,
         "ipv6_enabled": false, "internal": false, "dns_enabled": true, "ipam_options": { "driver": "host-local" },
@@ -26,6 +26,7 @@ fn network_keeps_its_settings_but_gets_no_dns_server() {
     let Value::Object(input) = network.clone() else { unreachable!() };
     let mut expected = network;
     expected["dns_enabled"] = json!(false);
+    expected["ipam_options"][AGENT_DNS] = json!("true");
     expected["ipam_options"]["driver"] = json!("none");
     assert_eq!(create(input.clone()).unwrap(), expected);
     for (key, value) in [
