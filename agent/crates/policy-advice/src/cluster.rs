@@ -220,6 +220,11 @@ impl Cluster {
         }
     }
 
+    /// Returns whether an agent's DNS server listens at this address. In Kubernetes, the agents have none.
+    pub(crate) fn is_agent_dns(&self, address: IpAddr) -> bool {
+        self.state.container_ranges.is_some() && self.node_at(address).is_some()
+    }
+
     fn node_at(&self, address: IpAddr) -> Option<&Node> {
         self.state.nodes.values().find(|node| node.addresses.contains(&address))
     }

@@ -194,6 +194,13 @@ impl Rule {
     fn matches(&self, cluster: &ClusterState, direction: Direction, connection: &Connection<'_>) -> bool {
         let has_port = |accepts_names| self.has_port(connection, accepts_names);
         let Some(peers) = &self.peers else { return has_port(true) };
+        if connection.destination.node.is_some()
+            && self
+                .translated_dns_rule(direction)
+                .is_some_and(|rule| rule.matches(cluster, direction, connection))
+        {
+            return true;
+        }
         peers.iter().any(|peer| match direction {
             Direction::Ingress => peer.matches(cluster, connection.source) && has_port(true),
             // Nodes and domain names have no named ports.

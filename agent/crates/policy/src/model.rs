@@ -9,6 +9,7 @@ use arcstr::ArcStr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
+use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
 
 use crate::domain::{DomainName, DomainPattern};
 use crate::labels::Labels;
@@ -379,6 +380,30 @@ impl Rule {
     /// Returns whether the rule denies or passes pods that it selects. A pod without known labels must not escape it.
     pub(crate) fn restricts_pods(&self) -> bool {
         self.action != Action::Accept && self.peers.iter().flatten().any(|peer| matches!(peer, Peer::Pods(_)))
+    }
+
+    /// Returns what an egress rule also means if it names exactly [`DNS_ADDRESS`]: its ports of DNS at the nodes' own addresses.
+    /// Policies see a query after the node has translated the first address to its own.
+    pub(crate) fn translated_dns_rule(&self, direction: Direction) -> Option<Self> {
+        let server = IpNetwork::from(IpAddr::V4(DNS_ADDRESS));
+        let is_server = |peer: &Peer| matches!(peer, Peer::Block(block) if block.cidr == server);
+        if direction != Direction::Egress || !self.peers.iter().flatten().any(is_server) {
+            return None;
+        }
+        let mut ports = Vec::new();
+        for wanted in [Protocol::Tcp, Protocol::Udp] {
+            let has_dns = |port: &PortMatch| match port {
+                PortMatch::Numbers { protocol, first, last } => {
+                    *protocol == wanted && (*first..=*last).contains(&DNS_PORT)
+                }
+                PortMatch::Name { .. } => false,
+            };
+            if self.ports.as_ref().is_none_or(|ports| ports.iter().any(has_dns)) {
+                ports.push(PortMatch::Numbers { protocol: wanted, first: DNS_PORT, last: DNS_PORT });
+            }
+        }
+        let peers = Some(vec![Peer::Nodes(Selector::default())]);
+        Some(Self { name: self.name.clone(), action: self.action, peers, ports: Some(ports) })
     }
 
     /// Returns the domain names among the rule's peers.

@@ -28,6 +28,8 @@ pub(super) enum Peer {
     Workload(WorkloadName),
     /// The pods that serve DNS in most clusters. This stands in if the log names no DNS server.
     UsualDnsServer,
+    /// The DNS server of the agent, on whichever node the subject runs.
+    AgentDnsServer,
     Node {
         address: IpAddr,
         name: String,
@@ -70,8 +72,13 @@ pub(super) fn collect<'a>(
             continue;
         }
         let Some(destination) = peer_of(&flow.key.destination, cluster) else { continue };
-        let ports = if DNS_PORTS.contains(&port) { &DNS_PORTS[..] } else { &[port] };
-        allow(&mut traffic, &source, &destination, ports);
+        if !DNS_PORTS.contains(&port) {
+            allow(&mut traffic, &source, &destination, &[port]);
+        } else if matches!(destination, Peer::Node { address, .. } if cluster.is_agent_dns(address)) {
+            allow(&mut traffic, &source, &Peer::AgentDnsServer, &DNS_PORTS);
+        } else {
+            allow(&mut traffic, &source, &destination, &DNS_PORTS);
+        }
     }
     allow_missing_dns(&mut traffic);
     traffic

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use weave_policy::{DOMAINS_ANNOTATION, MAX_DESTINATIONS};
 use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
+use weave_proto::ports::DNS_ADDRESS;
 
 use super::selectors::{Condition, select};
 use super::traffic::{DNS_NAMESPACE, Peer, Port, PortsByPeer, Traffic};
@@ -37,7 +38,7 @@ impl<'a> PolicyWriter<'a> {
     pub(super) fn policy(&mut self, subject: &WorkloadName, traffic: &Traffic) -> String {
         if traffic.lacks_resolver() {
             self.notes.insert(format!(
-                "the log has no DNS lookup of {subject}: add a rule for its DNS server if it needs one"
+                "the log has no DNS lookup of {subject}: if it needs names, allow port 53 of {DNS_ADDRESS}/32, or of its own DNS server"
             ));
         }
         let mut lines = vec![
@@ -129,6 +130,10 @@ impl<'a> PolicyWriter<'a> {
                 Peer::UsualDnsServer => {
                     let pods = format!("podSelector: {}{}", selector(&[USUAL_DNS_LABEL]), comment("DNS"));
                     items.push(in_namespace(DNS_NAMESPACE, &pods));
+                }
+                Peer::AgentDnsServer => {
+                    items
+                        .push(ip_block(Cidr::host(DNS_ADDRESS.into()), None) + &comment("DNS on every node"));
                 }
                 Peer::Node { address, name } => {
                     for address in self.cluster.node_addresses(*address) {

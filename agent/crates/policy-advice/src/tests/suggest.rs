@@ -154,3 +154,20 @@ fn container_without_a_lookup_gets_a_note_instead_of_the_dns_of_kubernetes() {
     assert!(!suggestion.policies[0].contains("kube-dns"), "{}", suggestion.policies[0]);
     assert!(suggestion.notes.first().unwrap().contains("no DNS lookup of shop/web[Compose]"));
 }
+
+#[test]
+fn lookup_at_one_agent_allows_dns_on_all_nodes() {
+    let web = Pod { workload: "web[Compose]".into(), ..pod("shop/web", "app=web") };
+    let mut state = state(&[&web], &[""; 0]);
+    state.container_ranges = Some([].into());
+    let lookups = [("a", "10.32.0.1"), ("b", "10.40.0.1")].map(|(name, address)| {
+        let address = address.parse().unwrap();
+        let node = weave_policy::Node { name: name.into(), addresses: vec![address], ..Default::default() };
+        state.nodes.insert(name.into(), node);
+        flow(end(&web), End::Node { name: name.into(), address: Some(address) }, Protocol::Udp, 53)
+    });
+    let mesh = Cluster::new(state, "10.32.0.0/12".parse().ok(), None);
+    let suggestion = suggest("shop", &lookups[..1], &mesh);
+    assert!(suggestion.policies[0].contains("169.254.67.83/32"), "{}", suggestion.policies[0]);
+    assert!(replay_suggestion(&suggestion, &lookups, &mesh).denied.is_empty());
+}

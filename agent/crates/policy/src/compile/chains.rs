@@ -156,6 +156,9 @@ impl Chains {
             }
         }
         found.extend(self.domain_conditions(rule, ports.as_ref()));
+        if let Some(translated) = rule.translated_dns_rule(side.direction) {
+            found.extend(self.alternatives(side, &translated));
+        }
         // All blocks of a rule share one set.
         if !blocks.is_empty() {
             let block = Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks)));

@@ -105,6 +105,28 @@ fn node_local_dns_needs_a_block_with_its_address() {
 }
 
 #[test]
+fn dns_address_of_the_agents_opens_only_dns_at_nodes() {
+    let mut cluster = nine_pods();
+    let addresses = vec!["10.47.0.1".parse().unwrap()];
+    cluster.nodes.insert("hub".into(), Node { name: "hub".into(), addresses, ..Node::default() });
+    for (rule, expected) in [
+        ("to: [{ipBlock: {cidr: 169.254.67.83/32}}]", [true, true, false]),
+        (
+            "to: [{ipBlock: {cidr: 169.254.67.83/32}}], ports: [{port: 53, protocol: UDP}]",
+            [true, false, false],
+        ),
+        ("to: [{ipBlock: {cidr: 169.254.67.83/32}}], ports: [{port: 22}]", [false; 3]),
+        ("to: [{ipBlock: {cidr: 169.254.0.0/16}}]", [false; 3]),
+    ] {
+        cluster.policies.clear();
+        restrict(&mut cluster, &format!("{{policyTypes: [Egress], egress: [{{{rule}}}]}}"));
+        let allowed =
+            ["UDP 53", "TCP 53", "TCP 22"].map(|port| is_allowed(&cluster, &format!("x/a 10.47.0.1 {port}")));
+        assert_eq!(allowed, expected, "{rule}");
+    }
+}
+
+#[test]
 fn named_port_is_resolved_for_each_destination() {
     let mut cluster = nine_pods();
     restrict(&mut cluster, "{policyTypes: [Egress], egress: [{ports: [{port: web}]}]}");
