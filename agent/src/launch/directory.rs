@@ -10,25 +10,30 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use weave_base::task::TaskGroup;
 use weave_cni_server::AddressAllocator as _;
-use weave_dns::{Domain, NameError, NameRegistry, Network, Server};
+use weave_dns::{
+    Domain, NameError, NameRegistry, Network, NodeNames, Server, ServiceRegistry, is_announcement, node_name,
+};
 use weave_node::multicast::{Members, Remote, Remotes};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::directory::{
     DnsRequest, DnsStatus, GroupStatus, MemberNode, NameSelection, NameStatus,
 };
 use weave_proto::peer::directory::{Directory, Entries, ListedPeer, NameEntry};
-use weave_router::NodeSnapshot;
+use weave_router::{NodeSnapshot, Router};
 
 use super::adapters::AllocatorAdapter;
 use crate::config::advice::MULTICAST;
 use crate::diagnose::check::ping::{Pinger, SMALL, TestPacket};
-use crate::event_loop::Input;
+use crate::event_loop::{EventLoopHandle, Input};
 use crate::status::complete_status;
 
 /// The pause between two rounds of pings. Names outlast several rounds without a reply.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The most nodes that are pinged at once. Each needs a socket.
 const MAX_PINGS: usize = 64;
+/// The shortest and the longest interval between two readings of the nodes' names. A new nickname causes no snapshot.
+const MIN_NODES_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_NODES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The parts of the agent that have names and groups. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -44,6 +49,7 @@ pub(super) struct DirectoryAdapter {
 pub(super) struct DnsParts {
     pub(super) domain: Domain,
     pub(super) names: NameRegistry,
+    pub(super) services: ServiceRegistry,
     pub(super) server: Arc<Server>,
 }
 
@@ -51,8 +57,13 @@ impl DirectoryAdapter {
     /// Sends the entries of this node to the event loop, whenever they change. Returns when the event loop has ended.
     pub(super) async fn publish(mut self, inputs: mpsc::Sender<Input>) {
         let mut name_changes = self.dns.as_ref().map(|dns| dns.names.subscribe());
+        let mut service_changes = self.dns.as_ref().map(|dns| dns.services.subscribe());
         loop {
-            let names = self.dns.as_ref().map(|dns| dns.names.entries()).unwrap_or_default();
+            let mut names = Vec::new();
+            if let Some(dns) = &self.dns {
+                names = dns.names.entries();
+                dns.services.announce_in(&mut names);
+            }
             // The outer `None` means that multicast is off, and the inner one that the kernel's groups are not read yet. Wait for
             // them, because entries without the groups would interrupt their traffic.
             let members = self.members.as_mut().map(|members| members.borrow_and_update().clone());
@@ -63,6 +74,7 @@ impl DirectoryAdapter {
             }
             tokio::select! {
                 () = changed(name_changes.as_mut()) => {}
+                () = changed(service_changes.as_mut()) => {}
                 () = changed(self.members.as_mut()) => {}
             }
         }
@@ -74,7 +86,7 @@ impl DirectoryAdapter {
         addresses: &AllocatorAdapter,
     ) -> Result<DnsStatus, Failure> {
         let mut status = DnsStatus::default();
-        let Some(DnsParts { domain, names, server }) = &self.dns else {
+        let Some(DnsParts { domain, names, server, .. }) = &self.dns else {
             if matches!(request, DnsRequest::Add(_) | DnsRequest::Remove(_)) {
                 let message = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
                 return Err(Failure::new(FailureCode::Refused, message));
@@ -129,7 +141,8 @@ impl DirectoryAdapter {
 fn all_names(server: &Server) -> Vec<NameStatus> {
     let mut all = Vec::new();
     for ListedPeer { listing, .. } in server.live_peers() {
-        for NameEntry { name, address, container } in listing.entries.names.iter().cloned() {
+        let names = listing.entries.names.iter().filter(|entry| !is_announcement(entry));
+        for NameEntry { name, address, container } in names.cloned() {
             let container = (!container.is_empty()).then_some(container);
             all.push(NameStatus { name, address, container, peer: listing.owner });
         }
@@ -238,6 +251,26 @@ pub(super) async fn follow<T: PartialEq>(
                 old != *value
             });
         }
+    }
+}
+
+/// Keeps the DNS names of the nodes up to date. Returns when the event loop has ended.
+pub(super) async fn follow_node_names(
+    event_loop: EventLoopHandle,
+    mut snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    names: watch::Sender<NodeNames>,
+) {
+    while let Ok(nicknames) = event_loop.read(Router::nicknames_by_address).await {
+        let named = nicknames.iter().filter_map(|(&address, it)| Some((address, node_name(it.as_str())?)));
+        let mut nodes: NodeNames = named.collect();
+        if let Some(range) = snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6) {
+            for (address, name) in nodes.clone() {
+                nodes.extend(range.address(address).map(|twin| (twin.into(), name)));
+            }
+        }
+        names.send_replace(nodes);
+        tokio::time::sleep(MIN_NODES_INTERVAL).await;
+        let _ = tokio::time::timeout(MAX_NODES_INTERVAL, snapshots.changed()).await;
     }
 }
 

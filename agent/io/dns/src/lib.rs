@@ -7,20 +7,28 @@
 //! ```
 //! A *listing* is one peer's part of the directory.
 //! Each node answers from its own copy of the directory. So a query never waits for another node.
+//! The answer depends on the client's namespace, such as its project of Compose: `scope.rs` has the rule.
 
 mod client;
 mod domain;
 mod forwarder;
 mod liveness;
+mod namespaces;
 mod registry;
+mod scope;
 mod server;
+mod service_registry;
+mod services;
 mod shares;
 mod zone;
 
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, NameError};
 pub use registry::NameRegistry;
-pub use server::{Network, Server};
+pub use scope::{NodeNames, node_name};
+pub use server::{Network, Server, ServerInputs};
+pub use service_registry::ServiceRegistry;
+pub use services::is_announcement;
 pub use zone::Zone;
 
 /// The port of DNS, for UDP and TCP.

@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use weave_base::notes::{Notes, Topic};
 use weave_base::random::random_bytes;
 use weave_base::task::TaskGroup;
+use weave_proto::identity::IdentityTable;
 use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
 use weave_proto::{Cidr, PeerName};
 
@@ -30,6 +31,8 @@ use crate::PORT;
 use crate::client::{Transport, read_message, write_message};
 use crate::forwarder::Forwarder;
 use crate::liveness::{LastReplies, live_peers};
+use crate::scope::{NodeNames, Scope};
+use crate::service_registry::ServiceRegistry;
 use crate::shares::{Excess, MAX_QUERIES, Pool, QueryRates, RATE_INTERVAL, Slot};
 use crate::zone::{MAX_UDP_ANSWER, Zone, response, reverse_name};
 
@@ -50,6 +53,12 @@ const MAX_CLIENT_SOCKETS: usize = 128;
 const CLIENT_SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time for which the status names a client that has used up a quota.
 const EXCESS_LIFETIME: Duration = Duration::from_secs(30);
+/// How long a query may wait for its client's identity. Docker gives up after four seconds, and should get SERVFAIL before.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a waiting query is tried again.
+const HOLD_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a starting agent expects further listings. Its links are usually up within a second.
+const LISTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after an error of a socket. The usual cause is a lack of file descriptors.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
@@ -64,14 +73,25 @@ pub struct Network {
     pub ranges: Vec<Cidr>,
 }
 
+/// What the server answers from.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the types explain the fields")]
+pub struct ServerInputs {
+    pub directory: watch::Receiver<Directory>,
+    pub identities: watch::Receiver<IdentityTable>,
+    pub services: ServiceRegistry,
+    pub nodes: watch::Receiver<NodeNames>,
+    pub network: watch::Receiver<Network>,
+}
+
 /// The server.
 #[derive(Debug)]
 pub struct Server {
     zone: Zone,
     forwarder: Forwarder,
-    directory: watch::Receiver<Directory>,
+    inputs: ServerInputs,
+    started: Instant,
     replies: watch::Sender<LastReplies>,
-    network: watch::Receiver<Network>,
     notes: Notes,
     /// Where the server listens. `None` while it has no sockets.
     address: watch::Sender<Option<IpAddr>>,
@@ -84,20 +104,14 @@ pub struct Server {
 
 impl Server {
     /// Creates a server that forwards queries to the resolvers in the file `resolv_conf`.
-    pub fn new(
-        zone: Zone,
-        resolv_conf: PathBuf,
-        directory: watch::Receiver<Directory>,
-        network: watch::Receiver<Network>,
-        notes: Notes,
-    ) -> Self {
+    pub fn new(zone: Zone, resolv_conf: PathBuf, inputs: ServerInputs, notes: Notes) -> Self {
         let (address, excess) = (watch::Sender::default(), Excess::default());
         Self {
             zone,
             forwarder: Forwarder::new(resolv_conf, address.subscribe(), notes.clone()),
-            directory,
+            inputs,
+            started: Instant::now(),
             replies: watch::Sender::default(),
-            network,
             notes,
             address,
             forwarded: Pool::new(MAX_FORWARDED, "queries that wait for the host's resolvers", excess.clone()),
@@ -114,13 +128,13 @@ impl Server {
 
     /// Returns the peers whose names are served: the reachable ones, and those that `liveness.rs` still keeps.
     pub fn live_peers(&self) -> Vec<ListedPeer> {
-        let directory = self.directory.borrow();
+        let directory = self.inputs.directory.borrow();
         live_peers(&directory, &self.replies.borrow(), Instant::now()).into_iter().cloned().collect()
     }
 
     /// Notes that the node of an unreachable peer has replied to a ping. Its names are then served for some more seconds.
     pub fn handle_ping_reply(&self, peer: PeerName) {
-        let directory = self.directory.borrow();
+        let directory = self.inputs.directory.borrow();
         self.replies.send_modify(|replies| {
             replies.retain(|peer, _| directory.contains_key(peer));
             replies.insert(peer, Instant::now());
@@ -138,12 +152,14 @@ impl Server {
             () = self.follow_address() => {}
             () = self.forwarder.watch(&self.zone.domain) => {}
             () = self.report_excess() => {}
+            () = self.inputs.services.keep_saved() => {}
+            () = self.inputs.services.learn(self.inputs.directory.clone(), self.inputs.identities.clone()) => {}
         }
     }
 
     /// Serves at the node's address until it changes, and then at the next one.
     async fn follow_address(self: &Arc<Self>) {
-        let (mut network, mut address) = (self.network.clone(), None);
+        let (mut network, mut address) = (self.inputs.network.clone(), None);
         loop {
             let serve = async {
                 match address {
@@ -224,13 +240,13 @@ impl Server {
         let Some(request) = parse(&bytes) else { return };
         match self.answer_or_reserve(&request, client.ip()) {
             Decision::Answer(answer) => {
-                let answer = encode(&answer, request.max_payload().min(MAX_UDP_ANSWER));
-                send(&queue.socket, &answer, client).await;
+                send(&queue.socket, &encode(&answer, &request, Transport::Udp), client).await
             }
-            Decision::Forward(slot) => {
+            Decision::Later(slot) => {
                 let (server, socket) = (Arc::clone(self), Arc::clone(&queue.socket));
                 queue.forwarded.spawn(async move {
-                    let answer = server.forward(&request, &bytes, Transport::Udp, slot).await;
+                    let answer = server.answer_later(&request, &bytes, client.ip(), Transport::Udp).await;
+                    drop(slot);
                     send(&socket, &answer, client).await;
                 });
             }
@@ -269,8 +285,8 @@ impl Server {
         self.throttle(client).await;
         let request = parse(&bytes).ok_or(io::ErrorKind::InvalidData)?;
         let answer = match self.answer_or_reserve(&request, client) {
-            Decision::Answer(answer) => encode(&answer, u16::MAX),
-            Decision::Forward(slot) => self.forward(&request, &bytes, Transport::Tcp, slot).await,
+            Decision::Answer(answer) => encode(&answer, &request, Transport::Tcp),
+            Decision::Later(_slot) => self.answer_later(&request, &bytes, client, Transport::Tcp).await,
         };
         write_message(stream, &answer).await
     }
@@ -282,34 +298,61 @@ impl Server {
         }
     }
 
-    /// Answers from the directory if possible. Otherwise reserves a slot for a query to the host's resolvers.
+    /// Answers from the directory if possible. Otherwise reserves a slot for [`Self::answer_later`].
     fn answer_or_reserve(&self, request: &Message, client: IpAddr) -> Decision {
-        if let Some(answer) = self.answer(request) {
+        if let Lookup::Found(answer) = self.look_up(request, client) {
             return Decision::Answer(answer);
         }
         match self.forwarded.take(client) {
-            Some(slot) => Decision::Forward(slot),
+            Some(slot) => Decision::Later(slot),
             None => Decision::Answer(response(request, ResponseCode::ServFail)),
         }
     }
 
     fn is_client(&self, sender: SocketAddr) -> bool {
-        self.network.borrow().clients.iter().any(|range| range.contains(sender.ip()))
+        self.inputs.network.borrow().clients.iter().any(|range| range.contains(sender.ip()))
     }
 
     /// Answers from the directory. The DNS records have a random order, because most clients use the first.
-    fn answer(&self, request: &Message) -> Option<Message> {
-        let directory = self.directory.borrow();
-        let listings = self.live_listings(&directory);
-        let mut answer = self.zone.answer(request, &listings, &self.network.borrow().ranges)?;
+    fn look_up(&self, request: &Message, client: IpAddr) -> Lookup {
+        let ServerInputs { directory, identities, services, nodes, network } = &self.inputs;
+        let directory = directory.borrow();
+        let scope = Scope {
+            client,
+            listings: &self.live_listings(&directory),
+            identities: &identities.borrow(),
+            services: &services.known(),
+            nodes: &nodes.borrow(),
+            is_starting: self.started.elapsed() < LISTINGS_TIMEOUT,
+        };
+        if self.zone.must_wait(request, &scope) {
+            return Lookup::TooEarly;
+        }
+        let Some(mut answer) = self.zone.answer(request, &scope, &network.borrow().ranges) else {
+            return Lookup::Outside;
+        };
         answer.answers.sort_by_cached_key(|_| random_bytes::<4>());
-        Some(answer)
+        Lookup::Found(answer)
     }
 
-    /// Returns the answer of the host's resolvers, or SERVFAIL. Holds the slot meanwhile.
-    async fn forward(&self, request: &Message, bytes: &[u8], transport: Transport, _slot: Slot) -> Vec<u8> {
-        let answer = self.forwarder.forward(bytes, transport).await;
-        answer.unwrap_or_else(|| encode(&response(request, ResponseCode::ServFail), request.max_payload()))
+    /// Waits for an answer from the directory or from the host's resolvers. Returns SERVFAIL if none comes.
+    async fn answer_later(
+        &self,
+        request: &Message,
+        bytes: &[u8],
+        client: IpAddr,
+        transport: Transport,
+    ) -> Vec<u8> {
+        let deadline = Instant::now() + HOLD_TIMEOUT;
+        let answer = loop {
+            match self.look_up(request, client) {
+                Lookup::Found(answer) => break Some(encode(&answer, request, transport)),
+                Lookup::Outside => break self.forwarder.forward(bytes, transport).await,
+                Lookup::TooEarly if Instant::now() < deadline => sleep(HOLD_INTERVAL).await,
+                Lookup::TooEarly => break None,
+            }
+        };
+        answer.unwrap_or_else(|| encode(&response(request, ResponseCode::ServFail), request, transport))
     }
 
     /// Warns in the status about the client that has last used up a quota. Never returns.
@@ -327,7 +370,7 @@ impl Server {
     }
 
     fn excess_warning(&self, client: IpAddr, subject: &str) -> String {
-        let directory = self.directory.borrow();
+        let directory = self.inputs.directory.borrow();
         let listings = self.live_listings(&directory);
         let sender = match reverse_name(client, &listings) {
             _ if Some(client) == self.address() => "a program of this node".to_owned(),
@@ -343,7 +386,16 @@ impl Server {
 /// What happens with a request.
 enum Decision {
     Answer(Message),
-    Forward(Slot),
+    Later(Slot),
+}
+
+/// What the directory has for a request.
+enum Lookup {
+    Found(Message),
+    /// The host's resolvers must answer.
+    Outside,
+    /// An answer now could have the addresses of the wrong namespace.
+    TooEarly,
 }
 
 /// A UDP socket, and its queries that wait for a resolver.
@@ -388,7 +440,11 @@ fn parse(bytes: &[u8]) -> Option<Message> {
 }
 
 /// Encodes as many DNS records as fit, and marks the message as truncated if some are left out.
-fn encode(message: &Message, max_len: u16) -> Vec<u8> {
+fn encode(message: &Message, request: &Message, transport: Transport) -> Vec<u8> {
+    let max_len = match transport {
+        Transport::Udp => request.max_payload().min(MAX_UDP_ANSWER),
+        Transport::Tcp => u16::MAX,
+    };
     let mut bytes = Vec::new();
     let mut encoder = BinEncoder::new(&mut bytes);
     encoder.set_max_size(max_len);

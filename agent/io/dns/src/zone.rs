@@ -4,7 +4,6 @@
 //! module always answers, if only with NXDOMAIN. Other queries go to the host's resolvers unless the directory has the name.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hickory_proto::op::{Edns, Message, Metadata, OpCode, Query, ResponseCode};
@@ -15,6 +14,8 @@ use weave_proto::addr::family_bits;
 use weave_proto::peer::directory::Listing;
 
 use crate::domain::Domain;
+use crate::scope::Scope;
+use crate::services::is_announcement;
 
 /// The longest answer by UDP with EDNS in bytes. It fits into the smallest packet of IPv6.
 pub(crate) const MAX_UDP_ANSWER: u16 = 1232;
@@ -37,14 +38,16 @@ struct Found {
 }
 
 impl Zone {
+    /// Returns whether it is too early to answer a request: see [`Scope::must_wait`].
+    pub(crate) fn must_wait(&self, request: &Message, scope: &Scope<'_>) -> bool {
+        let [query] = &request.queries[..] else { return false };
+        let name = text(&query.name);
+        scope.must_wait(self.domain.strip(&name).unwrap_or(&name))
+    }
+
     /// Returns the answer to a request. `None` if the host's resolvers must answer.
     /// `ranges` are the addresses of containers, which these resolvers do not know.
-    pub(crate) fn answer(
-        &self,
-        request: &Message,
-        listings: &[&Listing],
-        ranges: &[Cidr],
-    ) -> Option<Message> {
+    pub(crate) fn answer(&self, request: &Message, scope: &Scope<'_>, ranges: &[Cidr]) -> Option<Message> {
         if request.metadata.op_code != OpCode::Query {
             return Some(response(request, ResponseCode::NotImp));
         }
@@ -52,7 +55,7 @@ impl Zone {
         if request.version() > 0 {
             return Some(response(request, ResponseCode::BADVERS));
         }
-        let Found { records, is_authoritative } = self.find(query, listings, ranges);
+        let Found { records, is_authoritative } = self.find(query, scope, ranges);
         let is_asked = |data: &RData| [data.record_type(), RecordType::ANY].contains(&query.query_type);
         let asked = records.iter().filter(|data| query.query_class == DNSClass::IN && is_asked(data));
         let answers: Vec<_> =
@@ -60,8 +63,9 @@ impl Zone {
         if answers.is_empty() && !is_authoritative {
             return None;
         }
-        // NXDOMAIN would say that no name below this one exists either (RFC 8020).
-        let exists = !records.is_empty() || self.has_names_below(&query.name, listings);
+        // NXDOMAIN would say that no name below this one exists either (RFC 8020). A namespace gets it nevertheless: after
+        // an empty answer for `shop.weave.local`, musl would not try its other search domains for a host `shop`.
+        let exists = !records.is_empty() || self.has_names_below(&query.name, scope.listings);
         let mut answer =
             response(request, if exists { ResponseCode::NoError } else { ResponseCode::NXDomain });
         // A caching resolver keeps a negative answer only with the SOA record (RFC 2308).
@@ -72,31 +76,37 @@ impl Zone {
         Some(answer)
     }
 
-    fn find(&self, query: &Query, listings: &[&Listing], ranges: &[Cidr]) -> Found {
+    fn find(&self, query: &Query, scope: &Scope<'_>, ranges: &[Cidr]) -> Found {
         // A reverse query names one whole address, such as 9.0.32.10.in-addr.arpa.
         if let Ok(network) = query.name.parse_arpa_name()
             && network.prefix_len() == family_bits(network.addr())
         {
-            let name = reverse_name(network.addr(), listings).and_then(|name| self.absolute(name));
+            let node = scope.nodes.get(&network.addr()).map(String::as_str);
+            let name =
+                reverse_name(network.addr(), scope.listings).or(node).and_then(|name| self.absolute(name));
             let records = Vec::from_iter(name.map(|name| RData::PTR(PTR(name))));
             let is_authoritative = ranges.iter().any(|range| range.contains(network.addr()));
             return Found { records, is_authoritative };
         }
         let name = text(&query.name);
-        match self.domain.strip(&name) {
-            Some("") => {
-                Found { records: Vec::from_iter(self.soa().map(|soa| soa.data)), is_authoritative: true }
+        let relative = self.domain.strip(&name);
+        let addresses = match (relative, query.name.iter().count()) {
+            (Some(""), _) => {
+                return Found {
+                    records: Vec::from_iter(self.soa().map(|soa| soa.data)),
+                    is_authoritative: true,
+                };
             }
-            Some(relative) => Found { records: address_records(relative, listings), is_authoritative: true },
+            (Some(relative), _) => scope.addresses(relative),
             // As in Weave Net, a single label is also found without a search domain.
-            None if !name.contains('.') => {
-                let records = address_records(&name, listings);
-                // A name with only IPv4 must not get the IPv6 address of another host from the host's resolvers.
-                let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
-                Found { is_authoritative: asks_for_address && !records.is_empty(), records }
-            }
-            None => Found { records: Vec::new(), is_authoritative: false },
-        }
+            (None, 1) => scope.addresses(&name),
+            (None, 2) => scope.qualified(&name),
+            (None, _) => None,
+        };
+        // A name that is down, or has only IPv4, must not get the address of another host from the host's resolvers.
+        let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
+        let is_authoritative = relative.is_some() || (asks_for_address && addresses.is_some());
+        Found { records: addresses.into_iter().flatten().map(RData::from).collect(), is_authoritative }
     }
 
     fn has_names_below(&self, name: &Name, listings: &[&Listing]) -> bool {
@@ -119,19 +129,12 @@ impl Zone {
     }
 }
 
-/// Returns an A or AAAA record for each address of a name, without duplicates.
-fn address_records(name: &str, listings: &[&Listing]) -> Vec<RData> {
-    let entries = listings.iter().flat_map(|listing| listing.entries.named(name));
-    let addresses: BTreeSet<IpAddr> = entries.map(|entry| entry.address).collect();
-    addresses.into_iter().map(RData::from).collect()
-}
-
 /// Returns the name for a reverse query. It is always the same one, because programs compare it with their configuration.
 ///
 /// Names of containers come first, and of these the longest. With Compose, that is the container's own: `shop-db-1`, not `db`.
 pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Option<&'a str> {
     let entries = listings.iter().flat_map(|listing| &listing.entries.names);
-    let entries = entries.filter(|entry| entry.address == address);
+    let entries = entries.filter(|entry| entry.address == address && !is_announcement(entry));
     let best =
         entries.min_by_key(|entry| (entry.container.is_empty(), Reverse(entry.name.len()), &entry.name));
     best.map(|entry| entry.name.as_str())

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
-use weave_dns::{NameRegistry, Server, Zone};
+use weave_dns::{NameRegistry, NodeNames, Server, ServerInputs, ServiceRegistry, Zone};
 use weave_node::multicast::{self, Members, Multicast};
 
 use super::Wiring;
 use crate::config::DnsSettings;
 use crate::launch::directory::{
-    DirectoryAdapter, DnsParts, dns_network, follow, multicast_remotes, ping_lost_nodes,
+    DirectoryAdapter, DnsParts, dns_network, follow, follow_node_names, multicast_remotes, ping_lost_nodes,
 };
 
 /// The name of the task that saves the names when the agent ends.
@@ -45,14 +45,24 @@ impl Wiring {
         let (sender, network) = watch::channel(weave_dns::Network::default());
         let following = follow(self.snapshots.clone(), dns_network, sender);
         self.spawn_endless("the addresses for DNS", "the event loop has ended", following);
+        let (sender, nodes) = watch::channel(NodeNames::new());
+        let following = follow_node_names(self.event_loop.clone(), self.snapshots.clone(), sender);
+        self.spawn_endless("the names of nodes", "the event loop has ended", following);
+        let services = ServiceRegistry::open(&self.paths.data_dir, &self.notes);
+        let inputs = ServerInputs {
+            directory: self.directory.clone(),
+            identities: self.identities.table(),
+            services: services.clone(),
+            nodes,
+            network,
+        };
         let zone = Zone { domain: settings.dns_domain.clone(), ttl: settings.dns_ttl };
         let resolv_conf = settings.resolv_conf.clone();
-        let server =
-            Arc::new(Server::new(zone, resolv_conf, self.directory.clone(), network, self.notes.clone()));
+        let server = Arc::new(Server::new(zone, resolv_conf, inputs, self.notes.clone()));
         self.spawn_endless("the DNS server", "the event loop has ended", Arc::clone(&server).run());
         let pings = ping_lost_nodes(Arc::clone(&server), self.directory.clone(), self.snapshots.clone());
         self.spawn_endless("the pings for DNS names", "the event loop has ended", pings);
-        DnsParts { domain: settings.dns_domain.clone(), names, server }
+        DnsParts { domain: settings.dns_domain.clone(), names, services, server }
     }
 
     /// Starts multicast. Returns the members of groups on this node.

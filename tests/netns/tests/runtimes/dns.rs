@@ -111,6 +111,43 @@ fn container_has_its_name_on_all_nodes_until_it_or_its_node_is_gone() {
 }
 
 #[test]
+fn namespace_keeps_its_name_while_its_container_and_node_are_gone() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a", "b"])?;
+        let (a, b) = (&hosts[0], &hosts[1]);
+        let start = |host: &Host, namespace: &str, name: &str| -> Result<_> {
+            let ns = host.bare_pod(&format!("{namespace}{name}"))?;
+            // Another network has the default route.
+            ns.ip("link add other up type veth peer name other-end")?;
+            ns.ip("route add default dev other")?;
+            let address =
+                host.weave(&["attach", &format!("--label=works.weave.namespace={namespace}"), ns.name()])?;
+            host.weave(&["dns-add", ns.name(), "-h", name])?;
+            Ok((ns, address.trim().to_owned()))
+        };
+        let ((web, _), (guest, _)) = (start(a, "shop", "web")?, start(a, "wiki", "web")?);
+        let ((db, of_shop), (_other_db, of_blog)) = (start(b, "shop", "db")?, start(a, "blog", "db")?);
+        let (web, guest) = (Client::new(&web, a)?, Client::new(&guest, a)?);
+        guest.wait("db", &[&of_shop, &of_blog])?;
+        guest.wait("db.shop", &[&of_shop])?;
+        web.wait("db", &[&of_shop])?;
+        for host in [a, b] {
+            web.wait(&format!("{}.node", host.name()), &[host.weave(&["expose"])?.trim()])?;
+        }
+
+        b.weave(&["detach", db.name()])?;
+        guest.wait("db", &[&of_blog])?;
+        web.ensure_shows("db", "NXDOMAIN")?;
+        b.stop_agent()?;
+        a.stop_agent()?;
+        a.relaunch()?;
+        let first_answer = eventually(TIMEOUT, "the server answers", || web.dig("db"))?;
+        ensure!(first_answer.contains("NXDOMAIN"), "{first_answer}");
+        web.wait("db.blog", &[&of_blog])
+    });
+}
+
+#[test]
 fn operator_adds_and_removes_names_in_a_chosen_domain() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| {

@@ -84,6 +84,8 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
     let _server = Server::start(&namespace, "left", probe::PORT)?;
     probe::reach(&podmans[1].ns("right")?, (left, probe::PORT).into(), "left")?;
     Client::new(&namespace, one)?.wait("right.weave.local", &[right])?;
+    // The network has named the DNS server, and the container has no options for it.
+    podmans[0].exec("left", &["ping", "-c1", "-W5", "right"])?;
     let response = eventually(TIMEOUT, "the published port responds", || {
         probe::ask_tcp(&*two.ns()?, (one.address(), 8080).into())
     })?;

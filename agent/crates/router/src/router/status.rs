@@ -1,6 +1,7 @@
 //! The parts of the status document that the router knows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Instant;
 
 use weave_ipam::{Ipam, RequestError};
@@ -17,6 +18,17 @@ use super::Router;
 
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl Router {
+    /// Returns the nicknames of all nodes by their own addresses. An unreachable peer is left out if a reachable one has its
+    /// address or its nickname, because that is usually its successor.
+    pub fn nicknames_by_address(&self) -> BTreeMap<IpAddr, Nickname> {
+        let reachable = || self.topology.peers().filter(|peer| peer.reachable);
+        let taken: BTreeSet<_> = reachable().map(|peer| peer.advertisement.nickname.as_str()).collect();
+        let others =
+            self.topology.peers().filter(|peer| !taken.contains(peer.advertisement.nickname.as_str()));
+        let all = others.chain(reachable()).map(|peer| peer.advertisement);
+        all.filter_map(|peer| Some((peer.overlay?, peer.nickname.clone()))).collect()
+    }
+
     /// Sets the port numbers that appear in the status's advice. Without this call, they are the usual ones.
     #[must_use]
     pub const fn with_names(mut self, names: &'static Names) -> Self {

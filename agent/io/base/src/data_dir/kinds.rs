@@ -58,6 +58,7 @@ files! {
         loss: "the names of the last run are lost, so add them with `weave dns-add`",
         unread: ProblemKind::UnreadNames,
         unsaved: Some(ProblemKind::UnsavedNames);
+    DNS_SERVICES: "dns-services.json", "the services of each namespace", unsaved: Some(ProblemKind::UnsavedServices);
     FLOW_LOG: "flow-log/flows", "the flow log",
         header: "weave flow log, format 1\n",
         damaged_name: Some("flows.unreadable"),

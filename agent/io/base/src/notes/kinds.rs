@@ -196,6 +196,10 @@ kinds! {
         UnreadNames: Warning,
         /// The DNS names cannot be saved.
         UnsavedNames: Warning,
+        /// The services of the namespaces cannot be saved.
+        UnsavedServices: Warning,
+        /// Projects of Compose share a service's name on one network of Docker.
+        SharedDockerNetwork: Warning,
         /// A container's name is no valid DNS name.
         InvalidName: Warning,
         /// The node has too many DNS names.

@@ -1,28 +1,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weave_proto::peer::GossipVersion;
-use weave_proto::peer::directory::{Directory, Entries, ListedPeer, NameEntry};
-use weave_proto::peer::ipam::Signature;
-use weave_proto::{PeerKey, PeerName, PeerUid};
+use weave_proto::peer::directory::{Directory, ListedPeer};
 
 use super::*;
 use crate::liveness::live_peers;
-
-fn listing(names: &[(&str, &str)]) -> Listing {
-    let entry = |&(name, address): &(&str, &str)| NameEntry {
-        name: name.into(),
-        address: address.parse().unwrap(),
-        container: String::new(),
-    };
-    Listing {
-        owner: PeerName::from_bits([2; 6]),
-        uid: PeerUid(1),
-        version: GossipVersion(1),
-        entries: Entries { names: names.iter().map(entry).collect(), groups: None },
-        signature: Signature { key: PeerKey([0; 32]), r: [0; 32], s: [0; 32] },
-    }
-}
+use crate::scope::tests::{Knowledge, OUTSIDER, listing};
 
 fn request(name: &str, kind: RecordType) -> Message {
     let mut request = Message::query();
@@ -40,7 +23,12 @@ fn answer(request: &Message) -> String {
     ]);
     let other = listing(&[("db", "10.40.0.3"), ("web", "10.32.0.2"), ("web", "10.40.0.3")]);
     let zone = Zone { domain: "weave.local".parse().unwrap(), ttl: 1 };
-    let Some(answer) = zone.answer(request, &[&one, &other], &["10.32.0.0/12".parse().unwrap()]) else {
+    let project = listing(&[("cache", "10.44.0.2"), ("my_app-cache-1", "10.44.0.2")]);
+    let mut known = Knowledge { listings: vec![one, other, project], ..Knowledge::default() };
+    known.services.add_local("db", "shop", 0);
+    known.nodes.insert([10, 32, 0, 1].into(), crate::node_name("Hub.example.com").unwrap());
+    let ranges = ["10.32.0.0/12".parse().unwrap()];
+    let Some(answer) = known.with_scope(OUTSIDER, |scope| zone.answer(request, scope, &ranges)) else {
         return "forwarded".to_owned();
     };
     assert_eq!((answer.metadata.id, &answer.queries), (request.metadata.id, &request.queries));
@@ -65,6 +53,17 @@ fn each_query_is_answered_or_forwarded() {
         ("weave.local.", SOA, "weave.local. nobody.weave.local. 1 3600 600 86400 1"),
         ("hop.weave.local.", A, "NXDomain"),
         ("a\\.shop.weave.local.", A, "NXDomain"),
+        ("cache.my-app.", A, "10.44.0.2"),
+        ("cache.my_app.weave.local.", A, "10.44.0.2"),
+        ("cache.my-app.", AAAA, "NoError"),
+        ("db.shop.", A, "NXDomain"),
+        ("db.shop.", MX, "forwarded"),
+        ("a.shop.", A, "forwarded"),
+        ("www.db.shop.", A, "forwarded"),
+        ("hub.node.", A, "10.32.0.1"),
+        ("hub.node.weave.local.", A, "10.32.0.1"),
+        ("hub.", A, "forwarded"),
+        ("1.0.32.10.in-addr.arpa.", PTR, "hub.node.weave.local."),
         ("other.", A, "forwarded"),
         ("web.example.", A, "forwarded"),
         ("web.xweave.local.", A, "forwarded"),
@@ -85,9 +84,12 @@ fn each_query_is_answered_or_forwarded() {
 #[test]
 fn only_negative_answers_of_the_domain_have_its_soa() {
     let zone = Zone { domain: "weave.local".parse().unwrap(), ttl: 7 };
-    let listing = listing(&[("db", "10.32.0.2")]);
+    let known = Knowledge { listings: vec![listing(&[("db", "10.32.0.2")])], ..Knowledge::default() };
     let authorities = |name, kind| {
-        let records = zone.answer(&request(name, kind), &[&listing], &[]).unwrap().authorities;
+        let records = known
+            .with_scope(OUTSIDER, |scope| zone.answer(&request(name, kind), scope, &[]))
+            .unwrap()
+            .authorities;
         records.iter().map(ToString::to_string).collect::<String>()
     };
     let soa = "weave.local. 7 IN SOA weave.local. nobody.weave.local. 1 3600 600 86400 7";

@@ -1,0 +1,114 @@
+//! Decides which addresses a name has for one client. It has no I/O and no clock.
+//!
+//! The first of these meanings that a name has counts:
+//!
+//! 1. a [service](crate::services) of the client's own namespace, even if it has no address now
+//! 2. all containers and addresses with that name
+//! 3. `NAME.NAMESPACE`
+//! 4. `HOST.node`
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
+use weave_proto::peer::directory::{Listing, is_valid_name};
+
+use crate::namespaces::namespace_of;
+use crate::services::{Services, announcement_name, is_announcement};
+
+/// The last label of the nodes' names.
+const NODES: &str = "node";
+
+/// The nodes' DNS names without the domain, by their own addresses in the range.
+pub type NodeNames = BTreeMap<IpAddr, String>;
+
+/// Returns the DNS name for a node's nickname, such as `hub.node` for `Hub.example.com`.
+pub fn node_name(nickname: &str) -> Option<String> {
+    // The first numbers of an address are the same on many nodes.
+    let host = if nickname.parse::<IpAddr>().is_ok() { nickname } else { nickname.split('.').next()? };
+    let host = host.to_ascii_lowercase().replace(|it: char| !it.is_ascii_alphanumeric() && it != '_', "-");
+    Some(format!("{host}.{NODES}")).filter(|name| is_valid_name(name))
+}
+
+/// The names of the mesh as one client sees them.
+pub(crate) struct Scope<'a> {
+    pub(crate) client: IpAddr,
+    /// The listings of the live peers.
+    pub(crate) listings: &'a [&'a Listing],
+    pub(crate) identities: &'a IdentityTable,
+    pub(crate) services: &'a Services,
+    pub(crate) nodes: &'a NodeNames,
+    /// Whether the agent has just started, so that listings of other peers may be missing.
+    pub(crate) is_starting: bool,
+}
+
+impl Scope<'_> {
+    /// Returns the addresses of a name without the domain. `None` if the mesh does not have the name.
+    pub(crate) fn addresses(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        let own = self.client_namespace().and_then(|namespace| self.in_namespace(name, namespace));
+        own.or_else(|| non_empty(self.in_all_namespaces(name))).or_else(|| self.qualified(name))
+    }
+
+    /// Returns the addresses of `NAME.NAMESPACE` or `HOST.node`. `None` for other names.
+    pub(crate) fn qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        let (first, last) = name.rsplit_once('.')?;
+        let containers = self.in_namespace(first, &last.replace('_', "-"));
+        if containers.is_some() || last != NODES {
+            return containers;
+        }
+        non_empty(self.nodes.iter().filter(|(_, node)| *node == name).map(|(&address, _)| address).collect())
+    }
+
+    /// Returns whether the addresses of a name depend on something that the agent expects to learn in a moment.
+    pub(crate) fn must_wait(&self, name: &str) -> bool {
+        let lacks_own = |namespace| self.in_namespace(name, namespace).is_none_or(|own| own.is_empty());
+        let is_uncertain = self.identities.of(self.client) == Identified::Pending
+            || (self.is_starting && self.client_namespace().is_some_and(lacks_own));
+        is_uncertain
+            && (self.services.is_in_any_namespace(name)
+                || self.holders(name).iter().any(|(_, namespace)| namespace != DEFAULT_NAMESPACE))
+    }
+
+    /// Returns `None` for the node itself, and for containers that belong to no project.
+    fn client_namespace(&self) -> Option<&str> {
+        self.identities.namespace_of(self.client).filter(|&namespace| namespace != DEFAULT_NAMESPACE)
+    }
+
+    /// Returns the addresses of a name in a namespace. `None` if the namespace has no such service.
+    fn in_namespace(&self, name: &str, namespace: &str) -> Option<BTreeSet<IpAddr>> {
+        let own = self.holders(name).into_iter().filter(|(_, its)| its == namespace);
+        non_empty(own.map(|(address, _)| address).collect()).or_else(|| {
+            let announcement = announcement_name(name, namespace);
+            let is_known = self.services.contains(name, namespace)
+                || self
+                    .listings
+                    .iter()
+                    .any(|listing| listing.entries.named(&announcement).any(is_announcement));
+            // With `weave dns-add`, the operator can name a successor for a service that has left the namespace.
+            is_known.then(|| self.in_all_namespaces(&format!("{name}.{namespace}")))
+        })
+    }
+
+    fn in_all_namespaces(&self, name: &str) -> BTreeSet<IpAddr> {
+        let entries = self.listings.iter().flat_map(|listing| listing.entries.named(name));
+        entries.filter(|entry| !is_announcement(entry)).map(|entry| entry.address).collect()
+    }
+
+    /// Returns the addresses of a name whose namespaces are known, each with its namespace.
+    fn holders(&self, name: &str) -> Vec<(IpAddr, String)> {
+        let mut holders = Vec::new();
+        for Listing { entries, .. } in self.listings {
+            for entry in entries.named(name) {
+                holders.extend(namespace_of(entry, entries, self.identities).map(|it| (entry.address, it)));
+            }
+        }
+        holders
+    }
+}
+
+fn non_empty(addresses: BTreeSet<IpAddr>) -> Option<BTreeSet<IpAddr>> {
+    (!addresses.is_empty()).then_some(addresses)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,102 @@
+//! Keeps the known [services](crate::services) up to date, in memory and in a file.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use weave_base::data_dir::{DNS_SERVICES, DataFile, json};
+use weave_base::notes::Notes;
+use weave_base::time::unix_time;
+use weave_proto::identity::IdentityTable;
+use weave_proto::peer::directory::{Directory, MAX_NAMES, NameEntry};
+
+use crate::services::Services;
+
+/// The minimum interval between two writes, and the time until a failed one is repeated.
+const WRITE_INTERVAL: Duration = Duration::from_millis(200);
+/// How often an unchanged directory is read, so that running services do not expire.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+/// The pause after reading the directory is so many times as long as the reading. That bounds the load in a large mesh.
+const PAUSE_FACTOR: u32 = 50;
+/// The longest pause. A reading also seems long if the agent was suspended during it.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+
+/// The services of all namespaces. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct ServiceRegistry {
+    services: watch::Sender<Services>,
+    file: DataFile,
+}
+
+impl ServiceRegistry {
+    /// Reads the services of the last run.
+    pub fn open(data_dir: &Path, notes: &Notes) -> Self {
+        let file = DNS_SERVICES.at(data_dir).reporting_to(notes);
+        Self { services: watch::Sender::new(file.load(json).unwrap_or_default()), file }
+    }
+
+    /// Notes that a namespace has a service, which may not have started yet.
+    pub fn add(&self, name: &str, namespace: &str) {
+        self.services.send_if_modified(|services| services.add_local(name, namespace, today()));
+    }
+
+    /// Adds the announcements of this node's services to the names of its listing, as far as that has room.
+    pub fn announce_in(&self, names: &mut Vec<NameEntry>) {
+        let room = MAX_NAMES.saturating_sub(names.len());
+        names.extend(self.known().announcements(today()).into_iter().take(room));
+        names.sort_unstable();
+    }
+
+    /// Returns a receiver that reports each later change.
+    pub fn subscribe(&self) -> watch::Receiver<impl Send + Sync + use<>> {
+        self.services.subscribe()
+    }
+
+    pub(crate) fn known(&self) -> watch::Ref<'_, Services> {
+        self.services.borrow()
+    }
+
+    /// Learns the services of the directory whenever it or the identities change. Never returns.
+    pub(crate) async fn learn(
+        &self,
+        mut directory: watch::Receiver<Directory>,
+        mut identities: watch::Receiver<IdentityTable>,
+    ) {
+        loop {
+            let started = Instant::now();
+            {
+                // The server takes the three locks in the same order.
+                let (directory, identities) = (directory.borrow_and_update(), identities.borrow_and_update());
+                let listings: Vec<_> = directory.values().map(|peer| peer.listing.as_ref()).collect();
+                self.services.send_if_modified(|services| services.learn(&listings, &identities, today()));
+            }
+            sleep(started.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE)).await;
+            tokio::select! {
+                Ok(()) = directory.changed() => {}
+                Ok(()) = identities.changed() => {}
+                () = sleep(REFRESH_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Saves the services after each change. Never returns.
+    pub(crate) async fn keep_saved(&self) {
+        let mut changes = self.services.subscribe();
+        // Services may have been added before this call.
+        if *self.known() != Services::default() {
+            changes.mark_changed();
+        }
+        while changes.changed().await.is_ok() {
+            let services = changes.borrow_and_update().clone();
+            if self.file.write_json_async(&services).await.is_err() {
+                changes.mark_changed();
+            }
+            sleep(WRITE_INTERVAL).await;
+        }
+    }
+}
+
+fn today() -> u64 {
+    unix_time() / (24 * 3600)
+}
