@@ -176,8 +176,8 @@ pub struct MeshSettings {
     ///
     /// One peer is enough, because it reports the others. Without any peer, this one starts a new mesh. tcp://HOST:PORT names the
     /// --tcp-port of a peer, which is dialled if UDP gets no answer.
-    #[arg(value_name = "PEER", value_parser = values::parse_peer)]
-    pub peers: Vec<Target>,
+    #[arg(value_name = "PEER", value_parser = values::ListOf(values::parse_peer))]
+    pub peers: Vec<values::List<Target>>,
 }
 
 /// The range of pods' addresses.
@@ -344,8 +344,7 @@ impl FromStr for Networks {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = |item: &str| item.parse::<Cidr>().map_err(|error| format!("{item:?}: {error}"));
-        let items = text.split(',').map(trim).filter(|item| !item.is_empty());
-        let networks: Vec<_> = items.map(parse).collect::<Result<_, _>>()?;
+        let networks: Vec<_> = values::list_items(text).map(parse).collect::<Result<_, _>>()?;
         if networks.len() > Self::MAX {
             return Err(format!("write at most {} networks", Self::MAX));
         }
@@ -557,13 +556,11 @@ fn parse_ipv6_prefix(text: &str) -> Result<OrOff<Ipv6Prefix>, String> {
 }
 
 pub(crate) fn parse_port(text: &str) -> Result<NonZeroU16, String> {
-    match trim(text).parse::<NonZeroU16>() {
-        Ok(port) if [USUAL.vxlan_port, SLEEVE_PORT].contains(&port.get()) => {
-            Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"))
-        }
-        Ok(port) => Ok(port),
-        Err(_) => Err(format!("write a number from 1 to {}", u16::MAX)),
+    let port = values::parse_port_of(weave_policy::Protocol::Udp, text)?;
+    if [USUAL.vxlan_port, SLEEVE_PORT].contains(&port.get()) {
+        return Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"));
     }
+    Ok(port)
 }
 
 fn parse_mtu(text: &str) -> Result<Mtu, String> {

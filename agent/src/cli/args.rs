@@ -17,7 +17,7 @@ use super::{
     attach, check, cni_files, dns, examine, expose, flows, help, migrate, peers, prime, ps, report, reset,
     status, stop, trace, ui, values, weave_net,
 };
-use crate::config::values::parse_switch;
+use crate::config::values::{list_items, parse_switch};
 use crate::config::{DEFAULT_RUN_DIR, Settings};
 
 /// The whole command line.
@@ -240,7 +240,8 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
             service_settings::FILE
         ));
     }
-    let is_from_there = std::env::var_os(name).is_some_and(|found| found.to_string_lossy() == *value);
+    let found = std::env::var_os(name)?.to_string_lossy().into_owned();
+    let is_from_there = found == *value || list_items(&found).any(|item| item == value);
     is_from_there.then(|| format!("the value comes from the environment variable {}", name.to_string_lossy()))
 }
 

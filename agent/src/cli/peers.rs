@@ -9,15 +9,16 @@ use weave_proto::local::control::{Done, FailureCode, Request};
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
-use crate::config::values::parse_peer;
+use crate::config::values::{List, ListOf, parse_peer};
 use crate::config::{Target, advice};
+use crate::status::peers::split_lists;
 use crate::status::render;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct TokenArgs {
     /// Addresses at which other nodes reach this one, as HOST or HOST:PORT [default: those of its routes]
-    #[arg(value_name = "ADDRESS")]
-    pub addresses: Vec<Target>,
+    #[arg(value_name = "ADDRESS", value_parser = ListOf(parse_peer))]
+    pub addresses: Vec<List<Target>>,
 
     #[command(flatten)]
     pub output: JsonArgs,
@@ -30,8 +31,8 @@ pub(super) struct ConnectArgs {
     pub replace: bool,
 
     /// The peers, as HOST or HOST:PORT; an IPv6 address with a port needs brackets
-    #[arg(value_name = "PEER", required_unless_present = "replace", value_parser = parse_peer)]
-    pub peers: Vec<Target>,
+    #[arg(value_name = "PEER", required_unless_present = "replace", value_parser = ListOf(parse_peer))]
+    pub peers: Vec<List<Target>>,
 
     #[command(flatten)]
     pub output: JsonArgs,
@@ -40,8 +41,8 @@ pub(super) struct ConnectArgs {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct ForgetArgs {
     /// The peers, as `weave status targets` lists them
-    #[arg(value_name = "PEER", required = true)]
-    pub peers: Vec<Target>,
+    #[arg(value_name = "PEER", required = true, value_parser = ListOf(parse_peer))]
+    pub peers: Vec<List<Target>>,
 
     #[command(flatten)]
     pub output: JsonArgs,
@@ -126,8 +127,8 @@ pub(super) fn token(agent: &AgentClient, args: &TokenArgs, terminal: &mut Termin
     print_done(&done, args.output, terminal)
 }
 
-fn texts(targets: &[Target]) -> Vec<String> {
-    targets.iter().map(ToString::to_string).collect()
+fn texts(targets: &[List<Target>]) -> Vec<String> {
+    targets.iter().flatten().map(ToString::to_string).collect()
 }
 
 fn print_done(done: &Done, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -168,7 +169,8 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
     }
     let mut outcomes = Vec::new();
     let (mut worst, mut has_removed) = (Exit::Done, false);
-    for (peer, result) in args.peers.iter().zip(request_removals(agent, &args.peers)) {
+    let peers = split_lists(&agent.status()?, &args.peers);
+    for (peer, result) in peers.iter().zip(request_removals(agent, &peers)) {
         match result {
             Ok(done) if args.output.json => outcomes.push(json!({ "peer": peer, "done": done })),
             Ok(done) => {

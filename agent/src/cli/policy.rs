@@ -15,7 +15,7 @@ mod observed;
 mod question;
 mod suggest;
 
-pub(super) use args::{PolicyAction, PortArg};
+pub(super) use args::PolicyAction;
 pub(super) use check::check;
 pub(super) use domains::{Judgement, judge};
 pub(super) use live::{status, why};

@@ -7,11 +7,12 @@ use weave_proto::local::status::Status;
 
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};
+use crate::config::values::parse_seconds;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub(super) struct PrimeArgs {
-    /// Give up after this many seconds
-    #[arg(long, value_name = "SECONDS")]
+    /// Give up after this many seconds, or after a duration such as 5m
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub timeout: Option<u64>,
 }
 

@@ -20,7 +20,7 @@ use weave_proto::text::abridged;
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};
 use super::terminal::Terminal;
-use crate::status::peers::{host_names, resolve_peer};
+use crate::status::peers::{host_names, resolve_peer, split_lists};
 use crate::status::render::{self, View};
 use crate::status::selection::{MAX_SELECTED, PeerSelection};
 
@@ -168,7 +168,8 @@ fn collect(
 /// Returns the other nodes of the bundle. `None` for all.
 fn chosen_nodes(status: &Status, args: &ReportArgs) -> CommandResult<Option<BTreeSet<PeerName>>> {
     if !args.node.is_empty() {
-        return Ok(Some(args.node.iter().map(|node| resolve_peer(status, node)).collect::<Result<_, _>>()?));
+        let named = split_lists(status, &args.node);
+        return Ok(Some(named.iter().map(|node| resolve_peer(status, node)).collect::<Result<_, _>>()?));
     }
     if args.all {
         return Ok(None);

@@ -9,6 +9,7 @@ use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
 use super::{dns, policy, watch};
+use crate::config::values::parse_seconds_in;
 use crate::status::render::{self, Table, View};
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -23,7 +24,7 @@ pub(super) struct StatusArgs {
 
     /// Repeat until Ctrl-C, every 2 seconds or as given. If the output is not a terminal, only changes follow
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "2",
-          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+          value_parser = |text: &str| parse_seconds_in(text, 1..=86_400).map(u64::from))]
     pub watch: Option<u64>,
 
     /// Exit with status 6 if the agent is ready, but there are problems

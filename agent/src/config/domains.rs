@@ -6,7 +6,7 @@ use clap::Args;
 use weave_node::policy::DomainOptions;
 use weave_policy::PodNetwork;
 
-use super::values::parse_trimmed;
+use super::values::{List, ListOf, parse_seconds_in, parse_trimmed};
 
 /// Network policies with domain names.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -16,9 +16,8 @@ pub struct DomainSettings {
     ///
     /// In Kubernetes, the default is the Service of the cluster's DNS, and node-local DNS at 169.254.20.10 or 169.254.25.10.
     /// With --policy-dir, it is the agent's DNS server and those of --resolv-conf.
-    #[arg(long, value_name = "ADDRESSES", env = "WEAVE_POLICY_RESOLVERS", value_delimiter = ',',
-          value_parser = parse_trimmed::<IpAddr>)]
-    policy_resolvers: Vec<IpAddr>,
+    #[arg(long, value_name = "ADDRESSES", env = "WEAVE_POLICY_RESOLVERS", value_parser = ListOf(parse_trimmed::<IpAddr>))]
+    policy_resolvers: Vec<List<IpAddr>>,
 
     /// How long a pod may connect to a resolved address if the answer's TTL is shorter
     #[arg(long, value_name = "SECONDS", env = "WEAVE_POLICY_MIN_TTL", default_value = "300", value_parser = parse_min_ttl)]
@@ -29,16 +28,13 @@ impl DomainSettings {
     /// Returns the settings as the policy engine takes them.
     pub fn options(&self, network: PodNetwork) -> DomainOptions {
         DomainOptions {
-            resolvers: self.policy_resolvers.iter().copied().collect(),
+            resolvers: self.policy_resolvers.iter().flatten().copied().collect(),
             min_ttl: self.policy_min_ttl,
             network: Some(network),
         }
     }
 }
 
-fn parse_min_ttl(text: &str) -> Result<u32, &'static str> {
-    match parse_trimmed(text) {
-        Ok(seconds @ 1..=86_400) => Ok(seconds),
-        Ok(_) | Err(_) => Err("write a number of seconds from 1 to 86400"),
-    }
+fn parse_min_ttl(text: &str) -> Result<u32, String> {
+    parse_seconds_in(text, 1..=86_400)
 }

@@ -8,6 +8,8 @@ use std::str::FromStr;
 use weave_base::text::trim;
 use weave_proto::PeerName;
 
+use super::values::list_items;
+
 /// Who takes part in the first split of the range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IpallocInit {
@@ -32,7 +34,7 @@ impl FromStr for IpallocInit {
         match text.split_once('=').map(|(mode, rest)| (mode.trim(), rest.trim())) {
             None if text == "consensus" => Ok(Self::Consensus(None)),
             None if text == "observer" => Ok(Self::Observer),
-            None if text == "seed" => Err(refused("the names of the seed peers are missing".to_owned())),
+            None if text == "seed" => parse_names("").map(Self::Seed).map_err(refused),
             Some(("consensus", founders)) => founders
                 .parse()
                 .map(|founders| Self::Consensus(Some(founders)))
@@ -45,13 +47,16 @@ impl FromStr for IpallocInit {
 
 fn parse_names(text: &str) -> Result<BTreeSet<PeerName>, String> {
     let mut names = BTreeSet::new();
-    for name in text.split(',') {
-        let name = name.trim().parse::<PeerName>().map_err(|error| {
+    for name in list_items(text) {
+        let name = name.parse::<PeerName>().map_err(|error| {
             format!("{error}; write the name that `weave status` prints on that node, not its host name")
         })?;
         if !names.insert(name) {
             return Err(format!("{name} is listed twice"));
         }
+    }
+    if names.is_empty() {
+        return Err("the names of the seed peers are missing".to_owned());
     }
     Ok(names)
 }
@@ -91,7 +96,7 @@ mod tests {
             ("consensus=", "number of founders"),
             ("consensus=70000", "number of founders"),
             ("seed", "missing"),
-            ("seed=", "is not a peer name"),
+            ("seed=", "missing"),
             ("seed=node1", "is not a peer name"),
             ("seed=02:00:00:00:00:01,02:00:00:00:00:01", "twice"),
         ] {

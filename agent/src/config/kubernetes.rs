@@ -7,11 +7,12 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use weave_base::text::trim;
 use weave_peer::ProxySettings;
 use weave_topology::Target;
 
-use super::values::{parse_host_name, parse_lenient_switch, parse_peer, parse_trimmed};
+use super::values::{
+    list_items, parse_host_name, parse_lenient_switch, parse_peer, parse_seconds, parse_trimmed,
+};
 
 /// The directory of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -65,7 +66,8 @@ pub struct KubernetesSettings {
     pub service_account: PathBuf,
 
     /// Seconds after which the addresses of a deleted Node's peer go to another one
-    #[arg(long, value_name = "SECONDS", env = "WEAVE_RECLAIM_AFTER", default_value = "600", value_parser = parse_seconds)]
+    #[arg(long, value_name = "SECONDS", env = "WEAVE_RECLAIM_AFTER", default_value = "600",
+          value_parser = |text: &str| parse_seconds(text).map(Duration::from_secs))]
     pub reclaim_after: Duration,
 
     /// Enforce network policies
@@ -96,8 +98,7 @@ impl FromStr for TargetList {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let words = trim(text).split(',').flat_map(str::split_whitespace);
-        words.map(parse_peer).collect::<Result<_, _>>().map(Self)
+        list_items(text).map(parse_peer).collect::<Result<_, _>>().map(Self)
     }
 }
 
@@ -124,8 +125,4 @@ impl KubernetesSettings {
             Err(_) => format!("https://{host}:{port}"),
         })
     }
-}
-
-fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
-    trim(text).parse().map(Duration::from_secs).map_err(|_| "write a number of seconds")
 }

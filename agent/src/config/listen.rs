@@ -7,6 +7,8 @@ use std::str::FromStr;
 
 use weave_base::text::trim;
 
+use super::values::Url;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddress {
     /// The server is off.
@@ -27,6 +29,7 @@ impl FromStr for ListenAddress {
         if text.starts_with('/') {
             return Ok(Self::Unix(text.into()));
         }
+        let text = Url::parse(text).filter(|url| url.scheme == "http").map_or(text, |url| url.authority);
         let address = match text.strip_prefix(':') {
             Some(port) => port.parse().ok().map(|port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))),
             None => text.parse().ok(),

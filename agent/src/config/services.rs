@@ -8,7 +8,7 @@ use weave_base::text::trim;
 use weave_dns::Domain;
 use weave_proto::peer::settings::DEFAULT_DOMAIN;
 
-use super::values::{parse_lenient_switch, parse_switch, parse_trimmed};
+use super::values::{parse_lenient_switch, parse_seconds_in, parse_switch, parse_trimmed};
 
 /// The names of containers, and Docker. Both are off in Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -25,7 +25,7 @@ pub struct DnsSettings {
     pub dns_domain: Domain,
 
     /// How long a client may keep an answer
-    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=86_400))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = |text: &str| parse_seconds_in(text, 0..=86_400))]
     pub dns_ttl: u32,
 
     /// File with the resolvers for all other names

@@ -5,9 +5,10 @@ use std::num::NonZeroU16;
 use clap::Args;
 use weave_base::text::trim;
 use weave_peer::{ProxyLogins, ProxySettings};
+use weave_policy::Protocol;
 
 use super::tunnels::Password;
-use super::values::{OrOff, or_off, parse_trimmed};
+use super::values::{OrOff, or_off, parse_port_of};
 
 /// Links over TCP.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -53,6 +54,6 @@ impl TcpSettings {
     }
 }
 
-fn parse_tcp_port(text: &str) -> Result<OrOff<NonZeroU16>, &'static str> {
-    or_off(text, parse_trimmed).map_err(|_| "write a number from 1 to 65535, or off")
+fn parse_tcp_port(text: &str) -> Result<OrOff<NonZeroU16>, String> {
+    or_off(text, |text| parse_port_of(Protocol::Tcp, text)).map_err(|advice| format!("{advice}, or off"))
 }

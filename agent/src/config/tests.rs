@@ -43,7 +43,7 @@ fn every_flag_sets_its_setting() {
     assert_eq!(settings.mesh.listen(), ["10.0.0.1:7000".parse().unwrap()]);
     assert!(settings.mesh.resume && settings.mesh.no_discovery);
     assert_eq!(settings.mesh.conn_limit, ConnLimit(None));
-    assert_eq!(settings.mesh.peers, ["10.0.0.2".parse().unwrap(), "node3:7001".parse().unwrap()]);
+    assert_eq!(settings.mesh.peers.concat(), ["10.0.0.2".parse().unwrap(), "node3:7001".parse().unwrap()]);
     assert_eq!(settings.ipam.range.to_string(), "10.128.0.0/16");
     assert_eq!(settings.ipam.init, IpallocInit::Consensus(NonZeroU16::new(3)));
     assert_eq!(settings.node.mtu, Mtu(NonZeroU16::new(1400)));
@@ -125,7 +125,7 @@ fn contradictory_tunnel_settings_are_refused_with_the_remedy() {
     assert!(settings.tunnels.allows(Method::Sleeve) && !settings.tunnels.allows(Method::FastDp));
     let given = parse(&["--methods", "sleeve,fastdp", "--trusted-subnets", "10.0.0.0/8,fd00::/8"]).unwrap();
     assert!(given.tunnels.allows(Method::FastDp) && !given.tunnels.allows(Method::Quic));
-    assert_eq!(given.tunnels.trusted_subnets.len(), 2);
+    assert_eq!(given.tunnels.trusted_subnets.concat().len(), 2);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use clap::{ArgAction, Args};
 use weave_overlay::Method;
 use weave_proto::Cidr;
 
-use super::values::{parse_lenient_switch, parse_trimmed};
+use super::values::{List, ListOf, parse_lenient_switch, parse_trimmed};
 
 /// Methods and encryption of packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -32,15 +32,15 @@ pub struct TunnelSettings {
     /// Do not encrypt packets to peers in these networks: CIDR,…
     ///
     /// Packets between two peers are unencrypted only if both peers allow it.
-    #[arg(long, value_name = "CIDRS", value_delimiter = ',', value_parser = parse_trimmed::<Cidr>)]
-    pub trusted_subnets: Vec<Cidr>,
+    #[arg(long, value_name = "CIDRS", value_parser = ListOf(parse_trimmed::<Cidr>))]
+    pub trusted_subnets: Vec<List<Cidr>>,
 
     /// The methods that may carry packets to other nodes, in any order
     ///
     /// For each peer, the agent uses the first of fastdp, sleeve and quic that works.
-    #[arg(long, value_name = "METHODS", value_delimiter = ',', default_value = "fastdp,sleeve,quic",
-          value_parser = method_parser())]
-    pub methods: Vec<Method>,
+    #[arg(long, value_name = "METHODS", default_value = "fastdp,sleeve,quic",
+          value_parser = ListOf(method_parser()))]
+    pub methods: Vec<List<Method>>,
 
     /// Do not use fastdp, the kernel's VXLAN
     #[arg(long, env = "WEAVE_NO_FASTDP", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
@@ -93,7 +93,7 @@ impl TunnelSettings {
     }
 
     pub fn allows(&self, method: Method) -> bool {
-        self.methods.contains(&method) && !(self.no_fastdp && method == Method::FastDp)
+        self.methods.concat().contains(&method) && !(self.no_fastdp && method == Method::FastDp)
     }
 
     /// Returns whether a method is allowed for which the agent itself moves the packets: `sleeve` or `quic`.

@@ -1,4 +1,12 @@
-//! Parses the values of switches, paths and names. Blanks and a byte order mark around a value have no meaning.
+//! Has one parser for each kind of value in commands, options and variables. Blanks and a byte order mark around a value have no
+//! meaning.
+
+mod list;
+mod name;
+mod port;
+#[cfg(test)]
+mod tests;
+mod time;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -8,6 +16,11 @@ use weave_base::text::trim;
 use weave_node::spec::ForwardAccept;
 use weave_peer::TOKEN_PREFIX;
 use weave_topology::{Target, TargetError};
+
+pub(crate) use self::list::{List, ListOf, list_items};
+pub(crate) use self::name::{Url, did_you_mean, plain_name};
+pub(crate) use self::port::{PortArg, parse_port_of};
+pub(crate) use self::time::{Since, parse_seconds, parse_seconds_in};
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
 pub(crate) fn parse_switch(text: &str) -> Result<bool, &'static str> {
@@ -44,7 +57,17 @@ pub(crate) fn parse_peer(text: &str) -> Result<Target, String> {
     if trim(text).to_ascii_lowercase().starts_with(TOKEN_PREFIX) {
         return Err("a join token is not a peer".to_owned());
     }
-    text.parse().map_err(|error: TargetError| error.to_string())
+    let address = match Url::parse(text) {
+        Some(url) if url.scheme == "tcp" => trim(text),
+        Some(url) if url.scheme == "udp" || url.port.is_none() => url.authority,
+        Some(Url { authority, .. }) => {
+            return Err(format!(
+                "write {authority} for the peer's UDP port, or tcp://{authority} for its --tcp-port"
+            ));
+        }
+        None => trim(text),
+    };
+    address.parse().map_err(|error: TargetError| error.to_string())
 }
 
 /// Parses a value without the blanks around it.

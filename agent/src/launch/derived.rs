@@ -38,7 +38,7 @@ pub(super) fn router(
     has_tun: bool,
 ) -> Result<Router> {
     let me = loaded.identity.name();
-    let given = settings.mesh.peers.clone();
+    let given = settings.mesh.peers.concat();
     // In a cluster, the saved peers are used until the API server sends the Nodes.
     let from_store = settings.mesh.resume || (settings.kubernetes.kubernetes && given.is_empty());
     let targets = if from_store { loaded.targets.unwrap_or(given) } else { given };
@@ -69,7 +69,7 @@ pub(super) fn router(
         restored: loaded.ipam,
         encryption: weave_overlay::EncryptionPolicy {
             required: settings.tunnels.wants_encryption(),
-            trusted: settings.tunnels.trusted_subnets.clone(),
+            trusted: settings.tunnels.trusted_subnets.concat(),
         },
         paths: loaded.paths,
         outside: loaded.outside,

@@ -80,9 +80,9 @@ pub(super) async fn join(
     if has_other_range && is_unregistered {
         restart_unless_pods_run(has_pods())?;
     }
-    settings.mesh.peers.extend(settings.kubernetes.kube_peers.0.iter().cloned());
-    let given = settings.mesh.peers.clone();
-    settings.mesh.peers.extend(targets);
+    settings.mesh.peers.push(settings.kubernetes.kube_peers.0.clone());
+    let given = settings.mesh.peers.concat();
+    settings.mesh.peers.push(Vec::from_iter(targets));
     settings.identity.secret_file = secret_file.or_else(|| settings.identity.secret_file.take());
     let founding = loaded.founding().cloned().or(founding);
     Ok(ClusterMembership { cluster, founding, is_unregistered, given, served_status, servers })

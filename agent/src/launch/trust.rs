@@ -113,7 +113,7 @@ pub(super) fn complete(
                 tracing::warn!("{note}");
                 settings.notes.push(note);
             }
-            settings.mesh.peers.extend(token.peers);
+            settings.mesh.peers.push(token.peers);
             settings.ipam.joins = Some(token.universe);
         }
         Action::Found => {
@@ -126,7 +126,7 @@ pub(super) fn complete(
     }
     settings.identity.secret_file = Some(path);
     // A node that knows of other peers waits for addresses from them, so that it never founds a second mesh.
-    if !settings.mesh.peers.is_empty() || has_saved_peers(loaded) {
+    if !settings.mesh.peers.concat().is_empty() || has_saved_peers(loaded) {
         settings.ipam.init = IpallocInit::Observer;
     }
     Ok(founds)
@@ -152,7 +152,7 @@ fn decide(
     has_lost_state: bool,
 ) -> Result<Action> {
     let universe = universe(loaded);
-    let has_given_peers = !settings.mesh.peers.is_empty();
+    let has_given_peers = !settings.mesh.peers.concat().is_empty();
     let founds = token.is_none() && !has_saved_secret && !has_given_peers && !has_saved_peers(loaded);
     if founds && has_lost_state {
         bail!(STATE_LOST);
@@ -184,7 +184,7 @@ fn founds_alone(settings: &Settings) -> bool {
         IpallocInit::Consensus(founders) => founders.is_none_or(|founders| founders.get() == 1),
         IpallocInit::Seed(_) | IpallocInit::Observer => false,
     };
-    is_alone && settings.mesh.peers.is_empty() && !settings.kubernetes.kubernetes
+    is_alone && settings.mesh.peers.concat().is_empty() && !settings.kubernetes.kubernetes
 }
 
 fn other_secret_warning(path: &Path) -> String {

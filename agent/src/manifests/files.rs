@@ -170,6 +170,9 @@ fn parse(text: &str) -> Result<Vec<Value>, String> {
     };
     serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
         let error = error.to_string();
+        if error.contains("unknown anchor") {
+            return format!("{error}; put a value that begins with * in quotes, such as \"*.example.com\"");
+        }
         // The parser wraps this error in others if an alias causes it.
         if !error.contains("budget breached") {
             return error;

@@ -7,11 +7,12 @@ use weave_proto::local::status::Status;
 use weave_proto::{Nickname, PeerName};
 
 use super::problems::has_left;
+use crate::config::values::{did_you_mean, list_items, plain_name};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoSuchPeer {
-    #[error("no peer is called {0:?}: `weave status ipam` lists those that own addresses")]
-    Unknown(String),
+    #[error("no peer is called {name:?}: `weave status ipam` lists those that own addresses{offer}")]
+    Unknown { name: String, offer: String },
     #[error("{nickname:?} is the host name of {}: name the peer by its MAC-like name", list(.peers))]
     Ambiguous { nickname: String, peers: BTreeSet<PeerName> },
 }
@@ -19,7 +20,7 @@ pub(crate) enum NoSuchPeer {
 impl From<NoSuchPeer> for Failure {
     fn from(error: NoSuchPeer) -> Self {
         let code = match error {
-            NoSuchPeer::Unknown(_) => FailureCode::NotFound,
+            NoSuchPeer::Unknown { .. } => FailureCode::NotFound,
             NoSuchPeer::Ambiguous { .. } => FailureCode::Ambiguous,
         };
         Self::new(code, error.to_string())
@@ -34,19 +35,42 @@ fn list(peers: &BTreeSet<PeerName>) -> String {
 /// that own addresses, because the operator can remove them.
 pub(crate) fn resolve_peer(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer> {
     let known = known_peers(status);
-    if let Ok(name) = text.to_ascii_lowercase().parse() {
-        return if known.contains_key(&name) { Ok(name) } else { Err(NoSuchPeer::Unknown(text.to_owned())) };
+    let unknown = || {
+        let offer = did_you_mean(text, known.values().flatten().map(|nickname| nickname.as_str()));
+        NoSuchPeer::Unknown { name: text.to_owned(), offer }
+    };
+    let plain = plain_name(text);
+    // `weave status` prints `NAME(HOST)`, and `weave flows` prints `node HOST`.
+    if let Some(Ok(name)) = plain.split('(').next().map(str::parse::<PeerName>) {
+        return if known.contains_key(&name) { Ok(name) } else { Err(unknown()) };
     }
-    let matching: BTreeSet<_> = known
-        .into_iter()
-        .filter(|(_, nicknames)| nicknames.iter().any(|nickname| nickname.as_str() == text))
-        .map(|(name, _)| name)
-        .collect();
+    let select = |is_meant: &dyn Fn(&str) -> bool| -> BTreeSet<PeerName> {
+        let peers = known.iter().filter(|(_, nicknames)| nicknames.iter().any(|it| is_meant(it.as_str())));
+        peers.map(|(name, _)| *name).collect()
+    };
+    let mut matching = select(&|nickname| nickname == text);
+    if matching.is_empty() {
+        matching = select(&|nickname| plain_name(nickname) == plain.trim_start_matches("node "));
+    }
     match matching.first() {
-        None => Err(NoSuchPeer::Unknown(text.to_owned())),
+        None => Err(unknown()),
         Some(&only) if matching.len() == 1 => Ok(only),
         Some(_) => Err(NoSuchPeer::Ambiguous { nickname: text.to_owned(), peers: matching }),
     }
+}
+
+/// Splits the words that are lists of peers. A host name with a comma or a blank stays whole.
+pub(crate) fn split_lists(status: &Status, words: &[String]) -> Vec<String> {
+    let mut names = Vec::new();
+    for word in words {
+        let is_unknown = matches!(resolve_peer(status, word), Err(NoSuchPeer::Unknown { .. }));
+        if is_unknown && list_items(word).next().is_some() {
+            names.extend(list_items(word).map(str::to_owned));
+        } else {
+            names.push(word.clone());
+        }
+    }
+    names
 }
 
 /// Returns the peers of the mesh and of the ring, each with the host names by which the operator can select it.

@@ -23,8 +23,19 @@ pub struct DomainPattern(ArcStr);
 
 /// A text that is no [`DomainName`] or [`DomainPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a domain name such as api.example.com or *.example.com")]
+#[error("{0:?} is not a domain name such as api.example.com or *.example.com{hint}", hint = advice(&self.0))]
 pub struct InvalidDomain(String);
+
+/// Says how to correct the usual mistakes. A URL is refused, because a policy would open more than its path.
+fn advice(text: &str) -> &'static str {
+    if text.contains('/') {
+        "; write only the host, without scheme and path"
+    } else if !text.is_ascii() {
+        "; write an international name in its form with xn--, which the program idn2 prints"
+    } else {
+        ""
+    }
+}
 
 impl DomainName {
     /// Joins the labels of a name in a DNS message. `None` unless each has only letters, digits, `-` and `_`.

@@ -22,7 +22,7 @@ use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
 use crate::diagnose::check::schedule::longest_check;
-use crate::status::peers::{host_names, resolve_peer};
+use crate::status::peers::{host_names, resolve_peer, split_lists};
 
 pub(super) const LONG_ABOUT: &str = "\
 Test the paths between all nodes. Each agent sends packets from its node to all others, on the way that packets of pods take: \
@@ -68,7 +68,8 @@ pub(super) fn check(
 ) -> CommandResult {
     let status = agent.status()?;
     let labels = unique_labels(host_names(&status));
-    let chosen = args.nodes.iter().map(|node| resolve_peer(&status, node)).collect::<Result<_, _>>()?;
+    let named = split_lists(&status, &args.nodes);
+    let chosen = named.iter().map(|node| resolve_peer(&status, node)).collect::<Result<_, _>>()?;
     let nodes: Vec<PeerName> = labels.keys().copied().collect();
     let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
         return Err(CommandError::usage(format!(

@@ -1,13 +1,11 @@
 //! The options of `weave policy` and their help texts.
 
 use std::path::PathBuf;
-use std::str::FromStr;
 
 use clap::{Args, Subcommand};
-use weave_base::text::trim;
-use weave_policy::Protocol;
 
 use crate::cli::terminal::JsonArgs;
+use crate::config::values::{PortArg, plain_name};
 
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(crate) enum PolicyAction {
@@ -32,12 +30,12 @@ pub(crate) struct SuggestArgs {
 }
 
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
-    let name = trim(text);
+    let name = plain_name(text);
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.is_empty() || !name.bytes().all(is_allowed) {
-        return Err("the name of a namespace has only small letters, digits and hyphens");
+        return Err("the name of a namespace has only letters, digits and hyphens");
     }
-    Ok(name.to_owned())
+    Ok(name)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -86,28 +84,6 @@ pub(crate) struct CheckArgs {
 
     #[command(flatten)]
     pub output: JsonArgs,
-}
-
-/// A port, written as `53` (TCP) or `53/UDP`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PortArg {
-    pub protocol: Protocol,
-    pub number: u16,
-}
-
-impl FromStr for PortArg {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = trim(text);
-        let (number, protocol) = text.split_once('/').unwrap_or((text, "TCP"));
-        let number = number.parse().ok().filter(|number| *number > 0);
-        let protocol = Protocol::from_name(&protocol.to_uppercase());
-        let (Some(number), Some(protocol)) = (number, protocol) else {
-            return Err("write a number from 1 to 65535, then /TCP, /UDP or /SCTP if needed");
-        };
-        Ok(Self { protocol, number })
-    }
 }
 
 const POLICY_CHECK: &str = "\

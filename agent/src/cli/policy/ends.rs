@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use weave_policy::{ClusterState, DomainName, Endpoint, Pod, Protocol};
 
-use super::args::PortArg;
 use crate::api::control::policies::Resolved;
 use crate::cli::error::{CommandError, CommandResult};
+use crate::config::values::PortArg;
 
 /// The objects from which a question is answered: those in manifests, or those of the agent.
 pub(super) struct Objects<'a> {
@@ -63,7 +63,11 @@ impl<'a> Objects<'a> {
     }
 
     /// Returns the error for a destination that does not exist.
-    pub(super) fn no_destination(&self, name: &str, PortArg { protocol, number }: PortArg) -> CommandError {
+    pub(super) fn no_destination(
+        &self,
+        name: &str,
+        PortArg { protocol, number, .. }: PortArg,
+    ) -> CommandError {
         let message = match self.services {
             Some(_) => format!(
                 "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use weave_policy::{Connection, DomainName, Verdict};
 
-use super::args::PortArg;
 use super::domains::{Judgement, judge};
 use super::ends::{End, Objects};
 use crate::cli::error::{CommandError, CommandResult, Exit};
 use crate::cli::terminal::Terminal;
+use crate::config::values::PortArg;
 use crate::status::render;
 
 /// The question whether `from` may connect to `to`.

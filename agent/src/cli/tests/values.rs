@@ -67,6 +67,15 @@ fn settings_of(options: &[&str]) -> Settings {
 
 #[test]
 fn lists_may_have_blanks_and_choices_capitals() {
+    // systemd splits `WEAVE_PEERS=a, b` at the blank.
+    for words in [&["a,", "b"][..], &["a,b"], &["A https://b/"]] {
+        assert_eq!(settings_of(words).mesh.peers.concat(), settings_of(&["a", "b"]).mesh.peers.concat());
+    }
+    assert!(refusal_of("launch|,").contains("invalid value"));
+    assert_eq!(
+        settings_of(&["--methods=quic, sleeve,", "--port=7000/udp", "--reclaim-after=1h", "--dns-ttl=1m"]),
+        settings_of(&["--methods=quic,sleeve", "--port=7000", "--reclaim-after=3600", "--dns-ttl=60"]),
+    );
     assert_eq!(
         settings_of(&["--trusted-subnets=10.0.0.0/8, fd00::/8", "--methods=QUIC", "--log-level=WARN"]),
         settings_of(&["--trusted-subnets=10.0.0.0/8,fd00::/8", "--methods=quic", "--log-level=warn"]),

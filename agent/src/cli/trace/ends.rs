@@ -126,7 +126,7 @@ fn find(agent: &AgentClient, status: &Status, name: &str) -> CommandResult<Trace
             Ok(with_address(status, address))
         }
         Err(error @ NoSuchPeer::Ambiguous { .. }) => Err(CommandError::usage(error.to_string())),
-        Err(NoSuchPeer::Unknown(_)) => find_container(agent, status, name),
+        Err(NoSuchPeer::Unknown { .. }) => find_container(agent, status, name),
     }
 }
 

@@ -27,9 +27,10 @@ use self::ends::{EndKind, TraceEnd};
 use self::evidence::{Evidence, Policies};
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
-use super::policy::{Judgement, PortArg, judge};
+use super::policy::{Judgement, judge};
 use super::terminal::{JsonArgs, Terminal};
 use crate::api::control::policies::PolicyObjects;
+use crate::config::values::{PortArg, Url};
 
 pub(super) const LONG_ABOUT: &str = "\
 Follow a packet, and say where it is lost and why.
@@ -79,6 +80,16 @@ impl FromStr for Destination {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(Url { scheme, host, port, .. }) = Url::parse(text) {
+            let port = match (scheme.as_str(), port) {
+                ("udp", Some(port)) => &format!("{port}/udp"),
+                (_, Some(port)) => port,
+                ("http", None) => "80",
+                ("https", None) => "443",
+                (_, None) => return Err(format!("add the port after {host}")),
+            };
+            return Ok(Self { name: host.to_owned(), port: Some(port.parse()?) });
+        }
         let bare = |name: &str| {
             name.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(name).to_owned()
         };
@@ -102,7 +113,7 @@ impl Destination {
     const fn content(&self) -> PacketContent {
         match self.port {
             None => PacketContent::Ping,
-            Some(PortArg { protocol: Protocol::Udp, number }) => PacketContent::Udp(number),
+            Some(PortArg { protocol: Protocol::Udp, number, .. }) => PacketContent::Udp(number),
             Some(PortArg { number, .. }) => PacketContent::Tcp(number),
         }
     }

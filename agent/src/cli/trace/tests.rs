@@ -130,6 +130,8 @@ fn destination_is_a_name_or_address_with_an_optional_port() {
     assert_eq!(parsed("node1"), Ok(("node1".to_owned(), PacketContent::Ping)));
     assert_eq!(parsed("fd00::9:80"), Ok(("fd00::9:80".to_owned(), PacketContent::Ping)));
     assert_eq!(parsed("[fd00::9]:80"), Ok(("fd00::9".to_owned(), PacketContent::Tcp(80))));
+    assert_eq!(parsed("https://web/cart"), Ok(("web".to_owned(), PacketContent::Tcp(443))));
+    assert_eq!(parsed("redis://db:6379/0"), Ok(("db".to_owned(), PacketContent::Tcp(6379))));
     for invalid in ["[fd00::9]:0", "db:http", "db:0", "db:80/sctp"] {
         assert!(parsed(invalid).is_err(), "{invalid}");
     }

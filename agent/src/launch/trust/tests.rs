@@ -61,7 +61,7 @@ impl Node {
         });
         let founds =
             complete(&mut settings, &store, &loaded, self.was_other).map_err(|error| error.to_string())?;
-        let texts = settings.mesh.peers.iter().map(ToString::to_string);
+        let texts = settings.mesh.peers.iter().flatten().map(ToString::to_string);
         Ok(Start {
             founds,
             peers: texts.collect(),

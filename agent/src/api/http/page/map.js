@@ -7,7 +7,7 @@ import { readFlows, visible } from "./flows.js";
 import { buildGraph, workloadsOf } from "./graph.js";
 import { layOut } from "./layout.js";
 import { arrowTitle, cardTitle, drawPicture, rowTitle } from "./picture.js";
-import { compare, emptyRow, find, html, join, navigateRows, number, plural, show, withCode } from "./shared.js";
+import { compare, emptyRow, find, html, join, navigateRows, number, plural, searchWords, show, unknownWord, withCode } from "./shared.js";
 
 /** The least delay between two reports. Each makes the agent query all nodes. */
 const POLL_MS = 5000;
@@ -58,8 +58,18 @@ function countFlows(flows) {
 function matches(flow) {
   if (find("#denied").checked && !flow.isDenied) return false;
   if (openGroup && flow.from.group.id !== openGroup && flow.to.group.id !== openGroup) return false;
-  const text = [flow.from.fullName, flow.to.fullName, flow.port, flow.deniedBy].join(" ").toLowerCase();
-  return find("#find").value.toLowerCase().split(/\s+/).every((word) => text.includes(word));
+  const text = searchedText(flow);
+  return searchWords(find("#find").value).every((word) => text.includes(word));
+}
+
+const searchedText = (flow) => [flow.from.fullName, flow.to.fullName, flow.port, flow.deniedBy].join(" ").toLowerCase();
+
+/** Says why no flow is shown. */
+function emptyReason() {
+  if (!flows.length) return "The log has no connection in this time.";
+  const unknown = searchWords(find("#find").value).find((word) => !flows.some((flow) => searchedText(flow).includes(word)));
+  const names = workloadsOf(flows).flatMap(({ name, fullName, group }) => [name, fullName, group.namespace ?? name]);
+  return join(["No flow matches the filters.", unknown && unknownWord(unknown, names)], " ");
 }
 
 function collectSubjects() {
@@ -105,7 +115,7 @@ function drawMap(group) {
   find("#hidden-arrows").hidden = graph.hiddenArrows.length === 0;
   show("#hidden-arrows span", `${number(graph.hiddenArrows.length)} more: point at a card to see them`);
   find("#all").hidden = !openGroup;
-  show("#empty", flows.length ? "No flow matches the filters." : "The log has no connection in this time.");
+  show("#empty", !shown.length && emptyReason());
   find("#empty").hidden = shown.length > 0;
   const hasRest = graph.cards.some((card) => !card.workload && !card.folded);
   const hasFolded = graph.cards.some((card) => card.folded);

@@ -37,6 +37,29 @@ export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? 
 export const join = (parts, separator = ", ") => parts.filter(Boolean).join(separator);
 export const withCode = (text) => text.split("`").map((part, index) => index % 2 ? html("code", {}, part) : part);
 
+/** Returns the words of a search in small letters. A URL stands for its host, and `53/udp` for `udp 53`. A final dot is dropped. */
+export function searchWords(text) {
+  return text.toLowerCase().split(/[\s,]+/).filter(Boolean).map((word) => word
+    .replace(/^\w+:\/\/(?:[^/]*@)?(?:\[([^\]]+)\]|([^/:?#]+)).*/, "$1$2")
+    .replace(/^(\d+)\/(tcp|udp|sctp)$/, "$2 $1")
+    .replace(/^(tcp|udp|sctp)\/(\d+)$/, "$1 $2")
+    .replace(/([a-z].*)\.$/, "$1"));
+}
+
+/** Returns whether two words differ by one letter that is added, dropped or changed, or by two swapped ones. */
+function isOneTypoApart(a, b) {
+  let same = 0;
+  while (same < a.length && a[same] === b[same]) same++;
+  const [x, y] = [a.slice(same), b.slice(same)];
+  return x.slice(1) === y || x === y.slice(1) || x.slice(1) === y.slice(1) || x[1] + x[0] + x.slice(2) === y;
+}
+
+/** Returns a sentence about a word of a search that nothing matches. It offers one of `names`, if that is near. */
+export function unknownWord(word, names) {
+  const near = names.find((name) => isOneTypoApart(word, name.toLowerCase()));
+  return join([`Nothing here is called "${word}".`, near && `Did you mean ${near}?`], " ");
+}
+
 /**
  * Lets the arrow keys, Home and End move the focus between the rows of a table. Each row has a button, and the Tab key reaches
  * only one of them. `onFocus` receives the row that gets the focus.

@@ -1,6 +1,6 @@
 // Polls /ui/report and draws it. The table of peers and the details have all facts of the two pictures as text.
 
-import { compare, emptyRow, find, html, join, label, navigateRows, number, plural, shape, show, svg, withCode } from "./shared.js";
+import { compare, emptyRow, find, html, join, label, navigateRows, number, plural, searchWords, shape, show, svg, withCode } from "./shared.js";
 
 /** Delay between two reports. The agent needs about as long to detect a failed path. */
 const POLL_MS = 2000;
@@ -115,8 +115,8 @@ function readNodes() {
 }
 
 const worstFirst = (peers) => peers.toSorted((a, b) => KINDS.indexOf(a.kind) - KINDS.indexOf(b.kind));
-const query = () => find("#find").value.trim().toLowerCase();
-const matches = (peer) => join([peer.nickname, peer.name, peer.overlay, describe(peer)]).toLowerCase().includes(query());
+const query = () => searchWords(find("#find").value).join(" ");
+const matches = (peer) => searchWords(join([peer.nickname, peer.name, peer.overlay, describe(peer)])).join(" ").includes(query());
 
 /** Returns the peers to draw, in their order: all, or the matching ones that matter most. */
 function drawn(peers) {

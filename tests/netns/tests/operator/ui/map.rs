@@ -117,6 +117,14 @@ fn check_large_cluster(page: &mut Browser) -> Result<()> {
     page.click("#all")?;
     page.press(&["Tab", "n", "o", "-", "m"])?;
     page.wait_text("#map", &["worker", "198.51.100.20", "TCP 25"])?;
+    for (search, part, expected) in [
+        ("Wroker", "#empty", "Did you mean worker?"),
+        ("WORKER., smtp://198.51.100.20/ 25/tcp", "#flows", "TCP 25"),
+    ] {
+        page.evaluate(&format!("document.querySelector('#find').value = '{search}'"))?;
+        page.evaluate("document.querySelector('#find').dispatchEvent(new Event('input'))")?;
+        page.wait_text(part, &[expected])?;
+    }
     page.evaluate("document.querySelector('#find').value = ''").map(drop)
 }
 
