@@ -20,8 +20,9 @@ use weave_proto::peer::labels::parse_label;
 
 use super::address::{self, AddressArg, AddressChoice};
 use super::client::AgentClient;
-use super::container::{self, Container, is_inside};
+use super::container::{Container, is_inside};
 use super::error::{CommandError, CommandResult};
+use super::resolver::Resolver;
 use super::terminal::{JsonArgs, Terminal};
 
 /// The network's name in requests. It differs from the runtimes' networks, so their cleanup leaves these attachments alone.
@@ -36,7 +37,7 @@ pub(super) struct ContainerArgs {
     pub addresses: Vec<AddressArg>,
 
     /// The container: a name of `ip netns`, the path of a network namespace, a process ID, or the name or ID of a
-    /// container of podman or Docker, also as `weave ps` shows it
+    /// container of podman or Docker, also as other commands show it
     #[arg(value_name = "CONTAINER", required = true, value_parser = NonEmptyStringValueParser::new())]
     pub container: String,
 
@@ -155,13 +156,24 @@ pub(super) fn find_attached(
     name: &str,
     run_dir: &Path,
 ) -> CommandResult<(Vec<AttachmentKey>, Vec<String>)> {
-    let Attachments { present, container, .. } = Attachments::open(agent, name, run_dir)?;
+    let (present, names) = match Attachments::open(agent, name, run_dir) {
+        Ok(Attachments { present, container, .. }) => (present, container.names),
+        // The agent also knows the containers of runtimes that this command cannot ask.
+        Err(error @ CommandError::NoSuchContainer(_)) => {
+            let listed = Resolver { agent, status: &agent.status()? }.one_local(name)?;
+            if listed.is_empty() {
+                return Err(error);
+            }
+            (listed, Vec::new())
+        }
+        Err(error) => return Err(error),
+    };
     if present.is_empty() {
         return Err(CommandError::failed(format!("{name} has no address of weave: attach it first")));
     }
     let keys =
         present.into_iter().map(|one| AttachmentKey { container: one.container, interface: one.interface });
-    Ok((keys.collect(), container.names))
+    Ok((keys.collect(), names))
 }
 
 /// The interfaces by which one container is attached to the network.
@@ -178,7 +190,7 @@ struct Attachments<'a> {
 impl<'a> Attachments<'a> {
     fn open(agent: &AgentClient, name: &str, run_dir: &'a Path) -> CommandResult<Self> {
         let status = agent.status()?;
-        let (mut container, netns) = container::open(&status, name)?;
+        let (mut container, netns) = Resolver { agent, status: &status }.open(name)?;
         let (allocations, lost) = status.ipam.map(|ipam| (ipam.allocations, ipam.lost)).unwrap_or_default();
         let (present, elsewhere): (Vec<_>, Vec<_>) =
             allocations.into_iter().partition(|one| is_inside(one, &netns));

@@ -1,13 +1,7 @@
-//! Finds the container that the operator names, for all commands.
+//! Opens containers on this node: network namespaces, processes, and the containers of podman and Docker.
 //!
-//! A name is looked up in two places:
-//!
-//! * *In the status* of the agent, which has an *allocation* for each attached interface: its address, its MAC address, and the
-//!   ID and names of its container.
-//! * *On the node*, which has network namespaces, processes, and the containers of podman and Docker.
-//!
-//! The two may know a container by different names. An allocation belongs to a network namespace if an interface in that
-//! namespace has the allocation's MAC address.
+//! The agent's status has an *allocation* for each attached interface, and may know its container by other names than the node.
+//! An allocation belongs to a network namespace if an interface in that namespace has the allocation's MAC address.
 
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
@@ -17,16 +11,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use weave_cni::netns::PodNetns;
-use weave_proto::PeerName;
 use weave_proto::local::cni::{CniError, mac_to_text};
-use weave_proto::local::control::PeerQuery;
 use weave_proto::local::status::{AllocationStatus, Status};
-use weave_proto::peer::Query;
 use weave_proto::peer::labels::ContainerLabels;
 
-use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
-use crate::status::{containers, render};
+use crate::status::containers;
 
 /// The directory in which `ip netns` keeps its network namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
@@ -46,11 +36,6 @@ const INSPECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How many interfaces of a container of Docker are searched for the one of weave.
 const MAX_DOCKER_INTERFACES: u32 = 16;
 
-/// How many peers are asked for a container at the same time. The limit protects this agent's few links, which carry all queries.
-const PARALLEL_FINDS: u32 = 500;
-/// Seconds for the answer of each of these peers.
-const FIND_TIMEOUT: u32 = 10;
-
 pub(super) struct Container {
     pub(super) id: String,
     pub(super) netns: PathBuf,
@@ -60,74 +45,18 @@ pub(super) struct Container {
     pub(super) labels: ContainerLabels,
 }
 
-/// Returns the IDs under which the status lists a container. Empty if the container has no address.
-pub(super) fn ids<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
-    let in_status = containers::find(status, name);
-    if !in_status.is_empty() {
-        return in_status;
-    }
+/// Returns the IDs under which the status lists a container that the node knows by `name`. Empty if it has no address.
+pub(super) fn ids_on_node<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
     let Ok((_, netns)) = open_on_node(name) else { return Vec::new() };
     containers::all(status).filter(|it| is_inside(it, &netns)).map(|it| it.container.as_str()).collect()
 }
 
-/// Returns the allocations of a pod or container of this node.
-pub(super) fn own_allocations(status: &Status, name: &str) -> Vec<(PeerName, AllocationStatus)> {
-    let allocations = render::allocations(status, &[name.to_owned()]).into_iter();
-    allocations.map(|allocation| (status.name, allocation.clone())).collect()
-}
-
-/// Returns the allocations of a pod or container, with the peers that have them. An exact name wins over the beginning of an
-/// ID. Among equal matches, those of this node win.
-pub(super) fn find_in_mesh(
-    agent: &AgentClient,
-    status: &Status,
-    name: &str,
-) -> CommandResult<Vec<(PeerName, AllocationStatus)>> {
-    let is_exact = |allocation: &AllocationStatus| containers::is_called(allocation, name);
-    let mut found = own_allocations(status, name);
-    if !found.iter().any(|(_, allocation)| is_exact(allocation)) {
-        let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
-        let peers = others.map(|peer| peer.name).collect();
-        let query = Query::Find { container: name.to_owned() };
-        agent.ask(PeerQuery { peers, query, timeout: FIND_TIMEOUT, parallel: PARALLEL_FINDS }, |answer| {
-            // An agent that does not answer may have the container. Then the operator can name its address.
-            let Ok(json) = answer.result else { return };
-            let allocations: Vec<AllocationStatus> = serde_json::from_value(json).unwrap_or_default();
-            found.extend(allocations.into_iter().map(|allocation| (answer.peer, allocation)));
-        })?;
-    }
-    if found.iter().any(|(_, allocation)| is_exact(allocation)) {
-        found.retain(|(_, allocation)| is_exact(allocation));
-    }
-    if found.iter().any(|(peer, _)| *peer == status.name) {
-        found.retain(|(peer, _)| *peer == status.name);
-    }
-    Ok(found)
-}
-
-/// Finds a container, which need not be attached, and opens its network namespace.
-pub(super) fn open(status: &Status, name: &str) -> CommandResult<(Container, PodNetns)> {
-    open_on_node(name).or_else(|error| open_by_other_name(status, name).ok_or(error))
-}
-
-/// Opens a container that the status knows by `name`, but the node only by its ID or by the name of its network namespace.
-fn open_by_other_name(status: &Status, name: &str) -> Option<(Container, PodNetns)> {
-    let allocation = sole_match(status, name)?;
-    let mut other_names = namespace_names(&allocation.container);
-    other_names.push(containers::id(allocation).to_owned());
-    other_names.retain(|other| other != name);
-    let mut opened = other_names.iter().filter_map(|other| open_on_node(other).ok());
+/// Opens the container of an allocation, which the node knows by its ID or by the name of its network namespace.
+pub(super) fn open_attached(allocation: &AllocationStatus) -> Option<(Container, PodNetns)> {
+    let mut names = namespace_names(&allocation.container);
+    names.push(containers::id(allocation).to_owned());
+    let mut opened = names.iter().filter_map(|name| open_on_node(name).ok());
     opened.find(|(_, netns)| is_inside(allocation, netns))
-}
-
-/// Returns an allocation of the container that the status knows by this name. `None` unless there is exactly one such container.
-fn sole_match<'a>(status: &'a Status, name: &str) -> Option<&'a AllocationStatus> {
-    let ids = containers::find(status, name);
-    let first = *ids.first()?;
-    let allocation = containers::all(status).find(|it| it.container == first)?;
-    // The mere start of an ID is not enough, because a mistyped name or process ID must not select another container.
-    let is_exact = containers::is_called(allocation, name) || containers::short_id(allocation) == name;
-    (is_exact && ids.iter().all(|id| *id == first)).then_some(allocation)
 }
 
 /// Returns the names that `ip netns` has for the network namespace with this ID, which is the number of its inode.
@@ -138,7 +67,8 @@ fn namespace_names(id: &str) -> Vec<String> {
     matching.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-fn open_on_node(name: &str) -> CommandResult<(Container, PodNetns)> {
+/// Finds a container, which need not be attached, and opens its network namespace.
+pub(super) fn open_on_node(name: &str) -> CommandResult<(Container, PodNetns)> {
     let container = find_on_node(name)?;
     let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
     Ok((container, netns))
@@ -161,8 +91,9 @@ pub(super) fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> bool
 /// Tries `name` as the path of a network namespace, as a name of `ip netns`, as a process ID, and as a container of a runtime.
 fn find_on_node(name: &str) -> CommandResult<Container> {
     if name.contains('/') {
-        let failed =
-            |error| CommandError::failed(format!("cannot open the network namespace {name}: {error}"));
+        let failed = |error| {
+            CommandError::NoSuchContainer(format!("cannot open the network namespace {name}: {error}"))
+        };
         return bare_namespace(name.into()).map_err(failed);
     }
     if let Ok(container) = bare_namespace(Path::new(NAMED_NAMESPACES).join(name)) {
@@ -192,13 +123,14 @@ fn namespace_of_process(process_id: &str) -> PathBuf {
 
 /// Asks the container runtimes for a container, until one knows it.
 fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container> {
-    let mut errors = String::new();
+    let (mut errors, mut have_all_answered) = (String::new(), true);
     for runtime in runtimes {
         let output = match output_within(inspect_command(runtime, name), INSPECT_TIMEOUT) {
             Ok(output) => output,
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => {
                 errors += &format!("; cannot run {runtime}: {error}");
+                have_all_answered = false;
                 continue;
             }
         };
@@ -231,7 +163,12 @@ fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container> {
             }
         }
     }
-    Err(CommandError::failed(format!("there is no network namespace, process or container {name:?}{errors}")))
+    let message = format!("there is no network namespace, process or container {name:?}{errors}");
+    Err(if have_all_answered {
+        CommandError::NoSuchContainer(message)
+    } else {
+        CommandError::failed(message)
+    })
 }
 
 fn inspect_command(runtime: &str, name: &str) -> Command {

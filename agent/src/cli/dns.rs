@@ -11,7 +11,9 @@ use weave_proto::ports::DNS_ADDRESS;
 use super::attach::find_attached;
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
+use super::resolver::Resolver;
 use super::terminal::Terminal;
+use crate::config::values::Url;
 use crate::status::render::Table;
 
 /// `weave dns-add` and `weave dns-remove`.
@@ -49,6 +51,9 @@ Print the options with which a container of Docker or podman finds others by nam
 print nothing.
 
   docker run --network weave $(weave dns-args) …";
+
+/// The length of the shortest ID that `weave ps` prints, which is that of a network namespace.
+const MIN_ID_LEN: usize = 10;
 
 const OFF: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
 
@@ -112,10 +117,25 @@ fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Comman
 /// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
 pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_>) -> CommandResult {
     let (server, _) = server(agent)?.ok_or_else(|| CommandError::failed(OFF))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let found = runtime.and_then(|runtime| runtime.block_on(weave_dns::lookup(server, trim(name))));
-    let addresses = found
-        .map_err(|error| CommandError::failed(format!("cannot look up {name:?} at {server}: {error}")))?;
+    let name = Url::parse(name).map_or_else(|| trim(name), |url| url.host);
+    let is_dns_name = !name.contains(['/', ',', '[', '@']) && name.parse::<IpAddr>().is_err();
+    let mut addresses = Vec::new();
+    // A DNS name gets only the server's answer, because the operator tests the server with this command.
+    let is_id = name.len() >= MIN_ID_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_id || !is_dns_name {
+        let status = &agent.status()?;
+        let resolver = Resolver { agent, status };
+        for address in resolver.replicas(name)?.iter().map(|it| it.allocation.address) {
+            addresses.push(address);
+            addresses.extend(status.node.ipv6_twin(address));
+        }
+    }
+    if is_dns_name && addresses.is_empty() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let found = runtime.and_then(|runtime| runtime.block_on(weave_dns::lookup(server, name)));
+        addresses = found
+            .map_err(|error| CommandError::failed(format!("cannot look up {name:?} at {server}: {error}")))?;
+    }
     if addresses.is_empty() {
         writeln!(terminal.err, "note: {name:?} has no address")?;
     }

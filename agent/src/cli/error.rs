@@ -40,6 +40,9 @@ pub(super) enum CommandError {
     NoSuchPeer(#[from] NoSuchPeer),
     #[error(transparent)]
     WeaveNetRuns(#[from] weave_net::Running),
+    /// Neither the node nor its runtimes know a container by this name.
+    #[error("{0}")]
+    NoSuchContainer(String),
     #[error("{1}")]
     Message(Exit, String),
     /// The message is printed already.
@@ -84,7 +87,7 @@ impl CommandError {
             Self::Message(exit, _) | Self::Printed(exit) => *exit,
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
             Self::Client(_) | Self::NoSuchPeer(_) | Self::WeaveNetRuns(_) => Exit::Failed,
-            Self::Output(_) | Self::Json(_) | Self::Agent(_) => Exit::Failed,
+            Self::NoSuchContainer(_) | Self::Output(_) | Self::Json(_) | Self::Agent(_) => Exit::Failed,
         }
     }
 }

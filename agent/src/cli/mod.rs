@@ -28,6 +28,7 @@ mod prime;
 mod ps;
 mod report;
 mod reset;
+mod resolver;
 mod secret_args;
 mod service_settings;
 mod status;

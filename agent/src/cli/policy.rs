@@ -18,5 +18,6 @@ mod suggest;
 pub(super) use args::PolicyAction;
 pub(super) use check::check;
 pub(super) use domains::{Judgement, judge};
+pub(super) use ends::is_kubernetes;
 pub(super) use live::{status, why};
 pub(super) use suggest::suggest;

@@ -3,14 +3,15 @@
 use clap::Args;
 
 use super::client::AgentClient;
-use super::container;
 use super::error::{CommandError, CommandResult};
+use super::resolver::Resolver;
 use super::terminal::{JsonArgs, Terminal};
+use crate::config::values::list_items;
 use crate::status::render;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct PsArgs {
-    /// Show only these: a container's name or the beginning of its ID, a network namespace, or a pod as namespace/name
+    /// Show only these: a container, pod or workload by name, ID or address, or a network namespace
     #[arg(value_name = "CONTAINER")]
     pub containers: Vec<String>,
 
@@ -25,15 +26,21 @@ The rows `weave:expose` are the node's addresses on the bridge.";
 pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.status()?;
     let mut ids = Vec::new();
-    for wanted in &args.containers {
-        let found = container::ids(&status, wanted);
-        if found.is_empty() {
-            let message = format!(
-                "no container {wanted:?} has an address on this node: `weave ps` lists those that have"
-            );
-            return Err(CommandError::failed(message));
+    let resolver = Resolver { agent, status: &status };
+    for word in &args.containers {
+        // A path can have blanks, and the name that this command prints can have commas.
+        let is_list = list_items(word).any(|item| item != word) && resolver.local_ids(word).is_empty();
+        let names = if is_list { list_items(word).collect() } else { vec![word.as_str()] };
+        for name in names {
+            let found = resolver.local_ids(name);
+            if found.is_empty() {
+                return Err(CommandError::failed(format!(
+                    "no container {name:?} has an address on this node: `weave ps` lists those that have{}",
+                    resolver.hint_for_local(name)
+                )));
+            }
+            ids.extend(found);
         }
-        ids.extend(found.into_iter().map(str::to_owned));
     }
     if !args.output.json {
         return Ok(terminal.out.write_all(render::ps(&status, &ids).as_bytes())?);

@@ -18,7 +18,7 @@ pub(super) struct StatusArgs {
     #[arg(value_name = "PART")]
     pub part: Option<Part>,
 
-    /// With `policy`: show who may connect to this pod (NAMESPACE/NAME), and to whom it may connect
+    /// With `policy`: show who may connect to this container or pod, and to whom it may connect
     #[arg(value_name = "POD")]
     pub pod: Option<String>,
 

@@ -26,6 +26,7 @@ mod names;
 mod observed;
 mod policy;
 mod policy_input;
+mod resolver;
 mod service_settings;
 mod traces;
 mod values;

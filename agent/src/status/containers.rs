@@ -1,5 +1,6 @@
-//! Finds containers in a status by the names and IDs that the operator knows.
+//! Decides which containers or pods a text names. The agent and all commands use these rules.
 
+use weave_policy::Pod;
 use weave_proto::local::status::{AllocationStatus, Status};
 
 /// Returns the ID that the container's runtime shows.
@@ -21,12 +22,7 @@ pub(crate) fn label(allocation: &AllocationStatus) -> Option<String> {
 
 /// Returns whether `name` is a whole ID or name of the container.
 pub(crate) fn is_called(allocation: &AllocationStatus, name: &str) -> bool {
-    let pod = allocation.pod.as_deref();
-    // A container of Docker has `docker/NAME` in place of a pod's name.
-    let docker_name =
-        if is_endpoint(allocation) { pod.and_then(|pod| pod.strip_prefix("docker/")) } else { None };
-    [Some(allocation.container.as_str()), Some(id(allocation)), pod, docker_name].contains(&Some(name))
-        || allocation.names.iter().any(|it| it.eq_ignore_ascii_case(name))
+    match_allocation(allocation, name) == Some(Match::Exact)
 }
 
 /// Returns whether the drivers for Docker have attached the container.
@@ -39,14 +35,106 @@ pub(crate) fn all(status: &Status) -> impl Iterator<Item = &AllocationStatus> + 
     status.ipam.iter().flat_map(|ipam| ipam.allocations.iter().chain(&ipam.lost))
 }
 
-/// Returns the IDs, as in [`AllocationStatus::container`], of the containers with exactly this name or ID. Only if there are
-/// none, returns the containers whose ID begins with `name`. So the name `db` does not also select the ID `db41…`.
+/// Returns the IDs, as in [`AllocationStatus::container`], of the containers that match `name` best.
 pub(crate) fn find<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
-    let has_exact_match = all(status).any(|it| is_called(it, name));
-    let id_begins_with_name = |it: &AllocationStatus| {
-        !name.is_empty() && (it.container.starts_with(name) || id(it).starts_with(name))
+    let found = best_matches(all(status), |it| match_allocation(it, name));
+    found.into_iter().map(|it| it.container.as_str()).collect()
+}
+
+/// How well a text fits. Only the best matches count, so the name `db` does not also select the ID `db41…`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Match {
+    /// The beginning of an ID.
+    IdPrefix,
+    /// A name without its namespace.
+    Short,
+    /// A name with its namespace, in any letter case. The namespace `default` may be left out.
+    Qualified,
+    /// A name, ID or address under which the object is listed.
+    Exact,
+}
+
+/// Returns the items that match best.
+pub(crate) fn best_matches<T>(
+    items: impl IntoIterator<Item = T>,
+    rate: impl Fn(&T) -> Option<Match>,
+) -> Vec<T> {
+    let rated: Vec<_> = items.into_iter().filter_map(|item| Some((rate(&item)?, item))).collect();
+    let best = rated.iter().map(|(rating, _)| *rating).max();
+    rated.into_iter().filter(|(rating, _)| Some(*rating) == best).map(|(_, item)| item).collect()
+}
+
+/// Splits `NAMESPACE/NAME`. As in kubectl, a name alone is in the namespace `default`.
+pub(crate) fn split_name(name: &str) -> (&str, &str) {
+    name.split_once('/').unwrap_or(("default", name))
+}
+
+/// Returns the name in `NAME[KIND]`, as policies print a workload.
+pub(crate) fn without_kind(workload: &str) -> &str {
+    workload.split_once('[').map_or(workload, |(name, _)| name)
+}
+
+/// Rates `NAME`, `NAMESPACE/NAME` or `NAME.NAMESPACE` for an object with these names.
+pub(crate) fn match_names(text: &str, namespace: &str, names: &[&str]) -> Option<Match> {
+    let is_name = |text: &str| names.iter().any(|name| name.eq_ignore_ascii_case(text));
+    // The namespace of a project of Compose has hyphens in place of its underscores.
+    let is_qualified = |(space, name): (&str, &str)| {
+        is_name(name) && space.replace('_', "-").eq_ignore_ascii_case(namespace)
     };
-    let found =
-        all(status).filter(|it| if has_exact_match { is_called(it, name) } else { id_begins_with_name(it) });
-    found.map(|it| it.container.as_str()).collect()
+    if is_qualified(split_name(text))
+        || text.rsplit_once('.').is_some_and(|(name, space)| is_qualified((space, name)))
+    {
+        return Some(Match::Qualified);
+    }
+    is_name(text).then_some(Match::Short)
+}
+
+/// Rates a text for a pod as network policies know it.
+pub(crate) fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
+    let (controller, kind) = weave_flow_log::controller(pod);
+    let names = [&*pod.name, &*pod.workload, without_kind(&pod.workload), controller];
+    let (namespace, name) = split_name(text);
+    if namespace == &*pod.namespace && names.contains(&name) {
+        return Some(Match::Exact);
+    }
+    let has_own_kind = text.split_once('[').is_some_and(|(_, rest)| rest.strip_suffix(']') == Some(kind));
+    match_names(if has_own_kind { without_kind(text) } else { text }, &pod.namespace, &names)
+}
+
+/// Returns a test for the pods that a text matches. It rejects most pods by the beginning of their names, which is cheap.
+pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
+    let stem = split_name(text).1.split(['.', '[']).next().unwrap_or_default();
+    let has_stem =
+        move |name: &str| name.get(..stem.len()).is_some_and(|start| start.eq_ignore_ascii_case(stem));
+    move |pod: &Pod| (has_stem(&pod.name) || has_stem(&pod.workload)) && match_pod(pod, text).is_some()
+}
+
+/// Rates a text for an attached container or pod.
+pub(crate) fn match_allocation(allocation: &AllocationStatus, text: &str) -> Option<Match> {
+    let pod = allocation.pod.as_deref().map(split_name);
+    // A container of Docker has `docker/NAME` in place of a pod's name.
+    let docker_name = pod.filter(|_| is_endpoint(allocation)).map(|(_, name)| name);
+    let ids = [allocation.container.as_str(), id(allocation)];
+    if ids.contains(&text)
+        || [label(allocation).as_deref(), docker_name].contains(&Some(text))
+        || allocation.names.iter().any(|name| name.eq_ignore_ascii_case(text))
+        || text.parse() == Ok(allocation.address)
+    {
+        return Some(Match::Exact);
+    }
+    if short_id(allocation).eq_ignore_ascii_case(text) {
+        return Some(Match::Qualified);
+    }
+    let by_pod = pod.and_then(|(namespace, name)| match_names(without_kind(text), namespace, &[name]));
+    let by_identity = allocation.identity.as_ref().and_then(|identity| {
+        let mut names = vec![identity.name.as_str(), identity.workload.as_str()];
+        names.extend(allocation.names.iter().map(String::as_str));
+        // Policies print a pod's direct owner, whose name is the pod's without the last part.
+        if text.ends_with("[ReplicaSet]") || text.ends_with("[Job]") {
+            names.extend(identity.name.rsplit_once('-').map(|(owner, _)| owner));
+        }
+        match_names(without_kind(text), &identity.namespace, &names)
+    });
+    let is_id_prefix = !text.is_empty() && ids.iter().any(|id| id.starts_with(text));
+    by_pod.max(by_identity).max(is_id_prefix.then_some(Match::IdPrefix))
 }

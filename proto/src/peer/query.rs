@@ -111,7 +111,7 @@ pub enum Query {
     /// Requests the addresses of a container of the answering peer ([`AllocationStatus`](crate::local::status::AllocationStatus)),
     /// as a list. It is empty if the peer has no such container.
     Find {
-        /// The beginning of the container's ID, or the pod as `namespace/name`.
+        /// A name of the container or of its workload, its IPv4 address, or the beginning of its ID.
         container: String,
     },
     /// Requests to send a packet, and to report the answer ([`TraceReport`](super::trace::TraceReport)).
@@ -150,7 +150,9 @@ impl Query {
             Self::Clock {} => 1024,
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * 1024,
-            Self::Find { .. } | Self::Watch { .. } => 16 * 1024,
+            // A workload can have all pods of a node, and each takes about 500 bytes.
+            Self::Find { .. } => 128 * 1024,
+            Self::Watch { .. } => 16 * 1024,
             Self::Probe { .. } | Self::Send(_) => 1024,
         }
     }

@@ -116,7 +116,7 @@ impl From<&Pod> for Workload {
 
 /// Returns the name and kind of the object that the operator has created. A pod names only its direct owner, so a Deployment
 /// and a CronJob are recognised by the names that they give to their ReplicaSets and Jobs.
-fn controller(pod: &Pod) -> (&str, &str) {
+pub fn controller(pod: &Pod) -> (&str, &str) {
     let (owner, kind) = pod.workload.trim_end_matches(']').rsplit_once('[').unwrap_or((&pod.name, "Pod"));
     let (stem, suffix) = owner.rsplit_once('-').unwrap_or((owner, ""));
     let is_minutes = suffix.parse::<u32>().is_ok_and(|minutes| CRON_MINUTES.contains(&minutes));

@@ -24,7 +24,7 @@ pub(crate) fn selects(filter: &FlowFilter, key: &FlowKey) -> bool {
 }
 
 /// Returns whether `text` is a name or the address of the end, or a network with its address.
-fn is_called(end: &End, text: &str) -> bool {
+pub fn is_called(end: &End, text: &str) -> bool {
     match end {
         End::Workload(Workload { namespace, name, .. }) => {
             text == name || text.split_once('/') == Some((namespace, name))

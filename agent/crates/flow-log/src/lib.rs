@@ -26,7 +26,8 @@ mod table;
 mod tests;
 mod totals;
 
-pub use end::{End, Workload};
+pub use end::{End, Workload, controller};
+pub use filter::is_called;
 pub use flow::{Flow, FlowKey, Protocol};
 pub use holders::{Holder, Holders, HoldersAnswer, Naming, Occupant, RemoteHolders};
 pub use log::{FlowLog, RETENTION, SavedLog};

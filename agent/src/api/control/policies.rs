@@ -12,6 +12,8 @@ use weave_policy::{ClusterState, ObjectName, Pod, Resolution, connectivity_of};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 
+use crate::status::containers::pod_filter;
+
 /// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may connect.
 pub(crate) type Connectivity = [Vec<(String, String)>; 2];
 
@@ -53,15 +55,18 @@ impl PolicyObjects {
                 (vec![name.clone()], pod.map(|pod| connectivity(&cluster, pod)))
             }
         };
-        // Each name is an address, NAMESPACE/POD or NAMESPACE/WORKLOAD.
+        // Each name is an address or NAMESPACE/POD. Those from the operator may have any form.
         let mut addresses: BTreeSet<IpAddr> = names.iter().filter_map(|name| name.parse().ok()).collect();
         let in_namespaces: BTreeSet<_> = names.iter().filter_map(|name| name.split_once('/')).collect();
+        let filters: Vec<_> = names.iter().map(|name| pod_filter(name)).collect();
         cluster.pods.retain(|_, pod| {
-            let is_named = |name: &str| in_namespaces.contains(&(&*pod.namespace, name));
-            // A workload is written as NAME[KIND], and the operator may leave out the kind.
-            let without_kind = pod.workload.split('[').next().unwrap_or_default();
+            let is_named = if let PodSelection::Named(_) = selection {
+                filters.iter().any(|selects| selects(pod))
+            } else {
+                in_namespaces.contains(&(&*pod.namespace, &*pod.name))
+            };
             let has_address = pod.addresses.iter().any(|address| addresses.contains(address));
-            is_named(&pod.name) || is_named(&pod.workload) || is_named(without_kind) || has_address
+            is_named || has_address
         });
         addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
         cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));

@@ -32,6 +32,10 @@ fn second_runtime_is_asked_if_the_first_does_not_know_the_container() {
         error(&[&podman]),
         format!("there is no network namespace, process or container \"web\"; {podman}: no such container")
     );
+    // Only an unknown name may be tried as that of a workload.
+    let is_unknown =
+        |runtime: &str| matches!(inspect("web", &[runtime]), Err(CommandError::NoSuchContainer(_)));
+    assert!(is_unknown(&podman) && !is_unknown(&stopped) && !is_unknown("/dev/null"));
     assert!(error(&[&stopped]).starts_with("the container web is not running"));
 }
 

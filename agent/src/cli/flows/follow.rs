@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use weave_flow_log::{Flow, FlowKey, FlowReport, GapKind};
 use weave_proto::peer::flows::FlowFilter;
 
+use super::FlowsArgs;
 use super::gather::{ask, nodes};
 use super::text::{self, FollowColumns};
 use crate::cli::client::AgentClient;
@@ -27,10 +28,10 @@ const MIN_PAUSE: u64 = 70;
 pub(super) fn run(
     agent: &AgentClient,
     mut filter: FlowFilter,
-    node: Option<&str>,
-    is_json: bool,
+    args: &FlowsArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
+    let node = args.node.as_deref();
     let first_period = filter.since_seconds.replace(PERIOD).unwrap_or(FIRST_PERIOD);
     let (mut asked, mut listed_at) = (nodes(agent, node)?, Instant::now());
     // The flows between the two periods are not wanted, and must not pass for new ones in the second query.
@@ -42,10 +43,11 @@ pub(super) fn run(
     let (mut columns, mut warned) = (FollowColumns::default(), BTreeSet::new());
     loop {
         let mut new = known.update(&report.flows);
+        new.retain(|flow| args.has_protocol_of(flow));
         new.sort_by_key(|flow| flow.last);
         columns.widen(&new);
         for flow in new {
-            let line = if is_json { text::json_line(flow)? } else { columns.line(flow) };
+            let line = if args.json { text::json_line(flow)? } else { columns.line(flow) };
             writeln!(terminal.out, "{line}")?;
         }
         terminal.out.flush()?;

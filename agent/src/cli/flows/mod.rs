@@ -2,15 +2,16 @@
 
 mod follow;
 mod gather;
+mod names;
 #[cfg(test)]
 mod tests;
 mod text;
 
-use std::num::NonZeroU16;
+use std::net::IpAddr;
 
 use weave_base::text::trim;
-use weave_base::time::unix_time;
-use weave_flow_log::{FlowReport, GapKind, RETENTION};
+use weave_base::time::{timestamp, unix_time};
+use weave_flow_log::{Flow, FlowReport, GapKind, RETENTION};
 use weave_proto::Cidr;
 use weave_proto::peer::flows::FlowFilter;
 
@@ -18,15 +19,17 @@ pub(super) use self::gather::gather;
 pub(super) use self::text::{coverage, period};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
+use super::resolver::Resolver;
 use super::terminal::Terminal;
+use crate::config::values::{PortArg, Since};
 use crate::status::render::clean_lines;
 
 pub(super) const LONG_ABOUT: &str = "\
 Show who has connected to whom in the last seven days, on all nodes. A line is a flow: all connections with the same source, \
 destination, protocol, port and verdict. The destination of a Service's connection is the pod behind it.
 
-END is NAMESPACE/NAME of a workload, or the name of a workload, container or node. For a host outside the mesh, it is an \
-address or a network.
+END is a workload or a node. A container or pod, by any name, ID or address, stands for its workload. For a host outside the \
+mesh, END is a domain name, an address or a network.
 
 Warnings name the nodes whose flows are missing. The exit status is 1 if a node did not answer, or if none has a flow log.";
 
@@ -47,24 +50,24 @@ pub(super) struct FlowsArgs {
     namespace: Option<String>,
 
     /// Only flows from this end
-    #[arg(long, value_name = "END", value_parser = parse_end)]
+    #[arg(long, value_name = "END", value_parser = parse_name)]
     from: Option<String>,
 
     /// Only flows to this end
-    #[arg(long, value_name = "END", value_parser = parse_end)]
+    #[arg(long, value_name = "END", value_parser = parse_name)]
     to: Option<String>,
 
-    /// Only flows to this port
+    /// Only flows to this port, as PORT or PORT/PROTOCOL
     #[arg(long, value_name = "PORT")]
-    port: Option<NonZeroU16>,
+    port: Option<PortArg>,
 
     /// Only flows that network policies have denied
     #[arg(long)]
     denied: bool,
 
-    /// Only this period, such as 90s, 10m, 2h or 3d [default: 7d, and 1m with --follow]
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
-    since: Option<u64>,
+    /// Only this period, such as 10m or 1h30m, or since a date such as 2026-12-31, in UTC unless it has an offset [default: 7d, and 1m with --follow]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    since: Option<Since>,
 
     /// Only what this node has counted: connections to it and its pods, and those that leave the mesh or are denied there
     #[arg(long, value_name = "NODE", value_parser = parse_name)]
@@ -79,25 +82,54 @@ pub(super) struct FlowsArgs {
     json: bool,
 }
 
+impl FlowsArgs {
+    /// Returns whether a flow has the protocol of `--port`. The agents select only by its number.
+    fn has_protocol_of(&self, Flow { key, .. }: &Flow) -> bool {
+        let named = self.port.filter(|port| port.has_protocol);
+        key.is_remainder() || named.is_none_or(|port| port.protocol == key.protocol.for_policies())
+    }
+}
+
 pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let filter = FlowFilter {
+    let mut filter = FlowFilter {
         namespace: args.namespace.clone(),
         from: args.from.clone(),
         to: args.to.clone(),
-        port: args.port.map(NonZeroU16::get),
+        port: args.port.map(|port| port.number),
         denied: args.denied,
-        since_seconds: args.since,
+        since_seconds: args.since.map(|since| since.seconds_ago),
         details: false,
     };
-    if args.follow {
-        return follow::run(agent, filter, args.node.as_deref(), args.json, terminal);
+    args.from.iter().chain(&args.to).try_for_each(|end| check_network(agent, end))?;
+    if let Some(Since { seconds_ago, assumes_utc: true }) = args.since {
+        let start = timestamp(unix_time().saturating_sub(seconds_ago));
+        terminal.print_notes([format!("the period begins at {start} UTC")]);
     }
-    let report = gather(agent, &filter, args.node.as_deref(), terminal)?;
+    let has_names = args.namespace.is_some() || args.from.is_some() || args.to.is_some();
+    if args.follow && !has_names {
+        return follow::run(agent, filter, args, terminal);
+    }
+    let node = args.node.as_deref();
+    let mut report = gather(agent, &filter, node, terminal)?;
+    let mut unknown_names = Vec::new();
+    // The whole log is requested only if the names select nothing as they are written.
+    if has_names && report.answered > 0 && report.flows.iter().all(|flow| flow.key.is_remainder()) {
+        let (all, written) = (gather(agent, &FlowFilter::default(), node, terminal)?, filter.clone());
+        unknown_names = names::translate(&Resolver { agent, status: &agent.status()? }, &all, &mut filter);
+        terminal.print_notes(&unknown_names);
+        if filter != written && !args.follow {
+            report = gather(agent, &filter, node, terminal)?;
+        }
+    }
+    if args.follow {
+        return follow::run(agent, filter, args, terminal);
+    }
+    report.flows.retain(|flow| args.has_protocol_of(flow));
     if args.json {
         for flow in &report.flows {
             writeln!(terminal.out, "{}", text::json_line(flow)?)?;
         }
-    } else if report.answered > 0 {
+    } else if report.answered > 0 && (unknown_names.is_empty() || !report.flows.is_empty()) {
         write!(terminal.out, "{}", text::table(&report, unix_time()))?;
     }
     terminal.out.flush()?;
@@ -120,23 +152,22 @@ fn parse_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses a name, an address or a network. Refuses an invalid network, which would be taken for a name and select nothing.
-fn parse_end(text: &str) -> Result<String, String> {
-    let end = parse_name(text)?;
-    if end.split_once('/').is_some_and(|(address, _)| address.parse::<std::net::IpAddr>().is_ok()) {
-        end.parse::<Cidr>().map_err(|error| error.to_string())?;
+/// Refuses an invalid network, unless it is an address as `weave ps` prints it.
+fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
+    let is_address = |text: &str| text.parse::<IpAddr>().is_ok();
+    if end.split_once('/').is_some_and(|(address, _)| is_address(address))
+        && let Err(error) = end.parse::<Cidr>()
+        && !agent.status().is_ok_and(|status| is_address(&Resolver { agent, status: &status }.normalise(end)))
+    {
+        return Err(CommandError::usage(error.to_string()));
     }
-    Ok(end)
+    Ok(())
 }
 
-/// Parses a number and a unit.
-fn parse_seconds(text: &str) -> Result<u64, &'static str> {
-    let in_unit = |(unit, seconds): (char, u64)| {
-        trim(text).strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(seconds)
-    };
-    match text::UNITS.into_iter().find_map(in_unit) {
-        Some(seconds @ 1..=RETENTION) => Ok(seconds),
-        Some(_) => Err("write a period from 1s to 7d: the log keeps seven days"),
-        None => Err("write a whole number and one of the units s, m, h and d, such as 10m"),
+fn parse_since(text: &str) -> Result<Since, String> {
+    let since = Since::parse(text, unix_time())?;
+    if !(1..=RETENTION).contains(&since.seconds_ago) {
+        return Err("write a period from 1s to 7d: the log keeps seven days".to_owned());
     }
+    Ok(since)
 }

@@ -53,10 +53,14 @@ fn follow_prints_a_flow_again_only_after_a_pause() {
 
 #[test]
 fn invalid_periods_and_networks_are_refused() {
-    assert_eq!(["90s", " 10m ", "7d"].map(parse_seconds), [Ok(90), Ok(600), Ok(RETENTION)]);
-    for text in ["", "10", "0s", "8d", "-1h", "1.5h", "1w", "99999999999999999999d"] {
-        assert!(parse_seconds(text).is_err(), "{text}");
+    let seconds = |text| parse_since(text).unwrap().seconds_ago;
+    assert_eq!(["90s", " 10m ", "7d", "1w"].map(seconds), [90, 600, RETENTION, RETENTION]);
+    for text in ["", "10", "0s", "8d", "-1h", "2001-01-01", "99999999999999999999d"] {
+        assert!(parse_since(text).is_err(), "{text}");
     }
-    assert!(["shop/web", "10.0.0.0/8", "fd00::1"].into_iter().all(|text| parse_end(text).is_ok()));
-    assert!([" ", "10.0.0.0/33", &"x".repeat(400)].into_iter().all(|text| parse_end(text).is_err()));
+    let folder = tempfile::tempdir().unwrap();
+    let is_valid =
+        |text: &str| parse_name(text).is_ok() && check_network(&AgentClient::at(folder.path()), text).is_ok();
+    assert!(["shop/web", "10.0.0.0/8", "fd00::1"].into_iter().all(is_valid));
+    assert!(![" ", "10.0.0.0/33", &"x".repeat(400)].into_iter().any(is_valid));
 }

@@ -7,7 +7,7 @@ use weave_flow_log::{Flow, FlowKey, FlowReport};
 use crate::status::render::{Table, clean_lines};
 
 /// The units of periods and their seconds, the largest first.
-pub(super) const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
+const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
 
 /// Logs that began within this many seconds count as equally long. The agents of a new cluster do not start together.
 const MAX_START_SPREAD: u64 = 60;

@@ -40,11 +40,11 @@ fn parse_namespace(text: &str) -> Result<String, &'static str> {
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(crate) struct WhyArgs {
-    /// The pod or workload (NAMESPACE/NAME) or address that opens the connection
+    /// The container, pod, workload or address that opens the connection
     #[arg(value_name = "FROM")]
     pub from: String,
 
-    /// The pod, workload, address or domain name to which it goes
+    /// The container, pod, workload, address or domain name to which it goes
     #[arg(value_name = "TO")]
     pub to: String,
 

@@ -41,8 +41,9 @@ pub(in crate::cli) fn check(
             cluster: &manifests.cluster,
             services: Some(&manifests.services),
             resolved: &Resolved::new(),
+            resolver: None,
         };
-        return answer(&objects, &Question { from, to, port }, args.output.json, terminal);
+        return answer(&objects, &Question { from, to, port, mesh_name: None }, args.output.json, terminal);
     }
     print_pairs(&manifests.cluster, args.output.json, terminal)
 }

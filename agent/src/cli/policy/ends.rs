@@ -1,5 +1,6 @@
 //! Finds the ends of a connection by what the operator has written: an address, a pod, a workload, a Service or a domain name.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,7 +10,9 @@ use weave_policy::{ClusterState, DomainName, Endpoint, Pod, Protocol};
 
 use crate::api::control::policies::Resolved;
 use crate::cli::error::{CommandError, CommandResult};
-use crate::config::values::PortArg;
+use crate::cli::resolver::{Resolver, ambiguous};
+use crate::config::values::{PortArg, did_you_mean};
+use crate::status::containers::{Match, best_matches, match_pod, split_name, without_kind};
 
 /// The objects from which a question is answered: those in manifests, or those of the agent.
 pub(super) struct Objects<'a> {
@@ -18,12 +21,14 @@ pub(super) struct Objects<'a> {
     pub(super) services: Option<&'a [Service]>,
     /// Empty for manifests.
     pub(super) resolved: &'a Resolved,
+    /// `None` for manifests.
+    pub(super) resolver: Option<&'a Resolver<'a>>,
 }
 
 impl<'a> Objects<'a> {
     /// Returns the ends that the source of a question names. An error if there is none.
     pub(super) fn sources(&self, name: &str, port: PortArg) -> CommandResult<Vec<End<'a>>> {
-        let found = ends(self.cluster, name, port);
+        let found = ends(self.cluster, name, port)?;
         if found.is_empty() { Err(self.no_source(name)) } else { Ok(found) }
     }
 
@@ -33,10 +38,12 @@ impl<'a> Objects<'a> {
         name: &str,
         domain: Option<&'a DomainName>,
         port: PortArg,
-    ) -> Vec<End<'a>> {
-        let mut found = ends(self.cluster, name, port);
-        if found.is_empty() {
-            found = pods_of_service(self, name, port);
+    ) -> CommandResult<Vec<End<'a>>> {
+        // Only the exact name of a workload wins over that of a Service.
+        let is_exact = |pod: &Arc<Pod>| !pod.finished && match_pod(pod, name) == Some(Match::Exact);
+        let mut found = pods_of_service(self, name, port);
+        if found.is_empty() || self.cluster.pods.values().any(is_exact) {
+            found = ends(self.cluster, name, port)?;
         }
         if found.is_empty()
             && let Some(domain) = domain
@@ -44,14 +51,23 @@ impl<'a> Objects<'a> {
             let endpoint = Endpoint { names: std::slice::from_ref(domain), ..Endpoint::default() };
             found.push(End { name: domain.to_string(), endpoint, port: port.number });
         }
-        found
+        Ok(found)
+    }
+
+    /// Returns the end of a message that offers the nearest name.
+    fn offer(&self, name: &str) -> String {
+        let names = self.cluster.pods.values().map(|pod| without_kind(&pod.to_string()).to_owned());
+        match self.resolver {
+            Some(resolver) => resolver.offer(name, names),
+            None => did_you_mean(name, names),
+        }
     }
 
     /// Returns the error for the source of a connection that does not exist.
     fn no_source(&self, name: &str) -> CommandError {
         let message = match self.services {
             Some(_) => format!("the manifests have no workload {name:?}"),
-            None if self.cluster.container_ranges.is_some() => format!(
+            None if !is_kubernetes(self.cluster) => format!(
                 "no container or service of Compose is known as {name:?}; write NAMESPACE/NAME or an address. \
                  `weave status policy` lists the containers of a node"
             ),
@@ -59,7 +75,7 @@ impl<'a> Objects<'a> {
                 format!("the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
             }
         };
-        CommandError::usage(message)
+        CommandError::usage(message + &self.offer(name))
     }
 
     /// Returns the error for a destination that does not exist.
@@ -73,7 +89,7 @@ impl<'a> Objects<'a> {
                 "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
             ),
             // Without Kubernetes, there are no Services.
-            None if self.cluster.container_ranges.is_some() => return self.no_source(name),
+            None if !is_kubernetes(self.cluster) => return self.no_source(name),
             None => {
                 let (namespace, short_name) = split_name(name);
                 format!(
@@ -83,7 +99,7 @@ impl<'a> Objects<'a> {
                 )
             }
         };
-        CommandError::usage(message)
+        CommandError::usage(message + &self.offer(name))
     }
 }
 
@@ -104,23 +120,26 @@ impl<'a> End<'a> {
     }
 }
 
-/// Returns the address with this text, or the pods of the workload with this name.
-fn ends<'a>(cluster: &'a ClusterState, name: &str, port: PortArg) -> Vec<End<'a>> {
+/// Returns the address with this text, or the pods with this name.
+fn ends<'a>(cluster: &'a ClusterState, name: &str, port: PortArg) -> CommandResult<Vec<End<'a>>> {
     if let Ok(address) = name.parse::<IpAddr>() {
         let endpoint = cluster.endpoint(address);
         let name = endpoint.pod.map_or_else(|| name.to_owned(), Pod::to_string);
-        return vec![End { name, endpoint, port: port.number }];
+        return Ok(vec![End { name, endpoint, port: port.number }]);
     }
-    let (namespace, name) = split_name(name);
-    let is_named = |pod: &&Pod| {
-        // A workload is written as NAME[KIND], and the operator may leave out the kind.
-        let kindless = pod.workload.split('[').next();
-        &*pod.namespace == namespace
-            && !pod.finished
-            && [Some(&*pod.name), Some(&*pod.workload), kindless].contains(&Some(name))
-    };
-    let pods = cluster.pods.values().map(Arc::as_ref).filter(is_named);
-    pods.map(|pod| End { name: pod.to_string(), endpoint: pod.into(), port: port.number }).collect()
+    let pods = named_pods(cluster, name)?.into_iter();
+    Ok(pods.map(|pod| End { name: pod.to_string(), endpoint: pod.into(), port: port.number }).collect())
+}
+
+/// Returns the running pods that match a name best. An error if they are in several namespaces.
+pub(super) fn named_pods<'a>(cluster: &'a ClusterState, name: &str) -> CommandResult<Vec<&'a Pod>> {
+    let running = cluster.pods.values().map(Arc::as_ref).filter(|pod| !pod.finished);
+    let pods = best_matches(running, |pod| match_pod(pod, name));
+    if pods.iter().any(|pod| pod.namespace != pods[0].namespace) {
+        let candidates: BTreeSet<_> = pods.iter().map(|pod| pod.object_name().to_string()).collect();
+        return Err(CommandError::usage(ambiguous(name, &candidates)));
+    }
+    Ok(pods)
 }
 
 /// Returns the pods behind a Service, with the ports to which it translates `port`.
@@ -158,7 +177,7 @@ fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<
     pods.collect()
 }
 
-/// Splits `NAMESPACE/NAME`. As in kubectl, a name alone is in the namespace `default`.
-pub(super) fn split_name(name: &str) -> (&str, &str) {
-    name.split_once('/').unwrap_or(("default", name))
+/// Returns whether an agent has these objects from Kubernetes, and not from `--policy-dir`.
+pub(in crate::cli) const fn is_kubernetes(cluster: &ClusterState) -> bool {
+    cluster.container_ranges.is_none()
 }

@@ -6,31 +6,90 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use weave_policy::{ClusterState, Direction, ObjectName, Pod, Resolution};
+use weave_policy::{ClusterState, Direction, DomainName, ObjectName, Pod, Resolution};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::{PolicyStatus, Status};
 
 use super::args::WhyArgs;
 use super::domains::resolutions_text;
-use super::ends::{Objects, split_name};
+use super::ends::{Objects, is_kubernetes, named_pods};
 use super::question::{Question, answer};
 use crate::api::control::policies::{Connectivity, PolicyObjects, connectivity};
 use crate::cli::client::AgentClient;
-use crate::cli::container::find_in_mesh;
 use crate::cli::error::{CommandError, CommandResult};
+use crate::cli::resolver::Resolver;
 use crate::cli::terminal::Terminal;
+use crate::config::values::plain_name;
+use crate::status::containers::split_name;
 use crate::status::render::{self, Table};
 
 const NO_POLICIES: &str = "There are no network policies, so all connections are allowed.";
 
+/// Requests the policies, and the pods that match these names or addresses.
+fn request_named(agent: &AgentClient, names: &[&str]) -> CommandResult<PolicyObjects> {
+    // An agent of 0.2.0 finds a name only with its namespace.
+    let spellings = names.iter().flat_map(|&name| [name.to_owned(), format!("default/{name}")]);
+    Ok(agent.policies(PodSelection::Named(spellings.collect()))?)
+}
+
+/// Returns a text by which the policies know a container. They lack its ID and its DNS names, so these become its address.
+fn name_in_policies(resolver: &Resolver<'_>, text: &str) -> CommandResult<String> {
+    let name = resolver.normalise(text);
+    if name.parse::<IpAddr>().is_ok() {
+        return Ok(name);
+    }
+    let cluster = request_named(resolver.agent, &[&name])?.cluster;
+    // In Kubernetes, the policies know all names with a dot or a namespace.
+    let is_known_form = is_kubernetes(&cluster) && name.contains(['.', '/']) && !name.starts_with('/');
+    if is_known_form || cluster.policies.is_empty() || !named_pods(&cluster, &name)?.is_empty() {
+        return Ok(name);
+    }
+    Ok(resolver.replicas(text)?.first().map_or(name, |found| found.allocation.address.to_string()))
+}
+
+/// Returns the name of the pod that a text stands for. For a workload, that is one of its pods.
+fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<ObjectName> {
+    let name = resolver.normalise(text);
+    let cluster = request_named(resolver.agent, &[&name])?.cluster;
+    let object_name = |name: &str| {
+        let (namespace, name) = split_name(name);
+        ObjectName::new(namespace, name)
+    };
+    if cluster.pods.contains_key(&object_name(&name)) {
+        return Ok(object_name(&name));
+    }
+    let pod = match name.parse() {
+        Ok(address) => cluster.endpoint(address).pod,
+        Err(_) => named_pods(&cluster, &name)?.first().copied(),
+    };
+    if let Some(pod) = pod {
+        return Ok(pod.object_name());
+    }
+    let has_policies = !cluster.policies.is_empty();
+    if let Some(found) = resolver.replicas(text)?.first() {
+        // Without policies, the agent does not watch the pods of Kubernetes.
+        if !has_policies {
+            return Ok(object_name(&found.name()));
+        }
+        let address = found.allocation.address;
+        let cluster = request_named(resolver.agent, &[&address.to_string()])?.cluster;
+        if let Some(pod) = cluster.endpoint(address).pod {
+            return Ok(pod.object_name());
+        }
+    }
+    let message = match (is_kubernetes(&cluster), has_policies) {
+        (true, true) => format!("the cluster has no pod {text}"),
+        (true, false) => format!("no reachable node has a pod {text} in the pod network"),
+        (false, _) => format!("this node knows the labels of no container {text}"),
+    };
+    Err(CommandError::usage(message + &resolver.offer(text, [])))
+}
+
 /// Explains the decision about one connection.
 pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let with_namespace = |name: &String| {
-        let (namespace, short_name) = split_name(name);
-        if name.parse::<IpAddr>().is_ok() { name.clone() } else { format!("{namespace}/{short_name}") }
-    };
-    let PolicyObjects { cluster, resolved, .. } =
-        agent.policies(PodSelection::Named([&args.from, &args.to].map(with_namespace).into()))?;
+    let resolver = Resolver { agent, status: &agent.status()? };
+    let (from, to) = (name_in_policies(&resolver, &args.from)?, name_in_policies(&resolver, &args.to)?);
+    let PolicyObjects { cluster, resolved, .. } = request_named(agent, &[&from, &to])?;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
         let reason = "allowed, no policy decides";
@@ -41,8 +100,11 @@ pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Te
         let text = if args.output.json { answer.to_string() } else { NO_POLICIES.to_owned() };
         return Ok(writeln!(terminal.out, "{text}")?);
     }
-    let objects = Objects { cluster: &cluster, services: None, resolved: &resolved };
-    let question = Question { from: &args.from, to: &args.to, port: args.port };
+    let objects =
+        Objects { cluster: &cluster, services: None, resolved: &resolved, resolver: Some(&resolver) };
+    let host = plain_name(&args.to);
+    let mesh_name: Option<DomainName> = resolver.without_domain(&host).and_then(|_| host.parse().ok());
+    let question = Question { from: &from, to: &to, port: args.port, mesh_name: mesh_name.as_ref() };
     answer(&objects, &question, args.output.json, terminal)
 }
 
@@ -53,25 +115,20 @@ pub(in crate::cli) fn status(
     json: bool,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let name = pod.map(split_name).map(|(namespace, name)| ObjectName::new(namespace, name));
+    let status = agent.status()?;
+    let name = pod.map(|text| pod_name(&Resolver { agent, status: &status }, text)).transpose()?;
     let selection =
         name.as_ref().map_or(PodSelection::Local, |name| PodSelection::Connectivity(name.to_string()));
     let PolicyObjects { mut cluster, connectivity: from_agent, resolved } = agent.policies(selection)?;
-    let status = agent.status()?;
     let has_policies = !cluster.policies.is_empty();
     if !has_policies {
-        add_attached_pods(agent, &status, name.as_ref(), &mut cluster)?;
+        add_attached_pods(&status, name.as_ref(), &mut cluster);
     }
     let resolutions = name.as_ref().and_then(|name| resolved.get(name));
     let mut selected = None;
     if let Some(name) = name {
-        let Some(pod) = cluster.pods.get(&name) else {
-            return Err(CommandError::usage(if has_policies {
-                format!("the cluster has no pod {name}")
-            } else {
-                format!("no reachable node has a pod {name} in the pod network")
-            }));
-        };
+        let pod =
+            cluster.pods.get(&name).ok_or_else(|| CommandError::usage(format!("{name} has just ended")))?;
         selected = Some((&**pod, from_agent.unwrap_or_else(|| connectivity(&cluster, pod))));
     }
     if json {
@@ -97,27 +154,20 @@ pub(in crate::cli) fn status(
     Ok(terminal.out.write_all(text.as_bytes())?)
 }
 
-/// Adds the pods that have an address: those of this node, or the one with this name from any node. Without policies, the
-/// agent does not watch the pods of the cluster.
-fn add_attached_pods(
-    agent: &AgentClient,
-    status: &Status,
-    name: Option<&ObjectName>,
-    cluster: &mut ClusterState,
-) -> CommandResult {
-    let mut allocations: Vec<_> = status.ipam.iter().flat_map(|ipam| ipam.allocations.clone()).collect();
-    if let Some(name) = name.filter(|name| !cluster.pods.contains_key(name)) {
-        let found = find_in_mesh(agent, status, &name.to_string())?;
-        allocations = found.into_iter().map(|(_, allocation)| allocation).collect();
-    }
-    allocations.retain(|allocation| cluster.endpoint(allocation.address).pod.is_none());
-    for full_name in allocations.into_iter().filter_map(|allocation| allocation.pod) {
+/// Adds the named pod, or else those of this node. Without policies, the agent does not watch the pods of the cluster.
+fn add_attached_pods(status: &Status, name: Option<&ObjectName>, cluster: &mut ClusterState) {
+    let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
+    let missing = allocations.filter(|it| cluster.endpoint(it.address).pod.is_none());
+    let full_names = match name {
+        Some(name) => vec![name.to_string()],
+        None => missing.filter_map(|it| it.pod.clone()).collect(),
+    };
+    for full_name in full_names {
         let (namespace, name) = split_name(&full_name);
         let workload = format!("{name}[Pod]").into();
         let pod = Pod { namespace: namespace.into(), name: name.into(), workload, ..Pod::default() };
         cluster.pods.entry(pod.object_name()).or_insert_with(|| pod.into());
     }
-    Ok(())
 }
 
 /// Returns the JSON document for one pod, or for all pods of this node.

@@ -9,7 +9,7 @@ use super::domains::{Judgement, judge};
 use super::ends::{End, Objects};
 use crate::cli::error::{CommandError, CommandResult, Exit};
 use crate::cli::terminal::Terminal;
-use crate::config::values::PortArg;
+use crate::config::values::{PortArg, plain_name};
 use crate::status::render;
 
 /// The question whether `from` may connect to `to`.
@@ -17,6 +17,8 @@ pub(super) struct Question<'a> {
     pub(super) from: &'a str,
     pub(super) to: &'a str,
     pub(super) port: PortArg,
+    /// The destination's name in the mesh's DNS domain, if the operator has written that. A policy can allow this name.
+    pub(super) mesh_name: Option<&'a DomainName>,
 }
 
 /// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, one allowed pair is enough.
@@ -26,12 +28,15 @@ pub(super) fn answer(
     json: bool,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let &Question { from, to, port } = question;
+    let &Question { from, to, port, mesh_name } = question;
     let sources = objects.sources(from, port)?;
     // The name of a Service, NAME.NAMESPACE.svc, leads to pods. Policies do not see it as a domain name.
-    let is_service = to.split('.').nth(2) == Some("svc");
-    let domain: Option<DomainName> = if is_service { None } else { to.parse().ok() };
-    let destinations = objects.destinations(to, domain.as_ref(), port);
+    let is_service = plain_name(to).split('.').nth(2) == Some("svc");
+    let domain: Option<DomainName> = if is_service { None } else { plain_name(to).parse().ok() };
+    let mut destinations = objects.destinations(to, mesh_name.or(domain.as_ref()), port)?;
+    if let Some(name) = mesh_name {
+        destinations.iter_mut().for_each(|end| end.endpoint.names = std::slice::from_ref(name));
+    }
     let answers = sources.iter().flat_map(|source| {
         destinations.iter().map(move |destination| answer_for_pair(objects, question, source, destination))
     });

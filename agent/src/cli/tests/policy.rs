@@ -39,8 +39,9 @@ fn denied_connections_and_errors_have_different_exit_statuses() {
     assert_eq!(check_pair("shop/web", "shop/db[StatefulSet]", "5432"), (Exit::Done, String::new()));
     assert_eq!(check_pair("shop/web", "shop/db", "5432/udp"), (Exit::Failed, String::new()));
     assert_eq!(check_pair("10.0.0.1", "shop/www", "80"), (Exit::Done, String::new()));
-    let error = "weave: the manifests have no workload \"web\"\n";
-    assert_eq!(check_pair("web", "shop/db", "5432"), (Exit::Usage, error.to_owned()));
+    let error = "weave: the manifests have no workload \"shop/wbe\". Did you mean shop/web?\n";
+    assert_eq!(check_pair("Web", "db.shop", "5432"), (Exit::Done, String::new()));
+    assert_eq!(check_pair("shop/wbe", "shop/db", "5432"), (Exit::Usage, error.to_owned()));
     assert_eq!(check_pair("shop/web", "shop/www", "81").0, Exit::Usage);
     assert!(check_pair("shop/web", "shop/db", "http").1.contains("/UDP"));
 }

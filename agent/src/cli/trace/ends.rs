@@ -13,8 +13,11 @@ use weave_proto::peer::trace::PacketContent;
 
 use super::{Destination, TraceArgs};
 use crate::cli::client::AgentClient;
-use crate::cli::container;
 use crate::cli::error::{CommandError, CommandResult};
+use crate::cli::policy::is_kubernetes;
+use crate::cli::resolver::Resolver;
+use crate::cli::terminal::Terminal;
+use crate::config::values::plain_name;
 use crate::status::containers;
 use crate::status::peers::{NoSuchPeer, host_names, resolve_peer};
 
@@ -45,14 +48,19 @@ pub(super) fn find_both(
     agent: &AgentClient,
     status: &Status,
     args: &TraceArgs,
+    terminal: &mut Terminal<'_>,
 ) -> CommandResult<([TraceEnd; 2], PacketContent)> {
-    let from = find(agent, status, &args.from)?;
+    let resolver = Resolver { agent, status };
+    let from = find(&resolver, &args.from, None, terminal)?;
     // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
     let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
     let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !has_ipv4_argument);
     let (to, content) = match resolved_address(agent, &from, &args.to.name, wants_ipv6) {
         Some(address) => (with_address(status, address), args.to.content()),
-        None => find_destination(agent, status, &args.to, wants_ipv6)?,
+        None => match find_service(agent, status, &args.to, wants_ipv6)? {
+            Some(service) => service,
+            None => (find(&resolver, &args.to.name, Some(from.address), terminal)?, args.to.content()),
+        },
     };
     let uses_ipv6 = wants_ipv6 || to.address.is_ipv6();
     let mut ends = [from, to];
@@ -68,11 +76,13 @@ pub(super) fn find_both(
 /// Returns an address that a pod of this node has got for a domain name, if possible in the wanted family.
 fn resolved_address(agent: &AgentClient, pod: &TraceEnd, name: &str, wants_ipv6: bool) -> Option<IpAddr> {
     let domain: DomainName = name.parse().ok()?;
-    if service_name(name).is_some() {
+    if service_name(&plain_name(name)).is_some() {
         return None;
     }
-    let objects =
-        agent.policies(PodSelection::Named(vec![pod.name.clone(), pod.address.to_string()])).ok()?;
+    // Without a namespace, the name would select the pods of all namespaces.
+    let (namespace, short_name) = containers::split_name(&pod.name);
+    let names = vec![format!("{namespace}/{short_name}"), pod.address.to_string()];
+    let objects = agent.policies(PodSelection::Named(names)).ok()?;
     let resolutions = objects.resolved.into_values().flatten().filter(|it| it.name == domain);
     resolutions.max_by_key(|it| (it.address.is_ipv6() == wants_ipv6, it.expires)).map(|it| it.address)
 }
@@ -86,15 +96,16 @@ fn service_name(text: &str) -> Option<(&str, &str)> {
     if let [name, namespace, "svc", ..] = labels[..] { Some((name, namespace)) } else { None }
 }
 
-/// Finds the destination, and returns it with the packet to send there.
-fn find_destination(
+/// Finds a Service, and returns it with the packet to send there. `None` if the destination is not written as a Service.
+fn find_service(
     agent: &AgentClient,
     status: &Status,
     to: &Destination,
     wants_ipv6: bool,
-) -> CommandResult<(TraceEnd, PacketContent)> {
-    let Some((name, namespace)) = service_name(&to.name) else {
-        return Ok((find(agent, status, &to.name)?, to.content()));
+) -> CommandResult<Option<(TraceEnd, PacketContent)>> {
+    let plain = plain_name(&to.name);
+    let Some((name, namespace)) = service_name(&plain) else {
+        return Ok(None);
     };
     let service = agent.service(namespace, name)?;
     // Without a given port, take one of the Service's, and prefer TCP.
@@ -111,51 +122,66 @@ fn find_destination(
         )));
     };
     let address = if wants_ipv6 { service.ipv6.unwrap_or(service.address) } else { service.address };
-    Ok((with_address(status, address), content))
+    Ok(Some((with_address(status, address), content)))
 }
 
-fn find(agent: &AgentClient, status: &Status, name: &str) -> CommandResult<TraceEnd> {
-    if let Ok(address) = name.parse() {
+/// Finds the source, or the destination of `sender`.
+fn find(
+    resolver: &Resolver<'_>,
+    text: &str,
+    sender: Option<IpAddr>,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<TraceEnd> {
+    let status = resolver.status;
+    if let Ok(address) = resolver.normalise(text).parse() {
         return Ok(with_address(status, address));
     }
-    match resolve_peer(status, name) {
-        Ok(peer) => {
-            let node = host_name(status, peer);
-            let message = format!("{node} has no address in the overlay yet, or cannot be reached");
-            let address = overlay_address(status, peer).ok_or_else(|| CommandError::usage(message))?;
-            Ok(with_address(status, address))
+    // Only the exact name of a node wins over that of a container.
+    let is_node = host_names(status).iter().any(|(peer, name)| name == text || peer.to_string() == text);
+    let replicas = match sender {
+        _ if is_node => Vec::new(),
+        Some(sender) => resolver.replicas_for(sender, text)?,
+        None => resolver.replicas(text)?,
+    };
+    if let Some(found) = replicas.first() {
+        let (name, address, peer) = (found.name(), found.allocation.address, found.peer);
+        if replicas.len() > 1 {
+            terminal.print_notes([format!(
+                "{text} has {} addresses: tracing {name} at {address}",
+                replicas.len()
+            )]);
         }
-        Err(error @ NoSuchPeer::Ambiguous { .. }) => Err(CommandError::usage(error.to_string())),
-        Err(NoSuchPeer::Unknown { .. }) => find_container(agent, status, name),
+        let name = containers::label(&found.allocation).unwrap_or(name);
+        return Ok(TraceEnd {
+            name,
+            address,
+            kind: EndKind::Pod,
+            peer: Some(peer),
+            node: host_name(status, peer),
+        });
     }
+    let peer = if is_node { resolve_peer(status, text) } else { resolver.node(text) };
+    let peer = peer.map_err(|error| match error {
+        NoSuchPeer::Ambiguous { .. } => CommandError::usage(error.to_string()),
+        NoSuchPeer::Unknown { .. } => unknown_end(resolver, text),
+    })?;
+    let message =
+        format!("{} has no address in the overlay yet, or cannot be reached", host_name(status, peer));
+    let address = overlay_address(status, peer).ok_or_else(|| CommandError::usage(message))?;
+    Ok(with_address(status, address))
 }
 
-fn find_container(agent: &AgentClient, status: &Status, name: &str) -> CommandResult<TraceEnd> {
-    let mut found = container::find_in_mesh(agent, status, name)?;
-    // If no agent knows the name, this node may know it, for example as a process ID.
-    if found.is_empty()
-        && let Some(id) = container::ids(status, name).first()
-    {
-        found = container::own_allocations(status, id);
+fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
+    let mut message =
+        format!("there is no pod, container or node {text:?}: `weave ps` on its node lists the containers");
+    let objects = resolver.agent.policies(PodSelection::Named(Vec::new()));
+    if objects.is_ok_and(|objects| is_kubernetes(&objects.cluster)) {
+        message += ". For a pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc";
     }
-    let Some((peer, allocation)) = found.pop() else {
-        let domain_help = ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";
-        let domain_help = if name.parse::<DomainName>().is_ok() { domain_help } else { "" };
-        return Err(CommandError::usage(format!(
-            "there is no pod, container or node {name:?}: `weave ps` on its node lists the containers. In Kubernetes, write a \
-             pod as NAMESPACE/NAME; for a pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc{domain_help}"
-        )));
-    };
-    let address = allocation.address;
-    if let Some((_, other)) = found.pop() {
-        let message = format!(
-            "{name:?} has several addresses: write one of them, such as {address} or {}",
-            other.address
-        );
-        return Err(CommandError::usage(message));
+    if text.parse::<DomainName>().is_ok() {
+        message += ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";
     }
-    let name = containers::label(&allocation).unwrap_or(allocation.container);
-    Ok(TraceEnd { name, address, kind: EndKind::Pod, peer: Some(peer), node: host_name(status, peer) })
+    CommandError::usage(message + &resolver.offer(text, host_names(resolver.status).into_values()))
 }
 
 /// Returns the end with this address: a node if it is a node's address in the overlay, a pod if a peer owns it, or else outside.

@@ -93,8 +93,9 @@ impl FromStr for Destination {
         let bare = |name: &str| {
             name.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(name).to_owned()
         };
-        // The colons of an IPv6 address do not begin a port.
-        let is_address = bare(text).parse::<IpAddr>().is_ok();
+        // The colons of an IPv6 address do not begin a port. `weave ps` prints it with a prefix length.
+        let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
+        let is_address = bare(with_prefix.map_or(text, |(address, _)| address)).parse::<IpAddr>().is_ok();
         let (name, port) = match text.rsplit_once(':') {
             Some(parts) if !is_address => parts,
             Some(_) | None => return Ok(Self { name: bare(text), port: None }),
@@ -124,7 +125,7 @@ const TIMEOUT: u32 = 10;
 
 pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.status()?;
-    let ([from, to], content) = ends::find_both(agent, &status, args)?;
+    let ([from, to], content) = ends::find_both(agent, &status, args, terminal)?;
     terminal.progress("sending test packets");
     let evidence = collect(agent, &status, from, to, content);
     terminal.progress("");

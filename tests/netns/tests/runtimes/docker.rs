@@ -15,6 +15,8 @@ use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, eventually, run_in_lab};
 
 use crate::dns::Client;
 
+use crate::printed_names::Database;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CREATE: &str = "docker network create --driver weave --ipam-driver weave";
 const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0";
@@ -76,6 +78,12 @@ impl Scene {
         self.ensure_refused(&format!("{CREATE} -o works.weave.multicast=true groups"), "with --multicast")
     }
 
+    fn check_names_of_db(&self) -> Result<()> {
+        let Self { host: home, other: other_node, docker, .. } = self;
+        Database { home, docker, namespace: "default", other_node, client: "far", has_policies: false }
+            .check_all_names()
+    }
+
     fn wait_empty(&self) -> Result<()> {
         self.host.wait_allocations(&BTreeMap::new(), TIMEOUT)?;
         let (links, names) = (self.host.links()?, self.host.weave(&["status", "dns"])?);
@@ -126,6 +134,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
             ensure!(row.starts_with(id.trim()) && row.contains("docker/db"), "{name}: {row}");
             scene.other.weave(&["trace", "far", name])?;
         }
+        scene.check_names_of_db()?;
         scene.ensure_refused("docker network connect one db", "only one network of weave")?;
         let db6 = scene.address("db", "GlobalIPv6Address")?;
         Client::new(far.ns(), &scene.other)?.wait("db.weave.local AAAA", &[db6])?;

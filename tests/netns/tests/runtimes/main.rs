@@ -10,3 +10,4 @@ mod external_ipam;
 mod gvisor;
 mod podman;
 mod policy_dir;
+mod printed_names;

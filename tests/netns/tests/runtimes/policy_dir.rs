@@ -19,6 +19,7 @@ use weave_netns::program::Version;
 use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, Podman, eventually, run_in_lab};
 
 use crate::dns::wait_warning;
+use crate::printed_names::{Database, check_name_wins_over_id, check_unclear_names};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The address with which the page stands for a DNS server of the host.
@@ -200,7 +201,7 @@ fn start_sandbox_with_names(host: &Host, docker: &Docker) -> Result<Service> {
 }
 
 /// Checks the answers about `web` of two projects on node `a`, and about `db` on node `b`.
-fn check_commands(a: &Host, b: &Host, db: SocketAddr) -> Result<()> {
+fn check_commands(a: &Host, b: &Host, docker: &Docker, db: SocketAddr) -> Result<()> {
     let allowed = b.weave(&["policy", "why", "shop/web", "shop/db", "80"])?;
     ensure!(allowed.starts_with("shop/web[Compose] => shop/db[Compose] : TCP 80 is allowed"), "{allowed}");
     let denied = b.try_weave(&["policy", "why", "blog/blog-web-1", "shop/db", "80"])?;
@@ -224,7 +225,10 @@ fn check_commands(a: &Host, b: &Host, db: SocketAddr) -> Result<()> {
     )?;
     let replayed = a.try_weave(&["policy", "check", "--observed", &closed.display().to_string()])?;
     ensure!(replayed.code == Some(1) && replayed.stdout.contains("shop/db"), "{replayed:?}");
-    Ok(())
+    check_unclear_names(a, b)?;
+    check_name_wins_over_id(b, docker, "build-job-1")?;
+    Database { home: b, docker, namespace: "shop", other_node: a, client: "shop/web", has_policies: true }
+        .check_all_names()
 }
 
 #[test]
@@ -255,7 +259,7 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
         ensure_denied(&blog.ns, db.address)?;
         ensure_denied(&web.ns, blog.address)?;
 
-        check_commands(&a, &b, db.address)?;
+        check_commands(&a, &b, &docker_b, db.address)?;
         // The blog has published a port, too, but has no policy for egress.
         wait_warning(&a, "another network: sandbox/open-job-1 by eth1; start them", true)?;
         wait_warning(&b, "bypass", false)?;
