@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Downloads udev, systemd-networkd and NetworkManager of Debian 13 into a cache folder outside the clone. Does nothing if
+# Downloads udev, systemd-networkd, systemd-resolved and NetworkManager of Debian 13 into a cache folder outside the clone. Does nothing if
 # they are there already. Takes some seconds and 150 MB.
 #
 # usage: fetch-system.sh [FOLDER]     default: ${XDG_CACHE_HOME:-$HOME/.cache}/weave-system-trixie
@@ -9,6 +9,6 @@ set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
-open_cache weave-system-trixie "$@"
-unpack trixie "$cache" udev systemd network-manager dbus libfaketime bash coreutils mount util-linux
+NEEDS=root/usr/bin/resolvectl open_cache weave-system-trixie "$@"
+unpack trixie "$cache" udev systemd systemd-resolved network-manager dbus libfaketime bash coreutils mount util-linux
 touch "$cache/complete"

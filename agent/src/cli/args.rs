@@ -162,6 +162,13 @@ pub(super) enum Action {
     /// Print the versions of this command and of the running agent
     Version(JsonArgs),
 
+    /// Add or remove the entry of --host-dns in /etc/resolv.conf, for the units of systemd
+    #[command(hide = true)]
+    ResolvConf {
+        #[arg(hide = true, value_parser = ["add", "remove"])]
+        change: String,
+    },
+
     /// Print a completion script for a shell
     #[command(long_about = COMPLETION)]
     Completion {

@@ -179,3 +179,9 @@ pub(super) fn status(agent: &AgentClient, is_json: bool, terminal: &mut Terminal
     }
     Ok(write!(terminal.out, "{table}")?)
 }
+
+/// Changes `/etc/resolv.conf` for an agent whose sandbox forbids that.
+pub(super) fn set_resolv_conf_entry(has_entry: bool) -> CommandResult {
+    let failed = |error| CommandError::failed(format!("cannot change {}: {error}", weave_dns::RESOLV_CONF));
+    weave_dns::set_resolv_conf_entry(has_entry).map(drop).map_err(failed)
+}

@@ -196,6 +196,7 @@ fn perform(
         Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir),
         Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
         Action::DnsArgs => dns::args(&agent, terminal),
+        Action::ResolvConf { change } => dns::set_resolv_conf_entry(change == "add"),
         Action::Migrate(args) => migrate::run(&agent, &args, terminal),
         Action::Connect(args) => peers::connect(&agent, &args, terminal),
         Action::Forget(args) => peers::forget(&agent, &args, terminal),

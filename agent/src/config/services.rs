@@ -19,6 +19,13 @@ pub struct DnsSettings {
           default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
     pub no_dns: bool,
 
+    /// Let the programs of this node resolve the mesh's names, too
+    ///
+    /// The agent gives systemd-resolved a routing domain. Without that service, it adds a server to /etc/resolv.conf.
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_HOST_DNS", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
+    pub host_dns: bool,
+
     /// The domain of the containers' names
     #[arg(long, value_name = "DOMAIN", env = "WEAVE_DNS_DOMAIN", default_value = DEFAULT_DOMAIN,
           value_parser = parse_trimmed::<Domain>, overrides_with = "dns_domain")]

@@ -14,6 +14,7 @@ use crate::store;
 /// Removes everything, also after failures. Returns the outcome for each object.
 pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     let mut items = kernel(paths.names);
+    items.extend(host_dns(paths));
     for file in store::files(&paths.data_dir) {
         items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
     }
@@ -41,6 +42,20 @@ pub(super) fn weave_net(paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<R
         .into_iter()
         .map(|(leftover, result)| item(leftover, outcome(result)))
         .collect())
+}
+
+/// Undoes `--host-dns`. systemd-resolved forgets the routing domain together with its device.
+fn host_dns(paths: &ResetPaths) -> [ResetItem; 2] {
+    let outcome = match weave_dns::set_resolv_conf_entry(false) {
+        Ok(true) => Ok(ResetOutcome::Removed),
+        Ok(false) => Ok(ResetOutcome::Absent),
+        Err(error) => Err(error.to_string()),
+    };
+    let marker = paths.run_dir.join(weave_dns::ROUTING_MARKER);
+    [
+        ResetItem { what: format!("the agent's entry in {}", weave_dns::RESOLV_CONF), outcome },
+        ResetItem::of_file("the routing domain in systemd-resolved", fs::remove_file(marker)),
+    ]
 }
 
 fn kernel(names: &Names) -> Vec<ResetItem> {

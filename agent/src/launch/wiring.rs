@@ -3,6 +3,7 @@
 //! This file hands out the settings. Its submodules, and the parts themselves, get only those that they use.
 
 mod flow_log;
+mod host_dns;
 mod kubernetes;
 mod mesh;
 mod policy_dir;
@@ -444,6 +445,7 @@ impl Wiring {
             hidden: self.hidden.clone(),
             status: self.status.clone(),
         };
+        self.spawn_host_dns(settings, &adapter.directory);
         let status = self.status.clone();
         self.spawn_endless("the operators' socket", "it has ended", async move {
             control.serve(status, adapter).await

@@ -18,6 +18,8 @@ use crate::PORT;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most resolvers that are used, as in the C library.
 const MAX_RESOLVERS: usize = 3;
+/// Where the agent answers the node's own programs, with `--host-dns`.
+pub(crate) const HOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 67, 83));
 
 /// How a query travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +32,9 @@ pub(crate) enum Transport {
 pub fn resolvers(path: &Path) -> io::Result<Vec<SocketAddr>> {
     let text = std::fs::read(path)?;
     let without_bom = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
-    let (config, _skipped_lines) = resolv_conf::Config::parse_with_errors(without_bom);
+    let (mut config, _skipped_lines) = resolv_conf::Config::parse_with_errors(without_bom);
+    // The entry of `--host-dns` is the agent itself.
+    config.nameservers.retain(|server| *server != ScopedIp::from(HOST_ADDRESS));
     let socket = |resolver: ScopedIp| match resolver {
         ScopedIp::V6(address, Some(device)) => SocketAddrV6::new(address, PORT, 0, scope_id(&device)).into(),
         ScopedIp::V4(_) | ScopedIp::V6(_, None) => SocketAddr::new(resolver.into(), PORT),

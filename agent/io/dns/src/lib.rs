@@ -12,6 +12,7 @@
 mod client;
 mod domain;
 mod forwarder;
+mod host;
 mod liveness;
 mod namespaces;
 mod registry;
@@ -24,6 +25,7 @@ mod zone;
 
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, NameError};
+pub use host::{HostDns, RESOLV_CONF, ROUTING_MARKER, set_resolv_conf_entry};
 pub use registry::NameRegistry;
 pub use scope::{NodeNames, node_name};
 pub use server::{Network, Server, ServerInputs};

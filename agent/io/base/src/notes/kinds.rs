@@ -190,6 +190,10 @@ kinds! {
         DnsSockets: Warning,
         /// The host's resolvers do not answer.
         Resolvers: Warning,
+        /// The resolver of the node cannot be set up for the names of the mesh.
+        HostDns: Warning,
+        /// The agent and systemd-resolved forward queries to each other.
+        DnsLoop: Warning,
         /// A container has used up its share of forwarded DNS queries.
         DnsQueries: Warning,
         /// The saved DNS names cannot be read.

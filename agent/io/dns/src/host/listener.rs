@@ -1,0 +1,160 @@
+//! Receives the queries of the node's programs on the loopback device.
+//!
+//! Only names that end with the mesh's domain go to the agent's server. So a container named `mail` cannot replace the host `mail`.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hickory_proto::op::{Message, MessageType, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use weave_base::notes::Notes;
+use weave_base::task::TaskGroup;
+
+use super::resolv_conf::RESOLV_CONF;
+use crate::PORT;
+use crate::client::{HOST_ADDRESS, Transport, exchange, query, read_message, write_message};
+use crate::domain::Domain;
+use crate::forwarder::Forwarder;
+use crate::server::Server;
+use crate::zone::{MAX_UDP_ANSWER, response};
+
+/// The most queries by UDP that wait for an answer. Each has a socket. Further ones get SERVFAIL, and go to the program's next server.
+const MAX_WAITING: usize = 128;
+/// The most TCP connections. Further ones are closed.
+const MAX_STREAMS: usize = 16;
+/// How long a TCP connection may take for one query and its answer.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a server on this node may take.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause after an error of a socket.
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+
+/// Passes each query to the agent's server or to the host's other servers.
+pub(super) struct Listener {
+    server: Arc<Server>,
+    domain: Domain,
+    forwarder: Forwarder,
+    /// Whether names outside the domain are forwarded. If not, they are refused.
+    forwards: AtomicBool,
+}
+
+/// Opens the listener's sockets.
+pub(super) async fn bind() -> Result<(UdpSocket, TcpListener), String> {
+    let address = (HOST_ADDRESS, PORT);
+    tokio::try_join!(UdpSocket::bind(address), TcpListener::bind(address)).map_err(|error| {
+        format!("cannot listen on {HOST_ADDRESS} port {PORT}: {error}; `ss -tulpn sport = 53` shows who uses the port")
+    })
+}
+
+/// Returns whether a resolver on this node finds the domain's DNS record of type SOA.
+pub(super) async fn knows_domain(resolver: IpAddr, domain: &Domain) -> bool {
+    let ask = async {
+        let request = query(Name::from_ascii(format!("{domain}.")).ok()?, RecordType::SOA).ok()?;
+        Message::from_vec(&ask_local(resolver, &request, Transport::Udp).await?).ok()
+    };
+    ask.await.is_some_and(|answer| !answer.answers.is_empty())
+}
+
+async fn ask_local(server: IpAddr, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    timeout(LOCAL_TIMEOUT, exchange((server, PORT).into(), request, transport)).await.ok()?.ok()
+}
+
+impl Listener {
+    pub(super) fn new(server: Arc<Server>, domain: Domain) -> Arc<Self> {
+        // A failure of the host's servers is no problem of the mesh, so it stays out of the status.
+        let forwarder = Forwarder::new(RESOLV_CONF.into(), watch::channel(None).1, Notes::default());
+        Arc::new(Self { server, domain, forwarder, forwards: AtomicBool::new(false) })
+    }
+
+    pub(super) fn set_forwarding(&self, forwards: bool) {
+        self.forwards.store(forwards, Ordering::Relaxed);
+    }
+
+    /// Answers queries. Never returns.
+    pub(super) async fn serve(self: &Arc<Self>, (udp, tcp): (UdpSocket, TcpListener)) {
+        tokio::join!(self.serve_udp(Arc::new(udp)), self.serve_tcp(tcp), self.forwarder.watch(&self.domain));
+    }
+
+    async fn serve_udp(self: &Arc<Self>, socket: Arc<UdpSocket>) {
+        let (mut waiting, mut buffer) =
+            (TaskGroup::new("DNS query of the host"), [0; MAX_UDP_ANSWER as usize]);
+        loop {
+            let received = tokio::select! {
+                biased;
+                Some(()) = waiting.next() => continue,
+                received = socket.recv_from(&mut buffer) => received,
+            };
+            let Ok((length, client)) = received else {
+                sleep(ERROR_DELAY).await;
+                continue;
+            };
+            let bytes = buffer[..length].to_vec();
+            // With the sysctl `route_localnet`, other hosts can send to the loopback device.
+            let Some(request) = parse(&bytes).filter(|_| client.ip().is_loopback()) else { continue };
+            if waiting.len() >= MAX_WAITING {
+                let _ = socket.send_to(&failure(&request, ResponseCode::ServFail), client).await;
+                continue;
+            }
+            let (listener, socket) = (Arc::clone(self), Arc::clone(&socket));
+            waiting.spawn(async move {
+                let answer = listener.answer(&request, &bytes, Transport::Udp).await;
+                let _ = socket.send_to(&answer, client).await;
+            });
+        }
+    }
+
+    async fn serve_tcp(self: &Arc<Self>, socket: TcpListener) {
+        let mut streams = TaskGroup::new("DNS connection of the host");
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = streams.next() => {}
+                accepted = socket.accept() => match accepted {
+                    Ok((stream, client)) if client.ip().is_loopback() && streams.len() < MAX_STREAMS => {
+                        streams.spawn(Arc::clone(self).serve_stream(stream));
+                    }
+                    Ok(_) => {}
+                    Err(_) => sleep(ERROR_DELAY).await,
+                },
+            }
+        }
+    }
+
+    async fn serve_stream(self: Arc<Self>, mut stream: TcpStream) {
+        while let Ok(Ok(())) = timeout(STREAM_TIMEOUT, self.serve_message(&mut stream)).await {}
+    }
+
+    async fn serve_message(&self, stream: &mut TcpStream) -> io::Result<()> {
+        let bytes = read_message(stream).await?;
+        let request = parse(&bytes).ok_or(io::ErrorKind::InvalidData)?;
+        write_message(stream, &self.answer(&request, &bytes, Transport::Tcp).await).await
+    }
+
+    async fn answer(&self, request: &Message, bytes: &[u8], transport: Transport) -> Vec<u8> {
+        let name = request.queries.first().map(|query| query.name.to_ascii().to_ascii_lowercase());
+        let is_in_domain = name.is_some_and(|name| self.domain.strip(name.trim_end_matches('.')).is_some());
+        let answer = if is_in_domain {
+            let Some(server) = self.server.address() else { return failure(request, ResponseCode::ServFail) };
+            ask_local(server, bytes, transport).await
+        } else if self.forwards.load(Ordering::Relaxed) {
+            self.forwarder.forward(bytes, transport).await
+        } else {
+            return failure(request, ResponseCode::Refused);
+        };
+        answer.unwrap_or_else(|| failure(request, ResponseCode::ServFail))
+    }
+}
+
+fn parse(bytes: &[u8]) -> Option<Message> {
+    Message::from_vec(bytes).ok().filter(|message| message.metadata.message_type == MessageType::Query)
+}
+
+fn failure(request: &Message, code: ResponseCode) -> Vec<u8> {
+    response(request, code).to_vec().unwrap_or_default()
+}

@@ -1,0 +1,157 @@
+//! Lets the programs of the node itself resolve the mesh's names (`--host-dns`).
+//!
+//! ```text
+//!   program ── systemd-resolved, only for the domain ──┬──> listener ── a name of the domain ──> Server
+//!   program ── first server of /etc/resolv.conf ───────┘        └────── any other name ──> the file's other servers
+//! ```
+//! The listener has an address of the loopback device. Without an agent, the kernel refuses a query at once, and the program asks
+//! its next server. Docker and podman leave such an address out when they copy the file for a container.
+//!
+//! Entries in `/etc/hosts` would need no listener. But podman copies that file, so its containers would keep outdated addresses.
+
+mod listener;
+mod program;
+mod resolv_conf;
+mod resolved;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use weave_base::notes::{Notes, Topic};
+
+use self::listener::Listener;
+pub use self::resolv_conf::{RESOLV_CONF, set_resolv_conf_entry};
+pub use self::resolved::ROUTING_MARKER;
+use self::resolved::RoutingDomain;
+use crate::client::HOST_ADDRESS;
+use crate::domain::Domain;
+use crate::server::Server;
+
+/// How often the host's settings are read, because DHCP may replace them at any time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a failure. An attempt may start other programs.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Keeps the host's resolver as `--host-dns` requires.
+#[derive(Debug)]
+pub struct HostDns {
+    /// The value of the option. If it is off, the changes of an earlier start are undone.
+    pub is_enabled: bool,
+    /// `None` if the agent answers no DNS queries.
+    pub server: Option<Arc<Server>>,
+    /// The domain of the mesh's names.
+    pub domain: Domain,
+    /// The file with the resolvers to which `server` forwards queries.
+    pub server_resolv_conf: PathBuf,
+    /// The agent's directory below `/run`.
+    pub run_dir: PathBuf,
+    /// Receives the failures.
+    pub notes: Notes,
+}
+
+impl HostDns {
+    /// Runs until the agent stops. The routing domain then stays, so that the mesh's names are not sent to outside servers.
+    pub async fn run(self, mut shutdown: watch::Receiver<bool>) {
+        tokio::select! {
+            _ = async { tokio::join!(self.maintain(), self.report_loop()) } => {}
+            _ = shutdown.wait_for(|stops| *stops) => {}
+        }
+        if self.is_enabled {
+            // This fails in the unit's sandbox, where `ExecStopPost` removes the entry.
+            let _ = set_resolv_conf_entry(false);
+        }
+    }
+
+    async fn maintain(&self) {
+        let mut routing = RoutingDomain::new(&self.run_dir);
+        let (listener, sockets) = loop {
+            let failure = match &self.server {
+                _ if !self.is_enabled => None,
+                None => Some("--host-dns has no effect with --no-dns or in Kubernetes; remove it".to_owned()),
+                Some(server) => match listener::bind().await {
+                    Ok(sockets) => break (Listener::new(Arc::clone(server), self.domain.clone()), sockets),
+                    Err(reason) => Some(reason),
+                },
+            };
+            let undone = resolv_conf::apply(false).await.and(routing.remove().await);
+            let leftover = undone.err().map(|reason| format!("cannot undo --host-dns: {reason}"));
+            let warning = failure.map(|reason| self.warning(&reason)).or(leftover);
+            let is_done = warning.is_none();
+            self.notes.set(Topic::HostDns, warning);
+            if is_done {
+                return;
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+        tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing));
+    }
+
+    /// Restores the host's settings whenever they change. Never returns.
+    async fn keep_configured(&self, listener: &Listener, mut routing: RoutingDomain) {
+        let mut has_failed = false;
+        loop {
+            // Before the node has an address, it has neither devices nor names.
+            if self.server_address().is_some() {
+                let routed = routing.apply(&self.domain).await;
+                let failure = routed.and(self.configure_file(listener).await).err();
+                // A single failure is normal while another program restarts.
+                let lasting = failure.as_ref().filter(|_| has_failed);
+                self.notes.set(Topic::HostDns, lasting.map(|reason| self.warning(reason)));
+                has_failed = failure.is_some();
+            }
+            sleep(if self.notes.has(Topic::HostDns) { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
+        }
+    }
+
+    /// Adds the listener to `/etc/resolv.conf`, unless that file names a resolver on this node.
+    async fn configure_file(&self, listener: &Listener) -> Result<(), String> {
+        let text = resolv_conf::read().map_err(|error| format!("cannot read {RESOLV_CONF}: {error}"))?;
+        let servers = resolv_conf::other_servers(&text);
+        // Such a resolver may take its own servers from the file. The two would then pass queries to each other.
+        let local = servers.iter().copied().find(|&server| resolv_conf::is_on_this_node(server));
+        listener.set_forwarding(local.is_none());
+        resolv_conf::apply(local.is_none()).await?;
+        match local {
+            Some(local) if servers.first() != Some(&local) => Err(format!(
+                "{RESOLV_CONF} names another server before the node's own resolver {local}; put {local} first"
+            )),
+            Some(resolved::STUB_ADDRESS) if !resolved::is_running() => {
+                Err(format!("{RESOLV_CONF} names systemd-resolved, which does not run; start it"))
+            }
+            Some(local)
+                if local != resolved::STUB_ADDRESS && !listener::knows_domain(local, &self.domain).await =>
+            {
+                Err(format!(
+                    "the node's own resolver {local} does not know them; let it forward that domain to {HOST_ADDRESS}, with dnsmasq by the line `server=/{}/{HOST_ADDRESS}`",
+                    self.domain
+                ))
+            }
+            None if resolv_conf::rotates(&text) => Err(format!(
+                "`options rotate` in {RESOLV_CONF} sends some queries to other servers; remove that option"
+            )),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Warns if the operator has made the agent and systemd-resolved forward to each other. Never returns.
+    async fn report_loop(&self) {
+        loop {
+            let warning =
+                self.server_address().and_then(|own| resolved::loop_warning(&self.server_resolv_conf, own));
+            self.notes.set(Topic::DnsLoop, warning);
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn server_address(&self) -> Option<IpAddr> {
+        self.server.as_ref()?.address()
+    }
+
+    fn warning(&self, reason: &str) -> String {
+        format!("programs of this node may not find the names in {}: {reason}", self.domain)
+    }
+}

@@ -1,0 +1,40 @@
+//! Runs `resolvectl` and `systemctl`.
+
+use std::io;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// How long a program may take. It waits for a service that may hang.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the program is checked for its end.
+const EXIT_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Runs a program. Returns the command and its message if it fails.
+pub(super) async fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
+    try_run(program, arguments)
+        .await
+        .map_err(|error| format!("`{program} {}` failed: {error}", arguments.join(" ")))
+}
+
+async fn try_run(program: &str, arguments: &[&str]) -> io::Result<()> {
+    let mut process = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let start = Instant::now();
+    while process.try_wait()?.is_none() {
+        if start.elapsed() > PROGRAM_TIMEOUT {
+            process.kill()?;
+            process.wait()?;
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        tokio::time::sleep(EXIT_INTERVAL).await;
+    }
+    let output = process.wait_with_output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ")))
+}

@@ -1,0 +1,115 @@
+//! Adds the agent's entry to the top of `/etc/resolv.conf`, and removes it. All other bytes stay, so no backup is needed.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::net::{IpAddr, UdpSocket};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use resolv_conf::Config;
+
+use super::program;
+use crate::PORT;
+use crate::client::HOST_ADDRESS;
+
+/// The file from which the node's programs get their DNS servers.
+pub const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// The first line of the entry.
+const COMMENT: &str = "# weave adds the next server while it runs with --host-dns.";
+
+pub(super) fn read() -> io::Result<Vec<u8>> {
+    fs::read(RESOLV_CONF)
+}
+
+/// Returns the servers of a file, except the agent's entry.
+pub(super) fn other_servers(text: &[u8]) -> Vec<IpAddr> {
+    let servers = Config::parse_with_errors(text).0.nameservers.into_iter();
+    servers.map(Into::<IpAddr>::into).filter(|&server| server != HOST_ADDRESS).collect()
+}
+
+/// Returns whether programs ask the file's servers in turns.
+pub(super) fn rotates(text: &[u8]) -> bool {
+    Config::parse_with_errors(text).0.rotate
+}
+
+/// Returns whether the node has this address. The kernel then chooses it as the source address, too. No packet is sent.
+pub(super) fn is_on_this_node(server: IpAddr) -> bool {
+    let source = || {
+        let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        socket.connect((server, PORT))?;
+        socket.local_addr()
+    };
+    server.is_loopback() || server.is_unspecified() || source().is_ok_and(|source| source.ip() == server)
+}
+
+/// Adds or removes the entry. The sandbox of the agent's unit has a read-only `/etc`, so there a second unit does it.
+pub(super) async fn apply(has_entry: bool) -> Result<(), String> {
+    let Err(error) = set_resolv_conf_entry(has_entry) else { return Ok(()) };
+    let failure = format!("cannot change {RESOLV_CONF}: {error}");
+    // systemd sets this variable for the processes of a unit.
+    if std::env::var_os("INVOCATION_ID").is_none() {
+        return Err(failure);
+    }
+    let unit = if has_entry { "weave-resolv-conf@add.service" } else { "weave-resolv-conf@remove.service" };
+    program::run("systemctl", &["start", unit]).await.map_err(|reason| format!("{failure}, and {reason}"))
+}
+
+/// Adds the agent's entry to `/etc/resolv.conf`, or removes it. Returns whether the file has changed.
+///
+/// # Errors
+/// Returns an error if the file needs a change and cannot be written.
+pub fn set_resolv_conf_entry(has_entry: bool) -> io::Result<bool> {
+    edit(Path::new(RESOLV_CONF), has_entry)
+}
+
+/// Edits a file in place, because it may be a link or a mount point, and must keep its owner and its label for SELinux.
+fn edit(path: &Path, has_entry: bool) -> io::Result<bool> {
+    let seen = fs::read(path).unwrap_or_default();
+    if edited(&seen, has_entry) == seen {
+        return Ok(false);
+    }
+    // Read it again, because another program may have replaced it meanwhile.
+    let (mut file, mut old) = (File::options().read(true).write(true).open(path)?, Vec::new());
+    file.read_to_end(&mut old)?;
+    let mut new = edited(&old, has_entry);
+    let length = new.len();
+    // One write covers all old bytes. So the file has its servers at all times, also after a crash.
+    new.resize(length.max(old.len()), b'\n');
+    file.write_all_at(&new, 0)?;
+    file.set_len(length as u64)?;
+    Ok(true)
+}
+
+fn edited(text: &[u8], has_entry: bool) -> Vec<u8> {
+    let entry = format!("{COMMENT}\nnameserver {HOST_ADDRESS}\n");
+    let is_own = |line: &[u8]| entry.lines().any(|own| own.as_bytes() == line.trim_ascii());
+    let mut new = if has_entry { entry.as_bytes().to_vec() } else { Vec::new() };
+    new.extend(text.split_inclusive(|&byte| byte == b'\n').filter(|line| !is_own(line)).flatten());
+    new
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adding_and_removing_keeps_other_bytes_and_links() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert!(!edit(&link, false).unwrap() && edit(&link, true).is_err());
+        for text in [&b""[..], b"# caf\xe9\r\nsearch lan\nnameserver 192.0.2.1"] {
+            fs::write(&file, text).unwrap();
+            assert!(edit(&link, true).unwrap() && !edit(&link, true).unwrap());
+            assert_eq!(other_servers(&fs::read(&file).unwrap()), other_servers(text));
+            assert!(edit(&link, false).unwrap() && link.is_symlink());
+            assert_eq!(fs::read(&file).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn displaced_entry_returns_to_the_top() {
+        let new = edited(b"nameserver 192.0.2.1\nnameserver 127.0.67.83\n", true);
+        assert_eq!(new, format!("{COMMENT}\nnameserver 127.0.67.83\nnameserver 192.0.2.1\n").as_bytes());
+    }
+}

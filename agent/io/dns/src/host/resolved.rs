@@ -1,0 +1,100 @@
+//! Makes systemd-resolved send the queries for the mesh's domain to the agent, and no others.
+//!
+//! The settings belong to the VXLAN device, and end with it. The bridge would not do: it has no carrier on a node without
+//! containers, and systemd-resolved then ignores it.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use weave_kernel::names::VXLAN;
+use weave_kernel::sys::device_index;
+use weave_proto::ports::DNS_ADDRESS;
+
+use super::{program, resolv_conf};
+use crate::client::HOST_ADDRESS;
+use crate::domain::Domain;
+
+/// The file in the agent's run directory which shows that the routing domain is the agent's, and not the operator's.
+pub const ROUTING_MARKER: &str = "routing-domain";
+/// The address at which systemd-resolved answers.
+pub(super) const STUB_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
+/// The run directory of systemd-resolved. It outlasts that service.
+const DIRECTORY: &str = "/run/systemd/resolve";
+
+/// The agent's settings in systemd-resolved.
+pub(super) struct RoutingDomain {
+    marker: PathBuf,
+    /// The device's index, and when systemd-resolved saved the agent's last change.
+    applied: Option<(u32, SystemTime)>,
+}
+
+impl RoutingDomain {
+    pub(super) fn new(run_dir: &Path) -> Self {
+        Self { marker: run_dir.join(ROUTING_MARKER), applied: None }
+    }
+
+    /// Sets the routing domain if systemd-resolved runs, and the device or its settings have changed.
+    pub(super) async fn apply(&mut self, domain: &Domain) -> Result<(), String> {
+        if !is_running() {
+            self.applied = None;
+            return Ok(());
+        }
+        let index =
+            device_index(VXLAN).map_err(|error| format!("cannot find the device {VXLAN}: {error}"))?;
+        // Each change replaces a file in this directory, which only systemd-resolved may read.
+        let saved = || Some((index, fs::metadata(format!("{DIRECTORY}/netif")).ok()?.modified().ok()?));
+        if self.applied.is_some() && self.applied == saved() {
+            return Ok(());
+        }
+        fs::write(&self.marker, "")
+            .map_err(|error| format!("cannot write {}: {error}", self.marker.display()))?;
+        // The server comes last, because a device with a server and no routing domain gets queries for all names.
+        let (domain, server) = (format!("~{domain}"), HOST_ADDRESS.to_string());
+        let settings = [
+            ("default-route", "no"),
+            ("domain", domain.as_str()),
+            ("dnssec", "no"),
+            ("dnsovertls", "no"),
+            ("dns", server.as_str()),
+        ];
+        for (setting, value) in settings {
+            program::run("resolvectl", &[setting, VXLAN, value]).await?;
+        }
+        self.applied = saved();
+        Ok(())
+    }
+
+    /// Removes the settings that an agent has made since the node's start.
+    pub(super) async fn remove(&mut self) -> Result<(), String> {
+        self.applied = None;
+        if !self.marker.exists() || !is_running() {
+            return Ok(());
+        }
+        if device_index(VXLAN).is_ok() {
+            program::run("resolvectl", &["revert", VXLAN]).await?;
+        }
+        fs::remove_file(&self.marker)
+            .map_err(|error| format!("cannot remove {}: {error}", self.marker.display()))
+    }
+}
+
+/// Returns whether systemd-resolved listens in this network namespace. A call of `resolvectl` could start it instead.
+pub(super) fn is_running() -> bool {
+    let socket = format!("{DIRECTORY}/io.systemd.Resolve");
+    Path::new(&socket).exists()
+        && fs::read("/proc/net/unix").is_ok_and(|sockets| String::from_utf8_lossy(&sockets).contains(&socket))
+}
+
+/// Returns a warning if the agent forwards to systemd-resolved, and that service sends outside names to the agent.
+pub(super) fn loop_warning(server_resolv_conf: &Path, own: IpAddr) -> Option<String> {
+    // This file has only the servers that get queries for all names.
+    let servers = resolv_conf::other_servers(&fs::read(format!("{DIRECTORY}/resolv.conf")).ok()?);
+    let agent = servers.into_iter().find(|&server| server == own || server == DNS_ADDRESS)?;
+    resolv_conf::other_servers(&fs::read(server_resolv_conf).ok()?).contains(&STUB_ADDRESS).then(|| {
+        format!(
+            "outside names are slow or fail, because systemd-resolved and the agent pass queries to each other in a loop; remove the server {agent} from systemd-resolved, for example with `resolvectl revert weave`, and start the agent with --host-dns"
+        )
+    })
+}
