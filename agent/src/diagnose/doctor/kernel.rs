@@ -1,4 +1,4 @@
-//! The checks of `weave doctor` for the kernel's version and features.
+//! The checks of `weave doctor` for the kernel's features. Its version says little, because distributions backport features.
 //!
 //! A feature is tested by a request that changes nothing. The kernel loads modules for it as it does for the agent.
 
@@ -7,31 +7,13 @@ use std::net::Ipv4Addr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::{Netlink, conntrack};
-use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, Rule, Table, TableFamily};
+use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, KeyField, Rule, Set, Table, TableFamily};
 use weave_node::net;
 
 use super::files::read;
 use super::{Finding, Node, Severity, or_ok};
 
 const CHECK: &str = "kernel";
-/// The oldest supported version of Linux.
-const OLDEST_KERNEL: (u32, u32) = (5, 15);
-
-pub(super) fn version(node: &Node) -> Vec<Finding> {
-    let release = read(&node.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
-    let mut numbers = release.split(['.', '-']).map_while(|number| number.parse().ok());
-    let (found_major, found_minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    if (found_major, found_minor) >= OLDEST_KERNEL {
-        return vec![Finding::ok(CHECK, format!("Linux {release}"))];
-    }
-    let (major, minor) = OLDEST_KERNEL;
-    let text = format!(
-        "Linux {release} is older than {major}.{minor}, so the agent's firewall rules may be refused"
-    );
-    let remedy =
-        format!("use Linux {major}.{minor} or newer. A newer version of the distribution may have it");
-    vec![Finding::warning(CHECK, text, remedy)]
-}
 
 pub(super) fn features(node: &Node) -> Vec<Finding> {
     let devices = match net::missing_devices() {
@@ -72,7 +54,36 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
         }
     }
     found.extend(missing_optional_features());
-    or_ok(found, CHECK, "it has the devices and firewall features that the agent uses")
+    found.extend(missing_recent_features(check_batch));
+    let release = read(&node.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
+    or_ok(
+        found,
+        CHECK,
+        format!("it has the devices and firewall features that the agent uses (Linux {release})"),
+    )
+}
+
+/// Returns a finding for each recent feature of nftables that `check` refuses. No module adds these.
+pub(super) fn missing_recent_features(check: impl Fn(Batch) -> io::Result<()>) -> Vec<Finding> {
+    const REMEDY: &str = "install a newer kernel. Linux 5.15 has this feature";
+    let empty = || empty_table(TableFamily::Inet);
+    // Without nftables, other findings name the module.
+    if check(batch_for(&empty())).is_err() {
+        return Vec::new();
+    }
+    let mut found = Vec::new();
+    let set = Set { has_ranges: true, ..Set::new(CHECK, vec![KeyField::Ipv4, KeyField::Port]) };
+    if check(batch_for(&Table { sets: vec![set], ..empty() })).is_err() {
+        let text = "nftables has no sets with ranges in several fields, so the agent's rules are refused";
+        found.push(Finding::problem(CHECK, text, REMEDY));
+    }
+    let mut owned = Batch::new();
+    owned.create_owned_table(&empty());
+    if check(owned).is_err() {
+        let text = "nftables has no tables with an owner, so `weave trace` cannot name the rule that drops a packet. Such a kernel may also refuse other rules of the agent";
+        found.push(Finding::warning(CHECK, text, REMEDY));
+    }
+    found
 }
 
 /// Returns a warning for each missing feature without which pods still get a network.
@@ -121,9 +132,21 @@ fn try_table(
     counters: Vec<&'static str>,
 ) -> io::Result<()> {
     let chains = vec![Chain { name: "probe".into(), hook, rules: vec![rule] }];
-    let table = Table { table_family, name: "weave-doctor", counters, sets: Vec::new(), chains };
+    check_batch(batch_for(&Table { counters, chains, ..empty_table(table_family) }))
+}
+
+const fn empty_table(table_family: TableFamily) -> Table {
+    Table { table_family, name: "weave-doctor", counters: Vec::new(), sets: Vec::new(), chains: Vec::new() }
+}
+
+fn batch_for(table: &Table) -> Batch {
     let mut batch = Batch::new();
-    batch.extend_table(&table, |_| std::iter::empty::<&Element>());
+    batch.extend_table(table, |_| std::iter::empty::<&Element>());
+    batch
+}
+
+/// Lets the kernel check a transaction.
+fn check_batch(batch: Batch) -> io::Result<()> {
     let mut messages = batch.finish();
     // The kernel answers a transaction without its end message, and then undoes it.
     messages.pop();

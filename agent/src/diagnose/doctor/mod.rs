@@ -199,7 +199,6 @@ fn matches_pattern(name: &str, pattern: &str) -> bool {
 /// Runs all checks. A fault that two of them find is listed once.
 pub(crate) fn examine(node: &Node) -> Vec<Finding> {
     let checks = [
-        kernel::version,
         kernel::features,
         files::tun,
         network::ports,

@@ -116,11 +116,18 @@ fn agents_ports_are_reserved_in_addition_to_others() {
 }
 
 #[test]
-fn old_kernel_causes_a_warning() {
-    let (_dir, node) = node(&[("proc/sys/kernel/osrelease", "5.4.0-150-generic\n")]);
-    assert_eq!(kernel::version(&node)[0].severity, Severity::Warning);
-    write(&node.root, "proc/sys/kernel/osrelease", "5.15.0\n");
-    assert_eq!(kernel::version(&node)[0].severity, Severity::Ok);
+fn kernel_is_judged_by_the_requests_that_it_refuses() {
+    let severities = |accepted_requests| {
+        let requests = std::cell::Cell::new(0);
+        let found = kernel::missing_recent_features(|_| {
+            requests.set(requests.get() + 1);
+            if requests.get() <= accepted_requests { Ok(()) } else { Err(io::Error::other("refused")) }
+        });
+        found.iter().map(|finding| finding.severity).collect::<Vec<_>>()
+    };
+    assert_eq!(severities(1), [Severity::Problem, Severity::Warning]);
+    assert_eq!(severities(2), [Severity::Warning]);
+    assert_eq!(severities(3), []);
 }
 
 #[test]
