@@ -66,7 +66,7 @@ for machine in aarch64 x86_64; do
     rm "$binaries"/*.debug
     cp "$work/LICENSES.txt" "$binaries/"
     package=$new/weave_${version}_$architecture.deb
-    deploy/debian/build.sh "$binaries" "$package" "$version" "$machine"
+    deploy/package/build.sh "$binaries" "$package" "$version" "$machine"
     glibc=$(dpkg-deb --field "$package" Depends | sed 's/^libc6 (>= \([0-9.]*\)).*/\1/')
     dpkg --compare-versions "$glibc" le "$max_glibc" ||
         fail "the programs need glibc $glibc, but must run with $max_glibc: build on Debian 12"

@@ -109,7 +109,7 @@ fn documentation_lists_all_options_and_variables() {
 #[test]
 fn variables_for_systemd_exist() {
     let known = args::variables();
-    for file in ["deploy/weave.service", "deploy/debian/weave.env"] {
+    for file in ["deploy/weave.service", "deploy/package/weave.env"] {
         let text = fs::read_to_string(root().join(file)).unwrap();
         let settings = text.lines().filter_map(|line| line.trim_start_matches(['#', ' ']).split_once('='));
         let names: Vec<_> =

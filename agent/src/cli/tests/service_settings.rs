@@ -96,7 +96,7 @@ fn each_line_gets_one_warning_without_its_secret() {
 
 #[test]
 fn valid_files_cause_no_warning() {
-    let packaged = fs::read_to_string(documentation::root().join("deploy/debian/weave.env")).unwrap();
+    let packaged = fs::read_to_string(documentation::root().join("deploy/package/weave.env")).unwrap();
     let continued = "WEAVE_PEERS=\"a\n b\n c\"\nWEAVE_PEERS=a \\\n b \\\n c\n";
     for file in [
         &packaged,

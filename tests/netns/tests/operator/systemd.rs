@@ -15,7 +15,7 @@ use weave_netns::{Host, Lab, cgroup, command, run_in_lab};
 use crate::installation::{self, Shell};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/debian/build.sh");
+const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/package/build.sh");
 
 /// Enters the control group $1, and runs the script $2 with the arguments $3 and $4 in new namespaces.
 const ENTER: &str = r#"set -eu
