@@ -24,12 +24,12 @@ TOOLS := $(DEMO_TOOLS) make:make iptables-restore:iptables tcpdump:tcpdump \
          containerd:containerd runc:runc podman:podman busybox:busybox-static nsenter:util-linux tc:iproute2 \
          openssl:openssl curl:curl ipset:ipset skopeo:skopeo systemd-analyze:systemd \
          chromium:chromium valgrind:valgrind shellcheck:shellcheck git:git \
-         dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf tinyproxy:tinyproxy-bin
+         dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf tinyproxy:tinyproxy-bin rpmbuild:rpm
 
 # The demonstration and the bench add their package to this command. So cargo selects the same features, and compiles no dependency again.
 BUILD_RELEASE := cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
-.PHONY: help chaos check demo demo-clean test test-all test-vm test-unit test-netns installed test-install test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools push push-check image lint churn scale scale-agents bench bench-instructions bench-tools release release-tools test-arm64 tools build clean
+.PHONY: help chaos check demo demo-clean test test-all test-vm test-unit test-netns installed test-install test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools push push-check image lint churn scale scale-agents bench bench-instructions bench-tools deb rpm release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -227,6 +227,23 @@ bench-tools: ## install boringtun and wireguard-go, with which `make bench` comp
 	cargo install --locked --root $(BENCH_TOOLS) boringtun-cli@0.7.1
 	apt-get install -y --no-install-recommends wireguard-go wireguard-tools
 
+VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
+
+# Installs the tool $(1), builds the programs, and packs them into the file $(2).
+define build-package
+@$(MAKE) --no-print-directory tools TOOLS="cc:gcc readelf:binutils $(1)"
+@$(MAKE) --no-print-directory build
+deploy/package/build.sh target/release $(2) $(VERSION)
+@echo "$(2) needs glibc $$(deploy/package/glibc.sh target/release) or newer"
+endef
+
+deb: ## build the Debian package for this machine in target
+	$(call build-package,dpkg-deb:dpkg,target/weave_$(VERSION)_$$(dpkg --print-architecture).deb)
+
+rpm: ## build the rpm for this machine in target
+	@command -v rpmbuild >/dev/null && command -v cc >/dev/null || ! command -v dnf >/dev/null || dnf install -y gcc rpm-build
+	$(call build-package,rpmbuild:rpm,target/weave-$(VERSION)-1.$$(uname -m).rpm)
+
 # The Debian packages for the image are kept outside the clone.
 RELEASE_PACKAGES ?= $(HOME)/.cache/weave-release
 ARM64 := aarch64-unknown-linux-gnu
@@ -236,7 +253,7 @@ release: ## build the files of a release for amd64 and arm64 in target/dist: doc
 	deploy/release/build.sh target/dist $(RELEASE_PACKAGES)
 
 release-tools: ## install cross compilers and the Debian packages for the image, which `make release` needs (root)
-	apt-get install -y --no-install-recommends binutils-x86-64-linux-gnu gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user jq
+	apt-get install -y --no-install-recommends binutils-x86-64-linux-gnu gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user jq rpm
 	rustup target add $(ARM64)
 	deploy/release/packages.sh $(RELEASE_PACKAGES)
 	cargo fetch $(LOCKED)

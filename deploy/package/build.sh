@@ -1,59 +1,101 @@
 #!/usr/bin/env bash
-# Builds the Debian package from the programs in a folder. The same input gives the same bytes.
-# usage: build.sh FOLDER-OF-BINARIES ARCHIVE VERSION [MACHINE]      MACHINE is the type that the binaries are for, like aarch64
+# Builds a package from the programs in a folder. The same input gives the same bytes.
+# usage: build.sh FOLDER-OF-BINARIES ARCHIVE VERSION [MACHINE]
+# ARCHIVE ends with .deb or .rpm. MACHINE is the type that the binaries are for, like aarch64.
 set -euo pipefail
 umask 022
-export LC_ALL=C SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0}
+# rpmbuild takes the time 0 for none.
+export LC_ALL=C SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-1}
+
+fail() { echo "cannot build the package: $*" >&2; exit 1; }
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 binaries=$1 archive=$2 version=$3 machine=${4:-$(uname -m)}
-architecture=$(sed 's/x86_64/amd64/; s/aarch64/arm64/' <<< "$machine")
-root=$(mktemp -d)
-trap 'rm -rf "$root"' EXIT
-chmod 755 "$root"
+summary="network for containers on many machines"
+description="Every container gets its own IP address and reaches all others, on whichever
+machine they run. One agent per machine does this, without a database or any
+other server."
 
-for binary in weave weave-net; do
-    [ -x "$binaries/$binary" ] || { echo "$binaries/$binary is missing: run \`make build\`" >&2; exit 1; }
-    install -D -s --strip-program="$machine-linux-gnu-strip" "$binaries/$binary" "$root/usr/bin/$binary"
-done
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+root=$work/root
+run=() strip=strip
+if [ "$machine" != "$(uname -m)" ]; then
+    run=("qemu-$machine" -L "/usr/$machine-linux-gnu") strip=$machine-linux-gnu-strip
+fi
 
 # Writes standard input to a file of the package.
 file() { install -D -m "${2:-644}" /dev/stdin "$root/$1"; }
 
-run=()
-[ "$machine" = "$(uname -m)" ] || run=("qemu-$machine" -L "/usr/$machine-linux-gnu")
 completion() { "${run[@]}" "$binaries/weave" completion "$1"; }
-completion bash | file usr/share/bash-completion/completions/weave
-completion zsh | file usr/share/zsh/vendor-completions/_weave
-completion fish | file usr/share/fish/vendor_completions.d/weave.fish
 
-sed 's#=\(.*\)/usr/local/bin/#=\1/usr/bin/#' "$here/../weave.service" | file usr/lib/systemd/system/weave.service
-file usr/bin/kubectl-weave 755 < "$here/../kubectl-weave"
-file usr/share/weave/weave.env < "$here/weave.env"
-gzip -9n < "$here/../../CHANGELOG.md" | file usr/share/doc/weave/changelog.gz
-file usr/share/doc/weave/copyright < "$here/copyright"
-# `make release` writes this file.
-[ ! -e "$binaries/LICENSES.txt" ] || gzip -9n < "$binaries/LICENSES.txt" | file usr/share/doc/weave/LICENSES.txt.gz
+# Prints a script for the package manager, which ends with the line $1.
+hook() { cat "$here/hooks.sh"; echo "$1"; }
 
-libc=$(readelf -V "$root/usr/bin/weave" | grep -oE 'GLIBC_[0-9.]+' | sort -uV | tail -1)
-file DEBIAN/control << EOF
+set_times() { find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +; }
+
+add_shared_files() {
+    for binary in weave weave-net; do
+        [ -x "$binaries/$binary" ] || fail "$binaries/$binary is missing: run \`make build\`"
+        install -D -s --strip-program="$strip" "$binaries/$binary" "$root/usr/bin/$binary"
+    done
+    completion bash | file usr/share/bash-completion/completions/weave
+    completion fish | file usr/share/fish/vendor_completions.d/weave.fish
+    for unit in weave.service weave-resolv-conf@.service; do
+        sed 's#=\(.*\)/usr/local/bin/#=\1/usr/bin/#' "$here/../$unit" | file "usr/lib/systemd/system/$unit"
+    done
+    file usr/bin/kubectl-weave 755 < "$here/../kubectl-weave"
+    file usr/share/weave/weave.env < "$here/weave.env"
+    gzip -9n < "$here/../../CHANGELOG.md" | file usr/share/doc/weave/changelog.gz
+    # `make release` writes this file.
+    [ ! -e "$binaries/LICENSES.txt" ] || gzip -9n < "$binaries/LICENSES.txt" | file usr/share/doc/weave/LICENSES.txt.gz
+}
+
+build_deb() {
+    completion zsh | file usr/share/zsh/vendor-completions/_weave
+    file usr/share/doc/weave/copyright < "$here/copyright"
+    file DEBIAN/control << EOF
 Package: weave
 Version: $version
-Architecture: $architecture
+Architecture: $(sed 's/x86_64/amd64/; s/aarch64/arm64/' <<< "$machine")
 Maintainer: the weave developers
 Section: net
 Priority: optional
 Installed-Size: $(find "$root" -type f -printf '%s\n' | awk '{ sum += $1 } END { print int((sum + 1023) / 1024) }')
-Depends: libc6 (>= ${libc#GLIBC_}), libgcc-s1
+Depends: libc6 (>= $glibc), libgcc-s1
 Recommends: iptables
 Conflicts: texlive-binaries
 Suggests: containernetworking-plugins
-Description: network for containers on many machines
- Every container gets its own IP address and reaches all others, on whichever
- machine they run. One agent per machine does this, without a database or any
- other server.
+Description: $summary
+ ${description//$'\n'/$'\n' }
 EOF
-for script in postinst prerm postrm; do file DEBIAN/$script 755 < "$here/$script"; done
+    hook "[ \$1 != configure ] || after_installation" | file DEBIAN/postinst 755
+    hook "[ \$1 != remove ] || before_removal" | file DEBIAN/prerm 755
+    hook "reload_units; [ \$1 != purge ] || purge" | file DEBIAN/postrm 755
+    set_times
+    dpkg-deb --root-owner-group --build "$root" "$archive" > /dev/null
+}
 
-find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
-dpkg-deb --root-owner-group --build "$root" "$archive" > /dev/null
+build_rpm() {
+    completion zsh | file usr/share/zsh/site-functions/_weave
+    file usr/share/licenses/weave/LICENSE < "$here/../../LICENSE"
+    sed -i 's#^\(WEAVE_CNI_PLUGIN_DIR=\).*#\1/opt/cni/bin#' "$root/usr/share/weave/weave.env"
+    # The argument of a script is the number of versions that remain installed.
+    hook after_installation > "$work/post"
+    hook "[ \$1 != 0 ] || before_removal" > "$work/preun"
+    hook "reload_units; [ \$1 != 0 ] || advise_purge" > "$work/postun"
+    set_times
+    rpmbuild --quiet -bb --target "$machine-linux" --define "_topdir $work" --define "_dbpath $work/database" \
+        --define "weave_version ${version//-/\~}" --define "weave_glibc $glibc" --define "weave_summary $summary" \
+        --define "weave_description ${description//$'\n'/ }" --define "_binary_payload ${RPM_PAYLOAD:-w6.xzdio}" \
+        "$here/weave.spec" > /dev/null
+    mv "$work"/RPMS/*/*.rpm "$archive"
+}
+
+add_shared_files
+glibc=$("$here/glibc.sh" "$binaries")
+case $archive in
+    *.deb) build_deb ;;
+    *.rpm) build_rpm ;;
+    *) fail "$archive must end with .deb or .rpm" ;;
+esac

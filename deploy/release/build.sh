@@ -9,11 +9,11 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 fail() { echo "cannot build a release: $*" >&2; exit 1; }
 
-# The C library of Ubuntu 22.04, the oldest system on which the programs must run.
-max_glibc=2.35
+# The C library of RHEL 9 and Amazon Linux 2023, the oldest with which the programs must run.
+max_glibc=2.34
 folder=$1 debian=$2
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
-for tool in {x86_64,aarch64}-linux-gnu-gcc qemu-{x86_64,aarch64} jq; do
+for tool in {x86_64,aarch64}-linux-gnu-gcc qemu-{x86_64,aarch64} jq rpmbuild; do
     command -v "$tool" > /dev/null || fail "$tool is missing: run \`make release-tools\`"
 done
 [ -d "$debian" ] || fail "the Debian packages for the image are missing: run \`make release-tools\`"
@@ -65,11 +65,12 @@ for machine in aarch64 x86_64; do
     pack "weave-$version-debug-$architecture.tar.gz" -C "$binaries" weave.debug weave-net.debug
     rm "$binaries"/*.debug
     cp "$work/LICENSES.txt" "$binaries/"
-    package=$new/weave_${version}_$architecture.deb
-    deploy/package/build.sh "$binaries" "$package" "$version" "$machine"
-    glibc=$(dpkg-deb --field "$package" Depends | sed 's/^libc6 (>= \([0-9.]*\)).*/\1/')
+    glibc=$(deploy/package/glibc.sh "$binaries")
     dpkg --compare-versions "$glibc" le "$max_glibc" ||
         fail "the programs need glibc $glibc, but must run with $max_glibc: build on Debian 12"
+    for package in "weave_${version}_$architecture.deb" "weave-$version-1.$machine.rpm"; do
+        deploy/package/build.sh "$binaries" "$new/$package" "$version" "$machine"
+    done
 
     unpack "$machine" "$work/$machine/system"
     deploy/image/root.sh "$binaries" "$work/$machine/image" "$machine" "$work/$machine/system"
@@ -81,7 +82,7 @@ for machine in aarch64 x86_64; do
     CNI_COMMAND=VERSION run usr/bin/weave-net < /dev/null
     for variant in nft legacy; do run "usr/sbin/iptables-$variant-restore" --version; done
 
-    cp LICENSE deploy/weave.service deploy/kubectl-weave "$binaries/"
+    cp LICENSE deploy/*.service deploy/kubectl-weave "$binaries/"
     pack "weave-$version-linux-$architecture.tar.gz" -C "$work/$machine" "weave-$version"
 done
 deploy/image/archive.sh "$new/weave-net-$version-image.tar" "weave-net:$version" "$work"/{x86_64,aarch64}/image -- /usr/bin/weave

@@ -27,7 +27,7 @@ packages() {
 jq -n --rawfile crates <(crates) --rawfile packages <(packages) --arg version "$version" \
     --arg commit "$(git rev-parse HEAD)" --arg created "$(date -u -d "@$SOURCE_DATE_EPOCH" +%FT%TZ)" \
     --arg tools "$(rustc -V), $(x86_64-linux-gnu-gcc --version | head -1), $(aarch64-linux-gnu-gcc --version | head -1)$(
-        dpkg-query --showformat ', ${Package} ${Version}' --show libc6-dev libc6-dev-arm64-cross binutils)" '
+        dpkg-query --showformat ', ${Package} ${Version}' --show libc6-dev libc6-dev-arm64-cross binutils rpm)" '
 def id: "SPDXRef-" + gsub("[^A-Za-z0-9.-]"; "-");
 def part($name; $version; $licence; $sum): {
     name: $name, versionInfo: $version, licenseDeclared: $licence, licenseConcluded: "NOASSERTION",

@@ -1,0 +1,74 @@
+#!/bin/sh
+# What the packages do at an installation and a removal. Each script of a package is this file, followed by a call.
+set -e
+settings=/etc/weave/weave.env
+
+reload_units() {
+    if [ -d /run/systemd/system ]; then systemctl daemon-reload || true; fi
+}
+
+# A new node must join by a token, or it begins a network of its own. So the installation does not start the agent.
+after_installation() {
+    # The settings are no file of the package: dpkg would ask a question whenever the comments of an edited file change.
+    [ -e $settings ] || install -D -m 600 /usr/share/weave/weave.env $settings
+
+    # A unit that is masked is a link to /dev/null, not a file.
+    if [ -e /usr/local/bin/weave ] || [ -f /etc/systemd/system/weave.service ]; then
+        cat >&2 << 'EOF'
+weave: files in /usr/local/bin or /etc/systemd/system hide those of the package. If they are from an earlier version, run:
+  rm -f /usr/local/bin/weave /usr/local/bin/weave-net /etc/systemd/system/weave.service /etc/systemd/system/weave-resolv-conf@.service
+  systemctl reenable weave && systemctl restart weave
+EOF
+    fi
+    reload_units
+    if [ -d /run/systemd/system ]; then
+        # After an update, a running agent restarts. Containers keep their network meanwhile.
+        systemctl try-restart weave.service || echo "weave: the agent did not restart: see \`journalctl -u weave\`" >&2
+    fi
+    if ! systemctl is-enabled --quiet weave.service 2> /dev/null; then
+        cat << 'EOF'
+weave is installed, but its service is not enabled.
+On the first node, choose the settings in /etc/weave/weave.env, such as WEAVE_ENCRYPT=true. Then start it and print a token:
+  systemctl enable --now weave && weave prime && weave token
+On every other node, write WEAVE_TOKEN=… into /etc/weave/weave.env, then start it:
+  systemctl enable --now weave
+EOF
+    fi
+}
+
+# Stops the agent and removes the network from this node.
+before_removal() {
+    if command -v systemctl > /dev/null; then
+        systemctl --quiet disable --now weave.service || true
+    fi
+    # A chroot has the network of its host, whose agent must keep it.
+    if [ ! -d /run/systemd/system ] || [ ! -d /proc/1 ] || systemd-detect-virt --quiet --chroot; then return; fi
+    # The agent's state is not in the data directory that is named here, so it remains.
+    if ! weave reset --data-dir /run/weave/none; then
+        echo "weave: parts of the network remain on this node" >&2
+    fi
+}
+
+advise_rmpeer() {
+    echo "To free the addresses of this node, run \`weave rmpeer $(uname -n)\` on another one."
+}
+
+purge() {
+    # The socket exists if another agent uses the state, for example that of Kubernetes.
+    if [ -S /run/weave/weave.sock ]; then
+        echo "weave: an agent still uses /var/lib/weave, so it remains" >&2
+    elif [ -e /var/lib/weave ]; then
+        rm -rf /var/lib/weave
+        advise_rmpeer
+    fi
+    rm -f $settings
+    rmdir --ignore-fail-on-non-empty /etc/weave 2> /dev/null || true
+}
+
+# rpm has no purge.
+advise_purge() {
+    if [ -S /run/weave/weave.sock ]; then return; fi
+    echo "The state and the settings of weave remain, with the mesh's secret. If this node leaves for good, run:"
+    echo "  rm -rf /var/lib/weave $settings"
+    [ ! -e /var/lib/weave ] || advise_rmpeer
+}
