@@ -1,6 +1,8 @@
-//! The Debian package and its systemd unit, on a node whose first process is systemd.
+//! The packages and their systemd units, on a node whose first process is systemd.
 
 mod encrypted_mesh;
+mod host_dns;
+mod rpm;
 
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -9,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::disk::Disk;
+use weave_netns::settings::Settings;
 use weave_netns::wait::eventually;
 use weave_netns::{Host, Lab, cgroup, command, run_in_lab};
 
@@ -24,8 +27,8 @@ for hierarchy in /sys/fs/cgroup/systemd /sys/fs/cgroup; do
 done
 exec unshare --fork --kill-child --pid --mount --cgroup --uts --propagation private bash -c "$2" boot "$3" "$4""#;
 
-/// Starts systemd on a copy of the machine's files, whose changes are in the folder $2. The folder $1 appears there as /packages.
-/// Empty targets replace the machine's own units.
+/// Starts systemd on a copy of the machine's files, whose changes are in the folder $2. The folder $1 appears there as /packages,
+/// and $SYSTEM as /system. Empty targets replace the machine's own units.
 const BOOT: &str = r#"set -eu
 mount -t tmpfs tmpfs /run
 mkdir -p "$2/changes" "$2/work" /run/root
@@ -44,13 +47,14 @@ else
 fi
 if [ ! -e packages ]; then
     rm -rf etc/cni opt/cni var/lib/weave lib/systemd/system etc/systemd
-    mkdir -p packages etc/systemd/system lib/systemd/system/weave.service.d
+    mkdir -p packages system etc/systemd/system lib/systemd/system/weave.service.d
     for target in sysinit basic multi-user shutdown umount network-online sockets timers paths slices local-fs; do
         printf '[Unit]\nDefaultDependencies=no\n' > lib/systemd/system/$target.target
     done
     printf '[Service]\nStandardError=append:/var/log/weave.log\n' > lib/systemd/system/weave.service.d/log.conf
 fi
 mount --bind "$1" packages
+mount --bind -o ro "$SYSTEM" system
 pivot_root . mnt
 umount -l /mnt
 export container=lxc
@@ -84,7 +88,12 @@ impl SystemdNode {
         let group = host.label();
         let packages = packages.display().to_string();
         let mut command = command::words("bash", ["-c", ENTER, "enter", &group, BOOT, &packages]);
-        command.arg(host.folder().join("disk"));
+        let system = Settings::read()?.cache.join("weave-system-trixie/root/usr");
+        ensure!(
+            system.join("bin/resolvectl").exists(),
+            "programs are missing: run tests/netns/fetch-system.sh"
+        );
+        command.arg(host.folder().join("disk")).env("SYSTEM", system);
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         let node = Self { unshare: host.ns()?.start(command)?, group, disk };
         eventually(TIMEOUT, "systemd runs", || node.run("systemctl is-active multi-user.target"))?;
@@ -117,20 +126,21 @@ impl Drop for SystemdNode {
     }
 }
 
-/// Builds the package in two versions. Returns their folder.
-fn build_packages(lab: &Lab) -> Result<PathBuf> {
+/// Builds packages with these file names. Returns their folder.
+fn build_packages(lab: &Lab, files: &[&str]) -> Result<PathBuf> {
     let folder = lab.scratch().join("packages");
     std::fs::create_dir(&folder)?;
-    for version in ["0.0.1", "0.0.2"] {
-        build_package(Path::new(BUILD), &lab.settings().binaries, &folder, version)?;
+    for file in files {
+        build_package(Path::new(BUILD), &lab.settings().binaries, &folder, file)?;
     }
     Ok(folder)
 }
 
-/// Builds `VERSION.deb` in a folder.
-fn build_package(script: &Path, binaries: &Path, folder: &Path, version: &str) -> Result<()> {
-    let mut build = command::words(script, [binaries, &folder.join(format!("{version}.deb"))]);
-    build.arg(version).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+/// Builds `VERSION.deb` or `VERSION.rpm` in a folder, without compression.
+fn build_package(script: &Path, binaries: &Path, folder: &Path, file: &str) -> Result<()> {
+    let (version, _) = file.rsplit_once('.').context("no format")?;
+    let mut build = command::words(script, [binaries, &folder.join(file)]);
+    build.arg(version).env("DPKG_DEB_COMPRESSOR_TYPE", "none").env("RPM_PAYLOAD", "w0.gzdio");
     command::succeed(build, "").map(drop)
 }
 
@@ -172,17 +182,18 @@ fn kill_repeatedly(node: &SystemdNode) -> Result<()> {
     eventually(TIMEOUT, "the last agent is ready", || node.ensure_ready())
 }
 
-fn update(node: &SystemdNode) -> Result<()> {
+fn update(node: &SystemdNode, command: &str, plugins: &str) -> Result<()> {
     let before = agent_and_bridge(node)?;
-    node.run("echo '#edited' >> /etc/weave/weave.env; echo old > /usr/lib/cni/weave-net")?;
-    node.run("dpkg -i /packages/0.0.2.deb")?;
+    node.run(&format!("echo '#edited' >> /etc/weave/weave.env; echo old > {plugins}/weave-net"))?;
+    node.run(command)?;
     eventually(TIMEOUT, "the new agent is ready", || node.ensure_ready())?;
     let after = agent_and_bridge(node)?;
     ensure!(
         before.0 != after.0 && before.1 == after.1,
         "not restarted, or a new network: {before:?} {after:?}"
     );
-    node.run("cmp /usr/bin/weave-net /usr/lib/cni/weave-net").context("the CNI plugin is an old one")?;
+    node.run(&format!("cmp /usr/bin/weave-net {plugins}/weave-net"))
+        .context("the CNI plugin is an old one")?;
     Ok(())
 }
 
@@ -218,7 +229,7 @@ fn replace_manual_installation(node: &SystemdNode) -> Result<()> {
 fn debian_package_installs_updates_and_removes_the_agent() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
-        let node = SystemdNode::start(&host, &build_packages(lab)?)?;
+        let node = SystemdNode::start(&host, &build_packages(lab, &["0.0.1.deb", "0.0.2.deb"])?)?;
         let has_network =
             || Ok::<_, anyhow::Error>(host.ns()?.has_link("weave")? && host.ns()?.has_link("weave-vx")?);
 
@@ -230,7 +241,7 @@ fn debian_package_installs_updates_and_removes_the_agent() {
         node.run("test -S /run/weave/cni.sock").context("the folder of the sockets is gone")?;
         node.run("systemctl start weave")?;
         eventually(TIMEOUT, "the agent is ready again", || node.ensure_ready())?;
-        update(&node)?;
+        update(&node, "dpkg -i /packages/0.0.2.deb", "/usr/lib/cni")?;
         remove_in_chroot(&node)?;
 
         let output = node.run("dpkg --remove weave 2>&1")?;
@@ -252,7 +263,7 @@ fn debian_package_installs_updates_and_removes_the_agent() {
 #[test]
 fn debian_package_connects_pods_of_two_nodes_beside_a_firewall() {
     run_in_lab(|lab| {
-        let packages = build_packages(lab)?;
+        let packages = build_packages(lab, &["0.0.1.deb"])?;
         let first = SystemdNode::start(&*lab.host("first")?, &packages)?;
         let other = SystemdNode::start(&*lab.host("other")?, &packages)?;
         for node in [&first, &other] {

@@ -28,8 +28,8 @@ fn build_both_packages(lab: &Lab, host: &Host) -> Result<PathBuf> {
     command::succeed(extract, "")?;
     host.install(Version::Released, Version::Released)?;
     let released = host.agent_program().with_file_name(".");
-    build_package(&folder.join("deploy/debian/build.sh"), &released, &folder, RELEASED)?;
-    build_package(Path::new(BUILD), &lab.settings().binaries, &folder, TODAY)?;
+    build_package(&folder.join("deploy/debian/build.sh"), &released, &folder, &format!("{RELEASED}.deb"))?;
+    build_package(Path::new(BUILD), &lab.settings().binaries, &folder, &format!("{TODAY}.deb"))?;
     Ok(folder)
 }
 
