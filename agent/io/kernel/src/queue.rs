@@ -16,6 +16,7 @@ use crate::{Netlink, attribute, split};
 
 // The types of messages (`NFQNL_MSG_…`). The high byte is the subsystem of netfilter.
 const PACKET: u16 = 3 << 8;
+const VERDICT: u16 = PACKET | 1;
 const CONFIGURE: u16 = PACKET | 2;
 const VERDICT_BATCH: u16 = PACKET | 3;
 // The attributes of packets and verdicts (`NFQA_…`).
@@ -103,7 +104,16 @@ impl PacketQueue {
 
     /// Lets the packet with this ID continue, and all earlier ones.
     pub fn release(&self, id: u32) -> io::Result<()> {
-        let mut message = self.message(VERDICT_BATCH, NLM_F_REQUEST);
+        self.accept(VERDICT_BATCH, id)
+    }
+
+    /// Lets only the packet with this ID continue.
+    pub fn release_only(&self, id: u32) -> io::Result<()> {
+        self.accept(VERDICT, id)
+    }
+
+    fn accept(&self, kind: u16, id: u32) -> io::Result<()> {
+        let mut message = self.message(kind, NLM_F_REQUEST);
         message.bytes(VERDICT_HEADER, &[ACCEPT.to_be_bytes(), id.to_be_bytes()].concat());
         self.send(message)
     }

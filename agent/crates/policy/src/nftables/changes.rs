@@ -60,13 +60,21 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     let changes_type = |(name, set): (&String, &Elements)| {
         old.sets.get(name).is_some_and(|old_set| discriminant(old_set) != discriminant(set))
     };
-    let has_same_fixed_chains = old.ipv6 == new.ipv6
+    let keeps_fixed_chains = old.ipv6 == new.ipv6
         && old.multicast_range == new.multicast_range
-        && old.watches_dns() == new.watches_dns();
-    if !has_same_fixed_chains || new.sets.iter().any(changes_type) {
+        && (new.watches_dns() || !old.watches_dns());
+    if !keeps_fixed_chains || new.sets.iter().any(changes_type) {
         return None;
     }
     let mut batch = Batch::new();
+    if new.watches_dns() && !old.watches_dns() {
+        // A replacement would delete base chains. The kernel then drops all queued packets, such as a new container's first.
+        let added = new_table(TableFamily::Inet, domains::fixed_sets(new), domains::fixed_chains(new).into());
+        batch.extend_table(&added, no_elements);
+        for (set, elements) in families(new).iter().map(|&family| domains::lookups(new, family)) {
+            batch.add_elements(set_id(TableFamily::Inet, &set), &elements);
+        }
+    }
     for &table_family in table_families(new) {
         // The kernel requires that an object exists before another refers to it, and as long as one does.
         let change = TableChange { table_family, old, new };
@@ -120,7 +128,7 @@ impl TableChange<'_> {
 
     fn update_fixed_sets(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
-        // Both lists have the same sets in the same order, because both rulesets have the same families.
+        // Both lists begin with the same sets in the same order, because both rulesets have the same families.
         let pairs = fixed_elements(old, table_family).into_iter().zip(fixed_elements(new, table_family));
         for ((name, old_elements), (_, new_elements)) in pairs {
             let before = BTreeSet::from_iter(old_elements);

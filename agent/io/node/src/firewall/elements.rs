@@ -14,6 +14,8 @@ use weave_proto::Ipv6Range;
 pub const TABLE: &str = "weave";
 /// The name of the inet table with the compiled network policies ([`crate::policy`]).
 pub const POLICY_TABLE: &str = weave_policy::nftables::TABLE;
+/// The name of the inet table that delays the first packets of containers.
+pub const HOLD_TABLE: &str = "weave_hold";
 /// The table families of both tables.
 pub const TABLE_FAMILIES: [TableFamily; 2] = [TableFamily::Inet, TableFamily::Bridge];
 /// The type of a frame that carries an IPv4 packet (RFC 894).

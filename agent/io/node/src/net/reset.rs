@@ -18,7 +18,7 @@ use super::state::Route;
 use super::step::Step;
 use super::sysctl::{self, Sysctls};
 use crate::firewall;
-use crate::firewall::elements::{POLICY_TABLE, TABLE, TABLE_FAMILIES};
+use crate::firewall::elements::{HOLD_TABLE, POLICY_TABLE, TABLE, TABLE_FAMILIES};
 use crate::firewall::hook_counters::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
 
 /// The result of a reset.
@@ -104,7 +104,7 @@ fn removed_object(names: &Names, step: &Step) -> String {
 }
 
 fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {
-    let tables = [TABLE, POLICY_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE]
+    let tables = [TABLE, POLICY_TABLE, HOLD_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE]
         .map(|name| TABLE_FAMILIES.map(|table_family| (table_family, name)));
     for (table_family, name) in tables.into_iter().flatten() {
         let mut batch = Batch::new();

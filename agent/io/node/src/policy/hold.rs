@@ -1,0 +1,189 @@
+//! Delays the first packets of a container until the rules for its labels are in the kernel.
+//!
+//! Docker and podman report the labels only after the container has started. The policies drop its packets until then, and a
+//! resolver repeats a lost question only after seconds. So the table `inet weave_hold` passes these packets to a queue of
+//! netfilter. A released packet still meets all policies. So does a packet that is not held, whatever fails here.
+//!
+//! The table and the thread that reads the queue exist only while containers start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use weave_base::sync::lock;
+use weave_kernel::Netlink;
+use weave_kernel::queue::{HeldPacket, PacketQueue};
+use weave_nftables::{
+    BaseHook, Batch, Chain, Element, Hook, IpFamily, KeyField, Rule, Set, SetId, Table, TableFamily, octets,
+};
+
+use crate::firewall::elements::HOLD_TABLE;
+
+/// The number of the queue. That of DNS answers is 6783.
+const QUEUE: u16 = 6784;
+/// Packets wait before policies with domain names read DNS questions, and before connection tracking.
+const PRIORITY: i32 = -260;
+/// The sets with the addresses whose packets wait.
+const SETS: [(IpFamily, &str); 2] = [(IpFamily::V4, "sources"), (IpFamily::V6, "sources_ipv6")];
+/// The most packets of one address that wait. This limits the memory that a container can occupy.
+const MAX_PACKETS: usize = 256;
+/// How often the thread checks whether packets are due.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the table stays after its last use. Its deletion drops the packets in all queues, such as the first DNS answer.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Holds the packets from some addresses. Dropping it removes the table.
+#[derive(Debug, Default)]
+pub struct PacketHold(Arc<Mutex<Option<HoldTable>>>);
+
+/// The table in the kernel, and the packets in its queue.
+#[derive(Debug)]
+struct HoldTable {
+    netfilter: Netlink,
+    sources: BTreeMap<IpAddr, HeldSource>,
+    last_used: Instant,
+}
+
+#[derive(Debug, Default)]
+struct HeldSource {
+    /// The IDs of its packets, the oldest first.
+    packets: Vec<u32>,
+    /// `None` while the labels are pending.
+    release_at: Option<Instant>,
+}
+
+impl PacketHold {
+    /// Holds the packets from these addresses. Releases those from all others after `delay`.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel cannot queue packets, or another program reads the queue.
+    pub fn set(&self, addresses: &BTreeSet<IpAddr>, delay: Duration) -> io::Result<()> {
+        let mut table = lock(&self.0);
+        if table.is_none() && !addresses.is_empty() {
+            let (queue, created) = (PacketQueue::bind(QUEUE, POLL_INTERVAL)?, HoldTable::create()?);
+            let shared = Arc::clone(&self.0);
+            std::thread::Builder::new()
+                .name("packet-hold".to_owned())
+                .spawn(move || read_queue(queue, &shared))?;
+            *table = Some(created);
+        }
+        table.as_mut().map_or(Ok(()), |table| table.set(addresses, Instant::now() + delay))
+    }
+}
+
+impl Drop for PacketHold {
+    fn drop(&mut self) {
+        *lock(&self.0) = None;
+    }
+}
+
+/// Reads and releases packets, until the table is idle or gone.
+fn read_queue(queue: PacketQueue, shared: &Mutex<Option<HoldTable>>) {
+    let mut buffer = vec![0; PacketQueue::BUFFER_LEN];
+    loop {
+        // An error means that the socket was full, and that packets have gone on to the policies.
+        let packet = queue.receive(&mut buffer).unwrap_or_default();
+        let mut slot = lock(shared);
+        let Some(table) = slot.as_mut() else { return };
+        if let Err(error) = table.handle(&queue, packet) {
+            tracing::debug!(%error, "cannot release the first packets of a container");
+        }
+        if table.last_used.elapsed() > IDLE_TIMEOUT {
+            *slot = None;
+            // The next table can bind the queue as soon as the lock is free.
+            return drop(queue);
+        }
+    }
+}
+
+impl HoldTable {
+    fn create() -> io::Result<Self> {
+        let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
+        let table = Self { netfilter, sources: BTreeMap::new(), last_used: Instant::now() };
+        table.write_table()?;
+        Ok(table)
+    }
+
+    /// Writes the table with empty sets.
+    fn write_table(&self) -> io::Result<()> {
+        let rules =
+            SETS.map(|(family, set)| Rule::new().ip(family).within([family.source()], set).queue(QUEUE));
+        let hook = Some(BaseHook::filter(Hook::Prerouting, PRIORITY));
+        let table = Table {
+            table_family: TableFamily::Inet,
+            name: HOLD_TABLE,
+            counters: Vec::new(),
+            sets: SETS.map(|(family, set)| Set::new(set, vec![KeyField::address(family)])).into(),
+            chains: vec![Chain { name: "prerouting".into(), hook, rules: rules.into() }],
+        };
+        let mut batch = Batch::new();
+        batch.replace_table(&table, |_| []);
+        self.netfilter.transaction(&batch.finish())
+    }
+
+    fn set(&mut self, addresses: &BTreeSet<IpAddr>, release_at: Instant) -> io::Result<()> {
+        for source in self.sources.values_mut() {
+            source.release_at.get_or_insert(release_at);
+        }
+        let count_before = self.sources.len();
+        for &address in addresses {
+            self.sources.entry(address).or_default().release_at = None;
+        }
+        if self.sources.len() > count_before && self.write_sets().is_err() {
+            // Another program may have deleted the table.
+            self.write_table()?;
+            self.write_sets()?;
+        }
+        Ok(())
+    }
+
+    /// Holds or releases a new packet, and releases those that are due.
+    fn handle(&mut self, queue: &PacketQueue, packet: Option<HeldPacket>) -> io::Result<()> {
+        let (now, count_before) = (Instant::now(), self.sources.len());
+        if count_before > 0 {
+            self.last_used = now;
+        }
+        if let Some(HeldPacket { id, bytes, .. }) = packet {
+            match source_address(&bytes).and_then(|address| self.sources.get_mut(&address)) {
+                Some(source) if source.packets.len() < MAX_PACKETS => source.packets.push(id),
+                Some(_) | None => queue.release_only(id)?,
+            }
+        }
+        for (_, source) in self.sources.extract_if(.., |_, it| it.release_at.is_some_and(|due| due <= now)) {
+            source.packets.into_iter().try_for_each(|id| queue.release_only(id))?;
+        }
+        if self.sources.len() < count_before { self.write_sets() } else { Ok(()) }
+    }
+
+    fn write_sets(&self) -> io::Result<()> {
+        let mut batch = Batch::new();
+        for (family, set) in SETS {
+            let id = SetId { table_family: TableFamily::Inet, table: HOLD_TABLE, set };
+            let addresses = self.sources.keys().filter(|&&address| IpFamily::of(address) == family);
+            let elements: Vec<_> = addresses.map(|&address| Element::new(octets(address))).collect();
+            batch.clear_set(id);
+            batch.add_elements(id, &elements);
+        }
+        self.netfilter.transaction(&batch.finish())
+    }
+}
+
+impl Drop for HoldTable {
+    fn drop(&mut self) {
+        let mut batch = Batch::new();
+        batch.clear_table(TableFamily::Inet, HOLD_TABLE);
+        // A table that stays has no effect, because the kernel skips a queue without a reader.
+        let _ = self.netfilter.transaction(&batch.finish());
+    }
+}
+
+/// Returns the source address in a packet's header of IPv4 or IPv6.
+fn source_address(packet: &[u8]) -> Option<IpAddr> {
+    if packet.first()? >> 4 == 4 {
+        packet.get(12..)?.first_chunk::<4>().map(|&bytes| bytes.into())
+    } else {
+        packet.get(8..)?.first_chunk::<16>().map(|&bytes| bytes.into())
+    }
+}
