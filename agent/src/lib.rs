@@ -10,6 +10,7 @@ mod diagnose;
 mod event_loop;
 mod flow_log;
 mod http_client;
+mod identity;
 mod kube;
 pub mod launch;
 mod logging;

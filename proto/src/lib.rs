@@ -21,6 +21,7 @@ pub mod codec;
 mod codes;
 mod failure;
 pub mod hash;
+pub mod identity;
 pub mod ipv6;
 pub mod local;
 pub mod name;

@@ -19,7 +19,8 @@ use crate::config::values::{parse_switch, trim_path};
 const SET_BY_BLANKS: [&str; 2] = ["WEAVE_PASSWORD", "WEAVE_ENCRYPT"];
 
 /// Options of `weave launch` for which an empty value means "none".
-const MAY_BE_EMPTY: [&str; 5] = ["http-addr", "metrics-addr", "docker-api", "no-masquerade", "kube-peers"];
+const MAY_BE_EMPTY: [&str; 6] =
+    ["http-addr", "metrics-addr", "docker-api", "podman-api", "no-masquerade", "kube-peers"];
 
 /// Applies the rules to all options of a command and of its subcommands.
 pub(super) fn with_common_rules(command: Command) -> Command {

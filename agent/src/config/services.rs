@@ -59,7 +59,7 @@ pub struct PolicySettings {
     #[arg(long, env = "WEAVE_NO_POLICIES", action = ArgAction::SetTrue, value_parser = parse_switch)]
     pub no_policies: bool,
 
-    /// The socket of podman's API, from which an agent with --policy-dir gets the labels of containers
+    /// The socket of podman's API, from which the agent gets the labels of containers
     #[arg(long, value_name = "SOCKET", env = "WEAVE_PODMAN_API", default_value = "unix:///run/podman/podman.sock", value_parser = parse_docker_api)]
     pub podman_api: DockerApi,
 }

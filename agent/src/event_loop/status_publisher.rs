@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, watch};
 use weave_base::notes::ProblemKind;
 use weave_base::time::unix_time;
 use weave_dataplane::driver::DataplaneStats;
-use weave_dns::NameRegistry;
 use weave_proto::local::status::{
     EncryptionStatus, MethodStatus, NodeStatus, ReceivedTraffic, RouterStatus, Status,
 };
@@ -27,7 +26,7 @@ use weave_topology::LinkLists;
 
 use crate::status::problems::{Problem, ProblemTracker, Problems};
 use crate::status::traffic::TrafficTotal;
-use crate::status::{StatusReceiver, StatusRequest, StatusSnapshot, encryption};
+use crate::status::{AllocationNamer, StatusReceiver, StatusRequest, StatusSnapshot, encryption};
 
 /// Minimum time between two status updates, unless a caller waits for one.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
@@ -94,7 +93,7 @@ pub(crate) struct StatusPublisher {
     problems: ProblemTracker,
     vxlan_total: TrafficTotal,
     tunnel_total: TrafficTotal,
-    dns_names: Option<NameRegistry>,
+    namer: Option<Arc<dyn AllocationNamer>>,
 }
 
 impl StatusPublisher {
@@ -129,14 +128,14 @@ impl StatusPublisher {
             problems,
             vxlan_total: TrafficTotal::default(),
             tunnel_total: TrafficTotal::default(),
-            dns_names: None,
+            namer: None,
         };
         (publisher, reader)
     }
 
     #[must_use]
-    pub(crate) fn with_names(self, dns_names: Option<NameRegistry>) -> Self {
-        Self { dns_names, ..self }
+    pub(crate) fn with_names(self, namer: Arc<dyn AllocationNamer>) -> Self {
+        Self { namer: Some(namer), ..self }
     }
 
     pub(super) const fn mark_changed(&mut self) {
@@ -237,7 +236,7 @@ impl StatusPublisher {
         };
         // A problem about dropped packets ends only in a later update, so one must follow even without a change.
         self.figures_changed = self.problems.awaits_end_of_drops();
-        self.status.send_replace(snapshot.with_names(self.dns_names.clone()));
+        self.status.send_replace(snapshot.with_names(self.namer.clone()));
         self.last_update_took = begun.elapsed();
     }
 

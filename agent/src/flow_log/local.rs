@@ -1,6 +1,6 @@
 //! Follows who has the addresses of this node: its pods, its containers and the node itself.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,14 +13,11 @@ use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_flow_log::{End, Holders, HoldersAnswer, Naming, Occupant, Workload};
 use weave_ipam::Allocation;
-use weave_proto::local::cni::AttachmentKey;
+use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::local::status::AllocationStatus;
 
+use crate::identity::{Identities, to_pod};
 use crate::status::containers::{is_endpoint, label, short_id};
-
-/// The workload of each pod that Kubernetes has put on this node, by `namespace/name`. With `--policy-dir`, that of each
-/// container, by its [`AttachmentKey`].
-pub(crate) type OwnPods = BTreeMap<String, Arc<End>>;
 
 /// The holders of this node's addresses. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -29,7 +26,9 @@ pub(crate) struct LocalEnds {
     allocations: watch::Receiver<Vec<Allocation>>,
     /// `None` in Kubernetes.
     dns_names: Option<NameRegistry>,
-    own_pods: watch::Sender<OwnPods>,
+    identities: Identities,
+    /// Whether containers are ends of the type `workload`. The JSON of a node with `--policy-dir` has that form.
+    merges_replicas: bool,
     data_dir: PathBuf,
     known: Arc<Mutex<Known>>,
 }
@@ -47,13 +46,15 @@ impl LocalEnds {
         node_name: String,
         allocations: watch::Receiver<Vec<Allocation>>,
         dns_names: Option<NameRegistry>,
+        identities: Identities,
         data_dir: PathBuf,
     ) -> Self {
         Self {
             node_name,
             allocations,
             dns_names,
-            own_pods: watch::Sender::default(),
+            identities,
+            merges_replicas: false,
             data_dir,
             known: Arc::default(),
         }
@@ -61,20 +62,24 @@ impl LocalEnds {
 
     /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Ends with the event loop.
     pub(crate) async fn follow(self) {
-        let (mut allocations, mut own_pods) = (self.allocations.clone(), self.own_pods.subscribe());
+        let (mut allocations, mut own_pods) =
+            (self.allocations.clone(), self.identities.own_pods().subscribe());
+        let mut containers = self.identities.local();
         let mut names = self.dns_names.as_ref().map(NameRegistry::subscribe);
         loop {
             self.update();
             tokio::select! {
                 changed = allocations.changed() => if changed.is_err() { return },
                 _ = own_pods.changed() => {}
+                _ = containers.changed() => {}
                 Some(_) = OptionFuture::from(names.as_mut().map(watch::Receiver::changed)) => {}
             }
         }
     }
 
-    pub(super) fn own_pods(&self) -> watch::Sender<OwnPods> {
-        self.own_pods.clone()
+    #[must_use]
+    pub(crate) fn with_merged_replicas(self, merges_replicas: bool) -> Self {
+        Self { merges_replicas, ..self }
     }
 
     /// Reads the attachments of external pods from the disk, and updates all holders.
@@ -82,7 +87,7 @@ impl LocalEnds {
         let attachments = AttachmentFiles::new(&self.data_dir).list().into_iter();
         let external = attachments.filter_map(|attachment| {
             let port = attachment.port?;
-            Some(to_status(&attachment.key, port.address, port.pod))
+            Some(to_status(&attachment.key, port.address, Some(&port)))
         });
         self.known().external = external.collect();
         self.update();
@@ -112,7 +117,7 @@ impl LocalEnds {
         let mut known = self.known();
         let mut allocations = known.external.clone();
         for Allocation { key, address, port, .. } in self.allocations.borrow().iter() {
-            allocations.push(to_status(key, *address, port.as_ref().and_then(|port| port.pod.clone())));
+            allocations.push(to_status(key, *address, port.as_ref()));
         }
         if let Some(names) = &self.dns_names {
             names.describe(&mut allocations);
@@ -134,17 +139,10 @@ impl LocalEnds {
         }
         let is_in_kubernetes = self.dns_names.is_none();
         let Some(pod) = allocation.pod.as_ref().filter(|_| is_in_kubernetes) else {
-            let key = AttachmentKey { container: id.clone(), interface: allocation.interface.clone() };
-            if let Some(workload) = self.own_pods.borrow().get(&key.to_string()) {
-                return Occupant { id, end: Arc::clone(workload), is_provisional: false };
-            }
-            let end = Arc::new(End::Container { name: container_name(allocation) });
-            // Docker reports a name only after the start. And a container that is being detached has lost its DNS names, which
-            // must not be replaced by its ID.
-            let is_provisional = label(allocation).is_none() && (is_endpoint(allocation) || was_held);
-            return Occupant { id, end, is_provisional };
+            let (end, is_provisional) = self.container_end(allocation, was_held);
+            return Occupant { id, end: Arc::new(end), is_provisional };
         };
-        if let Some(workload) = self.own_pods.borrow().get(pod) {
+        if let Some(workload) = self.identities.own_pods().borrow().get(pod) {
             return Occupant { id, end: Arc::clone(workload), is_provisional: false };
         }
         let (namespace, name) = pod.split_once('/').unwrap_or(("", pod));
@@ -152,29 +150,52 @@ impl LocalEnds {
         let unreported = Workload { namespace, name, kind, is_partial: true, ..Workload::default() };
         Occupant { id, end: Arc::new(End::Workload(unreported)), is_provisional: true }
     }
+
+    /// Returns the end for a container, and whether a better one is expected.
+    fn container_end(&self, allocation: &AllocationStatus, was_held: bool) -> (End, bool) {
+        let (container, name) = (self.identities.container_of(allocation), container_name(allocation));
+        if let Some(Ok(identity)) = container.as_ref().map(|it| &it.identity) {
+            let workload = Workload::from(&to_pod(identity));
+            if self.merges_replicas {
+                return (End::Workload(workload), false);
+            }
+            let name = name.unwrap_or_else(|| identity.name.clone());
+            return (End::Container { name, workload: Some(Box::new(workload)) }, false);
+        }
+        // Outside Kubernetes, each container with a port gets an identity, a moment after its address.
+        let expects_identity = self.dns_names.is_some() && allocation.host_interface.is_some();
+        let is_pending = container.map_or(expects_identity, |it| it.is_pending);
+        // A container that is being detached has lost its DNS names, which must not be replaced by its ID.
+        let is_provisional = is_pending || (name.is_none() && (is_endpoint(allocation) || was_held));
+        (
+            End::Container { name: name.unwrap_or_else(|| short_id(allocation)), workload: None },
+            is_provisional,
+        )
+    }
 }
 
 /// Returns an address in the form for which the status finds names.
-fn to_status(key: &AttachmentKey, address: IpAddr, pod: Option<String>) -> AllocationStatus {
+fn to_status(key: &AttachmentKey, address: IpAddr, port: Option<&PodPort>) -> AllocationStatus {
     let AttachmentKey { container, interface } = key.clone();
     AllocationStatus {
         container,
         interface,
         address,
-        host_interface: None,
+        host_interface: port.map(|port| port.host_interface.clone()),
         mac: None,
-        pod,
+        pod: port.and_then(|port| port.pod.clone()),
+        identity: None,
         runtime_id: None,
         names: Vec::new(),
     }
 }
 
-/// Returns the name that `weave ps` shows, without a namespace that only the runtime has made up.
-fn container_name(allocation: &AllocationStatus) -> String {
-    let Some(label) = label(allocation) else { return short_id(allocation) };
+/// Returns the field `name` of a container's end, without a namespace that only the runtime has made up.
+fn container_name(allocation: &AllocationStatus) -> Option<String> {
+    let label = label(allocation)?;
     match label.split_once('/') {
         // podman passes the name of a container as its namespace, too.
-        Some((namespace, name)) if namespace == name || is_endpoint(allocation) => name.to_owned(),
-        Some(_) | None => label,
+        Some((namespace, name)) if namespace == name || is_endpoint(allocation) => Some(name.to_owned()),
+        Some(_) | None => Some(label),
     }
 }

@@ -47,6 +47,6 @@ impl MeshFlows {
         while let Some((peer, answer)) = answers.next().await {
             collector.add(peer, answer.map(|text| serde_json::from_str(&text)));
         }
-        collector.finish()
+        collector.finish().by_workload()
     }
 }

@@ -23,7 +23,7 @@ use weave_proto::local::status::FlowLogStatus;
 use weave_proto::peer::flows::{FlowFilter, MAX_ADDRESSES};
 
 pub(crate) use collector::{FlowCollector, NODE_TIMEOUT};
-pub(crate) use local::{LocalEnds, OwnPods};
+pub(crate) use local::LocalEnds;
 pub(crate) use mesh::MeshFlows;
 pub(crate) use naming::Namer;
 pub(crate) use task::FlowLogger;
@@ -62,9 +62,8 @@ impl FlowLogHandle {
         Ok(self.connection()?.local.answer(addresses))
     }
 
-    /// Returns where the client of Kubernetes, or the task of `--policy-dir`, reports this node's pods. `None` if the log is off.
-    pub(crate) fn own_pods(&self) -> Option<watch::Sender<OwnPods>> {
-        Some(self.0.as_ref()?.local.own_pods())
+    pub(crate) const fn is_on(&self) -> bool {
+        self.0.is_some()
     }
 
     /// Returns the status. `None` if the log is off.

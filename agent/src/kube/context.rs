@@ -11,7 +11,7 @@ use weave_proto::peer::ipam::Founding;
 
 use crate::config::Target;
 use crate::event_loop::EventLoopHandle;
-use crate::flow_log::OwnPods;
+use crate::identity::OwnPods;
 use crate::status::StatusReceiver;
 
 pub(crate) struct AgentContext {

@@ -14,7 +14,7 @@ use super::Cluster;
 use super::api::{ApiError, ApiErrorKind};
 use super::context::AgentContext;
 use super::watcher::{ObjectSink, run_watcher};
-use crate::flow_log::OwnPods;
+use crate::identity::OwnPods;
 
 impl Cluster {
     /// Reports the workloads of this node's pods, unless the flow log is off.

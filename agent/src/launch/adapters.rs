@@ -17,8 +17,8 @@ use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::{Cidr, Names};
 
 use crate::event_loop::{EventLoopError, EventLoopHandle};
+use crate::identity::ContainerUpdates;
 use crate::kube::Membership;
-use crate::policy_dir::ContainerUpdates;
 use crate::status::StatusReceiver;
 
 /// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
@@ -39,8 +39,10 @@ pub(super) struct NodeAdapter {
     pub(super) names: &'static Names,
     pub(super) node: NodeNetwork,
     pub(super) policies: PolicyHandle,
+    /// `None` in Kubernetes.
+    pub(super) identity_updates: Option<ContainerUpdates>,
     /// `None` without `--policy-dir`.
-    pub(super) container_updates: Option<ContainerUpdates>,
+    pub(super) policy_updates: Option<ContainerUpdates>,
     pub(super) range: Cidr,
     pub(super) is_ipv6_only: bool,
     pub(super) has_multicast: bool,
@@ -149,8 +151,8 @@ impl weave_cni_server::PortManager for NodeAdapter {
 
     async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), String> {
         // The guard drops the pod's packets until the port is attached, so the pod is isolated from its first packet on.
-        if let Some(containers) = &self.container_updates {
-            containers.update().await?;
+        self.update_containers().await?;
+        if self.policy_updates.is_some() {
             self.policies.attach_container(port.clone(), None).await?;
         } else {
             self.policies.attach(port.clone(), pod_uid).await?;
@@ -168,15 +170,11 @@ impl weave_cni_server::PortManager for NodeAdapter {
         self.node.check(port).await.map_err(|error| error.to_string())
     }
 
-    fn has_policy_dir(&self) -> bool {
-        self.container_updates.is_some()
-    }
-
     async fn update_containers(&self) -> Result<(), String> {
-        match &self.container_updates {
-            Some(containers) => containers.update().await,
-            None => Ok(()),
+        for task in self.identity_updates.iter().chain(&self.policy_updates) {
+            task.update().await?;
         }
+        Ok(())
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod flow_log;
 mod host_dns;
+mod identity;
 mod kubernetes;
 mod mesh;
 mod policy_dir;
@@ -47,7 +48,6 @@ use super::node_sync::NodeSync;
 use super::shared_limits::LimitWatch;
 use super::{derived, differences, forgotten_options, lost_pods, old_network, weave_net_pods};
 use crate::api::control::ControlSocket;
-use crate::api::docker::DockerPlugin;
 use crate::api::http::{HttpServer, MapSource};
 use crate::api::queries::Responder;
 use crate::config::{Accelerate, PathSettings, Settings};
@@ -57,8 +57,9 @@ use crate::diagnose::weave_net;
 use crate::event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use crate::event_loop::{Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, run_executor};
 use crate::flow_log::{FlowLogHandle, MeshFlows};
+use crate::identity::{ContainerUpdates, Identities};
 use crate::kube::Membership;
-use crate::policy_dir::{ContainerUpdates, Folder};
+use crate::policy_dir::Folder;
 use crate::status::StatusReceiver;
 use crate::store::{Loaded, Presence, Store};
 
@@ -129,7 +130,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
         tracing::info!("removed the bridge of Weave Net");
     }
     wiring.spawn_policy_engine(settings, channels.pods)?;
-    wiring.spawn_flow_log(settings.node.flow_log, channels.core.event_loop.watch_allocations());
+    wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations());
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
     wiring.spawn_event_loop(store, peers, settings.mesh.port.get(), channels.core);
@@ -175,6 +176,7 @@ struct Wiring {
     hidden: HiddenSetting,
     /// `None` in Kubernetes, which has its own DNS.
     dns_names: Option<NameRegistry>,
+    identities: Identities,
     policies: PolicyHandle,
     /// `None` unless the agent enforces network policies.
     policy_changes: Option<mpsc::Sender<Change>>,
@@ -220,9 +222,10 @@ impl Wiring {
     ) -> (Self, Channels) {
         let PathSettings { run_dir, data_dir, .. } = settings.paths.clone();
         let notes = Notes::default();
-        policy_dir::prepare_router(&mut router, settings, &notes);
+        identity::prepare_router(&mut router, settings, &notes);
         let open_names = || NameRegistry::open(&data_dir, settings.dns.dns_domain.clone(), notes.clone());
         let dns_names = (!settings.kubernetes.kubernetes).then(open_names);
+        let identities = Identities::new(settings.kubernetes.kubernetes);
         let (node_status, node_reader) = watch::channel(NodeStatus::default());
         let first_status = derived::first_status(settings, identity);
         let (publisher, status) =
@@ -246,8 +249,8 @@ impl Wiring {
             reports: report_queue,
             new_pods: new_pod_queue,
         };
-        let event_loop =
-            EventLoop::new(router, inbox, effect_sender, announce, publisher.with_names(dns_names.clone()));
+        let publisher = publisher.with_names(identity::namer(dns_names.clone(), identities.clone()));
+        let event_loop = EventLoop::new(router, inbox, effect_sender, announce, publisher);
 
         let agent = Agent::new(stop_requests, rejoin_requests);
         let wiring = Self {
@@ -264,6 +267,7 @@ impl Wiring {
             directory: event_loop.directory(),
             label_changes: event_loop.label_changes(),
             dns_names,
+            identities,
             policies: PolicyHandle::default(),
             policy_changes: None,
             flow_log: FlowLogHandle::default(),
@@ -454,16 +458,20 @@ impl Wiring {
         self.spawn_runtime_sockets(settings, addresses, folder)
     }
 
-    /// Starts the sockets for Docker and for the CNI plugin, and the task that gives policies the containers of both.
+    /// Starts the sockets for Docker and for the CNI plugin, and the tasks that follow the containers of both.
     fn spawn_runtime_sockets(
         &mut self,
         settings: &Settings,
         addresses: AllocatorAdapter,
         folder: Option<Folder>,
     ) -> Result<()> {
-        let (container_updates, update_requests) = ContainerUpdates::new();
+        let (identity_updates, identity_requests) =
+            ContainerUpdates::new("the agent cannot list its containers");
+        let (policy_updates, policy_requests) =
+            ContainerUpdates::new("the network policies are not in force yet");
         let ports = NodeAdapter {
-            container_updates: folder.is_some().then_some(container_updates),
+            identity_updates: (!settings.kubernetes.kubernetes).then_some(identity_updates),
+            policy_updates: folder.is_some().then_some(policy_updates),
             names: settings.names,
             node: self.node.clone(),
             policies: self.policies.clone(),
@@ -476,13 +484,12 @@ impl Wiring {
         let cni = Cni::new(addresses, ports, self.paths.clone());
         let cni = Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()));
         if !settings.kubernetes.kubernetes {
-            let (run_dir, engine) = (&settings.paths.run_dir, settings.dns.docker_api.0.clone());
-            let plugin = DockerPlugin::bind(Arc::clone(&cni), run_dir, engine, self.notes.clone())
-                .with_context(|| format!("cannot create Docker's socket in {}", run_dir.display()))?;
-            self.spawn_endless("the drivers for Docker", "they have ended", plugin);
-        }
-        if let Some(folder) = folder {
-            self.spawn_policy_dir(settings, folder, Arc::clone(&cni), update_requests);
+            let policy_hash = match folder {
+                Some(folder) => self.spawn_policy_dir(settings, folder, Arc::clone(&cni), policy_requests),
+                None => watch::channel(None).1,
+            };
+            self.spawn_identities(settings, Arc::clone(&cni), identity_requests, policy_hash);
+            self.spawn_runtimes(settings, &cni)?;
         }
         self.spawn_cni(cni)
     }

@@ -4,20 +4,17 @@
 //!
 //! ```text
 //!   folder ────────── policies, namespaces ───┐
-//!   CNI server ────── this node's containers ─┼─> cluster ─> policy engine ─> kernel
+//!   identity ──────── this node's containers ─┼─> cluster ─> policy engine ─> kernel
 //!   event loop ────── other nodes' containers ┘
 //! ```
 //!
-//! Each container becomes a pod. The containers of this node also go to the event loop, which shares them with all peers. The
-//! engine isolates a container until it gets the pod for it.
+//! Each container becomes a pod. The engine isolates a container until it gets the pod for it. Its packets wait meanwhile.
 
 mod cluster;
 mod content;
 mod folder;
 mod other_networks;
-mod podman;
 mod resolvers;
-mod saved;
 mod stamp;
 mod summary;
 #[cfg(test)]
@@ -31,163 +28,126 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
-use tokio::sync::{mpsc, oneshot, watch};
-use weave_base::notes::Notes;
-use weave_cni_server::descriptions::AttachedContainer;
+use anyhow::Result;
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+use weave_base::notes::{Notes, Topic};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_node::policy::PolicyHandle;
-use weave_policy::ipv4;
+use weave_node::policy::{PacketHold, PolicyHandle};
 use weave_proto::PeerName;
-use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
 use weave_router::{NodeSnapshot, Router};
 
-use self::cluster::{Objects, labelled};
+use self::cluster::Objects;
 use self::content::FolderPolicies;
 pub(crate) use self::folder::Folder;
 use crate::event_loop::EventLoopHandle;
-use crate::flow_log::OwnPods;
+use crate::identity::{Identities, UpdateRequests};
 
-/// How long the change of a container waits for its rules. A pod of Kubernetes waits as long.
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The channel for the result of an update.
-type Reply = oneshot::Sender<Result<(), String>>;
-
-/// The queue of the callers that wait for an update.
-pub(crate) type UpdateRequests = mpsc::UnboundedReceiver<Reply>;
-
-/// Reports changes of this node's containers to the task. Cheap to clone.
-#[derive(Debug, Clone)]
-pub(crate) struct ContainerUpdates(mpsc::UnboundedSender<Reply>);
-
-impl ContainerUpdates {
-    /// Returns the sender, and the receiver for [`PolicyDir`]. The queue is unbounded, because each sender waits for its reply.
-    pub(crate) fn new() -> (Self, UpdateRequests) {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        (Self(sender), receiver)
-    }
-
-    /// Returns when the kernel has the rules for the containers as they are now.
-    pub(crate) async fn update(&self) -> Result<(), String> {
-        let (reply, result) = oneshot::channel();
-        // If the task has ended, the reply is dropped, which gives the error below.
-        let _ = self.0.send(reply);
-        match tokio::time::timeout(UPDATE_TIMEOUT, result).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err("the agent is stopping".to_owned()),
-            Err(_) => {
-                Err("the network policies are not in force yet: `weave status` shows the reason".to_owned())
-            }
-        }
-    }
-}
+/// How long the first packets of a container wait for its labels to reach the policies of other nodes. The router sends this
+/// node's listing at most every 100 ms.
+const GOSSIP_DELAY: Duration = Duration::from_millis(120);
 
 /// The task that keeps the engine's objects up to date.
 pub(crate) struct PolicyDir<A, P> {
     pub(crate) me: PeerName,
-    /// The TCP port for links, which is published together with the labels.
-    pub(crate) tcp_port: Option<u16>,
     pub(crate) cni: Arc<Cni<A, P>>,
+    pub(crate) identities: Identities,
     pub(crate) event_loop: EventLoopHandle,
     pub(crate) engine: PolicyHandle,
     pub(crate) requests: UpdateRequests,
-    /// Gives the flow log the names and labels of this node's containers. `None` if the log is off.
-    pub(crate) logged_pods: Option<watch::Sender<OwnPods>>,
+    /// Gets the hash of the policies, which peers compare with their own.
+    pub(crate) policy_hash: watch::Sender<Option<u64>>,
     pub(crate) snapshots: watch::Receiver<Option<NodeSnapshot>>,
     pub(crate) label_changes: watch::Receiver<()>,
-    pub(crate) data_dir: PathBuf,
     pub(crate) resolv_conf: PathBuf,
-    /// `None` if the agent must not ask podman.
-    pub(crate) podman_api: Option<PathBuf>,
     pub(crate) notes: Notes,
 }
 
 impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
-    /// Runs until the agent stops.
-    pub(crate) async fn run(self, folder: Folder) -> Result<()> {
-        let (cni, event_loop, notes) = (Arc::clone(&self.cni), self.event_loop.clone(), self.notes.clone());
-        let (data_dir, podman_api) = (self.data_dir.clone(), self.podman_api.clone());
-        let (label_changes, policies) = (self.label_changes.clone(), folder.subscribe());
+    /// Publishes the hash of the policies at once, and returns the work that runs until the agent stops.
+    pub(crate) fn start(self, folder: Folder) -> impl Future<Output = Result<()>> {
+        self.publish_hash(&folder.subscribe().borrow());
+        self.run(folder)
+    }
+
+    fn publish_hash(&self, policies: &FolderPolicies) {
+        let hash = policies.hash();
+        self.policy_hash.send_if_modified(|published| published.replace(hash) != Some(hash));
+    }
+
+    async fn run(self, folder: Folder) -> Result<()> {
+        let (cni, notes) = (Arc::clone(&self.cni), self.notes.clone());
+        let (local, policies) = (self.identities.local(), folder.subscribe());
         let (resolv_conf, engine) = (self.resolv_conf.clone(), self.engine.clone());
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
-        let local = watch::Sender::default();
         tokio::select! {
-            result = self.update_engine(policies, host_resolvers.subscribe(), &local) => result,
+            result = self.update_engine(policies, host_resolvers.subscribe()) => result,
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             result = folder.watch(&notes) => result,
-            result = podman::describe_containers(&cni, podman_api.as_deref(), local.subscribe(), &notes) => result,
-            result = saved::keep_listings(&data_dir, &event_loop, label_changes, &notes) => result,
-            () = other_networks::watch(&cni, &engine, local.subscribe(), &notes) => Ok(()),
-            () = warnings::watch(local.subscribe(), &notes) => Ok(()),
+            () = other_networks::watch(&cni, &engine, local.clone(), &notes) => Ok(()),
+            () = warnings::watch(local, &notes) => Ok(()),
         }
     }
 
-    /// Passes the objects to the engine whenever one of their sources changes. `local` gets the containers of this node.
+    /// Passes the objects to the engine whenever one of their sources changes.
     async fn update_engine(
         mut self,
         mut policies: watch::Receiver<FolderPolicies>,
         mut host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
-        local: &watch::Sender<Vec<AttachedContainer>>,
     ) -> Result<()> {
-        let mut replies: Vec<Reply> = Vec::new();
-        let mut has_local_change = true;
+        // Rules without this node's containers would isolate them all.
+        self.identities.table().wait_for(|table| !table.is_starting).await?;
+        let (mut local, hold) = (self.identities.local(), PacketHold::default());
         loop {
-            if has_local_change {
-                local.send_replace(self.cni.containers().await.map_err(|error| anyhow!("{error}"))?);
-            }
-            let (folder, attached) = (policies.borrow_and_update().clone(), local.borrow().clone());
-            let snapshot = self.snapshots.borrow().clone();
-            self.share(&folder, &attached, snapshot.as_ref()).await?;
+            let folder = policies.borrow_and_update().clone();
+            self.publish_hash(&folder);
+            let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
-            let read = |router: &Router| (router.labelling_peers(), router.remote_containers());
-            let (peers, remote) = self.event_loop.read(read).await?;
+            // Both are of the same moment. Otherwise, the containers of a new peer could count as ones without labels.
+            let read = |router: &Router| (router.labelling_peers(), router.remote_identities());
+            let (peers, identities) = self.event_loop.read(read).await?;
             let mut objects = Objects::new(folder, self.me, snapshot.as_ref());
             if let Some(snapshot) = &snapshot {
                 objects.add_labelling_peers(&peers, snapshot);
             }
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
-            attached.iter().for_each(|container| objects.add_local(container));
-            remote.iter().for_each(|(peer, container)| drop(objects.add_pod(*peer, container)));
-            if let Some(logged_pods) = &self.logged_pods {
-                logged_pods.send_replace(objects.own_pods);
+            local.borrow_and_update().values().for_each(|container| objects.add_local(container));
+            identities.remote().for_each(|(peer, container)| drop(objects.add_pod(peer, container)));
+            if objects.cluster.policies.is_empty() {
+                objects.pending.clear();
             }
             // The engine itself reports an error in the status.
             let result = self.engine.set_containers(objects.cluster, objects.names).await;
-            replies.drain(..).for_each(|reply| drop(reply.send(result.clone())));
+            self.hold_packets(
+                &hold,
+                &objects.pending,
+                if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY },
+            );
+            self.requests.answer(&result);
 
-            has_local_change = tokio::select! {
-                Some(reply) = self.requests.recv() => {
-                    replies.push(reply);
-                    replies.extend(std::iter::from_fn(|| self.requests.try_recv().ok()));
-                    true
-                }
-                // A container loses its address if another peer takes over the ranges of this one.
-                changed = self.snapshots.changed() => changed.map(|()| true)?,
-                changed = host_resolvers.changed() => changed.map(|()| false)?,
-                changed = policies.changed() => changed.map(|()| false)?,
-                changed = self.label_changes.changed() => changed.map(|()| false)?,
-            };
+            tokio::select! {
+                biased;
+                Some(()) = self.requests.accept() => {}
+                changed = local.changed() => changed?,
+                changed = self.snapshots.changed() => changed?,
+                changed = host_resolvers.changed() => changed?,
+                changed = policies.changed() => changed?,
+                changed = self.label_changes.changed() => changed?,
+            }
         }
     }
 
-    /// Publishes the labels of this node's containers, its extra addresses, and the hash of its policies.
-    async fn share(
-        &self,
-        folder: &FolderPolicies,
-        attached: &[AttachedContainer],
-        snapshot: Option<&NodeSnapshot>,
-    ) -> Result<()> {
-        let containers = attached.iter().filter_map(|container| labelled(container).ok());
-        let containers = containers.take(MAX_CONTAINERS).collect();
-        let extra_addresses = snapshot.into_iter().flat_map(|it| it.extra_addresses.iter().copied());
-        let extra_addresses = extra_addresses.filter_map(ipv4).take(MAX_EXTRA_ADDRESSES).collect();
-        let labels = NodeLabels {
-            policies: Some(folder.hash()),
-            containers,
-            extra_addresses,
-            tcp_port: self.tcp_port,
-        };
-        Ok(self.event_loop.set_labels(labels).await?)
+    /// Holds the packets from the `pending` addresses, and releases all others after `delay`.
+    fn hold_packets(&self, hold: &PacketHold, pending: &BTreeSet<IpAddr>, delay: Duration) {
+        let warning = block_in_place(|| hold.set(pending, delay)).err().map(|error| {
+            format!(
+                "new containers of Docker and podman can lose their first packets, because the kernel cannot delay them: \
+                 {error}; it needs the modules nft_compat, xt_NFQUEUE and nfnetlink_queue"
+            )
+        });
+        // The warning stays until the packets of a later container are held.
+        if !pending.is_empty() {
+            self.notes.set(Topic::FirstPackets, warning);
+        }
     }
 }

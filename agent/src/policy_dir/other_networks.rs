@@ -10,6 +10,8 @@ use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{Compiler, Direction, ObjectName};
 
+use crate::identity::LocalContainers;
+
 /// The time between two checks. A running container can join a network at any time, and the agent gets no event for that.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -17,12 +19,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     engine: &PolicyHandle,
-    containers: watch::Receiver<Vec<AttachedContainer>>,
+    containers: watch::Receiver<LocalContainers>,
     notes: &Notes,
 ) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let attached = containers.borrow().clone();
+        let attached = containers.borrow().values().map(|it| it.attached.clone()).collect();
         let confined = engine.read(move |compiler| confined(compiler, attached)).await.unwrap_or_default();
         let warning = if confined.is_empty() { None } else { warning(cni, &confined).await };
         notes.set(Topic::UnconfinedContainers, warning);

@@ -1,35 +1,45 @@
-//! Warns of containers that are isolated because their labels are missing.
+//! Warns of containers whose labels or namespaces are missing.
 //!
-//! That is normal for a moment, while a container starts. So a warning needs two checks in a row.
+//! That is normal while an identity is pending. A runtime can also fail once, so a warning needs two checks in a row.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use weave_base::notes::{Notes, Topic};
-use weave_cni_server::descriptions::AttachedContainer;
 
-use super::cluster::{labelled, name};
 use super::summary::first_of;
+use crate::identity::{LocalContainer, LocalContainers};
 
 /// The time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps the warning up to date. Runs until the agent stops.
-pub(super) async fn watch(containers: watch::Receiver<Vec<AttachedContainer>>, notes: &Notes) {
+pub(super) async fn watch(containers: watch::Receiver<LocalContainers>, notes: &Notes) {
     let mut unlabelled = LastCheck::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let reasons = containers.borrow().iter().filter_map(reason_of_isolation).collect();
+        let reasons = containers.borrow().values().filter_map(reason_of_isolation).collect();
         let warning =
             unlabelled.update(reasons).map(|them| format!("network policies isolate containers: {them}"));
         notes.set(Topic::UnlabelledContainers, warning);
+        notes.set(Topic::NomadNamespaces, nomad_warning(&containers.borrow()));
     }
 }
 
-fn reason_of_isolation(container: &AttachedContainer) -> Option<String> {
-    let reason = labelled(container).err()?;
-    Some(format!("{} at {}, because {reason}", name(container), container.port.address))
+fn nomad_warning(containers: &LocalContainers) -> Option<String> {
+    let names: Vec<_> =
+        containers.values().filter(|it| it.lacks_nomad_namespace()).map(LocalContainer::name).collect();
+    Some(format!(
+        "allocations of Nomad have the policies of the namespace default, because their own is unknown: {}; replace them with \
+         `nomad alloc stop`, and update Nomad if that does not help",
+        first_of(&names)?
+    ))
+}
+
+fn reason_of_isolation(container: &LocalContainer) -> Option<String> {
+    let reason = container.identity.as_ref().err().filter(|_| !container.is_pending)?;
+    Some(format!("{} at {}, because {reason}", container.name(), container.attached.port.address))
 }
 
 /// What the last check has found.

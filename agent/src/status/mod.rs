@@ -9,4 +9,4 @@ pub(crate) mod selection;
 mod snapshot;
 pub(crate) mod traffic;
 
-pub(crate) use snapshot::{StatusReceiver, StatusRequest, StatusSnapshot, complete_status};
+pub(crate) use snapshot::{AllocationNamer, StatusReceiver, StatusRequest, StatusSnapshot, complete_status};

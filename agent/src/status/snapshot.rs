@@ -10,8 +10,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use weave_base::notes::ProblemKind;
 use weave_base::time::unix_time;
-use weave_dns::NameRegistry;
-use weave_proto::local::status::Status;
+use weave_proto::local::status::{AllocationStatus, Status};
 
 use super::problems::{Problem, ProblemTracker, Problems};
 
@@ -23,6 +22,12 @@ pub(crate) type StatusReceiver = watch::Receiver<StatusSnapshot>;
 /// A request for the complete status: the channel on which the event loop answers.
 pub(crate) type StatusRequest = oneshot::Sender<Arc<Status>>;
 
+/// Knows the containers that have the addresses of this node.
+pub(crate) trait AllocationNamer: std::fmt::Debug + Send + Sync {
+    /// Fills in the DNS names, the runtime's ID and the identity of each allocation.
+    fn describe(&self, allocations: &mut [AllocationStatus]);
+}
+
 /// A published status. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct StatusSnapshot {
@@ -32,7 +37,7 @@ pub(crate) struct StatusSnapshot {
     /// Where to ask for the complete status. `None` if this one is complete.
     requests: Option<mpsc::Sender<StatusRequest>>,
     /// The names of containers. They change outside the event loop, so [`complete_status`] adds them.
-    names: Option<NameRegistry>,
+    names: Option<Arc<dyn AllocationNamer>>,
 }
 
 impl StatusSnapshot {
@@ -56,7 +61,7 @@ impl StatusSnapshot {
         Self::waiting(status, problem)
     }
 
-    pub(crate) fn with_names(self, names: Option<NameRegistry>) -> Self {
+    pub(crate) fn with_names(self, names: Option<Arc<dyn AllocationNamer>>) -> Self {
         Self { names, ..self }
     }
 

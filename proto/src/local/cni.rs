@@ -189,7 +189,7 @@ pub struct Describe {
     pub description: ContainerDescription,
 }
 
-/// The name and the labels by which network policies know a container without Kubernetes.
+/// The name and the labels that a runtime has reported. The identity of the container follows from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerDescription {
     /// `None` if the container has only an ID.

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::identity::ContainerIdentity;
 use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
 use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
 pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
@@ -611,6 +612,9 @@ pub struct AllocationStatus {
     /// The DNS names of the address, without the domain. Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
+    /// The namespace, workload and name of the container or pod. Missing while they are not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<ContainerIdentity>,
 }
 
 /// A peer that was removed for good.

@@ -24,12 +24,12 @@ pub const MAX_LABEL_BYTES: usize = 2048;
 /// The longest key of a label in bytes, as in Kubernetes.
 const MAX_KEY_LEN: usize = 317;
 /// The longest value of a label, and the longest namespace, in bytes, as in Kubernetes.
-const MAX_VALUE_LEN: usize = 63;
+pub const MAX_VALUE_LEN: usize = 63;
 
 /// The labels of a container, by their keys.
 pub type ContainerLabels = BTreeMap<String, String>;
 
-/// The listing of a peer. It is empty unless the peer has a folder of policies or a TCP port.
+/// The listing of a peer. A node of Kubernetes lists only its TCP port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLabels {
     /// A hash of the policies that the peer enforces. `None` if it has no folder of policies.

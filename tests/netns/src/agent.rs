@@ -162,6 +162,8 @@ impl AgentProcess {
             // The agent also reads environment variables.
             .env_clear()
             .env("PATH", SYSTEM_PATH)
+            // An agent of the lab must not ask the podman of this machine.
+            .env("WEAVE_PODMAN_API", node.log_file.with_file_name("podman.sock"))
             .stdin(Stdio::null())
             .stdout(log.try_clone().context("duplicating the log's file")?)
             .stderr(log);

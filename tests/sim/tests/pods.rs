@@ -102,8 +102,8 @@ fn labels(addresses: &[Ipv4Addr]) -> NodeLabels {
 }
 
 fn labelled_addresses(world: &World, at: NodeIndex) -> Vec<Ipv4Addr> {
-    let containers = world.router(at).into_iter().flat_map(|router| router.remote_containers());
-    containers.map(|(_, container)| container.address).collect()
+    let table = world.router(at).map(|router| router.remote_identities()).unwrap_or_default();
+    table.remote().map(|(_, container)| container.address).collect()
 }
 
 fn start(world: &mut World) {

@@ -34,12 +34,15 @@ const END_BYTES: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum End {
-    /// Pods of Kubernetes.
+    /// Pods of Kubernetes, or containers of a node with a folder of policies.
     Workload(Workload),
-    /// A container outside Kubernetes.
+    /// Any other container.
     Container {
         /// Its name, or else its DNS names with commas between them, or else the beginning of its ID.
         name: String,
+        /// `None` if its identity was not known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        workload: Option<Box<Workload>>,
     },
     /// A node, or a pod in its network.
     Node {
@@ -147,6 +150,10 @@ impl Workload {
         Self { namespace: namespace.clone(), name: name.clone(), kind: kind.clone(), ..Self::default() }
     }
 
+    fn text_bytes(&self) -> usize {
+        self.namespace.len() + self.name.len() + self.kind.len() + self.detail_bytes()
+    }
+
     fn detail_bytes(&self) -> usize {
         let labels = self.labels.iter().map(|(key, value)| key.len() + value.len() + "=,".len());
         labels.chain(self.ports.iter().map(|port| size_of::<NamedPort>() + port.name.len())).sum()
@@ -154,9 +161,18 @@ impl Workload {
 }
 
 impl End {
-    /// Returns the namespace of a workload.
+    /// Returns the workload of a pod or container.
+    pub fn workload(&self) -> Option<&Workload> {
+        match self {
+            Self::Workload(workload) => Some(workload),
+            Self::Container { workload, .. } => workload.as_deref(),
+            Self::Node { .. } | Self::Outside { .. } | Self::Unnamed { .. } | Self::Many => None,
+        }
+    }
+
+    /// Returns the namespace of a pod or container.
     pub fn namespace(&self) -> Option<&str> {
-        if let Self::Workload(workload) = self { Some(&workload.namespace) } else { None }
+        Some(&self.workload()?.namespace)
     }
 
     /// Returns the end without what only policies need. A workload is then one end, whatever labels its pods have.
@@ -164,15 +180,22 @@ impl End {
         match self {
             Self::Workload(workload) => Self::Workload(workload.without_details()),
             Self::Node { name, .. } => Self::Node { name: name.clone(), address: None },
-            Self::Container { .. } | Self::Outside { .. } | Self::Unnamed { .. } | Self::Many => self.clone(),
+            Self::Container { name, workload } => {
+                let workload = workload.as_ref().map(|it| Box::new(it.without_details()));
+                Self::Container { name: name.clone(), workload }
+            }
+            Self::Outside { .. } | Self::Unnamed { .. } | Self::Many => self.clone(),
         }
     }
 
     /// Returns about how much memory the end takes.
     pub(crate) fn bytes(&self) -> usize {
         let texts = match self {
-            Self::Workload(it) => it.namespace.len() + it.name.len() + it.kind.len() + it.detail_bytes(),
-            Self::Container { name } | Self::Node { name, .. } => name.len(),
+            Self::Workload(it) => it.text_bytes(),
+            Self::Container { name, workload: Some(it) } => {
+                name.len() + size_of::<Workload>() + it.text_bytes()
+            }
+            Self::Container { name, workload: None } | Self::Node { name, .. } => name.len(),
             Self::Outside { domain, gateway, .. } => domain.iter().chain(gateway).map(String::len).sum(),
             Self::Unnamed { .. } | Self::Many => 0,
         };
@@ -184,7 +207,8 @@ impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Workload(Workload { namespace, name, .. }) => write!(f, "{namespace}/{name}"),
-            Self::Container { name } => f.write_str(name),
+            Self::Container { workload: Some(it), .. } => write!(f, "{}/{}", it.namespace, it.name),
+            Self::Container { name, workload: None } => f.write_str(name),
             Self::Node { name, .. } => write!(f, "node {name}"),
             Self::Outside { address, gateway: Some(node), .. } => write!(f, "{address} via {node}"),
             Self::Outside { address, domain: Some(domain), .. } => write!(f, "{domain} ({address})"),

@@ -25,11 +25,14 @@ pub(crate) fn selects(filter: &FlowFilter, key: &FlowKey) -> bool {
 
 /// Returns whether `text` is a name or the address of the end, or a network with its address.
 pub fn is_called(end: &End, text: &str) -> bool {
+    let names_workload = end.workload().is_some_and(|Workload { namespace, name, .. }| {
+        text == name || text.split_once('/') == Some((namespace, name))
+    });
     match end {
-        End::Workload(Workload { namespace, name, .. }) => {
-            text == name || text.split_once('/') == Some((namespace, name))
+        End::Workload(_) => names_workload,
+        End::Container { name, .. } => {
+            names_workload || text == name || name.split([',', '/']).any(|part| part == text)
         }
-        End::Container { name } => text == name || name.split([',', '/']).any(|part| part == text),
         End::Node { name, address } => {
             text.trim_start_matches("node ") == name || address.is_some_and(|address| covers(text, address))
         }

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::text::abridged;
 
-use crate::end::EndPool;
+use crate::end::{End, EndPool};
 use crate::flow::{Flow, FlowKey};
 use crate::table::FlowTable;
 
@@ -81,6 +82,26 @@ impl fmt::Display for Gap {
 }
 
 impl FlowReport {
+    /// Replaces each container by its workload, and sums the flows that are equal then.
+    #[must_use]
+    pub fn by_workload(self) -> Self {
+        let (mut ends, mut merged) = (EndPool::default(), BTreeMap::<FlowKey, Flow>::new());
+        for mut flow in self.flows {
+            for end in [&mut flow.key.source, &mut flow.key.destination] {
+                if let End::Container { workload: Some(workload), .. } = &**end {
+                    *end = ends.share(&Arc::new(End::Workload(workload.as_ref().clone())));
+                }
+            }
+            if let Some(other) = merged.remove(&flow.key) {
+                flow.connections = flow.connections.saturating_add(other.connections);
+                (flow.first, flow.last) = (flow.first.min(other.first), flow.last.max(other.last));
+                flow.nodes = flow.nodes.union(&other.nodes).take(MAX_NAMED_NODES).cloned().collect();
+            }
+            merged.insert(flow.key.clone(), flow);
+        }
+        Self { flows: merged.into_values().collect(), ..self }
+    }
+
     /// Returns a sentence for each reason why the report is incomplete. Nodes with the same reason share one.
     pub fn warnings(&self) -> Vec<String> {
         let mut groups = BTreeMap::<_, Vec<&str>>::new();

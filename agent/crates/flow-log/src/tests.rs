@@ -202,7 +202,7 @@ fn full_log_keeps_all_connections_and_the_flows_of_other_namespaces() {
 #[test]
 fn filters_select_by_name_network_port_and_verdict() {
     let (web, db, mut log) = (workload("shop", "web"), workload("bank", "db"), FlowLog::new(START));
-    let cache = Arc::new(End::Container { name: "cache,redis".to_owned() });
+    let cache = Arc::new(End::Container { name: "cache,redis".to_owned(), workload: None });
     add(
         &mut log,
         &FlowKey { denied_by: Some("NetworkPolicy bank/deny".to_owned()), ..tcp(&web, &db, 5432) },
@@ -358,4 +358,18 @@ fn outside_clients_of_one_server_displace_no_other_open_connection() {
     let sums: BTreeMap<_, _> = open.into_sightings().map(|it| (it.key, it.observation.connections)).collect();
     let remainder = SightingKey { source: None, protocol: Protocol::Any, port: 0, ..key(0, 1) };
     assert_eq!((sums[&key(1, 2)], sums[&remainder]), (1, 10_000 - 256));
+}
+
+#[test]
+fn replicas_of_a_service_are_summed_by_workload() {
+    let workload = Workload { namespace: "shop".to_owned(), name: "web".to_owned(), ..Workload::default() };
+    let flow = |name: &str, time| {
+        let source = End::Container { name: name.to_owned(), workload: Some(Box::new(workload.clone())) };
+        let key = FlowKey::between(Arc::new(source), Arc::new(End::Many), false);
+        Flow { key, connections: 2, first: time, last: time, nodes: [name.to_owned()].into() }
+    };
+    let report = FlowReport { flows: vec![flow("web-1", 5), flow("web-2", 9)], ..FlowReport::default() };
+    let [sum] = <[_; 1]>::try_from(report.by_workload().flows).unwrap();
+    assert_eq!(*sum.key.source, End::Workload(workload));
+    assert_eq!((sum.connections, sum.first, sum.last, sum.nodes.len()), (4, 5, 9, 2));
 }

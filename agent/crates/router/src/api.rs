@@ -108,7 +108,7 @@ pub enum Output {
     PodAddresses(Vec<PodAddress>),
     /// Replace a peer's names and groups in the [`Directory`](weave_proto::peer::directory::Directory). `None` removes them.
     Listed(PeerName, Option<ListedPeer>),
-    /// The result of [`Router::remote_containers`](crate::Router::remote_containers) may have changed.
+    /// The result of [`Router::remote_identities`](crate::Router::remote_identities) may have changed.
     LabelsChanged,
     /// Work on a query of another agent, and pass the result to [`Router::answer`](crate::Router::answer). The text is a
     /// [`Query`](weave_proto::peer::Query) in JSON.

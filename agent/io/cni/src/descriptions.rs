@@ -1,4 +1,4 @@
-//! Stores the *description* of each container: its name and its labels, which network policies need without Kubernetes.
+//! Stores the *description* of each container: its name and its labels, from which its identity follows without Kubernetes.
 //!
 //! A CNI runtime and `weave attach` pass the description with the ADD. Docker and podman do not, so the agent asks them when the
 //! container has started. A description is in the attachment's file, and ends with it.
@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
-use weave_proto::peer::labels::NAMESPACE_LABEL;
 
 use super::attachments::{Attachment, FileError};
 use super::endpoints::is_endpoint;
@@ -22,26 +21,31 @@ pub struct AttachedContainer {
     pub key: AttachmentKey,
     /// Its port on the bridge.
     pub port: PodPort,
-    /// `None` until Docker or podman has reported it.
+    /// `None` until Docker or podman has reported it, and for a pod without labels.
     pub description: Option<ContainerDescription>,
 }
 
-impl AttachedContainer {
-    fn new(key: AttachmentKey, port: PodPort, stored: Option<ContainerDescription>) -> Self {
-        if is_endpoint(&key) || is_of_podman(&key, port.pod.as_deref()) {
-            return Self { key, port, description: stored };
-        }
-        let mut description = stored.unwrap_or_default();
-        if let Some((namespace, name)) = port.pod.as_deref().and_then(|pod| pod.split_once('/')) {
-            description.name = Some(name.to_owned());
-            description.labels.entry(NAMESPACE_LABEL.to_owned()).or_insert_with(|| namespace.to_owned());
-        }
-        Self { key, port, description: Some(description) }
-    }
+/// What has attached a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Runtime {
+    /// Docker, which must be asked for the description.
+    Docker,
+    /// podman, which must be asked, too.
+    Podman,
+    /// Another runtime or `weave attach`, which pass the description with the ADD.
+    Other,
+}
 
-    /// Returns whether podman must be asked for the description.
-    pub fn awaits_podman(&self) -> bool {
-        self.description.is_none() && !is_endpoint(&self.key)
+impl AttachedContainer {
+    /// Returns what has attached the container.
+    pub fn runtime(&self) -> Runtime {
+        if is_endpoint(&self.key) {
+            Runtime::Docker
+        } else if is_of_podman(&self.key, self.port.pod.as_deref()) {
+            Runtime::Podman
+        } else {
+            Runtime::Other
+        }
     }
 }
 
@@ -71,8 +75,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             descriptions.extend(description.map(|description| (key, description)));
         }
         let container = |(key, port)| {
-            let stored = descriptions.remove(&key);
-            AttachedContainer::new(key, port, stored)
+            let description = descriptions.remove(&key);
+            AttachedContainer { key, port, description }
         };
         Ok(ports.into_iter().map(container).collect())
     }
@@ -104,9 +108,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 return Some(description);
             }
         }
-        // A file delays the ADD, so a name alone is stored only if policies use it. Labels are always stored, because the
-        // operator may switch policies on later.
-        let needs_name = self.ports.has_policy_dir() && !is_of_podman(&add.key, add.pod.as_deref());
+        // A file delays the ADD. The name of a pod needs none, because it is stored with the address.
+        let needs_name = self.names.is_some() && add.pod.is_none() && !is_of_podman(&add.key, None);
         let description =
             ContainerDescription { name: add.names.first().cloned(), labels: add.labels.clone() };
         (needs_name || !add.labels.is_empty()).then_some(description)

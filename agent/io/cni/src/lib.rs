@@ -133,12 +133,7 @@ pub trait PortManager: Send + Sync + 'static {
     /// Returns an error that says what is missing, if the port's state is incomplete.
     fn check(&self, port: PodPort) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Returns whether the agent enforces the network policies of a folder, which need [`Cni::containers`].
-    fn has_policy_dir(&self) -> bool {
-        false
-    }
-
-    /// Returns when these policies use the present result of [`Cni::containers`].
+    /// Returns when the identities of containers and the network policies use the present result of [`Cni::containers`].
     fn update_containers(&self) -> impl Future<Output = Result<(), String>> + Send {
         std::future::ready(Ok(()))
     }

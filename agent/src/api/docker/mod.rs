@@ -3,19 +3,17 @@
 //! ```text
 //!   docker network create ── RequestPool, CreateNetwork ──> checks only: all networks share the range of the agents
 //!   docker run ───────────── RequestAddress, CreateEndpoint, Join ──> weave_cni_server::endpoints
-//!                       <─── which container has this endpoint? ───── names
+//!                       <─── which container has this endpoint? ───── crate::identity::docker
 //! ```
 //! The calls are those of libnetwork's `remote.md` and `ipam.md`. The drivers have local scope, so they need no swarm.
 //!
 //! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a *sandbox*.
 //! A *pool* is the subnet from which a network gets its addresses.
 
-mod names;
-
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -25,10 +23,9 @@ use http::{StatusCode, Uri, header};
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
-use weave_base::notes::Notes;
 use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
 use weave_proto::Cidr;
-use weave_proto::local::cni::{CniError, ContainerDescription, mac_from_text};
+use weave_proto::local::cni::{CniError, mac_from_text};
 use weave_proto::ports::DNS_ADDRESS;
 
 use crate::config::advice::{IPV6_PREFIX, MULTICAST};
@@ -50,30 +47,24 @@ const CONNECTED: u8 = 1;
 pub(crate) struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
     /// Notified when a container has joined, so that its names are looked up.
-    joined: Notify,
+    joined: Arc<Notify>,
     /// The network namespace of each endpoint that has joined since the agent started.
     sandboxes: Mutex<BTreeMap<String, String>>,
 }
 
 impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
-    /// Opens the socket, for root only. Returns a task that serves it. `engine` is the socket of Docker's API.
+    /// Opens the socket, for root only. Returns a task that serves it.
     pub(crate) fn bind(
         cni: Arc<Cni<A, P>>,
         run_dir: &Path,
-        engine: Option<PathBuf>,
-        notes: Notes,
+        joined: Arc<Notify>,
     ) -> io::Result<impl Future<Output = ()> + use<A, P>> {
         let listener = weave_files::listen(&run_dir.join(SOCKET))?;
         listener.set_nonblocking(true)?;
         let listener = UnixListener::from_std(listener)?;
-        let plugin = Arc::new(Self { cni, joined: Notify::new(), sandboxes: Mutex::default() });
-        let routes = axum::Router::new().fallback(Self::respond).with_state(Arc::clone(&plugin));
-        Ok(async move {
-            tokio::select! {
-                _ = axum::serve(listener, routes).into_future() => {}
-                () = names::watch(&plugin.cni, &plugin.joined, engine.as_deref(), &notes) => {}
-            }
-        })
+        let plugin = Arc::new(Self { cni, joined, sandboxes: Mutex::default() });
+        let routes = axum::Router::new().fallback(Self::respond).with_state(plugin);
+        Ok(async move { drop(axum::serve(listener, routes).await) })
     }
 
     async fn respond(
@@ -198,15 +189,6 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             _ => return Ok(None),
         }
         Ok(Some(json!({})))
-    }
-}
-
-/// Returns the name and the labels of a container that Docker's API describes. podman has the same API.
-pub(crate) fn description(container: &Value) -> ContainerDescription {
-    let labels = container["Config"]["Labels"].as_object().into_iter().flatten();
-    ContainerDescription {
-        name: container["Name"].as_str().map(|name| name.trim_start_matches('/').to_owned()),
-        labels: labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect(),
     }
 }
 

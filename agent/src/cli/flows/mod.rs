@@ -130,6 +130,7 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
             writeln!(terminal.out, "{}", text::json_line(flow)?)?;
         }
     } else if report.answered > 0 && (unknown_names.is_empty() || !report.flows.is_empty()) {
+        report = report.by_workload();
         write!(terminal.out, "{}", text::table(&report, unix_time()))?;
     }
     terminal.out.flush()?;

@@ -70,7 +70,7 @@ impl Observations {
     ) -> CommandResult<Self> {
         let filter =
             FlowFilter { namespace: namespace.map(str::to_owned), details: true, ..FlowFilter::default() };
-        let report = gather(agent, &filter, None, terminal)?;
+        let report = gather(agent, &filter, None, terminal)?.by_workload();
         if report.answered == 0 {
             return Err(CommandError::not_ready(report.warnings().join("\n")));
         }

@@ -6,6 +6,7 @@ use weave_base::notes::Topic;
 use weave_ipam::Allocation;
 
 use super::Wiring;
+use crate::config::Settings;
 use crate::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
 
 /// The name of the task that saves the log when the agent ends.
@@ -13,13 +14,24 @@ const FLOW_LOG: &str = "the flow log";
 
 impl Wiring {
     /// Starts the flow log if it is on. The task for network policies must have started, because it explains denied connections.
-    pub(super) fn spawn_flow_log(&mut self, is_on: bool, allocations: watch::Receiver<Vec<Allocation>>) {
-        if !is_on {
+    pub(super) fn spawn_flow_log(
+        &mut self,
+        settings: &Settings,
+        allocations: watch::Receiver<Vec<Allocation>>,
+    ) {
+        if !settings.node.flow_log {
             return self.remove_flow_log();
         }
         let data_dir = self.paths.data_dir.clone();
         let node_name = self.status.borrow().nickname.to_string();
-        let local = LocalEnds::new(node_name, allocations, self.dns_names.clone(), data_dir.clone());
+        let local = LocalEnds::new(
+            node_name,
+            allocations,
+            self.dns_names.clone(),
+            self.identities.clone(),
+            data_dir.clone(),
+        )
+        .with_merged_replicas(settings.policies.policy_dir.is_some());
         let namer =
             Namer::new(local.clone(), self.event_loop.clone(), self.status.clone(), self.policies.clone());
         let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());

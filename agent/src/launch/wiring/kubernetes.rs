@@ -101,7 +101,7 @@ impl Wiring {
             membership: self.membership.clone(),
             policy_changes: self.policy_changes.clone(),
             policies: self.policies.clone(),
-            own_pods: self.flow_log.own_pods(),
+            own_pods: self.flow_log.is_on().then(|| self.identities.own_pods().clone()),
         };
         self.spawn("the Kubernetes client", async move { Err(cluster.run(context).await.into()) });
     }

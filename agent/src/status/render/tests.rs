@@ -95,6 +95,7 @@ fn allocation(container: &str, address: &str, mac: Option<&str>, pod: Option<&st
         mac: mac.map(str::to_owned),
         pod: pod.map(str::to_owned),
         runtime_id: None,
+        identity: None,
         names: Vec::new(),
     }
 }

@@ -81,9 +81,9 @@ fn released_stores_open_with_identity_ring_and_pods() {
 
         // The allocator checks the signatures, and must compute the ring that the release reported.
         let mut before: IpamStatus = serde_json::from_value(report["ipam"].clone()).unwrap();
-        // The report has these two fields from the files next to the store.
+        // The report has these fields from the files next to the store.
         for allocation in &mut before.allocations {
-            (allocation.runtime_id, allocation.names) = Default::default();
+            (allocation.runtime_id, allocation.names, allocation.identity) = Default::default();
         }
         let now = Instant::now();
         let after = allocator(loaded, &before, now).status(now);

@@ -138,6 +138,7 @@ fn allocation_status(allocation: &Allocation) -> AllocationStatus {
         pod: port.and_then(|port| port.pod.clone()),
         // The agent adds them from its DNS names.
         runtime_id: None,
+        identity: None,
         names: Vec::new(),
     }
 }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weave_proto::PeerName;
+use weave_proto::identity::IdentityTable;
 use weave_proto::peer::directory::Listing;
-use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
+use weave_proto::peer::labels::NodeLabels;
 
 use super::Router;
 use super::directory::Mesh;
@@ -32,20 +33,16 @@ impl Router {
         others.map(|peer| Arc::clone(&peer.listing)).collect()
     }
 
-    /// Returns the containers of the other peers. Leaves out those whose address the peer does not own, because a member must
-    /// not give labels to the containers of another.
-    pub fn remote_containers(&self) -> Vec<(PeerName, LabelledContainer)> {
-        let mut containers = Vec::new();
+    /// Returns a table with the containers of the other peers.
+    pub fn remote_identities(&self) -> IdentityTable {
+        let mut table = IdentityTable::default();
         for listing in self.label_listings() {
-            let is_owned =
-                |it: &&LabelledContainer| self.ipam.owner_of(it.address.into()) == Some(listing.owner);
-            let owned = listing.entries.containers.iter().filter(is_owned);
-            containers.extend(owned.map(|container| (listing.owner, container.clone())));
+            table.add_listing(&listing, |address| self.ipam.owner_of(address) == Some(listing.owner));
         }
-        containers
+        table
     }
 
-    /// Returns the other peers that list their containers, each with those of its extra addresses that it owns.
+    /// Returns the other peers that have a folder of policies, each with those of its extra addresses that it owns.
     pub fn labelling_peers(&self) -> BTreeMap<PeerName, Vec<IpAddr>> {
         let listings = self.label_listings().into_iter().filter(|it| it.entries.policies.is_some());
         let peers = listings.map(|listing| {

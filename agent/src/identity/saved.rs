@@ -20,7 +20,7 @@ use crate::event_loop::EventLoopHandle;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Saves the listings whenever they have changed. Runs until the agent stops.
-pub(super) async fn keep_listings(
+pub(crate) async fn keep_listings(
     data_dir: &Path,
     event_loop: &EventLoopHandle,
     mut changes: watch::Receiver<()>,

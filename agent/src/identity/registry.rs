@@ -1,0 +1,82 @@
+//! Holds the present identities for all parts of the agent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use weave_cni_server::descriptions::Runtime;
+use weave_flow_log::End;
+use weave_proto::identity::{ContainerIdentity, IdentityTable};
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::local::status::AllocationStatus;
+
+use super::rules::LocalContainer;
+
+/// The workload of each pod that Kubernetes has put on this node, by `namespace/name`.
+pub(crate) type OwnPods = BTreeMap<String, Arc<End>>;
+
+/// The containers of this node. Empty in Kubernetes.
+pub(crate) type LocalContainers = BTreeMap<AttachmentKey, LocalContainer>;
+
+/// Access to the identities. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Identities {
+    is_in_kubernetes: bool,
+    pub(super) table: watch::Sender<IdentityTable>,
+    pub(super) local: watch::Sender<LocalContainers>,
+    /// The runtimes whose API has failed at the last attempt. Nothing waits for their containers.
+    pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
+    own_pods: watch::Sender<OwnPods>,
+}
+
+impl Identities {
+    pub(crate) fn new(is_in_kubernetes: bool) -> Self {
+        let mut table = IdentityTable::default();
+        table.is_starting = !is_in_kubernetes;
+        Self {
+            is_in_kubernetes,
+            table: watch::Sender::new(table),
+            local: watch::Sender::default(),
+            failing: watch::Sender::default(),
+            own_pods: watch::Sender::default(),
+        }
+    }
+
+    /// Returns a watch of all containers of the mesh.
+    pub(crate) fn table(&self) -> watch::Receiver<IdentityTable> {
+        self.table.subscribe()
+    }
+
+    /// Returns a watch of this node's containers. It is empty while [`IdentityTable::is_starting`] is true.
+    pub(crate) fn local(&self) -> watch::Receiver<LocalContainers> {
+        self.local.subscribe()
+    }
+
+    /// Returns where the client of Kubernetes reports this node's pods.
+    pub(crate) const fn own_pods(&self) -> &watch::Sender<OwnPods> {
+        &self.own_pods
+    }
+
+    pub(super) fn set_failing(&self, runtime: Runtime, is_failing: bool) {
+        self.failing
+            .send_if_modified(|all| if is_failing { all.insert(runtime) } else { all.remove(&runtime) });
+    }
+
+    /// Returns the container that has an allocation of this node.
+    pub(crate) fn container_of(&self, allocation: &AllocationStatus) -> Option<LocalContainer> {
+        let (container, interface) = (allocation.container.clone(), allocation.interface.clone());
+        self.local.borrow().get(&AttachmentKey { container, interface }).cloned()
+    }
+
+    /// Returns the identity of the container or pod that has an allocation of this node.
+    pub(crate) fn of(&self, allocation: &AllocationStatus) -> Option<ContainerIdentity> {
+        if !self.is_in_kubernetes {
+            return Some(ContainerIdentity::from(&self.container_of(allocation)?.identity.ok()?));
+        }
+        let pod = allocation.pod.as_ref()?;
+        let (namespace, name) = pod.split_once('/')?;
+        let pods = self.own_pods.borrow();
+        let workload = pods.get(pod).and_then(|end| end.workload()).map_or(name, |it| &it.name);
+        Some(ContainerIdentity { namespace: namespace.into(), workload: workload.into(), name: name.into() })
+    }
+}

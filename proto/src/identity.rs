@@ -1,0 +1,143 @@
+//! The *identities* of containers: their namespaces, workloads, names and labels.
+//!
+//! The agent of a container's node derives the identity from what the runtime knows, and lists it as a [`LabelledContainer`].
+//! An [`IdentityTable`] has those of the whole mesh.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ipv6::to_ipv4;
+use crate::peer::directory::Listing;
+use crate::peer::labels::{LabelledContainer, NodeLabels};
+use crate::{Ipv6Range, PeerName};
+
+/// The namespace of a container that names none.
+pub const DEFAULT_NAMESPACE: &str = "default";
+/// The label with a container's service of Compose.
+pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+/// The label with a container's job of Nomad. Nomad's driver for Docker has the same key.
+pub const NOMAD_JOB: &str = "com.hashicorp.nomad.job_id";
+/// The label with a container's task group of Nomad.
+pub const NOMAD_GROUP: &str = "com.hashicorp.nomad.task_group_name";
+/// The label with a container's namespace of Nomad.
+pub const NOMAD_NAMESPACE: &str = "com.hashicorp.nomad.namespace";
+
+/// The names by which DNS, network policies, the flow log and the commands know a container or a pod.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ContainerIdentity {
+    /// The namespace of Kubernetes or Nomad, the project of Compose, the label `works.weave.namespace`, or `default`.
+    pub namespace: String,
+    /// The name that all replicas share, such as that of a Deployment or of a service of Compose. Otherwise equal to `name`.
+    pub workload: String,
+    /// The name of this container or pod, or else the beginning of its ID.
+    pub name: String,
+}
+
+impl LabelledContainer {
+    /// Returns the name and the kind of the container's workload.
+    pub fn workload(&self) -> (String, &'static str) {
+        if let Some(service) = self.labels.get(COMPOSE_SERVICE) {
+            return (service.clone(), "Compose");
+        }
+        match (self.labels.get(NOMAD_JOB), self.labels.get(NOMAD_GROUP)) {
+            (Some(job), Some(group)) => (nomad_workload(job, group), "Nomad"),
+            _ => (self.name.clone(), "Container"),
+        }
+    }
+}
+
+impl From<&LabelledContainer> for ContainerIdentity {
+    fn from(container: &LabelledContainer) -> Self {
+        let (workload, _kind) = container.workload();
+        Self { namespace: container.namespace.clone(), workload, name: container.name.clone() }
+    }
+}
+
+/// Returns `JOB-GROUP`, or `JOB` if both are equal, as a label of DNS.
+pub fn nomad_workload(job: &str, group: &str) -> String {
+    /// A label of DNS has 63 characters. The name of an allocation appends nine.
+    const MAX_LEN: usize = 54;
+    let text = if job == group { job.to_owned() } else { format!("{job}-{group}") };
+    let for_dns = |it: char| if it.is_ascii_alphanumeric() { it.to_ascii_lowercase() } else { '-' };
+    text.chars().take(MAX_LEN).map(for_dns).collect()
+}
+
+/// What is known about the container at an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Identified<'a> {
+    /// The container has this identity.
+    Known(&'a LabelledContainer),
+    /// The identity is expected in a moment: the agent is starting, or is asking the runtime of a container of this node.
+    Pending,
+    /// No container has the address, its runtime does not answer, or its node does not list it.
+    Unknown,
+}
+
+/// A container of another node. It refers to that node's listing, so that the labels are in memory only once.
+#[derive(Debug, Clone, Eq)]
+struct ListedContainer {
+    listing: Arc<Listing<NodeLabels>>,
+    index: usize,
+}
+
+impl PartialEq for ListedContainer {
+    fn eq(&self, other: &Self) -> bool {
+        (self.listing.owner, self.get()) == (other.listing.owner, other.get())
+    }
+}
+
+impl ListedContainer {
+    fn get(&self) -> Option<&LabelledContainer> {
+        self.listing.entries.containers.get(self.index)
+    }
+}
+
+/// The identities of all containers of the mesh, by address. The default knows none, and expects none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct IdentityTable {
+    /// True until the agent has read its containers for the first time.
+    pub is_starting: bool,
+    /// The IPv6 addresses of containers, if they have any.
+    pub ipv6: Option<Ipv6Range>,
+    /// The containers of this node by their IPv4 addresses. `None` while the identity is pending.
+    pub local: BTreeMap<IpAddr, Option<LabelledContainer>>,
+    remote: BTreeMap<IpAddr, ListedContainer>,
+}
+
+impl IdentityTable {
+    /// Returns what is known about an address of either family.
+    pub fn of(&self, address: IpAddr) -> Identified<'_> {
+        let address = to_ipv4(self.ipv6, address);
+        match (self.local.get(&address), self.remote.get(&address).and_then(ListedContainer::get)) {
+            (Some(Some(container)), _) | (None, Some(container)) => Identified::Known(container),
+            (Some(None), _) => Identified::Pending,
+            (None, None) if self.is_starting => Identified::Pending,
+            (None, None) => Identified::Unknown,
+        }
+    }
+
+    /// Returns the namespace of the container at an address, if it is known.
+    pub fn namespace_of(&self, address: IpAddr) -> Option<&str> {
+        if let Identified::Known(container) = self.of(address) { Some(&container.namespace) } else { None }
+    }
+
+    /// Adds the containers of another peer's listing whose addresses that peer owns. A member must not give an identity to
+    /// the containers of another.
+    pub fn add_listing(&mut self, listing: &Arc<Listing<NodeLabels>>, is_owned: impl Fn(IpAddr) -> bool) {
+        for (index, container) in listing.entries.containers.iter().enumerate() {
+            let address = container.address.into();
+            if is_owned(address) {
+                self.remote.insert(address, ListedContainer { listing: Arc::clone(listing), index });
+            }
+        }
+    }
+
+    /// Returns the containers of the other nodes, each with its peer.
+    pub fn remote(&self) -> impl Iterator<Item = (PeerName, &LabelledContainer)> {
+        self.remote.values().filter_map(|listed| Some((listed.listing.owner, listed.get()?)))
+    }
+}
