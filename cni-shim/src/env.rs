@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use weave_proto::identity::{NOMAD_GROUP, NOMAD_JOB, NOMAD_NAMESPACE, nomad_workload};
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
-use weave_proto::peer::labels::{ContainerLabels, parse_label};
+use weave_proto::peer::labels::{ContainerLabels, MAX_VALUE_LEN, parse_label};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
@@ -105,7 +106,32 @@ impl Environment {
     /// Returns the container's DNS names. podman passes the name of a container as that of a pod.
     pub(crate) fn names(&self) -> Vec<String> {
         let names = self.arg(DNS_NAMES).or_else(|| self.arg("K8S_POD_NAME"));
-        names.into_iter().flat_map(|names| names.split(',')).map(str::to_owned).collect()
+        let names = names.into_iter().flat_map(|names| names.split(',')).map(str::to_owned);
+        names.chain(self.nomad_names().into_iter().flatten()).collect()
+    }
+
+    /// Returns the names of an allocation of Nomad: its own, and that of all allocations of its group.
+    fn nomad_names(&self) -> Option<[String; 2]> {
+        let (job, group) = self.nomad_job_and_group()?;
+        let workload = nomad_workload(job, group);
+        // Nomad shows the first eight characters of an allocation's ID.
+        Some([format!("{workload}-{:.8}", self.key.container), workload])
+    }
+
+    /// Returns the job and the group of an allocation of Nomad, shortened to the length of a label.
+    fn nomad_job_and_group(&self) -> Option<(&str, &str)> {
+        let (mut job, group) = (self.arg("NOMAD_JOB_ID")?, self.arg("NOMAD_GROUP_NAME")?);
+        // Each run of a periodic or parameterized job has its own ID, which begins with that of the job.
+        for suffix in ["/periodic-", "/dispatch-"] {
+            job = job.split_once(suffix).map_or(job, |(parent, _)| parent);
+        }
+        Some([job, group].map(|text| text.split_at(text.floor_char_boundary(MAX_VALUE_LEN)).0).into())
+    }
+
+    fn nomad_labels(&self) -> impl Iterator<Item = (String, String)> {
+        let (job, group) = self.nomad_job_and_group().unzip();
+        let labels = [(NOMAD_NAMESPACE, self.arg("NOMAD_NAMESPACE")), (NOMAD_JOB, job), (NOMAD_GROUP, group)];
+        labels.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned())))
     }
 
     /// Returns the container's labels, or an error if one is invalid.
@@ -116,7 +142,8 @@ impl Environment {
                     .with_details(remedy)
             })
         };
-        self.arg(LABELS).into_iter().flat_map(|labels| labels.split(',')).map(parse).collect()
+        let own = self.arg(LABELS).into_iter().flat_map(|labels| labels.split(',')).map(parse);
+        own.chain(self.nomad_labels().map(Ok)).collect()
     }
 }
 

@@ -178,11 +178,8 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
         let message = set_device(name, Some(setting), LinkFlags::empty());
         changes.push(ChangeRequest::modify(format!("disable IPv6 addresses on {name} of the pod"), message));
     }
-    // A container runtime does this for its own namespaces, but `ip netns` does not.
-    if is_attached_interface(name) {
-        let loopback_up = set_device("lo", None, LinkFlags::Up);
-        changes.push(ChangeRequest::modify("set lo of the pod up", loopback_up));
-    }
+    // Most container runtimes do this themselves, but Nomad and `ip netns` do not.
+    changes.push(ChangeRequest::modify("set lo of the pod up", set_device("lo", None, LinkFlags::Up)));
     let up = set_device(name, None, LinkFlags::Up);
     changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
     changes.extend(plan.broadcast.map(|address| routes::broadcast(index, address)));
