@@ -100,6 +100,13 @@ impl Podman {
         self.run(&arguments)
     }
 
+    /// Creates a pod on a network. It starts with its first container.
+    pub fn create_pod(&self, name: &str, network: &str) -> Result<()> {
+        let group = format!("--cgroup-parent={}", self.userland.cgroup());
+        self.run(&["pod", "create", "--name", name, "--network", network, "--infra-image", IMAGE, &group])
+            .map(drop)
+    }
+
     /// Returns the address of a container, as podman reports it.
     pub fn address(&self, name: &str) -> Result<Ipv4Addr> {
         let format = format!("{{{{ (index .NetworkSettings.Networks {NETWORK:?}).IPAddress }}}}");

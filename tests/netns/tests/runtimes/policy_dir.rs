@@ -1,5 +1,7 @@
 //! Network policies without Kubernetes (`--policy-dir`).
 
+mod identities;
+
 use std::fs;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -249,7 +251,9 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
         let (docker_a, docker_b) = (Docker::start(lab, &a)?, Docker::start(lab, &b)?);
         let web = compose_up(&a, &docker_a, "shop", "web", "")?;
         let db = compose_up(&b, &docker_b, "shop", "db", "")?;
+        identities::check_docker_without_compose(&a, &docker_a)?;
         let blog = compose_up(&a, &docker_a, "blog", "web", "ports: ['8080:80']")?;
+        identities::check_first_packets(&docker_a, blog.address.ip())?;
         let _open = compose_up(&a, &docker_a, "open", "job", &format!("ports: ['8081:80'], {IN_SANDBOX}"))?;
         let job = compose_up(&b, &docker_b, "build", "job", &format!("dns: [{OUTSIDE}], {IN_SANDBOX}"))?;
         let known = check_confined(&job.ns, 10)?;
@@ -450,6 +454,7 @@ fn container_of_podman_is_isolated_until_its_labels_are_known() {
         wait_allowed(client.ns(), address)?;
         ensure_denied(stranger.ns(), address)?;
         host.weave(&["policy", "why", "lab/client", "shop/db", "80"])?;
-        wait_warning(&host, "podman.socket", false)
+        wait_warning(&host, "podman.socket", false)?;
+        identities::check_pods_of_podman(&host, &podman)
     });
 }
