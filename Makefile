@@ -72,6 +72,7 @@ downloads: tools
 	tests/netns/fetch-nft.sh
 	tests/netns/fetch-firewalls.sh
 	tests/netns/fetch-runtimes.sh
+	tests/netns/fetch-images.sh
 	tests/netns/fetch-prometheus.sh
 	tests/netns/fetch-system.sh
 

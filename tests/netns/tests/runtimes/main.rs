@@ -2,6 +2,7 @@
 
 mod attach;
 mod attachment;
+mod compose_example;
 mod containerd;
 mod cri;
 mod dns;

@@ -1,0 +1,209 @@
+//! Follows the page of deploy/examples/compose with its unchanged files, and restarts everything while visitors come.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+use std::{fs, thread};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use weave_netns::settings::Settings;
+use weave_netns::tutorial::is_same_output;
+use weave_netns::{AgentOptions, Docker, Host, Lab, eventually, run_in_lab};
+
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/examples/compose");
+const TIMEOUT: Duration = Duration::from_secs(60);
+const VISIT_TIMEOUT: Duration = Duration::from_secs(5);
+const VISIT_INTERVAL: Duration = Duration::from_millis(20);
+/// With ten faults and two projects, this makes 1,000 connections that reach a database.
+const VISITS_PER_FAULT: usize = 50;
+
+struct Node {
+    host: Arc<Host>,
+    docker: Docker,
+}
+
+impl Node {
+    fn start(lab: &Lab, host: &Arc<Host>, peer: &Host) -> Result<Self> {
+        let policies = host.folder().join("policies");
+        fs::create_dir_all(&policies)?;
+        let options = AgentOptions::founder(2, &[peer])
+            .secret("Ndq0zJk1fR2uQmTg7xVwYb4cHs8eLpAo")
+            .flag(&format!("--policy-dir={}", policies.display()))
+            .flag(&Docker::agent_flag(host));
+        host.launch(&options)?;
+        let docker = Docker::start(lab, host)?;
+        host.setup_cni()?;
+        docker.run("mkdir -p /etc/weave")?;
+        docker.run(&format!("ln -sT {} /etc/weave/policies", policies.display()))?;
+        let images = Settings::read()?.cache.join("weave-images-trixie");
+        for image in ["nginx", "redis", "busybox"] {
+            let import = format!("docker import {}/{image}.tar {image}", images.display());
+            docker.run(&import).context("run tests/netns/fetch-images.sh")?;
+        }
+        Ok(Self { host: Arc::clone(host), docker })
+    }
+
+    /// Runs a command in the example's folder.
+    fn run(&self, line: &str) -> Result<String> {
+        match line.split_whitespace().collect::<Vec<_>>().as_slice() {
+            ["weave", arguments @ ..] => self.host.weave(arguments),
+            ["curl", ..] => self.host.ns()?.run(&format!("{line} --noproxy * --max-time 5")),
+            _ => self.docker.run(&format!("--chdir={EXAMPLE} {line}")),
+        }
+    }
+
+    fn compose(&self, project: &str, command: &str) -> Result<()> {
+        self.run(&format!("docker compose --project-name {project} {command}")).map(drop)
+    }
+
+    fn restart_agent(&self) -> Result<()> {
+        self.host.kill_agent()?;
+        self.host.relaunch()?;
+        self.host.wait_ready()
+    }
+}
+
+/// Runs the commands below a heading of the page, and waits for the output that it shows.
+fn follow(heading: &str, nodes: &[Node; 2]) -> Result<()> {
+    let page = fs::read_to_string(format!("{EXAMPLE}/README.md"))?;
+    let (_, section) = page.split_once(heading).context("the heading has changed")?;
+    let block = section.split("```").nth(1).context("the section has no commands")?;
+    for step in block.split("\nnode").skip(1) {
+        let (line, shown) = step.split_once('\n').unwrap_or((step, ""));
+        let (number, command) = line.split_once("# ").context("the prompt is missing")?;
+        let node = &nodes[number.parse::<usize>()? - 1];
+        if shown.is_empty() {
+            node.run(command)?;
+            continue;
+        }
+        eventually(TIMEOUT, command, || {
+            // `weave policy why` fails if the connection is denied.
+            let printed = match command.strip_prefix("weave ") {
+                Some(arguments) => node.host.try_weave(&Vec::from_iter(arguments.split(' ')))?.output(),
+                None => node.run(command)?,
+            };
+            ensure!(is_same_output(shown, &printed), "it prints {printed}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Asks the published port of the current network namespace, and returns the body of the answer.
+fn visit() -> Result<String> {
+    let mut stream = TcpStream::connect_timeout(&"127.0.0.1:8080".parse()?, VISIT_TIMEOUT)?;
+    stream.set_read_timeout(Some(VISIT_TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    Ok(answer.split_once("\r\n\r\n").context("the answer has no body")?.1.to_owned())
+}
+
+/// Visits one project again and again.
+#[derive(Default)]
+struct Visitor {
+    /// The visits that the project's own database has counted.
+    counted: AtomicUsize,
+    failed: AtomicUsize,
+    is_done: AtomicBool,
+}
+
+impl Visitor {
+    /// Returns an error if a service or the database of the other project answers.
+    fn run(&self, host: &Host, own: &str, other: &str) -> Result<()> {
+        host.ns()?.move_thread_in()?;
+        while !self.is_done.load(Ordering::Relaxed) {
+            let body = visit().unwrap_or_default();
+            ensure!(!body.contains(other), "a visitor of {own} has read: {body}");
+            let counter = if body.contains(&format!("{own}.rdb")) { &self.counted } else { &self.failed };
+            counter.fetch_add(1, Ordering::Relaxed);
+            thread::sleep(VISIT_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+/// Waits until each counter has grown by `more`.
+fn wait_visits(counters: &[&AtomicUsize], more: usize) -> Result<()> {
+    let goals: Vec<_> = counters.iter().map(|it| it.load(Ordering::Relaxed) + more).collect();
+    eventually(TIMEOUT, "the visitors go on", || {
+        let is_reached = counters.iter().zip(&goals).all(|(it, goal)| it.load(Ordering::Relaxed) >= *goal);
+        ensure!(is_reached, "{counters:?} of {goals:?} visits");
+        Ok(())
+    })
+}
+
+/// Restarts the containers of a project and the agents. `front` runs its `web` and `api`, and `back` its `db`.
+fn cause_faults(project: &str, front: &Node, back: &Node, visitors: [&Visitor; 2]) -> Result<()> {
+    let [own, other] = visitors;
+    let recover = |fault: &str| {
+        wait_visits(&[&own.counted, &other.counted], VISITS_PER_FAULT)
+            .with_context(|| format!("{project}: {fault}"))
+    };
+    back.compose(project, "restart db")?;
+    recover("db has restarted")?;
+    front.compose(project, "up --detach --no-deps --force-recreate api")?;
+    recover("api is new")?;
+    front.compose(project, "restart --no-deps web")?;
+    recover("web has restarted")?;
+    back.restart_agent()?;
+    recover("the agent of db has restarted")?;
+
+    // Now the only `db` of the mesh is that of the other project, and it runs next to `api`.
+    back.compose(project, "rm --stop --force db")?;
+    front.restart_agent()?;
+    wait_visits(&[&own.failed], 5)?;
+    back.compose(project, "up --detach db")?;
+    recover("db was gone while the agent of api restarted")
+}
+
+fn visit_during_faults([node1, node2]: &[Node; 2]) -> Result<()> {
+    let (shop, blog) = (Visitor::default(), Visitor::default());
+    thread::scope(|scope| {
+        let threads = [
+            (&shop, scope.spawn(|| shop.run(&node2.host, "shop", "blog"))),
+            (&blog, scope.spawn(|| blog.run(&node1.host, "blog", "shop"))),
+        ];
+        let faults = cause_faults("shop", node2, node1, [&shop, &blog])
+            .and_then(|()| cause_faults("blog", node1, node2, [&blog, &shop]));
+        threads.iter().for_each(|(visitor, _)| visitor.is_done.store(true, Ordering::Relaxed));
+        for (_, thread) in threads {
+            let Ok(visits) = thread.join() else { bail!("a visitor has panicked") };
+            visits?;
+        }
+        faults
+    })
+}
+
+#[test]
+fn two_copies_of_the_example_never_reach_each_other() {
+    run_in_lab(|lab| {
+        let (one, two) = (lab.host("node1")?, lab.host("node2")?);
+        let nodes = [Node::start(lab, &one, &two)?, Node::start(lab, &two, &one)?];
+        one.wait_ready()?;
+        two.wait_ready()?;
+        follow("## Start the shop", &nodes)?;
+        follow("## Start a second copy", &nodes)?;
+        // No policy is in force yet, so only the names keep the projects apart.
+        visit_during_faults(&nodes)?;
+
+        let intrusion = "exec -T api nc -w 1 db.shop 6379";
+        nodes[0].compose("blog", intrusion)?;
+        follow("## Close the shop's database", &nodes)?;
+        eventually(TIMEOUT, "the policies of both nodes are in force", || {
+            ensure!(nodes[0].compose("blog", intrusion).is_err(), "the blog reaches db.shop");
+            ensure!(
+                nodes[1].compose("shop", "exec -T api nc -w 1 db.blog 6379").is_err(),
+                "the shop reaches db.blog"
+            );
+            Ok(())
+        })?;
+        follow("## Start the shop", &nodes)?;
+        for node in &nodes {
+            eventually(TIMEOUT, "there are no problems", || node.run("weave status --strict"))?;
+        }
+        Ok(())
+    });
+}
