@@ -14,8 +14,8 @@ use super::policy::PolicyAction;
 use super::service_settings::{self, ServiceSettings};
 use super::terminal::JsonArgs;
 use super::{
-    attach, check, cni_files, dns, examine, expose, flows, help, migrate, peers, prime, ps, report, reset,
-    status, stop, trace, ui, values, weave_net,
+    attach, check, cni_files, dns, examine, expose, flows, help, migrate, nodes, peers, prime, ps, report,
+    reset, status, stop, trace, ui, values, weave_net,
 };
 use crate::config::values::{list_items, parse_switch};
 use crate::config::{DEFAULT_RUN_DIR, Settings};
@@ -57,6 +57,10 @@ pub(super) enum Action {
     /// Print the command that adds a node to the mesh
     #[command(long_about = peers::TOKEN, after_long_help = peers::TOKEN_EXAMPLES)]
     Token(peers::TokenArgs),
+
+    /// List the nodes, with their addresses, paths and versions
+    #[command(long_about = nodes::LONG_ABOUT)]
+    Nodes(JsonArgs),
 
     /// Show the state of the node and the mesh
     #[command(long_about = status::LONG_ABOUT, after_long_help = status::EXAMPLES)]

@@ -15,7 +15,7 @@ Usage: weave COMMAND [OPTIONS]. Most commands ask the agent of this host, and ne
 
 const GROUPS: [(&str, &[&str]); 5] = [
     ("This node", &["launch", "prime", "stop", "setup-cni", "reset", "version", "completion"]),
-    ("The mesh", &["token", "connect", "forget", "rmpeer", "migrate"]),
+    ("The mesh", &["nodes", "token", "connect", "forget", "rmpeer", "migrate"]),
     ("State and faults", &["status", "check", "doctor", "trace", "ui", "report"]),
     ("Containers and policies", &["ps", "attach", "detach", "expose", "hide", "flows", "policy"]),
     ("Names", &["dns-args", "dns-lookup", "dns-add", "dns-remove"]),

@@ -22,6 +22,7 @@ mod flows;
 mod help;
 mod migrate;
 mod netavark;
+mod nodes;
 mod peers;
 mod policy;
 mod prime;
@@ -183,6 +184,7 @@ fn perform(
             launch(*settings, given, backend)
         }
         Action::Status(args) => status::run(&agent, &args, terminal),
+        Action::Nodes(output) => nodes::run(&agent, &output, terminal),
         Action::Report(args) => report::run(&agent, &args, terminal),
         Action::Check(args) => check::check(&agent, &args, names, terminal),
         Action::Trace(args) => trace::run(&agent, &args, terminal),

@@ -17,13 +17,14 @@ use weave_base::notes::ProblemKind;
 use weave_base::time::unix_time;
 use weave_dataplane::driver::DataplaneStats;
 use weave_proto::local::status::{
-    EncryptionStatus, MethodStatus, NodeStatus, ReceivedTraffic, RouterStatus, Status,
+    AbsentPeer, EncryptionStatus, IpamStatus, MethodStatus, NodeStatus, ReceivedTraffic, RouterStatus, Status,
 };
 use weave_proto::peer::is_large_mesh;
 use weave_proto::{Names, PeerName};
 use weave_router::Router;
 use weave_topology::LinkLists;
 
+use crate::status::last_seen::LastSeen;
 use crate::status::problems::{Problem, ProblemTracker, Problems};
 use crate::status::traffic::TrafficTotal;
 use crate::status::{AllocationNamer, StatusReceiver, StatusRequest, StatusSnapshot, encryption};
@@ -90,6 +91,7 @@ pub(crate) struct StatusPublisher {
     last_update_took: Duration,
     stats: Option<DataplaneStats>,
     links: LinkLists,
+    last_seen: LastSeen,
     problems: ProblemTracker,
     vxlan_total: TrafficTotal,
     tunnel_total: TrafficTotal,
@@ -125,6 +127,7 @@ impl StatusPublisher {
             last_update_took: Duration::ZERO,
             stats: None,
             links: LinkLists::default(),
+            last_seen: LastSeen::default(),
             problems,
             vxlan_total: TrafficTotal::default(),
             tunnel_total: TrafficTotal::default(),
@@ -136,6 +139,11 @@ impl StatusPublisher {
     #[must_use]
     pub(crate) fn with_names(self, namer: Arc<dyn AllocationNamer>) -> Self {
         Self { namer: Some(namer), ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_last_seen(self, last_seen: LastSeen) -> Self {
+        Self { last_seen, ..self }
     }
 
     pub(super) const fn mark_changed(&mut self) {
@@ -226,6 +234,10 @@ impl StatusPublisher {
         self.is_brief = is_large_mesh(other_peers);
         let mut document =
             Status { router: self.router_status(router, now), ..self.without_mesh(router, now) };
+        if let Some(ipam) = &document.ipam {
+            self.last_seen.update(&ipam.shares, unix_time());
+            document.router.absent_peers = self.absent_peers(router, ipam);
+        }
         let snapshot = if self.is_brief {
             let raised = self.raised(router);
             let found = self.problems.update_brief(&mut document, raised, unix_time());
@@ -282,6 +294,7 @@ impl StatusPublisher {
             plaintext_peers: router.plaintext_peers(),
             targets: Vec::new(),
             peers: Vec::new(),
+            absent_peers: Vec::new(),
             terminations: router.terminations(),
             refused: router.refused(),
             connections,
@@ -314,6 +327,19 @@ impl StatusPublisher {
         raised
             .extend(router.warnings().into_iter().map(|text| Problem::new(ProblemKind::MeshConflict, text)));
         raised
+    }
+
+    fn absent_peers(&self, router: &Router, ipam: &IpamStatus) -> Vec<AbsentPeer> {
+        let describe = |name| {
+            let saved = router.topology().known_peer(name);
+            AbsentPeer {
+                name,
+                overlay: saved.and_then(|peer| peer.overlay),
+                underlay: saved.and_then(|peer| peer.underlay).map(|address| address.ip()),
+                last_seen: self.last_seen.of(name),
+            }
+        };
+        ipam.shares.iter().filter(|share| !share.reachable).map(|share| describe(share.peer)).collect()
     }
 
     fn add_sessions<'a>(&self, methods: impl Iterator<Item = (PeerName, &'a mut MethodStatus)>) {

@@ -61,6 +61,7 @@ use crate::identity::{ContainerUpdates, Identities};
 use crate::kube::Membership;
 use crate::policy_dir::Folder;
 use crate::status::StatusReceiver;
+use crate::status::last_seen::LastSeen;
 use crate::store::{Loaded, Presence, Store};
 
 /// The task that passes on the desired state of the node's network. At the end, it leaves the pods' packets to the kernel.
@@ -250,6 +251,7 @@ impl Wiring {
             new_pods: new_pod_queue,
         };
         let publisher = publisher.with_names(identity::namer(dns_names.clone(), identities.clone()));
+        let publisher = publisher.with_last_seen(LastSeen::open(&data_dir, &notes));
         let event_loop = EventLoop::new(router, inbox, effect_sender, announce, publisher);
 
         let agent = Agent::new(stop_requests, rejoin_requests);

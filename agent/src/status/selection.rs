@@ -103,6 +103,7 @@ pub(crate) fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
     selected.extend(status.router.peers.iter().find(is_traced).map(|peer| peer.name));
     let is_listed = |peer: &PeerName| *peer == status.name || selected.contains(peer);
     excerpt.router.peers.retain(|peer| is_listed(&peer.name));
+    excerpt.router.absent_peers.retain(|peer| is_listed(&peer.name));
     excerpt.omitted_peers = Some(status.router.peers.len() - excerpt.router.peers.len());
     excerpt.router.targets.retain(|target| target.problem.is_some());
     excerpt.node.vxlan_peers.retain(|peer, _| is_listed(peer));

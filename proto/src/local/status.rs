@@ -3,6 +3,7 @@
 //! The command line tool, the HTTP server and the metrics use no other source, so their values agree.
 //! Later versions only add fields, and readers ignore unknown ones.
 
+mod absent;
 mod counters;
 mod flow_log;
 mod method;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::identity::ContainerIdentity;
 use crate::peer::{SUPPORTED_VERSIONS, UniverseId, WireVersion};
 use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
+pub use absent::AbsentPeer;
 pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
 pub use flow_log::{FlowLogStatus, NamespaceConnections};
 pub use method::MethodName;
@@ -135,6 +137,9 @@ pub struct RouterStatus {
     pub connections: Vec<ConnectionStatus>,
     /// All known peers: this one first, the others by name.
     pub peers: Vec<PeerStatus>,
+    /// The unreachable peers that own addresses. `peers` lists them for a minute only. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent_peers: Vec<AbsentPeer>,
     /// Number of established connections that have ended since the start.
     pub terminations: u64,
     /// Number of rejected messages since the start, by reason.

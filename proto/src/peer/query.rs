@@ -94,6 +94,8 @@ pub enum Query {
     Log {},
     /// Requests the time of the node's clock, in seconds since 1970.
     Clock {},
+    /// Requests the version of the agent, as a text. An agent of 0.2.0 has it only in its status.
+    Version {},
     /// Requests a test of the paths from the answering peer to others ([`CheckReport`](super::check::CheckReport)).
     Check {
         /// All peers.
@@ -147,7 +149,7 @@ impl Query {
             Self::Flows(_) => 6 * 1024 * 1024,
             // The labels of a holder take up to 4 KiB.
             Self::Holders { .. } => 1024 * 1024,
-            Self::Clock {} => 1024,
+            Self::Clock {} | Self::Version {} => 1024,
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * 1024,
             // A workload can have all pods of a node, and each takes about 500 bytes.

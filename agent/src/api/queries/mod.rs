@@ -79,6 +79,7 @@ impl Responder {
             }
             Query::Log {} => to_json(&logging::recent_lines()),
             Query::Clock {} => to_json(&unix_time()),
+            Query::Version {} => to_json(&weave_base::VERSION),
             Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
             Query::Probe { send_to } => to_json(&self.checker.answer_probe(from, send_to).await?),
             Query::Find { container } => {

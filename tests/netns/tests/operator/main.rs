@@ -7,6 +7,7 @@ mod installation;
 mod joining;
 mod lost_node;
 mod mesh_settings;
+mod nodes;
 mod optimised_build;
 mod other_programs;
 mod platforms;

@@ -127,6 +127,17 @@ fn mixed_mesh_splits_donates_checks_and_removes() {
                 Ok(())
             })?;
         }
+        eventually(TIMEOUT, "the list of nodes has the versions of both", || {
+            let nodes: Vec<Value> = serde_json::from_str(&mesh.hosts[1].weave(&["nodes", "--json"])?)?;
+            for host in &mesh.hosts {
+                let version = host.status(&[])?["version"].take();
+                ensure!(
+                    nodes.iter().any(|it| it["name"] == host.name() && it["version"] == version),
+                    "{nodes:?}"
+                );
+            }
+            Ok(())
+        })?;
         // Each version requests a removal, which needs the votes of both.
         for (lost, requester) in [(3, 1), (2, 0)] {
             mesh.pods.pop();

@@ -48,6 +48,7 @@ files! {
     EXPECTED_OPTIONS: "expected-options.json", "the options of the last start";
     HIDDEN: "hidden", "the mark of a hidden node";
     OUTSIDE: "outside-cluster", "the mark of an outside machine";
+    LAST_SEEN: "last-seen.json", "the times at which peers were last seen", unsaved: Some(ProblemKind::UnsavedLastSeen);
     IPV6_RANGES: "ipv6-ranges", "the IPv6 ranges", unsaved: Some(ProblemKind::UnsavedIpv6Ranges);
     ENFORCED_POLICIES: "network-policies.json", "the network policies", unsaved: Some(ProblemKind::UnsavedEnforcedPolicies);
     FOLDER_POLICIES: "policy-dir.json", "the last good network policies", unsaved: Some(ProblemKind::UnsavedPolicies);

@@ -228,6 +228,8 @@ kinds! {
         UnreadFlowLog: Warning,
         /// The flow log cannot be saved.
         UnsavedFlowLog: Warning,
+        /// The times at which peers were last seen cannot be saved.
+        UnsavedLastSeen: Warning,
     }
     Some("WeaveNotInCluster") => {
         /// The agent has not joined its Kubernetes cluster yet.
