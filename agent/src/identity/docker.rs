@@ -20,8 +20,10 @@ use tokio::time::timeout;
 use weave_base::notes::{Notes, Topic};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_dns::ServiceRegistry;
 
 use super::api::{NetworkSharer, description};
+use super::compose;
 use super::registry::Identities;
 use crate::http_client::{self, API_TIMEOUT, BodyReader};
 
@@ -39,6 +41,7 @@ type Events = Lines<BodyReader>;
 pub(crate) struct DockerWatch<A, P> {
     pub(crate) cni: Arc<Cni<A, P>>,
     pub(crate) identities: Identities,
+    pub(crate) dns_services: Option<ServiceRegistry>,
     /// `None` if the agent must not ask Docker.
     pub(crate) socket: Option<PathBuf>,
     /// Notified at each `Join`.
@@ -95,7 +98,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 break;
             };
             let event: Value = serde_json::from_str(&line).unwrap_or_default();
-            let may_end_warning = event["Action"] == "die" && self.notes.has(Topic::DockerSharedNetwork);
+            let may_end_warning = event["Action"] == "die"
+                && (self.notes.has(Topic::DockerSharedNetwork) || self.notes.has(Topic::MixedProjects));
             if event["Action"] == "start" || event["Action"] == "rename" || may_end_warning {
                 return;
             }
@@ -113,6 +117,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         let have_names = |endpoints: &BTreeMap<_, Option<_>>| endpoints.values().all(Option::is_some);
         if known.is_empty() {
             self.notes.set(Topic::DockerSharedNetwork, None);
+            self.notes.set(Topic::MixedProjects, None);
             return Ok(true);
         }
         if events.is_none() {
@@ -124,6 +129,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             list => list?,
         };
         let list = list.as_array().map_or(&[][..], Vec::as_slice);
+        let endpoint_ids: Vec<_> = known.keys().cloned().collect();
+        self.notes.set(Topic::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
         for listed in list {
             let needs_update = |endpoint_id: &str| match known.get(endpoint_id) {
                 Some(Some(name)) => !is_listed_only_as(listed, name),
@@ -134,6 +141,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 continue;
             }
             let Some(id) = listed["Id"].as_str() else { continue };
+            self.add_services_of_project(engine, listed).await?;
             // Ask for the container's details, because the list has no aliases.
             let container = get(engine, &format!("/containers/{id}/json")).await?;
             for (endpoint_id, endpoint) in endpoints(&container) {
@@ -154,6 +162,17 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 .set(Topic::DockerSharedNetwork, list.iter().find_map(|it| self.sharing_warning(it, list)));
         }
         Ok(have_names(&known))
+    }
+
+    /// Reports the services of a new container's project to DNS. Compose creates all containers before it starts the first.
+    async fn add_services_of_project(&self, engine: &Path, listed: &Value) -> Result<()> {
+        if let (Some(services), Some(path)) = (&self.dns_services, compose::project_path(listed)) {
+            let members = get(engine, &path).await?;
+            for (name, namespace) in members.as_array().into_iter().flatten().filter_map(compose::service) {
+                services.add(name, &namespace);
+            }
+        }
+        Ok(())
     }
 
     /// Returns a warning if a listed container uses the network of an attached one in another namespace.

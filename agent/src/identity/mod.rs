@@ -11,6 +11,7 @@
 //! not run: the client of the API server reports the workloads of this node's pods.
 
 mod api;
+mod compose;
 pub(crate) mod docker;
 pub(crate) mod podman;
 mod registry;

@@ -11,7 +11,7 @@ use weave_proto::peer::labels::{
 
 /// How the keys of Compose's own labels begin.
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// How many characters of its ID name a container that has no name. Runtimes show as many.
 const SHORT_ID_LEN: usize = 12;
 

@@ -10,12 +10,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_dns::NameRegistry;
+use weave_dns::{NameRegistry, ServiceRegistry};
 use weave_policy::ipv4;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
 use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
 use weave_router::{NodeSnapshot, Router};
 
+use super::compose;
 use super::registry::{Identities, LocalContainers};
 use super::rules::{LocalContainer, Unidentified};
 use super::updates::UpdateRequests;
@@ -31,6 +32,7 @@ pub(crate) struct IdentityTracker<A, P> {
     pub(crate) identities: Identities,
     pub(crate) cni: Arc<Cni<A, P>>,
     pub(crate) dns_names: Option<NameRegistry>,
+    pub(crate) dns_services: Option<ServiceRegistry>,
     pub(crate) event_loop: EventLoopHandle,
     pub(crate) requests: UpdateRequests,
     pub(crate) snapshots: watch::Receiver<Option<NodeSnapshot>>,
@@ -49,6 +51,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         loop {
             if has_local_change {
                 let mut local = self.read_containers().await?;
+                local.values().for_each(|container| self.add_dependencies(container));
                 next_deadline = self.mark_pending(&mut local, &mut deadlines);
                 self.event_loop.set_labels(self.listing(&local)).await?;
                 replace_if_changed(&self.identities.local, local);
@@ -93,6 +96,17 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         let mut entries = self.dns_names.as_ref()?.entries().into_iter();
         let entry = entries.find(|entry| entry.address == container.port.address)?;
         Some(ContainerDescription { name: Some(entry.name), ..ContainerDescription::default() })
+    }
+
+    /// Reports the services on which a container depends to DNS, before its identity releases its first query.
+    fn add_dependencies(&self, container: &LocalContainer) {
+        if let Some(services) = &self.dns_services
+            && let Some(description) = &container.attached.description
+            && let Ok(identity) = &container.identity
+        {
+            compose::dependencies(&description.labels)
+                .for_each(|name| services.add(name, &identity.namespace));
+        }
     }
 
     /// Marks the containers whose descriptions are still expected. Returns when the first of them stops being pending.

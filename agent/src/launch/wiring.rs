@@ -21,7 +21,7 @@ use weave_base::notes::Notes;
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, Paths, pending_dels};
 use weave_dataplane::driver::DriverCommand;
-use weave_dns::NameRegistry;
+use weave_dns::{NameRegistry, ServiceRegistry};
 use weave_flow_cache::FlowCache;
 use weave_kernel::tun::Steering;
 use weave_node::net::{NodeNetwork, own};
@@ -177,6 +177,8 @@ struct Wiring {
     hidden: HiddenSetting,
     /// `None` in Kubernetes, which has its own DNS.
     dns_names: Option<NameRegistry>,
+    /// `None` unless the DNS server has been started.
+    dns_services: Option<ServiceRegistry>,
     identities: Identities,
     policies: PolicyHandle,
     /// `None` unless the agent enforces network policies.
@@ -269,6 +271,7 @@ impl Wiring {
             directory: event_loop.directory(),
             label_changes: event_loop.label_changes(),
             dns_names,
+            dns_services: None,
             identities,
             policies: PolicyHandle::default(),
             policy_changes: None,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
-use weave_proto::peer::directory::{Listing, is_valid_name};
+use weave_proto::peer::directory::{Entries, Listing, NameEntry, is_valid_name};
 
 use crate::namespaces::namespace_of;
 use crate::services::{Services, announcement_name, is_announcement};
@@ -45,7 +45,7 @@ pub(crate) struct Scope<'a> {
 impl Scope<'_> {
     /// Returns the addresses of a name without the domain. `None` if the mesh does not have the name.
     pub(crate) fn addresses(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let own = self.client_namespace().and_then(|namespace| self.in_namespace(name, namespace));
+        let own = self.client_namespace().and_then(|namespace| self.in_namespace(name, &namespace));
         own.or_else(|| non_empty(self.in_all_namespaces(name))).or_else(|| self.qualified(name))
     }
 
@@ -61,17 +61,39 @@ impl Scope<'_> {
 
     /// Returns whether the addresses of a name depend on something that the agent expects to learn in a moment.
     pub(crate) fn must_wait(&self, name: &str) -> bool {
-        let lacks_own = |namespace| self.in_namespace(name, namespace).is_none_or(|own| own.is_empty());
-        let is_uncertain = self.identities.of(self.client) == Identified::Pending
-            || (self.is_starting && self.client_namespace().is_some_and(lacks_own));
-        is_uncertain
-            && (self.services.is_in_any_namespace(name)
-                || self.holders(name).iter().any(|(_, namespace)| namespace != DEFAULT_NAMESPACE))
+        let namespaces = self.services.namespace_count(name);
+        let is_service =
+            || namespaces > 0 || self.holders(name).iter().any(|(_, its)| its != DEFAULT_NAMESPACE);
+        let lacks_own =
+            |namespace: String| self.in_namespace(name, &namespace).is_none_or(|own| own.is_empty());
+        match self.identities.of(self.client) {
+            Identified::Pending => is_service(),
+            // Docker starts containers before its API answers. The node and the containers of podman have names without it.
+            Identified::Unknown if namespaces > 1 && !self.is_node() && self.client_entry().is_none() => true,
+            Identified::Unknown | Identified::Known(_) => {
+                self.is_starting && is_service() && self.client_namespace().is_some_and(lacks_own)
+            }
+        }
     }
 
     /// Returns `None` for the node itself, and for containers that belong to no project.
-    fn client_namespace(&self) -> Option<&str> {
-        self.identities.namespace_of(self.client).filter(|&namespace| namespace != DEFAULT_NAMESPACE)
+    fn client_namespace(&self) -> Option<String> {
+        let namespace = match self.identities.namespace_of(self.client) {
+            Some(namespace) => namespace.to_owned(),
+            None if self.is_node() => return None,
+            None => self.client_entry().and_then(|(entry, all)| namespace_of(entry, all, self.identities))?,
+        };
+        (namespace != DEFAULT_NAMESPACE).then_some(namespace)
+    }
+
+    fn is_node(&self) -> bool {
+        self.nodes.contains_key(&self.client)
+    }
+
+    /// Returns one name of the client's container, and all entries of its node.
+    fn client_entry(&self) -> Option<(&NameEntry, &Entries)> {
+        let is_client = |entry: &&NameEntry| entry.address == self.client && !entry.container.is_empty();
+        self.listings.iter().find_map(|it| Some((it.entries.names.iter().find(is_client)?, &it.entries)))
     }
 
     /// Returns the addresses of a name in a namespace. `None` if the namespace has no such service.

@@ -53,8 +53,9 @@ impl Services {
         self.0.get(name).is_some_and(|namespaces| namespaces.contains_key(namespace))
     }
 
-    pub(crate) fn is_in_any_namespace(&self, name: &str) -> bool {
-        self.0.contains_key(name)
+    /// Returns how many namespaces have a service with this name.
+    pub(crate) fn namespace_count(&self, name: &str) -> usize {
+        self.0.get(name).map_or(0, BTreeMap::len)
     }
 
     /// Notes a service that this node runs or plans to run. Returns whether that has changed anything.

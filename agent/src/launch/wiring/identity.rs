@@ -69,6 +69,7 @@ impl Wiring {
             identities: self.identities.clone(),
             cni,
             dns_names: self.dns_names.clone(),
+            dns_services: self.dns_services.clone(),
             event_loop: self.event_loop.clone(),
             requests,
             snapshots: self.snapshots.clone(),
@@ -98,6 +99,7 @@ impl Wiring {
         let docker = DockerWatch {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
+            dns_services: self.dns_services.clone(),
             socket: settings.dns.docker_api.0.clone(),
             joined,
             has_policies,

@@ -49,6 +49,7 @@ impl Wiring {
         let following = follow_node_names(self.event_loop.clone(), self.snapshots.clone(), sender);
         self.spawn_endless("the names of nodes", "the event loop has ended", following);
         let services = ServiceRegistry::open(&self.paths.data_dir, &self.notes);
+        self.dns_services = Some(services.clone());
         let inputs = ServerInputs {
             directory: self.directory.clone(),
             identities: self.identities.table(),

@@ -216,8 +216,9 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[])?;
         let file = scene.host.folder().join("compose.yaml");
-        let service =
-            format!("{{image: {IMAGE}, security_opt: [apparmor=unconfined], stop_grace_period: 0s}}");
+        let service = format!(
+            "{{image: {IMAGE}, dns: 169.254.67.83, security_opt: [apparmor=unconfined], stop_grace_period: 0s}}"
+        );
         let network = "{driver: weave, ipam: {driver: weave}}";
         std::fs::write(
             &file,
@@ -244,6 +245,15 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
             .docker
             .run(&format!("{RUN} --rm {networks} {dns} --entrypoint ping {IMAGE} -c1 -W5 far"))?;
         ensure!(replies.contains(&format!("from {}:", scene.far.address())), "{replies}");
+
+        // A second project has created its `db`, but has not started it.
+        compose("--project-name blog create")?;
+        scene.docker.run("docker start blog-web-1")?;
+        scene.wait_found("web.blog", "blog-web-1")?;
+        scene.docker.run("docker exec blog-web-1 ping -c1 -W5 db.shop")?;
+        let unstarted = scene.docker.try_run("docker exec blog-web-1 ping -c1 -W5 db")?;
+        ensure!(!unstarted.success() && unstarted.stdout.is_empty(), "{unstarted:?}");
+        compose("--project-name blog down")?;
         compose("down")?;
         scene.wait_empty()
     });

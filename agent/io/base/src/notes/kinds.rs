@@ -211,7 +211,7 @@ kinds! {
         /// The services of the namespaces cannot be saved.
         UnsavedServices: Warning,
         /// Projects of Compose share a service's name on one network of Docker.
-        SharedDockerNetwork: Warning,
+        MixedProjects: Warning,
         /// A container's name is no valid DNS name.
         InvalidName: Warning,
         /// The node has too many DNS names.

@@ -5,7 +5,6 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use weave_proto::identity::COMPOSE_SERVICE;
 use weave_proto::peer::GossipVersion;
-use weave_proto::peer::directory::{Entries, NameEntry};
 use weave_proto::peer::ipam::Signature;
 use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
 use weave_proto::{PeerKey, PeerName, PeerUid};
@@ -127,6 +126,17 @@ fn starting_agent_holds_only_answers_that_may_change() {
 }
 
 #[test]
+fn unreported_client_gets_an_ambiguous_name_only_by_its_own_name() {
+    let (mut known, of_blog) = next_to_blog();
+    known.learn(0);
+    assert_eq!(known.ask(OUTSIDER, "db"), Some(of_blog));
+    known.services.add_local("db", "shop", 0);
+    assert_eq!(known.ask(OUTSIDER, "db"), None);
+    known.listings.push(listing(&[("job", "10.32.0.99"), ("shop_job_1", "10.32.0.99")]));
+    assert_eq!(known.ask(OUTSIDER, "db"), Some([].into()));
+}
+
+#[test]
 fn random_names_of_one_namespace_displace_no_other_service() {
     let (mut known, _) = next_to_blog();
     known.services.add_local("db", "shop", 0);
@@ -230,6 +240,7 @@ proptest! {
     #[test]
     fn project_with_a_db_never_gets_that_of_another(events in vec(event(), 1..60)) {
         let (mut history, mut has_db) = (History::default(), false);
+        history.known.nodes.insert(OUTSIDER.into(), "hub.node".into());
         for event in events {
             history.apply(event);
             let (own, other) = (history.addresses_of("shop"), history.addresses_of("blog"));
