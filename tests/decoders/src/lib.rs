@@ -1,7 +1,7 @@
 //! One function per decoder of `proto`. The decoder may reject the input, but must not panic, run for long or keep more than the input.
 //! What it accepts must survive encoding and decoding.
 //!
-//! The fuzzer in `proto/fuzz` calls these functions. `tests/replay.rs` calls them in every `cargo test`.
+//! The fuzzer in `tests/fuzz` calls these functions. `tests/replay.rs` calls them in every `cargo test`.
 #![expect(clippy::expect_used, reason = "a fuzz target fails by panicking")]
 
 use serde::Serialize;
@@ -15,6 +15,10 @@ const V1: WireVersion = WireVersion(1);
 /// Decodes a stream. The first byte is the size of the pieces in which it arrives.
 pub fn frames(data: &[u8]) {
     let Some((&size, stream)) = data.split_first() else { return };
+    // A routed message contains one frame, which has its own decoder.
+    if let Ok(Some(message)) = decode_frame(V1, stream) {
+        encoded(&message);
+    }
     let mut framer = Framer::new();
     framer.set_version(V1);
     for piece in stream.chunks(usize::from(size).max(1)) {
@@ -34,63 +38,23 @@ fn encoded(message: &Message) -> Vec<u8> {
     encode(message, V1).expect("a decoded message can be encoded")
 }
 
-fn payload(kind: Kind, payload: &[u8]) {
-    if let Ok(message) = decode(kind, V1, payload) {
-        assert_eq!(decode(kind, V1, &encoded(&message)[HEADER_LEN..]), Ok(message));
+/// Decodes a message of any kind. The first two bytes are the number of the kind, and the rest is the payload.
+pub fn message(data: &[u8]) {
+    let Some((number, payload)) = data.split_first_chunk() else { return };
+    let Some(kind) = Kind::from_number(u16::from_be_bytes(*number)) else { return };
+    if kind == Kind::Query {
+        // A query contains a JSON text, which has its own parser.
+        json::<Query>(payload);
     }
-}
-
-macro_rules! payloads {
-    ($($name:ident: $kind:ident,)*) => { $(
-        /// Decodes a payload of this kind.
-        pub fn $name(data: &[u8]) {
-            payload(Kind::$kind, data);
-        }
-    )* };
-}
-
-payloads! {
-    hello: Hello,
-    topology: Topology,
-    digest: Digest,
-    news: News,
-    summary: Summary,
-    want: AdvertisementRequest,
-    ipam: Ipam,
-    donations: Donations,
-    directed: Directed,
-    terms: Terms,
-    ipv6_range: Ipv6Range,
-    directory: Directory,
-    labels: Labels,
-    settings: Settings,
-    vxlan_source: VxlanSource,
-    pod_addresses: PodAddresses,
-    introduction: Introduction,
-    roster_check: RosterCheck,
-    offer: Offer,
-    routed: Routed,
-}
-
-/// Decodes the payload of a refusal. The first encoding may cut the text, and the second changes nothing.
-pub fn refusal(data: &[u8]) {
-    if let Ok(message) = decode(Kind::Refusal, V1, data) {
-        payload(Kind::Refusal, &encoded(&message)[HEADER_LEN..]);
+    let Ok(mut message) = decode(kind, V1, payload) else { return };
+    let round_trip = |message: &Message| {
+        decode(kind, V1, &encoded(message)[HEADER_LEN..]).expect("an encoded message can be decoded")
+    };
+    if kind == Kind::Refusal {
+        // The first encoding may cut the text.
+        message = round_trip(&message);
     }
-}
-
-/// Decodes the payload of a handshake, and a frame in a routed message.
-pub fn handshake(data: &[u8]) {
-    payload(Kind::Handshake, data);
-    if let Ok(Some(message)) = decode_frame(V1, data) {
-        encoded(&message);
-    }
-}
-
-/// Decodes the payload of a query, and parses the text that it contains.
-pub fn query(data: &[u8]) {
-    payload(Kind::Query, data);
-    json::<Query>(data);
+    assert_eq!(round_trip(&message), message);
 }
 
 /// Parses a request of the command line tool.

@@ -11,31 +11,9 @@ const MUTATIONS: u32 = 3000;
 
 type Target = (&'static str, fn(&[u8]));
 
-const TARGETS: [Target; 26] = [
+const TARGETS: [Target; 4] = [
     ("frames", targets::frames),
-    ("hello", targets::hello),
-    ("refusal", targets::refusal),
-    ("topology", targets::topology),
-    ("digest", targets::digest),
-    ("want", targets::want),
-    ("news", targets::news),
-    ("summary", targets::summary),
-    ("ipam", targets::ipam),
-    ("donations", targets::donations),
-    ("directed", targets::directed),
-    ("terms", targets::terms),
-    ("ipv6_range", targets::ipv6_range),
-    ("introduction", targets::introduction),
-    ("roster_check", targets::roster_check),
-    ("offer", targets::offer),
-    ("vxlan_source", targets::vxlan_source),
-    ("pod_addresses", targets::pod_addresses),
-    ("directory", targets::directory),
-    ("labels", targets::labels),
-    ("settings", targets::settings),
-    ("routed", targets::routed),
-    ("query", targets::query),
-    ("handshake", targets::handshake),
+    ("message", targets::message),
     ("control_request", targets::control_request),
     ("cni_request", targets::cni_request),
 ];
@@ -57,14 +35,9 @@ fn fuzz_targets_accept_their_corpus_and_its_mutations() {
 }
 
 #[test]
-fn fuzz_targets_are_the_same_in_the_fuzzer_and_here() {
-    let manifest = std::fs::read_to_string(fuzz_folder().join("Cargo.toml")).unwrap();
-    let known = manifest.matches("[[bin]]").count();
-
-    assert_eq!(known, TARGETS.len());
+fn fuzzer_has_each_target() {
     for (name, _) in TARGETS {
-        assert!(manifest.contains(&format!("path = \"fuzz_targets/{name}.rs\"")), "{name}");
-        let source = std::fs::read_to_string(fuzz_folder().join(format!("fuzz_targets/{name}.rs"))).unwrap();
+        let source = std::fs::read_to_string(fuzz_folder().join(format!("src/bin/{name}.rs"))).unwrap();
         assert!(source.contains(&format!("weave_decoders::{name}(")), "{name}");
     }
 }
@@ -74,10 +47,11 @@ fn corpus_of_each_decoder_contains_valid_input() {
     // Otherwise the fuzzer would only test how invalid input is rejected.
     use weave_proto::codec::{Kind, decode};
     use weave_proto::peer::WireVersion;
+    let messages = corpus("message");
     for kind in Kind::ALL {
-        let valid =
-            corpus(kind.name()).iter().filter(|seed| decode(kind, WireVersion(1), seed).is_ok()).count();
-        assert!(valid > 0, "{}", kind.name());
+        let mut payloads =
+            messages.iter().filter_map(|input| input.strip_prefix(&kind.number().to_be_bytes()));
+        assert!(payloads.any(|payload| decode(kind, WireVersion(1), payload).is_ok()), "{}", kind.name());
     }
     for seed in corpus("control_request") {
         serde_json::from_slice::<weave_proto::local::control::Request>(&seed).unwrap();
@@ -88,7 +62,7 @@ fn corpus_of_each_decoder_contains_valid_input() {
 }
 
 fn fuzz_folder() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/fuzz"))
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz"))
 }
 
 /// Returns the inputs of a target, ordered by file name.

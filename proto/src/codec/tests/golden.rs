@@ -128,11 +128,11 @@ fn the_protocol_description_shows_the_actual_bytes() {
 fn golden_files_that_are_missing_are_written() {
     for (name, message) in pinned() {
         let frame = encode(&message, V1).unwrap();
-        let kind = Kind::of(&message).name();
         write_if_missing(&golden(name), &frame);
         // The first byte of this input is the size of the pieces in which the stream arrives.
-        write_if_missing(&root().join(format!("fuzz/corpus/frames/{name}")), &[&[7], &frame[..]].concat());
-        write_if_missing(&root().join(format!("fuzz/corpus/{kind}/{name}")), &frame[HEADER_LEN..]);
+        write_if_missing(&corpus("frames", name), &[&[7], &frame[..]].concat());
+        // This input starts with the kind, which is the end of the header.
+        write_if_missing(&corpus("message", name), &frame[HEADER_LEN - 2..]);
     }
     let mut encoder = Encoder::new(V1);
     write_if_missing(&golden("signed_texts"), &signed_texts());
@@ -140,10 +140,7 @@ fn golden_files_that_are_missing_are_written() {
     let states = pinned().into_iter().filter(|(name, _)| ["ipam", "ipam_checkpoint"].contains(name));
     let frames: Vec<_> = states.map(|(_, state)| encoder.encode(&state).unwrap()).collect();
     write_if_missing(&golden("ipam_difference"), &frames[1]);
-    write_if_missing(
-        &root().join("fuzz/corpus/frames/ipam_difference"),
-        &[vec![7], frames.concat()].concat(),
-    );
+    write_if_missing(&corpus("frames", "ipam_difference"), &[vec![7], frames.concat()].concat());
 }
 
 fn write_if_missing(path: &Path, bytes: &[u8]) {
@@ -155,6 +152,10 @@ fn write_if_missing(path: &Path, bytes: &[u8]) {
 
 fn golden(name: &str) -> PathBuf {
     root().join(format!("golden/v1/{name}.bin"))
+}
+
+fn corpus(target: &str, name: &str) -> PathBuf {
+    root().join(format!("../tests/fuzz/corpus/{target}/{name}"))
 }
 
 fn root() -> &'static Path {
