@@ -10,6 +10,7 @@ use weave_proto::peer::{DirectoryMessage, GossipVersion, Message};
 use weave_sim::large_mesh::default_setup;
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, World};
+use weave_simnet::seeds;
 
 fn entries(name: &str) -> Entries {
     let entry = NameEntry { name: name.to_owned(), address: [10, 32, 0, 9].into(), container: String::new() };
@@ -134,7 +135,7 @@ fn member_cannot_change_the_listing_of_another() {
 #[test]
 fn all_peers_agree_after_random_partitions_and_restarts() {
     const NODES: usize = 6;
-    for seed in 0..12 {
+    for seed in seeds(12) {
         let (mut world, mut rng) =
             (started(World::with_founders(NODES, 6, seed)), StdRng::seed_from_u64(seed));
         let mut expected = vec![entries("first"); NODES];

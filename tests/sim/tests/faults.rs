@@ -10,6 +10,7 @@ use rand::{Rng, SeedableRng};
 use weave_ipam::{Answer, RequestError};
 use weave_sim::world::NodeIndex;
 use weave_sim::{Fault, Step, World, invariants};
+use weave_simnet::seeds;
 
 const NODES: usize = 5;
 
@@ -42,15 +43,10 @@ const FAULTS: [Fault; 17] = [
 /// Long enough for links to return, and for a peer to learn what it has missed.
 const SETTLE_TIME: Duration = Duration::from_secs(90);
 
-#[expect(clippy::disallowed_methods, reason = "the developer chooses how long the test runs")]
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
-
 /// Returns a short fault, or the work of a pod.
 fn common_step(rng: &mut StdRng, nodes: &[NodeIndex]) -> Step {
     let (at, pod) = (pick(rng, nodes), format!("c{}", rng.random_range(0..200)));
-    match rng.random_range(0..25) {
+    match rng.random_range(0..24) {
         0..=5 => Step::Allocate(at, pod),
         6 => Step::Free(at, pod),
         7 | 8 => Step::CrashAfter(at, rng.random_range(0..30)),
@@ -64,8 +60,7 @@ fn common_step(rng: &mut StdRng, nodes: &[NodeIndex]) -> Step {
         18 => Step::BreakLinks(at, pick(rng, nodes)),
         19 => Step::FillDisk(at),
         20 => Step::FreeDisk(at),
-        21 => Step::Wait(Duration::ZERO),
-        22 => Step::Traffic,
+        21 => Step::Traffic,
         _ => Step::Wait(Duration::from_millis(rng.random_range(0..8000))),
     }
 }
@@ -178,33 +173,11 @@ fn run(seed: u64) -> BTreeMap<Fault, u64> {
 
 #[test]
 fn addresses_stay_unique_and_all_peers_end_with_one_ring() {
-    let (first, seeds) = (setting("FIRST_SEED", 0), setting("SEEDS", SEEDS));
-    let (mut faults, mut failed) = (BTreeMap::<Fault, u64>::new(), Vec::new());
-    for seed in first..first + seeds {
-        if let Ok(counts) = std::panic::catch_unwind(|| run(seed)) {
-            counts.into_iter().for_each(|(fault, count)| *faults.entry(fault).or_default() += count);
-        } else {
-            println!("replay: FIRST_SEED={seed} SEEDS=1 cargo test -p weave-sim --test faults");
-            failed.push(seed);
-        }
+    let mut faults = BTreeSet::new();
+    for seed in seeds(SEEDS) {
+        println!("seed {seed}");
+        faults.extend(run(seed).into_keys());
     }
-    println!("{seeds} seeds: {faults:?}");
-    assert!(failed.is_empty(), "the seeds {failed:?} have failed");
-    let missing: Vec<_> = FAULTS.iter().filter(|fault| !faults.contains_key(fault)).collect();
-    assert!(missing.is_empty() || seeds < SEEDS, "{missing:?} did not occur");
-}
-
-#[test]
-fn returning_peer_expects_no_signature_of_a_later_owner() {
-    run(187);
-}
-
-#[test]
-fn removed_peer_that_owns_nothing_before_the_checkpoint_joins_again() {
-    run(394);
-}
-
-#[test]
-fn removed_voters_that_make_a_checkpoint_after_their_return_still_yield() {
-    run(540);
+    let missing: Vec<_> = FAULTS.iter().filter(|fault| !faults.contains(fault)).collect();
+    assert!(missing.is_empty() || seeds(SEEDS) != (0..SEEDS), "{missing:?} did not occur");
 }

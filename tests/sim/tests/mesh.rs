@@ -9,6 +9,7 @@ use rand::{Rng, SeedableRng};
 use weave_ipam::{Answer, Mode};
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, World, invariants};
+use weave_simnet::seeds;
 
 const SETTLE_TIME: Duration = Duration::from_secs(20);
 
@@ -211,7 +212,7 @@ fn run_random_events(seed: u64) {
 
 #[test]
 fn after_random_events_addresses_are_unique_and_peers_agree() {
-    for seed in 0..60 {
+    for seed in seeds(60) {
         run_random_events(seed);
     }
 }

@@ -1,7 +1,5 @@
 //! Runs meshes in simulated Kubernetes clusters whose nodes are replaced, cut off, and lose their disks. Machines outside the
 //! cluster come and go.
-//!
-//! `SEEDS=1000 cargo test -p weave-sim --test replaced_nodes` tries more histories. `FIRST_SEED=7 SEEDS=1` repeats one.
 #![expect(clippy::expect_used, reason = "tests stop at the first error")]
 #![expect(clippy::print_stdout, reason = "a failed test shows its history")]
 
@@ -19,6 +17,7 @@ use weave_router::RosterStep;
 use weave_sim::cluster::Cluster;
 use weave_sim::world::NodeIndex;
 use weave_sim::{Step, invariants};
+use weave_simnet::seeds;
 
 /// The value of `--reclaim-after`. It is shorter than the default, so that most faults outlast it.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -29,11 +28,6 @@ const SEEDS: u64 = 20;
 const EVENTS_PER_HISTORY: usize = 14;
 const MAX_NODES: usize = 7;
 const MAX_OUTSIDE_MACHINES: usize = 3;
-
-#[expect(clippy::disallowed_methods, reason = "the developer chooses how long the test runs")]
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
 
 fn started(founders: usize, grace_period: Duration, seed: u64) -> Cluster {
     let mut cluster = Cluster::new("10.32.0.0/12".parse().expect("a range"), founders, grace_period, seed);
@@ -252,6 +246,35 @@ fn machines_use_no_address_that_only_lost_nodes_knew() {
     invariants::rings_agree(&cluster.world);
 }
 
+/// The second founder is off during the donation, so its store does not have it.
+#[test]
+fn machine_loses_no_address_after_an_outage_of_the_api_server() {
+    for lost_disks in [vec![0], vec![0, 1]] {
+        let mut cluster = started(2, GRACE_PERIOD, 11);
+        cluster.set_power(1, false);
+        cluster.is_api_up = false;
+        let machine = cluster.add_outside_machine();
+        cluster.run(15);
+        start_pods(&mut cluster, "during");
+        assert!(owners(&cluster).contains(&machine), "the machine has got no addresses");
+        assert!(cluster.roster.iter().all(|roster| roster.addresses.is_empty()));
+
+        cluster.set_power(machine, false);
+        lost_disks.into_iter().for_each(|node| cluster.lose_disk(node, false));
+        cluster.set_power(1, true);
+        cluster.is_api_up = true;
+        cluster.run(GRACE_PERIOD.as_secs() * 2);
+        assert_eq!(Vec::from_iter(owners(&cluster)), cluster.nodes(), "the Nodes own the whole range");
+
+        cluster.set_power(machine, true);
+        cluster.run(RECOVERY_SECONDS);
+        check_all_start_pods(&mut cluster, "after");
+        check_unique_addresses(&cluster);
+        assert_eq!(used_addresses(&cluster, machine), 2);
+        invariants::rings_agree(&cluster.world);
+    }
+}
+
 #[test]
 fn only_a_node_confirms_the_addresses_of_a_machine() {
     let mut cluster = started(2, GRACE_PERIOD, 9);
@@ -453,25 +476,10 @@ fn wait_for_donations(cluster: &mut Cluster) {
     }
 }
 
-/// In this history, the only owners that a returning machine knows are young Nodes, which got addresses from another machine.
-#[test]
-fn returning_machine_adopts_a_checkpoint_of_unknown_voters() {
-    run_history(57);
-}
-
-/// In these histories, a machine gets addresses while the API server is down, and then all Nodes lose their disks.
-#[test]
-fn machine_loses_no_address_after_an_outage_of_the_api_server() {
-    [555, 805].into_iter().for_each(run_history);
-}
-
 #[test]
 fn no_history_gives_an_address_twice_or_keeps_pods_from_starting() {
-    let first = setting("FIRST_SEED", 0);
-    let fails = |seed: &u64| std::panic::catch_unwind(|| run_history(*seed)).is_err();
-    let failed: Vec<_> = (first..first + setting("SEEDS", SEEDS))
-        .inspect(|seed| println!("seed {seed}"))
-        .filter(fails)
-        .collect();
-    assert!(failed.is_empty(), "failed seeds: {failed:?}");
+    for seed in seeds(SEEDS) {
+        println!("seed {seed}");
+        run_history(seed);
+    }
 }

@@ -5,8 +5,10 @@
 
 mod ipam_disk;
 mod network;
+mod seeds;
 mod signer;
 
 pub use ipam_disk::IpamDisk;
 pub use network::{Conditions, Disturbance, Due, Network, NodeIndex, Stream};
+pub use seeds::seeds;
 pub use signer::Named;

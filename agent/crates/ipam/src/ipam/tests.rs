@@ -2,6 +2,7 @@
 
 mod claims;
 mod hostile;
+mod returning;
 mod stored_removals;
 
 use std::net::IpAddr;
