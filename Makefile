@@ -10,7 +10,7 @@ SHELL := /bin/bash
 export KEEP
 # Error messages already say what failed and where. Backtraces would hide them.
 export RUST_LIB_BACKTRACE ?= 0
-# Properties try the same cases in each run, so that a commit's result is repeatable. Another seed searches for new cases.
+# Properties try the same cases in each run, so that a commit's result is repeatable. `make explore` searches for new cases.
 export PROPTEST_RNG_SEED ?= 1
 
 LOCKED := --locked
@@ -118,6 +118,11 @@ DURATION ?= 600
 
 chaos: tools build ## run five nodes through ten minutes of random faults, and check them after each (root)
 	@cargo run $(LOCKED) --quiet -p weave-netns --bin chaos -- $(DURATION) $(SEED)
+
+.PHONY: explore
+explore: ## run properties, simulations and fuzz targets with new seeds for DURATION=600 seconds
+	@$(MAKE) -s tools TOOLS="cc:gcc c++:g++ git:git jq:jq"
+	@tests/explore.sh "$(DURATION)" "$(ONLY)"
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
 # NEW_CLONE=1 says that no file differs from that commit. Then cargo compiles in `target`, and `make build` reuses the agent.

@@ -1,0 +1,41 @@
+# Searches for new failures each night: docs/development/explore.md.
+name: Explore
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  CARGO_INCREMENTAL: "0"
+  CARGO_PROFILE_DEV_DEBUG: "0"
+
+jobs:
+  explore:
+    name: make explore
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Prepare the container
+        run: git config --global --add safe.directory "$PWD"
+      - name: Keep the fuzzer's inputs from night to night
+        uses: actions/cache@v4
+        with:
+          path: target/explore/corpus
+          key: corpus-${{ github.run_id }}
+          restore-keys: corpus-
+      - run: make explore DURATION=3600
+      - name: Save the failures
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: failures
+          path: target/explore/run-*
