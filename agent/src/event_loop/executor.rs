@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_base::task;
 use weave_dataplane::driver::DriverCommand;
 use weave_ipam::{Answer, Request, RequestError};
@@ -216,7 +216,7 @@ impl Executor {
         // A new link starts with the whole state, so messages for closed links are not needed.
         blocked.messages.retain(|&link, _| self.peers.has(link));
         if blocked.reason != reason {
-            self.notes.set(Topic::Store, Some(format!("no address can be given out: {reason}")));
+            self.notes.set(ProblemKind::Store, Some(format!("no address can be given out: {reason}")));
             blocked.reason = reason;
         }
     }
@@ -224,7 +224,7 @@ impl Executor {
     /// Sends the delayed messages after all changes were written.
     fn unblock(&self, blocked: Option<Blocked>) {
         let Some(Blocked { messages, rejoin, .. }) = blocked else { return };
-        self.notes.set(Topic::Store, None);
+        self.notes.set(ProblemKind::Store, None);
         for (link, mut queue) in messages {
             while let Some(message) = queue.pop() {
                 self.peers.send(link, message);

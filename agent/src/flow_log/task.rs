@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 use weave_base::data_dir::FLOW_LOG;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_base::time::unix_time;
 use weave_flow_log::{Baseline, FlowLog, NamespaceTotals, NodeFlows, Sighting};
 use weave_nftables::IpFamily;
@@ -153,8 +153,10 @@ impl FlowLogger {
             self.namer.push(sighting);
         }
         let error = counted.err().map(|error| error.to_string()).or_else(|| self.open_error.clone());
-        self.notes
-            .set(Topic::FlowCounters, error.map(|error| format!("the flow log misses connections: {error}")));
+        self.notes.set(
+            ProblemKind::FlowCounters,
+            error.map(|error| format!("the flow log misses connections: {error}")),
+        );
     }
 
     /// Returns the connections that were in use since the last call. Also does the other work that is needed once a minute.

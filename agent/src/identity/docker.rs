@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, Lines};
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
@@ -69,7 +69,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                     engine.display()
                 )
             });
-            self.notes.set(Topic::DockerNames, warning);
+            self.notes.set(ProblemKind::DockerNames, warning);
             let change = async {
                 tokio::select! {
                     () = self.joined.notified() => {}
@@ -99,7 +99,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             };
             let event: Value = serde_json::from_str(&line).unwrap_or_default();
             let may_end_warning = event["Action"] == "die"
-                && (self.notes.has(Topic::DockerSharedNetwork) || self.notes.has(Topic::MixedProjects));
+                && (self.notes.has(ProblemKind::DockerSharedNetwork)
+                    || self.notes.has(ProblemKind::MixedProjects));
             if event["Action"] == "start" || event["Action"] == "rename" || may_end_warning {
                 return;
             }
@@ -116,8 +117,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         let mut known = self.cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?;
         let have_names = |endpoints: &BTreeMap<_, Option<_>>| endpoints.values().all(Option::is_some);
         if known.is_empty() {
-            self.notes.set(Topic::DockerSharedNetwork, None);
-            self.notes.set(Topic::MixedProjects, None);
+            self.notes.set(ProblemKind::DockerSharedNetwork, None);
+            self.notes.set(ProblemKind::MixedProjects, None);
             return Ok(true);
         }
         if events.is_none() {
@@ -130,7 +131,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         };
         let list = list.as_array().map_or(&[][..], Vec::as_slice);
         let endpoint_ids: Vec<_> = known.keys().cloned().collect();
-        self.notes.set(Topic::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
+        self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
         for listed in list {
             let needs_update = |endpoint_id: &str| match known.get(endpoint_id) {
                 Some(Some(name)) => !is_listed_only_as(listed, name),
@@ -158,8 +159,10 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             }
         }
         if self.has_policies {
-            self.notes
-                .set(Topic::DockerSharedNetwork, list.iter().find_map(|it| self.sharing_warning(it, list)));
+            self.notes.set(
+                ProblemKind::DockerSharedNetwork,
+                list.iter().find_map(|it| self.sharing_warning(it, list)),
+            );
         }
         Ok(have_names(&known))
     }

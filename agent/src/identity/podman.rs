@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
@@ -77,7 +77,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 )
             });
             let interval = if warning.is_some() { RETRY_INTERVAL } else { IDLE_INTERVAL };
-            self.notes.set(Topic::PodmanLabels, warning);
+            self.notes.set(ProblemKind::PodmanLabels, warning);
             let _timed_out = timeout(interval, changes.changed()).await;
         }
     }
@@ -123,7 +123,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             if has_failed && let Err(error) = &result {
                 let warning =
                     format!("cannot check the namespaces of containers in podman's pods: {error:#}");
-                self.notes.set(Topic::PodmanSharedNetwork, Some(warning));
+                self.notes.set(ProblemKind::PodmanSharedNetwork, Some(warning));
             }
             (checked, has_failed) = (owners, result.is_err());
         }
@@ -149,7 +149,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             }
         }
         let is_due_soon = has_pods || warning.is_some();
-        self.notes.set(Topic::PodmanSharedNetwork, warning);
+        self.notes.set(ProblemKind::PodmanSharedNetwork, warning);
         Ok(is_due_soon)
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use tokio::time::sleep;
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_cni_server::running_pods::running_pods;
 use weave_kernel::KernelError;
 use weave_proto::local::status::Status;
@@ -39,7 +39,7 @@ enum FirstSplit {
 /// Sets the membership, which decides about addresses for new pods, and shows the reason for a refusal in the status.
 fn set_membership(context: &AgentContext, membership: Membership) {
     context.membership.send_replace(membership);
-    context.notes.set(Topic::Membership, membership.refusal().map(str::to_owned));
+    context.notes.set(ProblemKind::Membership, membership.refusal().map(str::to_owned));
 }
 
 impl Cluster {
@@ -129,7 +129,7 @@ impl Cluster {
                         let note = format!(
                             "this node's addresses come from another cluster, and the search for its pods fails: {error}"
                         );
-                        context.notes.set(Topic::Membership, Some(note));
+                        context.notes.set(ProblemKind::Membership, Some(note));
                     }
                 }
             }

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::conflist::{self, EARLY_FILE};
 use weave_proto::Cidr;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -54,7 +54,7 @@ pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -
     let Some(node) = nodes.get(own) else { return Ok(()) };
     let path = context.cni_conf_dir.join(EARLY_FILE);
     let (uses_weave, warning) = decide(nodes, node, &conflist::networks(&context.cni_conf_dir), &path);
-    context.notes.set(Topic::Migration, warning);
+    context.notes.set(ProblemKind::Migration, warning);
     if uses_weave {
         context.conflist.install(&path)
     } else if path.exists() {
@@ -131,8 +131,8 @@ pub(crate) async fn status(
         }
     })
     .await?;
-    let [obstacle, warning] = [Topic::OldNetworkRoutes, Topic::OldNetworkEncryption]
-        .map(|topic| notes.subscribe().borrow().get(&topic).cloned());
+    let [obstacle, warning] = [ProblemKind::OldNetworkRoutes, ProblemKind::OldNetworkEncryption]
+        .map(|problem_kind| notes.subscribe().borrow().get(&problem_kind).cloned());
     Ok(MigrationStatus { from, nodes: nodes.into_values().collect(), obstacle, warning })
 }
 

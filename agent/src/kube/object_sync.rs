@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_base::task;
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
@@ -49,7 +49,7 @@ impl Cluster {
                 Err(error) => Reaction::Warn(error.to_string()),
             },
         };
-        sync(self.objects(), secret::NAME, Topic::ClusterSecret, context, react).await;
+        sync(self.objects(), secret::NAME, ProblemKind::ClusterSecret, context, react).await;
     }
 
     /// Fills the ConfigMap with the first split if it is empty.
@@ -68,7 +68,7 @@ impl Cluster {
             // The object is empty, or has the right decision but is not immutable yet.
             Ok(_) => Reaction::Fill(own.content()),
         };
-        sync(self.objects(), universe::NAME, Topic::FirstSplit, context, react).await;
+        sync(self.objects(), universe::NAME, ProblemKind::FirstSplit, context, react).await;
     }
 }
 
@@ -76,7 +76,7 @@ impl Cluster {
 async fn sync<K>(
     api: Api<K>,
     name: &'static str,
-    topic: Topic,
+    problem_kind: ProblemKind,
     context: &AgentContext,
     react: impl Fn(&K) -> Reaction,
 ) where
@@ -94,8 +94,8 @@ async fn sync<K>(
         match reaction {
             // The API server does not answer, so the last warning stays.
             None => {}
-            Some(Reaction::Accept) => context.notes.set(topic, None),
-            Some(Reaction::Warn(warning)) => context.notes.set(topic, Some(warning)),
+            Some(Reaction::Accept) => context.notes.set(problem_kind, None),
+            Some(Reaction::Warn(warning)) => context.notes.set(problem_kind, Some(warning)),
             Some(Reaction::Fill(_)) => {
                 sleep(random_delay(WRITE_JITTER)).await;
                 // A conflict or a deletion needs no retry, because the watch then reports the new state.

@@ -12,7 +12,7 @@ use kube::runtime::watcher::Config;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_base::task;
 use weave_proto::local::status::{ShareStatus, Status};
 use weave_proto::peer::{Message, WireVersion};
@@ -55,7 +55,7 @@ impl Cluster {
             let problems = self.update_roster(context, &mut objects, &mut nodes, &mut backoff).await;
             failing_since = (!problems.is_empty()).then(|| failing_since.unwrap_or_else(Instant::now));
             let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= WARNING_DELAY);
-            context.notes.set(Topic::OutsideMachines, is_lasting.then(|| problems.join("; ")));
+            context.notes.set(ProblemKind::OutsideMachines, is_lasting.then(|| problems.join("; ")));
             tokio::select! {
                 () = sleep(RETRY_INTERVAL), if failing_since.is_some() => {}
                 changed = objects.changed() => if changed.is_err() { return },

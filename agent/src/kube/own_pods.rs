@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::runtime::watcher::Config;
 use tokio::sync::watch;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_flow_log::End;
 use weave_policy::Update;
 
@@ -54,6 +54,6 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
         // Another warning reports an API server that does not answer.
         let forbidden = error.filter(|error| error.kind == ApiErrorKind::Forbidden);
         let warning = forbidden.map(|error| format!("the flow log names pods instead of workloads: {error}"));
-        self.notes.set(Topic::OwnPods, warning);
+        self.notes.set(ProblemKind::OwnPods, warning);
     }
 }

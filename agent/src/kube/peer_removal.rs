@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_ipam::reclaim::{ReclaimStep, Reclaimer};
 use weave_ipam::{Answer, Request};
 use weave_proto::PeerName;
@@ -43,12 +43,14 @@ impl Cluster {
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
             if let ReclaimStep::WaitForNodes(awaited) = &step {
                 if waiting_since.elapsed() >= WARNING_DELAY {
-                    context.notes.set(Topic::UnreachableNodes, Some(unreachable_warning(awaited, port)));
+                    context
+                        .notes
+                        .set(ProblemKind::UnreachableNodes, Some(unreachable_warning(awaited, port)));
                 }
                 sleep(RECLAIM_INTERVAL).await;
                 continue;
             }
-            context.notes.set(Topic::UnreachableNodes, None);
+            context.notes.set(ProblemKind::UnreachableNodes, None);
             if let ReclaimStep::Remove(peers) = step {
                 // All are requested together, because a removal needs most of the remaining owners in reach. A gone peer counts
                 // among these until its own removal is requested.

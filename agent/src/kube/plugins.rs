@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt};
 use tokio::time::sleep;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::conflist::{self, MissingPlugin, StandardPlugin};
 use weave_policy::Update;
 
@@ -41,7 +41,7 @@ impl Cluster {
             let watcher = run_watcher(Api::<Pod>::all(self.client.clone()), own_pods, sink);
             tokio::select! {
                 () = watcher, if !missing.is_empty() => return,
-                () = changed => context.notes.set(Topic::MissingPlugin, None),
+                () = changed => context.notes.set(ProblemKind::MissingPlugin, None),
             }
         }
     }
@@ -70,7 +70,7 @@ impl ObjectSink<Pod> for PluginSink<'_> {
             Some(format!("{missing}. Then create the pods again that need it, such as {pod}"))
         });
         let warning = warnings.collect::<Vec<_>>().join("; ");
-        self.notes.set(Topic::MissingPlugin, (!warning.is_empty()).then_some(warning));
+        self.notes.set(ProblemKind::MissingPlugin, (!warning.is_empty()).then_some(warning));
     }
 
     /// The watcher of Nodes reports an outage of the API server.
@@ -112,7 +112,7 @@ mod tests {
             let pod = json!({ "metadata": metadata, "spec": spec, "status": { "phase": phase } });
             let (name, plugins) = sink.trim(serde_json::from_value(pod).unwrap());
             sink.apply(Update::One(name, Some(plugins))).await;
-            notes.subscribe().borrow().get(&Topic::MissingPlugin).cloned().unwrap_or_default()
+            notes.subscribe().borrow().get(&ProblemKind::MissingPlugin).cloned().unwrap_or_default()
         };
         let spec = |port: u16, host_network: bool| {
             let ports = json!([{ "containerPort": 80, "hostPort": port }]);

@@ -20,7 +20,7 @@ use kube::{Api, Client, Resource, ResourceExt};
 use resolvers::{RESOLVERS_INTERVAL, find_resolvers};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{Change, Compiler, Labels, ObjectName, PodPool, Pods, Policy, Problem, Update};
 use weave_proto::text::abridged_with;
@@ -125,7 +125,7 @@ impl<'a> PolicyFeed<'a> {
         let policies = PolicySink {
             feed: self,
             kind: NETWORK_POLICIES,
-            topic: Topic::NetworkPolicies,
+            problem_kind: ProblemKind::NetworkPolicies,
             trim: |policy: NetworkPolicy| Policy::from_network_policy(&policy),
             to_change: Change::NetworkPolicies,
             problems: BTreeMap::new(),
@@ -148,7 +148,7 @@ impl<'a> PolicyFeed<'a> {
         let sink = || PolicySink {
             feed: self,
             kind: CLUSTER_NETWORK_POLICIES,
-            topic: Topic::ClusterNetworkPolicies,
+            problem_kind: ProblemKind::ClusterNetworkPolicies,
             trim: |object: ClusterPolicyObject| object.into_policy(),
             to_change: Change::ClusterNetworkPolicies,
             problems: BTreeMap::new(),
@@ -187,7 +187,7 @@ impl<'a> PolicyFeed<'a> {
             self.set_error(DISCOVERY_KEY, discovered.as_ref().err());
             match discovered {
                 Ok((answer, warning)) => {
-                    self.notes.set(Topic::UnsupportedPolicies, warning);
+                    self.notes.set(ProblemKind::UnsupportedPolicies, warning);
                     let is_absent = answer == Availability::Absent;
                     if Some(answer) != last {
                         let needs_second_answer =
@@ -360,8 +360,8 @@ impl<'a> PolicyFeed<'a> {
             // The end of the grace period, while that lies ahead.
             let due = failing_since.map(|since| since + self.outage_grace).filter(|due| now < *due);
             let warning = |error: &ApiError| format!("network policies are not up to date: {error}");
-            self.notes.set(Topic::PolicyAccess, forbidden.first().map(warning));
-            self.notes.set(Topic::StalePolicies, other.first().filter(|_| due.is_none()).map(warning));
+            self.notes.set(ProblemKind::PolicyAccess, forbidden.first().map(warning));
+            self.notes.set(ProblemKind::StalePolicies, other.first().filter(|_| due.is_none()).map(warning));
             tokio::select! {
                 _ = errors.changed() => {}
                 () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
@@ -374,8 +374,8 @@ impl<'a> PolicyFeed<'a> {
 struct PolicySink<'a, K> {
     feed: &'a PolicyFeed<'a>,
     kind: &'static str,
-    /// The topic of warnings about the contents of these policies.
-    topic: Topic,
+    /// The kind of warnings about the contents of these policies.
+    problem_kind: ProblemKind,
     trim: fn(K) -> (Policy, Vec<Problem>),
     to_change: fn(Update<ObjectName, Policy>) -> Change,
     /// All policies and their problems.
@@ -398,7 +398,7 @@ impl<K> PolicySink<'_, K> {
         let problems = Vec::from_iter(self.problems.values().flatten());
         let hint = if problems.len() > MAX_SHOWN_PROBLEMS { ", see the log" } else { "" };
         let text = abridged_with("; ", problems, MAX_SHOWN_PROBLEMS) + hint;
-        self.feed.notes.show(self.topic, (!text.is_empty()).then_some(text));
+        self.feed.notes.show(self.problem_kind, (!text.is_empty()).then_some(text));
         self.feed.policies.send_if_modified(|kinds| {
             if self.problems.is_empty() { kinds.remove(self.kind) } else { kinds.insert(self.kind) }
         });

@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::Api;
 use kube::api::ListParams;
 use tokio::time::sleep;
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_proto::Cidr;
 
 use super::Cluster;
@@ -46,10 +46,10 @@ impl Cluster {
         let mut backoff = ApiBackoff::default();
         loop {
             match self.find_service_overlap(&[range]).await {
-                Ok(None) => return context.notes.set(Topic::Ipv6Services, None),
+                Ok(None) => return context.notes.set(ProblemKind::Ipv6Services, None),
                 Ok(Some(overlap)) => {
                     let warning = format!("new pods get no IPv6 address, because {overlap}");
-                    context.notes.set(Topic::Ipv6Services, Some(warning));
+                    context.notes.set(ProblemKind::Ipv6Services, Some(warning));
                     sleep(OVERLAP_INTERVAL).await;
                 }
                 Err(error) => sleep(error.retry_delay(&mut backoff)).await,

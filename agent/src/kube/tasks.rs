@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{interval, sleep};
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist;
 use weave_proto::local::control::Failure;
 
@@ -137,7 +137,7 @@ impl Cluster {
                     dir.display()
                 )
             });
-            context.notes.set(Topic::UnwrittenConflist, problem);
+            context.notes.set(ProblemKind::UnwrittenConflist, problem);
         }
     }
 
@@ -175,7 +175,7 @@ impl Cluster {
                      network: {error}"
                 )
             });
-            context.notes.set(Topic::ApiServer, note);
+            context.notes.set(ProblemKind::ApiServer, note);
             if cache.changed().await.is_err() {
                 return;
             }

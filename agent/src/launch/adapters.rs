@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::{AddressError, BridgeInfo};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_node::net::{self, NodeNetwork};
@@ -109,7 +109,7 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
     fn ready(&self) -> Result<(), String> {
         let status = self.status.borrow();
         // Only a further pod can end that reason, so the runtime must go on trying.
-        let accepts_pods = status.found.blocking().all(|problem| problem.kind == Topic::FailingPods);
+        let accepts_pods = status.found.blocking().all(|problem| problem.kind == ProblemKind::FailingPods);
         if accepts_pods { Ok(()) } else { Err(status.waiting_for.join("; ")) }
     }
 }
@@ -143,7 +143,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
     fn bridge_for_new_pods(&self) -> Result<BridgeInfo, String> {
         let mut bridge = self.bridge()?;
         // New pods get no IPv6 address while the status warns that their range contains Services.
-        if self.notes.has(Topic::Ipv6Services) {
+        if self.notes.has(ProblemKind::Ipv6Services) {
             bridge.ipv6 = None;
         }
         Ok(bridge)

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_proto::Nickname;
 use weave_proto::peer::settings::DEFAULT_DOMAIN;
 use weave_proto::text::abridged;
@@ -60,11 +60,11 @@ pub(super) async fn watch(
         tokio::time::sleep(CHECK_INTERVAL).await;
         let found = event_loop.read(Differences::find).await?;
         let peers = lasting(&last.multicast, &found.multicast);
-        notes.set(Topic::DifferentMulticast, peers.map(|peers| own.multicast_warning(&peers)));
+        notes.set(ProblemKind::DifferentMulticast, peers.map(|peers| own.multicast_warning(&peers)));
         let peers = lasting(&last.domain, &found.domain);
-        notes.set(Topic::DifferentDomain, peers.map(|peers| own.domain_warning(&peers)));
+        notes.set(ProblemKind::DifferentDomain, peers.map(|peers| own.domain_warning(&peers)));
         let peers = lasting(&last.policies, &found.policies);
-        notes.set(Topic::DifferentPolicies, peers.map(|peers| own.policy_warning(&peers)));
+        notes.set(ProblemKind::DifferentPolicies, peers.map(|peers| own.policy_warning(&peers)));
         // Only policies change while the agents run. All other differences begin with a start, which changes the status.
         if !own.has_policies && found == Differences::default() {
             status.changed().await?;

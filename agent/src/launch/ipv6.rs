@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use weave_base::data_dir::IPV6_RANGES;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_node::net::{NodeHealth, ipv6, overlap};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::NodeSpec;
@@ -79,8 +79,8 @@ impl Ipv6Gate {
         let blocks_range = self.is_refused && self.free_range == wanted && self.accepts_routes();
         spec.options.unreachable_ipv6 = wanted.filter(|_| blocks_range).map(Cidr::from).into_iter().collect();
         let warning = refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}"));
-        self.notes.set(Topic::NoIpv6, warning);
-        self.notes.show(Topic::Ipv6Mtu, narrow_paths(spec));
+        self.notes.set(ProblemKind::NoIpv6, warning);
+        self.notes.show(ProblemKind::Ipv6Mtu, narrow_paths(spec));
     }
 
     /// Adds unreachable routes for the pods that have another prefix than the `own` one. `of_peers` are the peers' other ranges.
@@ -128,7 +128,7 @@ impl Ipv6Gate {
         let warning = problem.map(|problem| {
             format!("IPv6 packets of pods may be dropped, because the node cannot give up its earlier prefix: {problem}")
         });
-        self.notes.set(Topic::EarlierIpv6Prefix, warning);
+        self.notes.set(ProblemKind::EarlierIpv6Prefix, warning);
     }
 
     /// Returns whether [`Self::admit`] may decide differently now.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::attachments::external_ports;
 use weave_flow_cache::FlowCache;
 use weave_kernel::names::{self, Mac};
@@ -251,11 +251,11 @@ impl NodeSync {
         counters.dropped_pods.update(self.node.dropped_pods().await);
         let health = self.node.health();
         self.ipv6.report(&health);
-        self.notes.set(Topic::FullBridge, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
-        let lacks_ipv6 = self.notes.has(Topic::NoIpv6) || self.notes.has(Topic::Ipv6Services);
+        self.notes.set(ProblemKind::FullBridge, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
+        let lacks_ipv6 = self.notes.has(ProblemKind::NoIpv6) || self.notes.has(ProblemKind::Ipv6Services);
         let refusal =
             "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
-        self.notes.set(Topic::Ipv6Only, (self.is_ipv6_only && lacks_ipv6).then(|| refusal.to_owned()));
+        self.notes.set(ProblemKind::Ipv6Only, (self.is_ipv6_only && lacks_ipv6).then(|| refusal.to_owned()));
         let bridge = self.node.bridge();
         let mut warnings = health.foreign_firewall;
         warnings.extend(health.foreign_routes);

@@ -8,7 +8,7 @@ use std::{fs, io};
 use anyhow::{Result, ensure};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_node::net::{overlap, own};
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 use weave_proto::names::{self, Names};
@@ -43,14 +43,17 @@ pub(super) fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
 pub(super) async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes: Notes) {
     loop {
         if old.kind == OldNetworkKind::Flannel {
-            notes.set(Topic::OldNetworkRoutes, tokio::task::block_in_place(|| route_warning(old, names)));
+            notes.set(
+                ProblemKind::OldNetworkRoutes,
+                tokio::task::block_in_place(|| route_warning(old, names)),
+            );
         }
         // This warning stays when the old network is removed, until the agent restarts.
         if !encrypts && is_encrypted(old.kind).await {
             let warning = format!(
                 "{old} encrypts the packets of pods, but weave does not: set the chart's encryption.passwordSecret, or --encrypt"
             );
-            notes.set(Topic::OldNetworkEncryption, Some(warning));
+            notes.set(ProblemKind::OldNetworkEncryption, Some(warning));
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
@@ -95,7 +98,7 @@ pub(super) async fn keep_reverse_path_loose(old: OldNetwork, proc_sys: PathBuf, 
                 loosen(&proc_sys, device).err().filter(|error| error.kind() != io::ErrorKind::NotFound)?;
             Some(format!("pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"))
         });
-        notes.set(Topic::OldNetworkFilter, warning);
+        notes.set(ProblemKind::OldNetworkFilter, warning);
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_node::net::NodeNetwork;
 use weave_node::net::shared_limits::{ReassemblyTimeouts, Shortage, shortages};
 
@@ -21,12 +21,12 @@ const RESOLVED_PERCENT: u64 = 80;
 /// A warning names at most this many pods.
 const MAX_NAMED_PODS: usize = 5;
 
-const TOPICS: [Topic; 5] = [
-    Topic::TrackedConnections,
-    Topic::MasqueradePorts,
-    Topic::Neighbours,
-    Topic::Fragments,
-    Topic::Ipv6Fragments,
+const KINDS: [ProblemKind; 5] = [
+    ProblemKind::TrackedConnections,
+    ProblemKind::MasqueradePorts,
+    ProblemKind::Neighbours,
+    ProblemKind::Fragments,
+    ProblemKind::Ipv6Fragments,
 ];
 
 pub(super) struct LimitWatch {
@@ -50,26 +50,27 @@ impl LimitWatch {
                 warnings.extend([warning(&shortage, &self.users(shortage.clone()).await)]);
             }
             is_warning = !warnings.is_empty();
-            for topic in TOPICS {
-                self.notes.set(topic, warnings.remove(&topic));
+            for problem_kind in KINDS {
+                self.notes.set(problem_kind, warnings.remove(&problem_kind));
             }
         }
     }
 
     /// Returns a warning for each limit of which at least `percent` per cent are used.
-    async fn warnings(&self, percent: u64) -> BTreeMap<Topic, String> {
+    async fn warnings(&self, percent: u64) -> BTreeMap<ProblemKind, String> {
         let root = self.sysctl_root.clone();
         let found = tokio::task::spawn_blocking(move || shortages(&root, percent)).await;
         let mut warnings = BTreeMap::new();
         for result in found.unwrap_or_else(|error| vec![Err(error.into())]) {
-            let (topic, warning) = match result {
+            let (problem_kind, warning) = match result {
                 Ok(shortage) => warning(&shortage, &self.users(shortage.clone()).await),
-                Err(error) => {
-                    (Topic::TrackedConnections, format!("cannot check a limit that pods share: {error}"))
-                }
+                Err(error) => (
+                    ProblemKind::TrackedConnections,
+                    format!("cannot check a limit that pods share: {error}"),
+                ),
             };
             // A full table of connections is listed first, and matters more than a failed check.
-            warnings.entry(topic).or_insert(warning);
+            warnings.entry(problem_kind).or_insert(warning);
         }
         warnings
     }
@@ -96,39 +97,39 @@ impl LimitWatch {
     }
 }
 
-/// Returns the topic and the text of a warning. The text has no changing count, because each new text is logged.
-fn warning(shortage: &Shortage, users: &str) -> (Topic, String) {
+/// Returns the kind and the text of a warning. The text has no changing count, because each new text is logged.
+fn warning(shortage: &Shortage, users: &str) -> (ProblemKind, String) {
     match shortage {
         Shortage::Connections { max } => (
-            Topic::TrackedConnections,
+            ProblemKind::TrackedConnections,
             format!(
                 "the table of {max} tracked connections is nearly full, so the kernel may drop new connections; {users}: \
                  let programs open fewer connections, or raise net.netfilter.nf_conntrack_max"
             ),
         ),
         Shortage::MasqueradePorts(destination) => (
-            Topic::MasqueradePorts,
+            ProblemKind::MasqueradePorts,
             format!(
                 "the node's source ports for {destination} are nearly used up, so new connections of pods to it may fail; \
                  {users}: let programs reuse their connections"
             ),
         ),
         Shortage::Neighbours(_) => (
-            Topic::Neighbours,
+            ProblemKind::Neighbours,
             format!(
                 "addresses that do not answer fill the table of neighbours, so the node may lose contact with hosts of its \
                  network; {users}: stop the scan, or raise gc_thresh3 in net.ipv4.neigh.default and net.ipv6.neigh.default"
             ),
         ),
         Shortage::Fragments => (
-            Topic::Fragments,
+            ProblemKind::Fragments,
             format!(
                 "incomplete packets fill the memory for fragments, so the kernel may drop large datagrams; {users}: \
                  find out why fragments are lost, or raise net.ipv4.ipfrag_high_thresh"
             ),
         ),
         Shortage::Ipv6Fragments => (
-            Topic::Ipv6Fragments,
+            ProblemKind::Ipv6Fragments,
             format!(
                 "incomplete packets may fill the memory for IPv6 fragments, and the kernel then drops large datagrams; {users}: \
                  find out why fragments are lost, or raise net.netfilter.nf_conntrack_frag6_high_thresh"

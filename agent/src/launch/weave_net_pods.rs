@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 
 use crate::diagnose::weave_net;
 
@@ -14,14 +14,14 @@ pub(super) async fn watch(notes: Notes) {
     loop {
         let counted = tokio::task::spawn_blocking(weave_net::detached_ports).await;
         let warning = match counted.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-            Ok(0) => return notes.set(Topic::WeaveNetPods, None),
+            Ok(0) => return notes.set(ProblemKind::WeaveNetPods, None),
             Ok(count) => format!(
                 "pods that Weave Net attached have no network ({count} on this node): delete those that are older than the switch, \
                  also the pods of DaemonSets"
             ),
             Err(error) => format!("cannot look for pods that Weave Net attached: {error}"),
         };
-        notes.set(Topic::WeaveNetPods, Some(warning));
+        notes.set(ProblemKind::WeaveNetPods, Some(warning));
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use weave_base::data_dir::{DataFile, FOLDER_POLICIES, json};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 
 use super::content::{Content, FiledPolicies, FolderPolicies};
 use super::stamp::{Stamp, stamp};
@@ -131,7 +131,7 @@ impl Folder {
                     self.policies.send_replace(objects.clone());
                 }
             }
-            notes.set(Topic::PolicyFiles, self.warning());
+            notes.set(ProblemKind::PolicyFiles, self.warning());
             tokio::time::sleep(POLL_INTERVAL).await;
             self = spawn_blocking(move || {
                 self.poll(Instant::now());

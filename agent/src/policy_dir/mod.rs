@@ -31,7 +31,7 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::{PacketHold, PolicyHandle};
 use weave_proto::PeerName;
@@ -147,7 +147,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         });
         // The warning stays until the packets of a later container are held.
         if !pending.is_empty() {
-            self.notes.set(Topic::FirstPackets, warning);
+            self.notes.set(ProblemKind::FirstPackets, warning);
         }
     }
 }

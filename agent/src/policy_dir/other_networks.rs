@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::AttachedContainer;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::PolicyHandle;
@@ -27,7 +27,7 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
         let attached = containers.borrow().values().map(|it| it.attached.clone()).collect();
         let confined = engine.read(move |compiler| confined(compiler, attached)).await.unwrap_or_default();
         let warning = if confined.is_empty() { None } else { warning(cni, &confined).await };
-        notes.set(Topic::UnconfinedContainers, warning);
+        notes.set(ProblemKind::UnconfinedContainers, warning);
     }
 }
 

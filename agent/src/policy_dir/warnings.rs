@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 
 use super::summary::first_of;
 use crate::identity::{LocalContainer, LocalContainers};
@@ -22,8 +22,8 @@ pub(super) async fn watch(containers: watch::Receiver<LocalContainers>, notes: &
         let reasons = containers.borrow().values().filter_map(reason_of_isolation).collect();
         let warning =
             unlabelled.update(reasons).map(|them| format!("network policies isolate containers: {them}"));
-        notes.set(Topic::UnlabelledContainers, warning);
-        notes.set(Topic::NomadNamespaces, nomad_warning(&containers.borrow()));
+        notes.set(ProblemKind::UnlabelledContainers, warning);
+        notes.set(ProblemKind::NomadNamespaces, nomad_warning(&containers.borrow()));
     }
 }
 

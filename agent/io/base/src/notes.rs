@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 mod kinds;
 
-pub use kinds::{ProblemKind, ProblemKind as Topic};
+pub use kinds::ProblemKind;
 
 /// The current notes by kind. Cheap to clone.
 #[derive(Debug, Clone, Default)]

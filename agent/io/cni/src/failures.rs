@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_proto::local::cni::{CniError, ErrorCode};
 
 use super::{AddressAllocator, Cni, PortManager};
@@ -47,7 +47,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 let reason = format!(
                     "all recent pods have failed, the last with: {error}; remove the cause, and start a pod"
                 );
-                self.notes.set(Topic::FailingPods, Some(reason));
+                self.notes.set(ProblemKind::FailingPods, Some(reason));
             }
         });
     }
@@ -55,7 +55,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub(super) fn forget_failures(&self) {
         self.failures.send_modify(|series| {
             *series = FailureSeries::default();
-            self.notes.set(Topic::FailingPods, None);
+            self.notes.set(ProblemKind::FailingPods, None);
         });
     }
 

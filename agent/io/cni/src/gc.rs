@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_ipam::Allocation;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
 
@@ -136,7 +136,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let freed_ended = self.detach_without_veth(ended).await;
         let freed = freed_ended.and(self.detach_all(back_on_node, &created_before).await);
         let warning = |error| format!("cannot free the address of a container that has ended: {error}");
-        self.notes.set(Topic::EndedContainers, freed.err().map(warning));
+        self.notes.set(ProblemKind::EndedContainers, freed.err().map(warning));
         has_attached
     }
 

@@ -14,7 +14,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_proto::ports::DNS_ADDRESS;
 
 use crate::client::{Transport, exchange, query, resolvers};
@@ -90,7 +90,7 @@ impl Forwarder {
                 let warning = format!(
                     "containers find no names outside {domain}, because no resolver of {file} answers ({error})"
                 );
-                self.notes.set(Topic::Resolvers, Some(warning));
+                self.notes.set(ProblemKind::Resolvers, Some(warning));
             }
             sleep(PROBE_INTERVAL).await;
         }
@@ -122,7 +122,7 @@ impl Forwarder {
         let answer = timeout(limit, exchange(resolver, request, transport)).await??;
         self.down.send_if_modified(|down| down.remove(&resolver));
         self.failures.store(0, Ordering::Relaxed);
-        self.notes.set(Topic::Resolvers, None);
+        self.notes.set(ProblemKind::Resolvers, None);
         Ok(answer)
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weave_base::data_dir::{DNS_NAMES, DataFile, json};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_base::sync::lock;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::NameSelection;
@@ -130,9 +130,10 @@ impl NameRegistry {
             match self.register(&selection, container) {
                 Ok(()) | Err(NameError::OutsideDomain(..)) => {}
                 Err(error @ NameError::Invalid(_)) => self.set_invalid(attachment, Some(error)),
-                Err(error @ NameError::TooMany) => self
-                    .notes
-                    .set(Topic::TooManyNames, Some(format!("new containers get no DNS names: {error}"))),
+                Err(error @ NameError::TooMany) => self.notes.set(
+                    ProblemKind::TooManyNames,
+                    Some(format!("new containers get no DNS names: {error}")),
+                ),
             }
         }
     }
@@ -174,7 +175,7 @@ impl NameRegistry {
         invalid.extend(error.map(|error| (attachment.clone(), error)));
         let first = invalid.first_key_value();
         let warning = first.map(|(key, error)| format!("the container {key} lacks a DNS name: {error}"));
-        self.notes.set(Topic::InvalidName, warning);
+        self.notes.set(ProblemKind::InvalidName, warning);
     }
 
     fn remove_if(&self, is_selected: impl Fn(&Registration) -> bool) -> bool {
@@ -184,7 +185,7 @@ impl NameRegistry {
             all.len() < before
         });
         if is_changed {
-            self.notes.set(Topic::TooManyNames, None);
+            self.notes.set(ProblemKind::TooManyNames, None);
         }
         is_changed
     }

@@ -20,7 +20,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_base::random::random_bytes;
 use weave_base::task::TaskGroup;
 use weave_proto::identity::IdentityTable;
@@ -183,11 +183,11 @@ impl Server {
         let (udp, tcp) = loop {
             match bind((address, PORT).into()) {
                 Ok(sockets) => break sockets,
-                Err(error) => self.notes.set(Topic::DnsSockets, Some(bind_warning(address, &error))),
+                Err(error) => self.notes.set(ProblemKind::DnsSockets, Some(bind_warning(address, &error))),
             }
             sleep(BIND_INTERVAL).await;
         };
-        self.notes.set(Topic::DnsSockets, None);
+        self.notes.set(ProblemKind::DnsSockets, None);
         self.address.send_replace(Some(address));
         tracing::info!(%address, domain = %self.zone.domain, "listening for DNS queries");
         tokio::join!(self.serve_udp(UdpQueue::new(udp)), self.serve_tcp(tcp));
@@ -361,10 +361,10 @@ impl Server {
         while excess.changed().await.is_ok() {
             let last = *excess.borrow_and_update();
             let warning = last.map(|(client, subject)| self.excess_warning(client, subject));
-            self.notes.set(Topic::DnsQueries, warning);
+            self.notes.set(ProblemKind::DnsQueries, warning);
             sleep(EXCESS_LIFETIME).await;
             if !excess.has_changed().unwrap_or(false) {
-                self.notes.set(Topic::DnsQueries, None);
+                self.notes.set(ProblemKind::DnsQueries, None);
             }
         }
     }

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
 use weave_proto::Cidr;
 
@@ -47,7 +47,10 @@ pub(crate) async fn watch(policies: PolicyHandle, range: Cidr, notes: Notes) {
         let has_policies = policies.status().is_some_and(|status| status.policies > 0);
         // A cluster may have no kube-proxy.
         let found = if has_policies { request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok() } else { None };
-        notes.set(Topic::KubeProxy, found.and_then(|configuration| policy_warning(&configuration, range)));
+        notes.set(
+            ProblemKind::KubeProxy,
+            found.and_then(|configuration| policy_warning(&configuration, range)),
+        );
     }
 }
 

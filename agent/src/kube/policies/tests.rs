@@ -78,9 +78,9 @@ impl Fixture {
         timeout(Duration::from_secs(30), self.changes.recv()).await.unwrap().unwrap()
     }
 
-    async fn wait_for_note(&self, topic: Topic, part: &str) {
+    async fn wait_for_note(&self, problem_kind: ProblemKind, part: &str) {
         let mut notes = self.notes.subscribe();
-        let shown = notes.wait_for(|notes| notes.get(&topic).is_some_and(|note| note.contains(part)));
+        let shown = notes.wait_for(|notes| notes.get(&problem_kind).is_some_and(|note| note.contains(part)));
         timeout(Duration::from_secs(30), shown).await.unwrap().unwrap();
     }
 }
@@ -310,17 +310,21 @@ async fn problems_are_shown_until_the_policy_is_corrected() {
         (CLUSTER_POLICIES, list(&[cluster_policy(json!({ "tier": "Admin" }))])),
     ])
     .await;
-    feed.wait_for_note(Topic::NetworkPolicies, "NetworkPolicy shop/a: spec.ingress[0].ports[0]: port 0")
+    feed.wait_for_note(
+        ProblemKind::NetworkPolicies,
+        "NetworkPolicy shop/a: spec.ingress[0].ports[0]: port 0",
+    )
+    .await;
+    feed.wait_for_note(ProblemKind::NetworkPolicies, "shop/c").await;
+    feed.wait_for_note(ProblemKind::NetworkPolicies, "; 2 more, see the log").await;
+    feed.wait_for_note(ProblemKind::ClusterNetworkPolicies, "ClusterNetworkPolicy all: spec: missing field")
         .await;
-    feed.wait_for_note(Topic::NetworkPolicies, "shop/c").await;
-    feed.wait_for_note(Topic::NetworkPolicies, "; 2 more, see the log").await;
-    feed.wait_for_note(Topic::ClusterNetworkPolicies, "ClusterNetworkPolicy all: spec: missing field").await;
     for name in ["a", "b", "c", "d", "e"] {
         let corrected = policy(name, json!({ "podSelector": {} }));
         feed.server.send_event(POLICIES, &event("MODIFIED", corrected)).await;
     }
     let mut notes = feed.notes.subscribe();
-    let corrected = notes.wait_for(|notes| !notes.contains_key(&Topic::NetworkPolicies));
+    let corrected = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::NetworkPolicies));
     timeout(Duration::from_secs(30), corrected).await.unwrap().unwrap();
 }
 
@@ -337,8 +341,9 @@ async fn misspelt_or_misplaced_annotation_causes_a_warning() {
         (CLUSTER_POLICIES, list(&[misplaced])),
     ])
     .await;
-    feed.wait_for_note(Topic::NetworkPolicies, "shop/a: metadata.annotations[weave-net/egress-domain]").await;
-    feed.wait_for_note(Topic::ClusterNetworkPolicies, "it has no effect").await;
+    feed.wait_for_note(ProblemKind::NetworkPolicies, "shop/a: metadata.annotations[weave-net/egress-domain]")
+        .await;
+    feed.wait_for_note(ProblemKind::ClusterNetworkPolicies, "it has no effect").await;
 }
 
 #[tokio::test]
@@ -372,10 +377,10 @@ async fn missing_permission_causes_a_warning() {
         (PODS, (403, forbidden)),
     ])
     .await;
-    feed.wait_for_note(Topic::PolicyAccess, "pods is forbidden (403); apply the ClusterRole").await;
+    feed.wait_for_note(ProblemKind::PolicyAccess, "pods is forbidden (403); apply the ClusterRole").await;
     feed.set_response(PODS, list(&[]));
     let mut notes = feed.notes.subscribe();
-    let resolved = notes.wait_for(|notes| !notes.contains_key(&Topic::PolicyAccess));
+    let resolved = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::PolicyAccess));
     timeout(Duration::from_secs(30), resolved).await.unwrap().unwrap();
 }
 
@@ -387,17 +392,17 @@ async fn failing_watcher_causes_a_warning_while_others_work() {
         (PODS, (500, failure)),
     ])
     .await;
-    feed.wait_for_note(Topic::StalePolicies, "cannot watch pods: etcd is full").await;
+    feed.wait_for_note(ProblemKind::StalePolicies, "cannot watch pods: etcd is full").await;
     feed.set_response(PODS, list(&[]));
     let mut notes = feed.notes.subscribe();
-    let resolved = notes.wait_for(|notes| !notes.contains_key(&Topic::StalePolicies));
+    let resolved = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::StalePolicies));
     timeout(Duration::from_secs(30), resolved).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn cluster_policies_of_an_unknown_version_keep_the_last_ones() {
     let mut feed = Fixture::start(&[(LATER_DISCOVERY, discovered()), (PODS, list(&[pod("web")]))]).await;
-    feed.wait_for_note(Topic::UnsupportedPolicies, "the last known ones stay in force").await;
+    feed.wait_for_note(ProblemKind::UnsupportedPolicies, "the last known ones stay in force").await;
     let mut changes = Vec::new();
     while !changes.contains(&Change::UnreadableClusterNetworkPolicies) {
         changes.push(feed.next_of_any_size().await);
@@ -414,7 +419,7 @@ async fn admin_network_policy_is_named_as_not_enforced() {
         (objects, list(&[json!({ "metadata": { "name": "tenants" } })])),
     ])
     .await;
-    feed.wait_for_note(Topic::UnsupportedPolicies, "AdminNetworkPolicy tenants is not enforced").await;
+    feed.wait_for_note(ProblemKind::UnsupportedPolicies, "AdminNetworkPolicy tenants is not enforced").await;
 }
 
 #[tokio::test]
@@ -475,7 +480,7 @@ async fn new_pod_of_a_small_cluster_waits_for_no_list() {
     let policies = list(&[policy("db", json!({ "podSelector": {} }))]);
     let failure = json!({ "kind": "Status", "code": 500, "message": "etcd is full" });
     let feed = Fixture::start(&[(POLICIES, policies), (PODS, (500, failure))]).await;
-    feed.wait_for_note(Topic::StalePolicies, "etcd is full").await;
+    feed.wait_for_note(ProblemKind::StalePolicies, "etcd is full").await;
     assert_eq!(futures_util::FutureExt::now_or_never(feed.engine.gate().pass()), Some(()));
 }
 

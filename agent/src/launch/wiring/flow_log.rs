@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 use weave_base::data_dir;
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_ipam::Allocation;
 
 use super::Wiring;
@@ -44,6 +44,6 @@ impl Wiring {
     /// Removes the flow log of an earlier run. If it stayed, a later run would claim to know the time in between.
     fn remove_flow_log(&self) {
         let error = data_dir::FLOW_LOG.at(&self.paths.data_dir).remove().err();
-        self.notes.set(Topic::UnsavedFlowLog, error.map(|error| error.to_string()));
+        self.notes.set(ProblemKind::UnsavedFlowLog, error.map(|error| error.to_string()));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::mpsc;
-use weave_base::notes::Topic;
+use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_node::policy::table::PolicyTable;
 use weave_node::policy::{self, PolicyEngine};
@@ -120,7 +120,7 @@ impl Wiring {
             loop {
                 interval.tick().await;
                 let warning = conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string());
-                notes.set(Topic::OtherNetwork, warning);
+                notes.set(ProblemKind::OtherNetwork, warning);
             }
         });
     }

@@ -80,7 +80,7 @@ kinds! {
         FullBridge: NotReady,
         /// Pods must have only IPv6, and cannot get it.
         Ipv6Only: NotReady,
-        /// All recent pods have failed, and no other topic explains that.
+        /// All recent pods have failed, and no other kind explains that.
         FailingPods: NotReady,
     }
     Some("WeaveClusterObjects") => {

@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_kernel::names;
 use weave_node::net::UnderlayWatch;
 use weave_overlay::{ForwardingTable, Probe, ProbeReply, TransportEvent};
@@ -266,7 +266,7 @@ impl Driver {
             Ok(Ok(watch)) => underlay_watch = Some(watch),
             Ok(Err(error)) => {
                 let warning = format!("a new MTU of the node's devices is noticed late: {error}");
-                notes.set(Topic::UnderlayMtu, Some(warning));
+                notes.set(ProblemKind::UnderlayMtu, Some(warning));
             }
             Err(_cancelled) => {}
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_kernel::{KernelError, names};
 use weave_node::net::VxlanUsage;
 use weave_proto::PeerName;
@@ -115,7 +115,7 @@ impl Traffic {
         self.kernel_request = None;
         let Ok(sample) = result else { return Vec::new() };
         let warning = |error| format!("a failure of VXLAN is noticed late or not at all: {error}");
-        notes.set(Topic::VxlanTraffic, sample.as_ref().err().map(warning));
+        notes.set(ProblemKind::VxlanTraffic, sample.as_ref().err().map(warning));
         let Ok((socket, sent)) = sample else { return Vec::new() };
         self.socket = Some(socket);
         sent
@@ -143,7 +143,7 @@ mod tests {
         for (sample, warns) in [(Err(failure), true), (read_kernel(None, SAMPLE_INTERVAL), false)] {
             traffic.kernel_request = Some(tokio::task::spawn_blocking(|| sample));
             traffic.kernel_sample(&notes).await;
-            assert_eq!(notes.has(Topic::VxlanTraffic), warns);
+            assert_eq!(notes.has(ProblemKind::VxlanTraffic), warns);
         }
     }
 

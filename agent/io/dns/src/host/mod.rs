@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 
 use self::listener::Listener;
 pub use self::resolv_conf::{RESOLV_CONF, set_resolv_conf_entry};
@@ -81,7 +81,7 @@ impl HostDns {
             let leftover = undone.err().map(|reason| format!("cannot undo --host-dns: {reason}"));
             let warning = failure.map(|reason| self.warning(&reason)).or(leftover);
             let is_done = warning.is_none();
-            self.notes.set(Topic::HostDns, warning);
+            self.notes.set(ProblemKind::HostDns, warning);
             if is_done {
                 return;
             }
@@ -100,10 +100,10 @@ impl HostDns {
                 let failure = routed.and(self.configure_file(listener).await).err();
                 // A single failure is normal while another program restarts.
                 let lasting = failure.as_ref().filter(|_| has_failed);
-                self.notes.set(Topic::HostDns, lasting.map(|reason| self.warning(reason)));
+                self.notes.set(ProblemKind::HostDns, lasting.map(|reason| self.warning(reason)));
                 has_failed = failure.is_some();
             }
-            sleep(if self.notes.has(Topic::HostDns) { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
+            sleep(if self.notes.has(ProblemKind::HostDns) { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
         }
     }
 
@@ -142,7 +142,7 @@ impl HostDns {
         loop {
             let warning =
                 self.server_address().and_then(|own| resolved::loop_warning(&self.server_resolv_conf, own));
-            self.notes.set(Topic::DnsLoop, warning);
+            self.notes.set(ProblemKind::DnsLoop, warning);
             sleep(RETRY_INTERVAL).await;
         }
     }

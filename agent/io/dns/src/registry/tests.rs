@@ -60,7 +60,7 @@ fn damaged_file_is_kept_and_named() {
         let (dir, notes) = (tempfile::tempdir().unwrap(), Notes::default());
         std::fs::write(dir.path().join(DNS_NAMES.name), text).unwrap();
         assert_eq!(open(dir.path(), &notes).entries(), []);
-        assert!(notes.has(Topic::UnreadNames));
+        assert!(notes.has(ProblemKind::UnreadNames));
         assert_eq!(std::fs::read_to_string(dir.path().join("dns-names.damaged")).unwrap(), text);
     }
 }
@@ -76,10 +76,12 @@ async fn full_registry_and_failed_write_are_warnings() {
     registry.add(&many).unwrap();
     assert_eq!(registry.add(&selection(&["a", "b"])), Err(NameError::TooMany));
     registry.set_container(&key("a"), &[ADDRESS], &selection(&["web", "db"]).names);
-    assert!(notes.has(Topic::TooManyNames) && registry.entries().len() == MAX_NAMES);
+    assert!(notes.has(ProblemKind::TooManyNames) && registry.entries().len() == MAX_NAMES);
     registry.remove_container(&key("a"));
     assert!(
-        registry.save().await.is_err() && notes.has(Topic::UnsavedNames) && !notes.has(Topic::TooManyNames)
+        registry.save().await.is_err()
+            && notes.has(ProblemKind::UnsavedNames)
+            && !notes.has(ProblemKind::TooManyNames)
     );
 }
 
@@ -89,7 +91,7 @@ fn invalid_name_is_a_warning_until_its_container_ends() {
     let registry = open(dir.path(), &notes);
     registry.set_container(&key("a"), &[ADDRESS], &["a".repeat(64)]);
     registry.set_container(&key("b"), &[ADDRESS], &selection(&["web", "web.example.", "host.", "."]).names);
-    assert!(notes.has(Topic::InvalidName));
+    assert!(notes.has(ProblemKind::InvalidName));
     registry.remove_container(&key("a"));
-    assert!(!notes.has(Topic::InvalidName));
+    assert!(!notes.has(ProblemKind::InvalidName));
 }

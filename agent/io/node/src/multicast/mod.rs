@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_kernel::names::MULTICAST_VXLAN;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::peer::directory::Directory;
@@ -100,9 +100,9 @@ impl Multicast {
             let result = block_in_place(|| self.update(&netlink, applied.take(), keeps_earlier, &mut excess));
             let pods =
                 if excess.has_ports() { self.node.pods().await.unwrap_or_default() } else { Vec::new() };
-            self.notes.set(Topic::MulticastGroups, excess.warning(self.names, &pods, Instant::now()));
+            self.notes.set(ProblemKind::MulticastGroups, excess.warning(self.names, &pods, Instant::now()));
             let warning = |error| format!("multicast between nodes may be lost: {error}");
-            self.notes.set(Topic::MulticastForwarding, result.as_ref().err().map(warning));
+            self.notes.set(ProblemKind::MulticastForwarding, result.as_ref().err().map(warning));
             applied = result.ok().flatten();
             if applied.is_none() {
                 verify_at = Instant::now() + RETRY_INTERVAL;

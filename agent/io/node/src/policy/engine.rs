@@ -25,7 +25,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use weave_base::notes::{Notes, Topic};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_base::sync::lock;
 use weave_kernel::Netlink;
 use weave_policy::{
@@ -450,7 +450,7 @@ impl PolicyEngine {
             if !had_policies {
                 self.saved.mark_changed(true);
             }
-            self.inputs.notes.set(Topic::MissingPolicies, None);
+            self.inputs.notes.set(ProblemKind::MissingPolicies, None);
         }
     }
 
@@ -503,7 +503,7 @@ impl PolicyEngine {
                 Ok(denials) => {
                     self.inputs
                         .notes
-                        .set(Topic::DeniedConnections, full_list_warning(&denials, &self.compiler));
+                        .set(ProblemKind::DeniedConnections, full_list_warning(&denials, &self.compiler));
                     self.domains.handle_denials(&denials, &self.compiler);
                     self.denials.update(denials, &self.compiler);
                 }
@@ -521,16 +521,19 @@ impl PolicyEngine {
         let notes = &self.inputs.notes;
         let is_overdue = self.startup.lacks_policies_after(ATTACH_TIMEOUT, now);
         let missing = "no pod can start, because the API server has not listed the network policies yet";
-        notes.set(Topic::MissingPolicies, is_overdue.then(|| missing.to_owned()));
+        notes.set(ProblemKind::MissingPolicies, is_overdue.then(|| missing.to_owned()));
         if self.container_names.is_none() {
-            notes.set(Topic::UnknownPods, self.unknown_pods.update(self.compiler.unknown_pods(), now));
+            notes.set(ProblemKind::UnknownPods, self.unknown_pods.update(self.compiler.unknown_pods(), now));
         }
         self.enforcement.has_ipvs =
             !self.compiler.cluster().policies.is_empty() && own::has_device(IPVS_DEVICE);
-        notes.set(Topic::DomainNames, self.domains.warning(&self.compiler));
-        notes.set(Topic::PolicyEnforcement, self.enforcement.warning(now));
+        notes.set(ProblemKind::DomainNames, self.domains.warning(&self.compiler));
+        notes.set(ProblemKind::PolicyEnforcement, self.enforcement.warning(now));
         let ipv6 = self.compiler.ruleset().ipv6;
-        notes.set(Topic::Ipv6Gaps, ipv6.and_then(|range| ipv6_gaps::warning(self.compiler.cluster(), range)));
+        notes.set(
+            ProblemKind::Ipv6Gaps,
+            ipv6.and_then(|range| ipv6_gaps::warning(self.compiler.cluster(), range)),
+        );
     }
 
     /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.
@@ -568,7 +571,7 @@ impl PolicyEngine {
                 let _ = reply.send(error.clone().map_or(Ok(()), Err));
             }
         }
-        self.inputs.notes.set(Topic::RefusedRules, error);
+        self.inputs.notes.set(ProblemKind::RefusedRules, error);
     }
 
     fn publish(&mut self) {
