@@ -109,6 +109,6 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} and {{ $value }} other nodes have different cluster secrets.'
+          summary: '{{ $labels.instance }} and {{ $value }} other nodes have different mesh secrets.'
           description: Run `weave status connections` on {{ $labels.instance }}. It names these nodes.
           runbook: docs/reference/metrics.md#weavesecretsdiffer

@@ -4,7 +4,7 @@ body:
   - type: markdown
     attributes:
       value: |
-        This report is public. Never paste a join token or a cluster secret.
+        This report is public. Never paste a join token or a mesh secret.
         For a vulnerability, follow "Report a vulnerability" in SECURITY.md instead.
   - type: textarea
     id: fault

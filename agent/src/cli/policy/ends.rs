@@ -72,7 +72,7 @@ impl<'a> Objects<'a> {
                  `weave status policy` lists the containers of a node"
             ),
             None => {
-                format!("the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
+                format!("Kubernetes has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
             }
         };
         CommandError::usage(message + &self.offer(name))
@@ -93,7 +93,7 @@ impl<'a> Objects<'a> {
             None => {
                 let (namespace, short_name) = split_name(name);
                 format!(
-                    "the cluster has no pod or workload {name:?}; write NAMESPACE/NAME or an address. For a Service \
+                    "Kubernetes has no pod or workload {name:?}; write NAMESPACE/NAME or an address. For a Service \
                      of Kubernetes, use the address and port of one of its pods: kubectl -n {namespace} get endpointslices \
                      -l kubernetes.io/service-name={short_name}"
                 )

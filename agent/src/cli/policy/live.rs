@@ -78,7 +78,7 @@ fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<ObjectName> {
         }
     }
     let message = match (is_kubernetes(&cluster), has_policies) {
-        (true, true) => format!("the cluster has no pod {text}"),
+        (true, true) => format!("Kubernetes has no pod {text}"),
         (true, false) => format!("no reachable node has a pod {text} in the pod network"),
         (false, _) => format!("this node knows the labels of no container {text}"),
     };

@@ -69,7 +69,7 @@ fn why_names_the_rule_or_the_policies_that_isolate_the_pod() {
     assert_eq!(output.exit, Exit::Usage);
     assert_eq!(
         output.err,
-        "weave: the cluster has no pod or workload \"shop/nobody\"; write NAMESPACE/NAME or an address. For a Service of \
+        "weave: Kubernetes has no pod or workload \"shop/nobody\"; write NAMESPACE/NAME or an address. For a Service of \
          Kubernetes, use the address and port of one of its pods: kubectl -n shop get endpointslices -l \
          kubernetes.io/service-name=nobody\n"
     );
@@ -160,7 +160,7 @@ fn status_of_a_pod_lists_who_may_connect_to_it_and_to_whom_it_may_connect() {
     let output = node.weave(&["status", "policy", "shop/nobody"]);
     assert_eq!(
         (output.exit, output.err.as_str()),
-        (Exit::Usage, "weave: the cluster has no pod shop/nobody\n")
+        (Exit::Usage, "weave: Kubernetes has no pod shop/nobody\n")
     );
     let output = node.weave(&["status", "peers", "shop/db"]);
     assert_eq!(output.exit, Exit::Usage);

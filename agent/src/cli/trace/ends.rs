@@ -176,7 +176,8 @@ fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
         format!("there is no pod, container or node {text:?}: `weave ps` on its node lists the containers");
     let objects = resolver.agent.policies(PodSelection::Named(Vec::new()));
     if objects.is_ok_and(|objects| is_kubernetes(&objects.cluster)) {
-        message += ". For a pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc";
+        message +=
+            ". For a Kubernetes pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc";
     }
     if text.parse::<DomainName>().is_ok() {
         message += ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";
