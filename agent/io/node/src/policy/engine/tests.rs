@@ -63,7 +63,7 @@ impl Task {
         task.runtime.block_on(task.handle.list(vec![port()]));
         task.list_policies();
         eventually("the policies are saved", || {
-            SavedState::open(data_dir).1.is_some_and(|saved| !saved.policies.is_empty())
+            SavedState::open(data_dir, &Notes::default()).1.is_some_and(|saved| !saved.policies.is_empty())
         });
         task
     }
@@ -124,7 +124,7 @@ fn last_change_is_saved_when_the_agent_ends() {
     assert_eq!(task.isolated_pods(), "");
     task.shutdown.send_replace(true);
     task.runtime.block_on(task.changes.closed());
-    assert!(SavedState::open(dir.path()).1.unwrap().policies.is_empty());
+    assert!(SavedState::open(dir.path(), &Notes::default()).1.unwrap().policies.is_empty());
 }
 
 #[test]
