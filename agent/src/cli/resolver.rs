@@ -13,6 +13,7 @@ use weave_proto::local::control::PeerQuery;
 use weave_proto::local::directory::DnsRequest;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
+use weave_proto::text::abridged_with;
 use weave_proto::{Cidr, PeerName};
 
 use super::client::AgentClient;
@@ -283,10 +284,6 @@ impl Resolver<'_> {
 
 /// Returns the message for a name that stands for several things.
 pub(super) fn ambiguous(text: &str, candidates: &BTreeSet<String>) -> String {
-    let mut lines = vec![format!("{text:?} is ambiguous. Write one of these:")];
-    lines.extend(candidates.iter().take(MAX_LISTED_CANDIDATES).cloned());
-    if candidates.len() > MAX_LISTED_CANDIDATES {
-        lines.push(format!("and {} more", candidates.len() - MAX_LISTED_CANDIDATES));
-    }
-    lines.join("\n  ")
+    let listed = abridged_with("\n  ", candidates, MAX_LISTED_CANDIDATES);
+    format!("{text:?} is ambiguous. Write one of these:\n  {listed}")
 }
