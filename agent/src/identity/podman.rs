@@ -6,7 +6,7 @@
 //! that of a member. No plugin is called when a member joins a running pod, so an agent with policies checks regularly.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
 use weave_proto::peer::labels::NAMESPACE_LABEL;
+use weave_proto::ports::DNS_ADDRESS;
 
 use super::api::{self, NetworkSharer};
 use super::registry::Identities;
@@ -64,10 +65,20 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     async fn describe_new_containers(&self) {
         let mut changes = self.identities.local();
+        let mut dns_warnings = BTreeMap::new();
         loop {
             let mut waiting = self.containers();
+            dns_warnings.retain(|key, _| waiting.iter().any(|it| it.attached.key == *key));
             waiting.retain(|container| container.attached.description.is_none());
             let results = join_all(waiting.iter().map(|it| self.describe(&it.attached.key))).await;
+            for (container, result) in waiting.iter().zip(&results) {
+                if let Ok(details) = result
+                    && let Some(warning) = ignored_dns_warning(details)
+                {
+                    dns_warnings.insert(container.attached.key.clone(), warning);
+                }
+            }
+            self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
             let error = results.into_iter().find_map(Result::err);
             self.identities.set_failing(Runtime::Podman, error.is_some());
             let warning = error.filter(|_| self.has_policies).map(|error| {
@@ -82,7 +93,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         }
     }
 
-    async fn describe(&self, key: &AttachmentKey) -> Result<()> {
+    /// Stores the description of a container. Returns podman's details about it.
+    async fn describe(&self, key: &AttachmentKey) -> Result<Value> {
         let details = self.get(&format!("containers/{}/json", key.container)).await?;
         // Without its labels, the container could escape the policies that select it. So it stays isolated.
         ensure!(!details.is_null(), "podman does not know {}", key.container);
@@ -95,7 +107,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             let sharers = self.sharers(&members, &mut SharerCache::new()).await?;
             adopt_namespace(&mut description, key, &sharers);
         }
-        self.store(key, description).await
+        self.store(key, description).await.map(|()| details)
     }
 
     async fn store(&self, key: &AttachmentKey, description: ContainerDescription) -> Result<()> {
@@ -181,6 +193,20 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let answer = http_client::get_json(socket, &format!("{LIBPOD}/{path}")).await;
         answer.with_context(|| format!("cannot ask {}", socket.display()))
     }
+}
+
+/// Returns a warning if podman has given a container only the agent's DNS server, although `--dns` names another.
+fn ignored_dns_warning(details: &Value) -> Option<String> {
+    let mut wanted = details["HostConfig"]["Dns"].as_array()?.iter().filter_map(Value::as_str);
+    let server = wanted.find(|server| server.parse() != Ok(DNS_ADDRESS))?;
+    let used = weave_dns::resolvers(Path::new(details["ResolvConfPath"].as_str()?)).ok()?;
+    let name = details["Name"].as_str()?;
+    used.iter().map(std::net::SocketAddr::ip).eq([DNS_ADDRESS]).then(|| {
+        format!(
+            "podman ignores `--dns {server}` of the container {name}, because its network names the agent's DNS server; use a \
+             network from `podman network create --driver weave --disable-dns`"
+        )
+    })
 }
 
 /// Gives a pod without a namespace that of a member. Returns whether it has got one.

@@ -47,6 +47,7 @@ pub(super) struct NodeAdapter {
     pub(super) is_ipv6_only: bool,
     pub(super) has_multicast: bool,
     pub(super) dns_domain: Option<String>,
+    pub(super) is_hidden: watch::Receiver<bool>,
     pub(super) notes: Notes,
 }
 
@@ -117,6 +118,7 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
 impl weave_cni_server::PortManager for NodeAdapter {
     fn bridge(&self) -> Result<BridgeInfo, String> {
         let bridge = self.node.bridge().ok_or("the bridge is not up yet")?;
+        let is_dns_open = !*self.is_hidden.borrow() && !self.notes.has(ProblemKind::DnsSockets);
         Ok(BridgeInfo {
             name: self.names.bridge.to_owned(),
             index: bridge.bridge_index,
@@ -127,7 +129,8 @@ impl weave_cni_server::PortManager for NodeAdapter {
             ipv6: bridge.ipv6,
             is_ipv6_only: self.is_ipv6_only,
             has_multicast: self.has_multicast,
-            dns_domain: self.dns_domain.clone(),
+            has_dns: self.dns_domain.is_some(),
+            dns_domain: self.dns_domain.clone().filter(|_| is_dns_open),
         })
     }
 

@@ -484,6 +484,7 @@ impl Wiring {
             is_ipv6_only: settings.ipam.ipv6_only,
             has_multicast: settings.multicast.rate().is_some(),
             dns_domain: derived::dns_domain(settings),
+            is_hidden: self.hidden.subscribe(),
             notes: self.notes.clone(),
         };
         let cni = Cni::new(addresses, ports, self.paths.clone());

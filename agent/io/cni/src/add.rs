@@ -165,7 +165,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut result = answer(plan, port, &primary);
         let netns = Arc::clone(pod);
         result.routes = self.blocking(move || configure(&netns, &primary)).await?;
-        if result.dns_domain.is_some() && result.routes.iter().all(|route| route.dst.prefix() > 0) {
+        let may_ask_agent = plan.bridge.has_dns && plan.add.given.is_none() && !plan.is_ipv6_only;
+        if may_ask_agent && result.routes.iter().all(|route| route.dst.prefix() > 0) {
             let (pod, interface, gateway) = (Arc::clone(pod), plan.add.key.interface.clone(), plan.gateway);
             self.blocking(move || add_dns_route(&pod, &interface, gateway)).await?;
         }

@@ -181,7 +181,9 @@ pub struct BridgeInfo {
     pub is_ipv6_only: bool,
     /// Whether pods can use multicast.
     pub has_multicast: bool,
-    /// The domain of the agent's DNS server. `None` if it has no server.
+    /// Whether the agent has a DNS server, so that pods need a route to it.
+    pub has_dns: bool,
+    /// The domain of that server. `None` while pods cannot use it: the node is hidden, or the port is taken.
     pub dns_domain: Option<String>,
 }
 

@@ -18,6 +18,8 @@ use crate::services::{Services, announcement_name, is_announcement};
 
 /// The last label of the nodes' names.
 const NODES: &str = "node";
+/// Top-level domains in which programs often use names of two labels. A project `dev` must not take `web.dev` from all others.
+const COMMON_DOMAINS: [&str; 10] = ["ai", "app", "co", "com", "dev", "edu", "gov", "io", "net", "org"];
 
 /// The nodes' DNS names without the domain, by their own addresses in the range.
 pub type NodeNames = BTreeMap<IpAddr, String>;
@@ -49,8 +51,15 @@ impl Scope<'_> {
         own.or_else(|| non_empty(self.in_all_namespaces(name))).or_else(|| self.qualified(name))
     }
 
+    /// Returns the addresses of a name of two labels that was asked for without the domain. `None` if it is an outside name.
+    pub(crate) fn short_qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        let (_, last) = name.rsplit_once('.')?;
+        self.qualified(name)
+            .filter(|_| !COMMON_DOMAINS.contains(&last) || self.client_namespace().as_deref() == Some(last))
+    }
+
     /// Returns the addresses of `NAME.NAMESPACE` or `HOST.node`. `None` for other names.
-    pub(crate) fn qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+    fn qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
         let (first, last) = name.rsplit_once('.')?;
         let containers = self.in_namespace(first, &last.replace('_', "-"));
         if containers.is_some() || last != NODES {

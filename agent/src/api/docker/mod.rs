@@ -254,7 +254,7 @@ fn routes(bridge: &BridgeInfo, gateway: IpAddr, has_ipv6: bool, publishes_ports:
             answer[field] = json!(gateway);
         }
     }
-    if bridge.dns_domain.is_some() {
+    if bridge.has_dns {
         // Another network of the container may have the default route.
         let server = Cidr::host(DNS_ADDRESS.into()).to_string();
         routes.push(json!({ "Destination": server, "RouteType": NEXT_HOP, "NextHop": gateway }));

@@ -81,6 +81,7 @@ impl Node {
             ipv6: None,
             is_ipv6_only: false,
             has_multicast: false,
+            has_dns: false,
             dns_domain: None,
             range: range.parse().unwrap(),
         };

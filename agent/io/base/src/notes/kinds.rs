@@ -212,6 +212,8 @@ kinds! {
         UnsavedServices: Warning,
         /// Projects of Compose share a service's name on one network of Docker.
         MixedProjects: Warning,
+        /// podman ignores a container's option `--dns`.
+        IgnoredDnsOption: Warning,
         /// A container's name is no valid DNS name.
         InvalidName: Warning,
         /// The node has too many DNS names.

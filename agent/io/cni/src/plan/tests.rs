@@ -10,6 +10,7 @@ fn bridge() -> BridgeInfo {
         ipv6: None,
         is_ipv6_only: false,
         has_multicast: false,
+        has_dns: false,
         dns_domain: None,
         range: "10.32.0.0/12".parse().unwrap(),
     }

@@ -137,6 +137,15 @@ fn unreported_client_gets_an_ambiguous_name_only_by_its_own_name() {
 }
 
 #[test]
+fn project_hides_a_common_domain_only_from_itself() {
+    let (mut known, _) = next_to_blog();
+    known.listings.push(listing(&[("web", "10.32.0.99"), ("dev-web-1", "10.32.0.99")]));
+    let finds = |client| known.with_scope(client, |scope| scope.short_qualified("web.dev").is_some());
+    assert_eq!([finds(OUTSIDER), finds(WEB)], [true, false]);
+    assert_eq!(known.ask(WEB, "web.dev"), Some([OUTSIDER.into()].into()), "it is found in the domain");
+}
+
+#[test]
 fn random_names_of_one_namespace_displace_no_other_service() {
     let (mut known, _) = next_to_blog();
     known.services.add_local("db", "shop", 0);
