@@ -159,12 +159,30 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             }
         }
         if self.has_policies {
+            self.read_dns_options(engine, list, &endpoint_ids).await?;
             self.notes.set(
                 ProblemKind::DockerSharedNetwork,
                 list.iter().find_map(|it| self.sharing_warning(it, list)),
             );
         }
         Ok(have_names(&known))
+    }
+
+    /// Finds out, once per endpoint, whether its container was started with `--dns`.
+    async fn read_dns_options(&self, engine: &Path, list: &[Value], endpoint_ids: &[String]) -> Result<()> {
+        let mut has_own_dns = self.identities.has_own_dns.borrow().clone();
+        has_own_dns.retain(|id, _| endpoint_ids.contains(id));
+        for listed in list {
+            let own = endpoints(listed).map(|(id, _)| id.to_owned()).find(|id| endpoint_ids.contains(id));
+            if let Some(endpoint_id) = own.filter(|id| !has_own_dns.contains_key(id))
+                && let Some(id) = listed["Id"].as_str()
+            {
+                let container = get(engine, &format!("/containers/{id}/json")).await?;
+                has_own_dns.insert(endpoint_id, container["HostConfig"]["Dns"][0].is_string());
+            }
+        }
+        self.identities.has_own_dns.send_replace(has_own_dns);
+        Ok(())
     }
 
     /// Reports the services of a new container's project to DNS. Compose creates all containers before it starts the first.

@@ -26,6 +26,8 @@ pub(crate) struct Identities {
     pub(super) local: watch::Sender<LocalContainers>,
     /// The runtimes whose API has failed at the last attempt. Nothing waits for their containers.
     pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
+    /// Whether the container of each endpoint of Docker was started with `--dns`. Only known with `--policy-dir`.
+    pub(super) has_own_dns: watch::Sender<BTreeMap<String, bool>>,
     own_pods: watch::Sender<OwnPods>,
 }
 
@@ -38,6 +40,7 @@ impl Identities {
             table: watch::Sender::new(table),
             local: watch::Sender::default(),
             failing: watch::Sender::default(),
+            has_own_dns: watch::Sender::default(),
             own_pods: watch::Sender::default(),
         }
     }
@@ -55,6 +58,12 @@ impl Identities {
     /// Returns where the client of Kubernetes reports this node's pods.
     pub(crate) const fn own_pods(&self) -> &watch::Sender<OwnPods> {
         &self.own_pods
+    }
+
+    /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for servers of the host: recent
+    /// versions for all of them, and older ones for those on the loopback device.
+    pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
+        self.has_own_dns.borrow().get(&container.attached.port.netns) == Some(&false)
     }
 
     pub(super) fn set_failing(&self, runtime: Runtime, is_failing: bool) {

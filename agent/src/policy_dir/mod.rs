@@ -79,12 +79,13 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let (cni, notes) = (Arc::clone(&self.cni), self.notes.clone());
         let (local, policies) = (self.identities.local(), folder.subscribe());
         let (resolv_conf, engine) = (self.resolv_conf.clone(), self.engine.clone());
+        let identities = self.identities.clone();
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
         tokio::select! {
             result = self.update_engine(policies, host_resolvers.subscribe()) => result,
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             result = folder.watch(&notes) => result,
-            () = other_networks::watch(&cni, &engine, local.clone(), &notes) => Ok(()),
+            () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),
             () = warnings::watch(local, &notes) => Ok(()),
         }
     }

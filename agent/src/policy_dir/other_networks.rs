@@ -1,16 +1,18 @@
 //! Warns of containers that have policies for egress and also another network. No policy sees their packets in that network.
+//! The host's network counts, too, if Docker sends a container's DNS queries from there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::AttachedContainer;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{Compiler, Direction, ObjectName};
+use weave_proto::ports::DNS_ADDRESS;
 
-use crate::identity::LocalContainers;
+use super::summary::first_of;
+use crate::identity::Identities;
 
 /// The time between two checks. A running container can join a network at any time, and the agent gets no event for that.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -19,16 +21,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     engine: &PolicyHandle,
-    containers: watch::Receiver<LocalContainers>,
+    identities: &Identities,
     notes: &Notes,
 ) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let attached = containers.borrow().values().map(|it| it.attached.clone()).collect();
+        let attached = identities.local().borrow().values().map(|it| it.attached.clone()).collect();
         let confined = engine.read(move |compiler| confined(compiler, attached)).await.unwrap_or_default();
         let warning = if confined.is_empty() { None } else { warning(cni, &confined).await };
-        notes.set(ProblemKind::UnconfinedContainers, warning);
+        let warnings = Vec::from_iter(warning.into_iter().chain(dns_warning(identities, &confined)));
+        notes.set(ProblemKind::UnconfinedContainers, (!warnings.is_empty()).then(|| warnings.join("; ")));
     }
+}
+
+fn dns_warning(identities: &Identities, confined: &BTreeMap<String, ObjectName>) -> Option<String> {
+    let local = identities.local();
+    let local = local.borrow();
+    let through_host = local.values().filter(|it| identities.resolves_through_host(it));
+    let names = through_host.filter_map(|it| confined.get(&it.attached.port.host_interface));
+    let names = first_of(&Vec::from_iter(names.map(ToString::to_string)))?;
+    Some(format!(
+        "Docker may send the DNS queries of {names} from the host, where no network policy sees them; start these containers \
+         with `--dns {DNS_ADDRESS}`, or with `dns:` in Compose, and allow that server in their policies"
+    ))
 }
 
 /// Returns the names of the containers that have policies for egress, by host interface.

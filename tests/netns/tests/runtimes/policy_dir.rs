@@ -267,6 +267,8 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
         // The blog has published a port, too, but has no policy for egress.
         wait_warning(&a, "another network: sandbox/open-job-1 by eth1; start them", true)?;
         wait_warning(&b, "bypass", false)?;
+        wait_warning(&a, "Docker may send the DNS queries of", true)?;
+        wait_warning(&b, "Docker may send", false)?;
 
         // The restarted agent must know the labels of both nodes by itself, because the other agent is down.
         let flow = Flow::tcp(&web.ns, db.address, Duration::from_millis(50))?;

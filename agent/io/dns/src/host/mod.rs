@@ -5,7 +5,7 @@
 //!   program ── first server of /etc/resolv.conf ───────┘        └────── any other name ──> the file's other servers
 //! ```
 //! The listener has an address of the loopback device. Without an agent, the kernel refuses a query at once, and the program asks
-//! its next server. Docker and podman leave such an address out when they copy the file for a container.
+//! its next server. A container that has a copy of the file does the same.
 //!
 //! Entries in `/etc/hosts` would need no listener. But podman copies that file, so its containers would keep outdated addresses.
 
