@@ -13,11 +13,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::join_all;
 use serde_json::Value;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
+use weave_proto::peer::directory::Directory;
 use weave_proto::peer::labels::NAMESPACE_LABEL;
 use weave_proto::ports::DNS_ADDRESS;
 
@@ -28,6 +30,7 @@ use crate::http_client;
 
 /// How the paths of podman's own API begin. That of Docker knows no pods.
 const LIBPOD: &str = "/v4.0.0/libpod";
+const REMEDY: &str = "run `systemctl enable --now podman.socket`, or set --podman-api";
 /// The time until podman is asked again after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks while a pod is attached. It is below the five idle seconds after which podman's service ends.
@@ -44,7 +47,8 @@ pub(crate) struct PodmanWatch<A, P> {
     pub(crate) identities: Identities,
     /// `None` if the agent must not ask podman.
     pub(crate) socket: Option<PathBuf>,
-    /// Without policies, a node needs no socket of podman, so its absence is no problem.
+    /// The DNS names of the mesh.
+    pub(crate) directory: watch::Receiver<Directory>,
     pub(crate) has_policies: bool,
     pub(crate) notes: Notes,
 }
@@ -55,6 +59,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         tokio::select! {
             () = self.describe_new_containers() => {}
             () = self.watch_sharers(), if self.has_policies => {}
+            () = self.watch_shared_services(), if !self.has_policies => {}
         }
     }
 
@@ -81,15 +86,33 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
             let error = results.into_iter().find_map(Result::err);
             self.identities.set_failing(Runtime::Podman, error.is_some());
-            let warning = error.filter(|_| self.has_policies).map(|error| {
+            let interval = if self.has_policies && error.is_some() { RETRY_INTERVAL } else { IDLE_INTERVAL };
+            if self.has_policies {
+                let warning = error.map(|error| {
+                    format!("network policies lack the labels of podman's containers: {error:#}; {REMEDY}")
+                });
+                self.notes.set(ProblemKind::PodmanLabels, warning);
+            }
+            let _timed_out = timeout(interval, changes.changed()).await;
+        }
+    }
+
+    /// Warns if DNS needs the namespaces that podman does not report. Otherwise, a node without policies needs no such socket.
+    async fn watch_shared_services(&self) {
+        loop {
+            sleep(POD_INTERVAL).await;
+            let mut service = None;
+            if self.identities.failing.borrow().contains(&Runtime::Podman) {
+                let directory = self.directory.borrow().clone();
+                service = weave_dns::shared_service(&directory, &self.identities.table.borrow());
+            }
+            let warning = service.map(|service| {
                 format!(
-                    "network policies lack the labels of podman's containers: {error:#}; run `systemctl enable --now \
-                     podman.socket`, or set --podman-api"
+                    "containers of podman can get the addresses of another namespace for the name {service}, because podman \
+                     does not report their labels; {REMEDY}"
                 )
             });
-            let interval = if warning.is_some() { RETRY_INTERVAL } else { IDLE_INTERVAL };
             self.notes.set(ProblemKind::PodmanLabels, warning);
-            let _timed_out = timeout(interval, changes.changed()).await;
         }
     }
 

@@ -47,6 +47,12 @@ impl LocalContainer {
         name(&self.attached)
     }
 
+    /// Returns the namespace of the project that has built the image, if the container itself names no namespace.
+    pub(crate) fn ignored_project(&self) -> Option<String> {
+        let labels = &self.attached.description.as_ref()?.labels;
+        project_namespace(labels).filter(|it| it != DEFAULT_NAMESPACE && named_namespace(labels).is_none())
+    }
+
     /// Returns whether this is an allocation of Nomad whose namespace was not passed. Its ID is a UUID. Nomad names the network
     /// namespace by that ID, or lets Docker create it.
     pub(crate) fn lacks_nomad_namespace(&self) -> bool {
@@ -107,8 +113,12 @@ pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
     } else if is_only_built_by_compose(labels) {
         None
     } else {
-        Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
+        project_namespace(labels)
     }
+}
+
+fn project_namespace(labels: &ContainerLabels) -> Option<String> {
+    Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
 }
 
 /// Returns whether a container has the labels of Compose only from its image. Compose writes its version, the project and the

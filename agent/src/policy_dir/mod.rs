@@ -82,11 +82,11 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let identities = self.identities.clone();
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
         tokio::select! {
-            result = self.update_engine(policies, host_resolvers.subscribe()) => result,
+            result = self.update_engine(policies.clone(), host_resolvers.subscribe()) => result,
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             result = folder.watch(&notes) => result,
             () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),
-            () = warnings::watch(local, &notes) => Ok(()),
+            () = warnings::watch(local, policies, &notes) => Ok(()),
         }
     }
 

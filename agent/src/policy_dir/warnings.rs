@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use weave_base::notes::{Notes, ProblemKind};
+use weave_proto::peer::labels::NAMESPACE_LABEL;
 
+use super::content::FolderPolicies;
 use super::summary::first_of;
 use crate::identity::{LocalContainer, LocalContainers};
 
@@ -15,16 +17,37 @@ use crate::identity::{LocalContainer, LocalContainers};
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps the warning up to date. Runs until the agent stops.
-pub(super) async fn watch(containers: watch::Receiver<LocalContainers>, notes: &Notes) {
+pub(super) async fn watch(
+    containers: watch::Receiver<LocalContainers>,
+    folder: watch::Receiver<FolderPolicies>,
+    notes: &Notes,
+) {
     let mut unlabelled = LastCheck::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reasons = containers.borrow().values().filter_map(reason_of_isolation).collect();
         let warning =
             unlabelled.update(reasons).map(|them| format!("network policies isolate containers: {them}"));
+        let warning = warning.or_else(|| built_image_warning(&containers.borrow(), &folder.borrow()));
         notes.set(ProblemKind::UnlabelledContainers, warning);
         notes.set(ProblemKind::NomadNamespaces, nomad_warning(&containers.borrow()));
     }
+}
+
+/// Names the containers that the policies of their image's project may be meant for. Version 0.2.0 has applied these to them.
+fn built_image_warning(containers: &LocalContainers, folder: &FolderPolicies) -> Option<String> {
+    // A ClusterNetworkPolicy has no namespace, and can select any.
+    let has_policies =
+        |project: &str| folder.policies.keys().any(|it| ["", project].contains(&&*it.namespace));
+    let described = containers.values().filter_map(|container| {
+        let project = container.ignored_project().filter(|project| has_policies(project))?;
+        Some(format!("{} (built for {project})", container.name()))
+    });
+    Some(format!(
+        "containers have the policies of the namespace default, because Compose has only built their images: {}; start them \
+         with the label {NAMESPACE_LABEL}, which may also be default",
+        first_of(&described.collect::<Vec<_>>())?
+    ))
 }
 
 fn nomad_warning(containers: &LocalContainers) -> Option<String> {

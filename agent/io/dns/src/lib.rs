@@ -26,6 +26,7 @@ mod zone;
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, NameError};
 pub use host::{HostDns, RESOLV_CONF, ROUTING_MARKER, set_resolv_conf_entry};
+pub use namespaces::shared_service;
 pub use registry::NameRegistry;
 pub use scope::{NodeNames, node_name};
 pub use server::{Network, Server, ServerInputs};

@@ -3,10 +3,11 @@
 //! A container's identity names its namespace. But names and identities travel apart, and agents of 0.2.0 list no identities
 //! without a folder of policies. The name that Compose gives a container, `PROJECT-SERVICE-NUMBER`, then stands in.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_proto::identity::{COMPOSE_SERVICE, Identified, IdentityTable};
-use weave_proto::peer::directory::{Entries, NameEntry};
+use weave_proto::peer::directory::{Directory, Entries, NameEntry};
 
 /// Returns the namespace of an entry of `entries`. `None` if it is unknown, or if the name belongs to no container.
 pub(crate) fn namespace_of(
@@ -28,6 +29,21 @@ pub(crate) fn namespace_of(
     }
     let mut of_container = entries.names.iter().filter(|other| other.address == entry.address);
     of_container.find_map(|other| compose_project(other, entries)).map(|project| project.replace('_', "-"))
+}
+
+/// Returns a name that containers of several namespaces have, if there is one.
+pub fn shared_service(directory: &Directory, identities: &IdentityTable) -> Option<String> {
+    let mut first_namespaces = BTreeMap::new();
+    for entries in directory.values().map(|peer| &peer.listing.entries) {
+        for entry in &entries.names {
+            if let Some(namespace) = namespace_of(entry, entries, identities)
+                && *first_namespaces.entry(&entry.name).or_insert_with(|| namespace.clone()) != namespace
+            {
+                return Some(entry.name.clone());
+            }
+        }
+    }
+    None
 }
 
 /// Returns the project in a name such as `shop-db-1` or `shop_db_1`, if the same address also has the name of the service.

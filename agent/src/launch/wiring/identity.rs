@@ -110,6 +110,7 @@ impl Wiring {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
             socket: settings.policies.podman_api.0.clone(),
+            directory: self.directory.clone(),
             has_policies,
             notes: self.notes.clone(),
         };

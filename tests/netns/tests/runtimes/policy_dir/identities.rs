@@ -70,6 +70,7 @@ pub(super) fn check_docker_without_compose(host: &Host, docker: &Docker) -> Resu
     wait_warning(host, warning, true)?;
     docker.run("docker rm --force sidecar")?;
     wait_warning(host, warning, false)?;
+    wait_warning(host, "only built their images: plain (built for shop)", true)?;
     docker.run("docker rm --force plain").map(drop)
 }
 
@@ -115,6 +116,23 @@ fn attach_like_nomad(host: &Host) -> Result<Netns> {
     Ok(task)
 }
 
+/// Attaches containers as podman does for two projects that both have `db`. The agent finds no socket of podman.
+fn check_podman_without_socket(host: &Host) -> Result<()> {
+    let conf = cni::weave_conf("1.0.0", host);
+    let (one, two) = (host.bare_pod("one")?, host.bare_pod("two")?);
+    let call = |verb| {
+        for (ns, project) in [(&one, "a"), (&two, "b")] {
+            let (id, args) = (project.repeat(64), Some(format!("DNS_NAMES={project}_db_1,db")));
+            Call { container: &id, args, ..Call::new(host.shim_program(), verb, ns, &conf) }
+                .succeed(&*host.ns()?)?;
+        }
+        anyhow::Ok(())
+    };
+    call("ADD")?;
+    wait_warning(host, "another namespace for the name db, because podman does not report", true)?;
+    call("DEL")
+}
+
 #[test]
 fn identities_need_no_policies_and_outlast_updates_and_restarts() {
     run_in_lab(|lab| {
@@ -146,6 +164,7 @@ fn identities_need_no_policies_and_outlast_updates_and_restarts() {
             ensure!(flows.contains("closed/pay-web-1 ") && flows.contains(backup.name()), "{flows}");
             Ok(())
         })?;
+        check_podman_without_socket(&host)?;
 
         host.stop_agent()?;
         write_policy(&host, "closed.yaml", CLOSED)?;
