@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use weave_base::task::TaskGroup;
 use weave_cni_server::AddressAllocator as _;
 use weave_dns::{
-    Domain, NameError, NameRegistry, Network, NodeNames, Server, ServiceRegistry, is_announcement, node_name,
+    Domain, NameError, NameRegistry, Network, NodeNames, Server, ServiceRegistry, is_announcement, node_names,
 };
 use weave_node::multicast::{Members, Remote, Remotes};
 use weave_proto::local::control::{Failure, FailureCode};
@@ -261,8 +261,7 @@ pub(super) async fn follow_node_names(
     names: watch::Sender<NodeNames>,
 ) {
     while let Ok(nicknames) = event_loop.read(Router::nicknames_by_address).await {
-        let named = nicknames.iter().filter_map(|(&address, it)| Some((address, node_name(it.as_str())?)));
-        let mut nodes: NodeNames = named.collect();
+        let mut nodes = node_names(&nicknames);
         if let Some(range) = snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6) {
             for (address, name) in nodes.clone() {
                 nodes.extend(range.address(address).map(|twin| (twin.into(), name)));

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weave_proto::Nickname;
 use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
 use weave_proto::peer::directory::{Entries, Listing, NameEntry, is_valid_name};
 
@@ -30,6 +31,17 @@ pub fn node_name(nickname: &str) -> Option<String> {
     let host = if nickname.parse::<IpAddr>().is_ok() { nickname } else { nickname.split('.').next()? };
     let host = host.to_ascii_lowercase().replace(|it: char| !it.is_ascii_alphanumeric() && it != '_', "-");
     Some(format!("{host}.{NODES}")).filter(|name| is_valid_name(name))
+}
+
+/// Returns the names of the nodes with these nicknames. If the first labels of two are equal, their whole nicknames count.
+pub fn node_names(nicknames: &BTreeMap<IpAddr, Nickname>) -> NodeNames {
+    let mut counts = BTreeMap::<_, usize>::new();
+    nicknames.values().for_each(|it| *counts.entry(node_name(it.as_str())).or_default() += 1);
+    let name = |nickname: &str| {
+        let short = node_name(nickname);
+        if counts[&short] == 1 { short } else { node_name(&nickname.replace('.', "-")) }
+    };
+    nicknames.iter().filter_map(|(&address, nickname)| Some((address, name(nickname.as_str())?))).collect()
 }
 
 /// The names of the mesh as one client sees them.

@@ -146,6 +146,14 @@ fn project_hides_a_common_domain_only_from_itself() {
 }
 
 #[test]
+fn nodes_with_the_same_first_label_get_longer_names() {
+    let nicknames = (1..).zip(["nb", "nb.other", "hub.other"]);
+    let nicknames = nicknames.map(|(last, it)| (Ipv4Addr::new(10, 32, 0, last).into(), Nickname::lossy(it)));
+    let names = node_names(&nicknames.collect());
+    assert_eq!(Vec::from_iter(names.into_values()), ["nb.node", "nb-other.node", "hub.node"]);
+}
+
+#[test]
 fn random_names_of_one_namespace_displace_no_other_service() {
     let (mut known, _) = next_to_blog();
     known.services.add_local("db", "shop", 0);
