@@ -100,7 +100,8 @@ impl Kernel {
         self.delete_device(name)?;
         let failed =
             |error| KernelError::Step { step: format!("create the devices {name} and {peer}"), error };
-        let results = self.route.requests(&messages::create_veth(name, peer)).map_err(failed)?;
+        let requests = messages::create_veth(name, peer, self.sysctls.has_ipv6());
+        let results = self.route.requests(&requests).map_err(failed)?;
         results.into_iter().collect::<io::Result<()>>().map_err(failed)?;
         self.update_index(name)?;
         self.update_index(peer)

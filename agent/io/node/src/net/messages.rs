@@ -97,9 +97,15 @@ pub(super) fn messages(
 }
 
 /// Returns the requests that create a veth pair and set both ends up.
-pub(super) fn create_veth(name: &str, peer: &str) -> [Vec<u8>; 2] {
+pub(super) fn create_veth(name: &str, peer: &str, has_ipv6: bool) -> Vec<Vec<u8>> {
     let veth = device_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(by_name(peer, []))));
-    [create(NewLink(up(by_name(name, [veth])))), modify_device(up(by_name(peer, [])))]
+    let mut requests = vec![create(NewLink(up(by_name(name, [veth]))))];
+    if has_ipv6 {
+        // The kernel would announce a link-local address, and the firewall would count these packets as forged.
+        requests.push(modify_device(by_name(peer, [no_ipv6_addresses()])));
+    }
+    requests.push(modify_device(up(by_name(peer, []))));
+    requests
 }
 
 /// Requests all devices, without their statistics, which are most of the data.
