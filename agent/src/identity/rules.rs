@@ -1,5 +1,7 @@
 //! Derives the identity of a container from what its runtime has reported. It has no I/O.
 
+use std::collections::BTreeMap;
+
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_policy::{Pod, ipv4};
 use weave_proto::identity::{COMPOSE_SERVICE, DEFAULT_NAMESPACE, NOMAD_NAMESPACE};
@@ -119,6 +121,24 @@ pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
 
 fn project_namespace(labels: &ContainerLabels) -> Option<String> {
     Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
+}
+
+/// Returns a warning if two projects of Compose are one namespace, because their names differ only in `_` and `-`.
+pub(super) fn merged_projects_warning<'a>(
+    mut containers: impl Iterator<Item = &'a LabelledContainer>,
+) -> Option<String> {
+    let mut first_projects = BTreeMap::new();
+    containers.find_map(|LabelledContainer { namespace, labels, .. }| {
+        let project = labels.get(COMPOSE_PROJECT).filter(|_| project_namespace(labels).as_ref() == Some(namespace))?;
+        let other = *first_projects.entry(namespace).or_insert(project);
+        (other != project).then(|| {
+            format!(
+                "the projects {} and {} of Compose are both the namespace {namespace}, so they share their services and \
+                 network policies; rename one of them",
+                other.min(project), other.max(project)
+            )
+        })
+    })
 }
 
 /// Returns whether a container has the labels of Compose only from its image. Compose writes its version, the project and the

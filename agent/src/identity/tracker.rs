@@ -8,6 +8,7 @@ use anyhow::{Result, anyhow};
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::{NameRegistry, ServiceRegistry};
@@ -18,7 +19,7 @@ use weave_router::{NodeSnapshot, Router};
 
 use super::compose;
 use super::registry::{Identities, LocalContainers};
-use super::rules::{LocalContainer, Unidentified};
+use super::rules::{LocalContainer, Unidentified, merged_projects_warning};
 use super::updates::UpdateRequests;
 use crate::event_loop::EventLoopHandle;
 
@@ -41,6 +42,7 @@ pub(crate) struct IdentityTracker<A, P> {
     pub(crate) policy_hash: watch::Receiver<Option<u64>>,
     /// The TCP port for links, which is also in that listing.
     pub(crate) tcp_port: Option<u16>,
+    pub(crate) notes: Notes,
 }
 
 impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
@@ -145,6 +147,8 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
                 table.local.insert(attached.port.address, identity.clone().ok());
             }
         }
+        let containers = table.local.values().flatten().chain(table.remote().map(|(_, container)| container));
+        self.notes.set(ProblemKind::NomadNamespaces, merged_projects_warning(containers));
         replace_if_changed(&self.identities.table, table);
         Ok(())
     }

@@ -26,11 +26,12 @@ pub(super) async fn watch(
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reasons = containers.borrow().values().filter_map(reason_of_isolation).collect();
-        let warning =
+        let isolated =
             unlabelled.update(reasons).map(|them| format!("network policies isolate containers: {them}"));
-        let warning = warning.or_else(|| built_image_warning(&containers.borrow(), &folder.borrow()));
+        let (containers, folder) = (containers.borrow(), folder.borrow());
+        let warnings = [isolated, nomad_warning(&containers), built_image_warning(&containers, &folder)];
+        let warning = warnings.into_iter().flatten().reduce(|first, next| format!("{first}. Also, {next}"));
         notes.set(ProblemKind::UnlabelledContainers, warning);
-        notes.set(ProblemKind::NomadNamespaces, nomad_warning(&containers.borrow()));
     }
 }
 

@@ -75,6 +75,7 @@ impl Wiring {
             snapshots: self.snapshots.clone(),
             label_changes: self.label_changes.clone(),
             policy_hash,
+            notes: self.notes.clone(),
             tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
         };
         self.spawn("the identities of containers", tracker.run());

@@ -133,6 +133,17 @@ fn check_podman_without_socket(host: &Host) -> Result<()> {
     call("DEL")
 }
 
+fn check_projects_with_one_namespace(host: &Host) -> Result<()> {
+    let (left, right) = (host.bare_pod("left")?, host.bare_pod("right")?);
+    host.weave(&["attach", "--label=com.docker.compose.project=my_blog", left.name()])?;
+    host.weave(&["attach", "--label=com.docker.compose.project=my-blog", right.name()])?;
+    let warning = "my-blog and my_blog of Compose are both the namespace my-blog";
+    wait_warning(host, warning, true)?;
+    host.weave(&["detach", right.name()])?;
+    wait_warning(host, warning, false)?;
+    host.weave(&["detach", left.name()]).map(drop)
+}
+
 #[test]
 fn identities_need_no_policies_and_outlast_updates_and_restarts() {
     run_in_lab(|lab| {
@@ -165,6 +176,7 @@ fn identities_need_no_policies_and_outlast_updates_and_restarts() {
             Ok(())
         })?;
         check_podman_without_socket(&host)?;
+        check_projects_with_one_namespace(&host)?;
 
         host.stop_agent()?;
         write_policy(&host, "closed.yaml", CLOSED)?;
