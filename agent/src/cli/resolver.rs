@@ -56,6 +56,11 @@ impl Candidate {
             .map(|identity| format!("{}/{}", identity.namespace, identity.workload))
     }
 
+    fn has_dns_name_of_workload(&self) -> bool {
+        let AllocationStatus { identity, names, .. } = &self.allocation;
+        identity.as_ref().is_some_and(|it| names.contains(&it.workload.to_ascii_lowercase()))
+    }
+
     fn is_replica_of(&self, other: &Self) -> bool {
         if let (Some(own), Some(others)) = (self.workload(), other.workload()) {
             return own == others;
@@ -114,7 +119,7 @@ impl Resolver<'_> {
 
     /// Returns the peer of a node, which may also be written as its DNS name.
     pub(super) fn node(&self, text: &str) -> Result<PeerName, NoSuchPeer> {
-        resolve_peer(self.status, self.normalise(text).trim_end_matches(".node"))
+        resolve_peer(self.status, &self.normalise(text))
     }
 
     /// Returns the IDs under which this node's status lists the named containers.
@@ -203,6 +208,8 @@ impl Resolver<'_> {
         {
             found = self.own_candidates(render::allocations(self.status, &[id.to_owned()]));
         }
+        // A container of `compose run` belongs to its service, but clients do not get it from DNS.
+        found.sort_by_key(|it| !it.has_dns_name_of_workload());
         if found.iter().any(|it| !it.is_replica_of(&found[0])) {
             return Err(CommandError::usage(self.ambiguity(text, &found)));
         }
@@ -278,7 +285,12 @@ impl Resolver<'_> {
         let in_dns = self.agent.dns(DnsRequest::List).unwrap_or_default().names;
         names.extend(in_dns.into_iter().filter(|it| it.container.is_some()).map(|it| it.name));
         let short_names = names.iter().filter_map(|name| Some(name.split_once('/')?.1));
-        did_you_mean(&self.normalise(text), names.iter().map(String::as_str).chain(short_names))
+        let text = self.normalise(text);
+        // `web.shop` is compared as `shop/web`, too.
+        let swapped = text.split_once('.').map(|(name, namespace)| format!("{namespace}/{name}"));
+        let known: Vec<_> = names.iter().map(String::as_str).chain(short_names).collect();
+        let mut offers = [text].into_iter().chain(swapped).map(|text| did_you_mean(&text, &known));
+        offers.find(|offer| !offer.is_empty()).unwrap_or_default()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_dns::node_name;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::Status;
 use weave_proto::{Nickname, PeerName};
@@ -11,7 +12,7 @@ use crate::config::values::{did_you_mean, list_items, plain_name};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoSuchPeer {
-    #[error("no peer is called {name:?}: `weave status ipam` lists those that own addresses{offer}")]
+    #[error("no peer is called {name:?}: `weave nodes` lists all{offer}")]
     Unknown { name: String, offer: String },
     #[error("{nickname:?} is the host name of {}: name the peer by its MAC-like name", list(.peers))]
     Ambiguous { nickname: String, peers: BTreeSet<PeerName> },
@@ -31,7 +32,7 @@ fn list(peers: &BTreeSet<PeerName>) -> String {
     peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
 }
 
-/// Returns the peer with this peer name, or with this host name if only one peer has it. Also finds unreachable peers
+/// Returns the peer with this peer name, or with this host name or DNS name if only one peer has it. Also finds unreachable peers
 /// that own addresses, because the operator can remove them.
 pub(crate) fn resolve_peer(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer> {
     let known = known_peers(status);
@@ -51,6 +52,12 @@ pub(crate) fn resolve_peer(status: &Status, text: &str) -> Result<PeerName, NoSu
     let mut matching = select(&|nickname| nickname == text);
     if matching.is_empty() {
         matching = select(&|nickname| plain_name(nickname) == plain.trim_start_matches("node "));
+    }
+    if matching.is_empty() {
+        matching = select(&|nickname| node_name(&nickname.replace('.', "-")).as_ref() == Some(&plain));
+    }
+    if matching.is_empty() {
+        matching = select(&|nickname| node_name(nickname).as_ref() == Some(&plain));
     }
     match matching.first() {
         None => Err(unknown()),

@@ -172,7 +172,7 @@ impl Summary {
         if !untested.is_empty() {
             writeln!(
                 f,
-                "The agents of {untested} could not test whether a firewall drops packets of pods: see `weave status` there."
+                "The agents of {untested} could not test whether a firewall drops packets of pods: `weave status` there says why, unless they run 0.2.0."
             )?;
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use weave_flow_log::{End, FlowReport, is_called};
 use weave_proto::Cidr;
 use weave_proto::peer::flows::FlowFilter;
+use weave_proto::ports::DNS_ADDRESS;
 
 use crate::cli::error::{CommandError, CommandResult};
 use crate::cli::resolver::Resolver;
@@ -25,7 +26,9 @@ pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut 
             containers::all(resolver.status).filter_map(|it| Some(it.identity.as_ref()?.namespace.as_str()));
         let known: BTreeSet<_> = ends.iter().filter_map(|end| end.namespace()).chain(running).collect();
         *namespace = plain_name(namespace).replace('_', "-");
-        if !known.contains(namespace.as_str()) {
+        if namespace.contains(',') {
+            notes.push(format!("a filter takes one namespace, and not the list {namespace:?}"));
+        } else if !known.contains(namespace.as_str()) {
             notes.push(format!(
                 "the flow log has no namespace {namespace:?}{}",
                 did_you_mean(namespace, known)
@@ -71,6 +74,14 @@ fn name_in_log(resolver: &Resolver<'_>, ends: &BTreeSet<&End>, text: &str) -> Co
         let full_name = container.workload().unwrap_or_else(|| container.name());
         let short_name = full_name.rsplit('/').next().filter(|_| container.workload().is_none());
         return Ok(short_name.map(str::to_owned).filter(is_logged).unwrap_or(full_name));
+    }
+    if name.parse() == Ok(DNS_ADDRESS) {
+        return Err(CommandError::usage(format!(
+            "the flow log has the node in place of {DNS_ADDRESS}: use `--port 53`"
+        )));
+    }
+    if name.contains(',') {
+        return Err(CommandError::usage(format!("a filter takes one name, and not the list {text:?}")));
     }
     if name.parse::<IpAddr>().is_ok() || name.parse::<Cidr>().is_ok() {
         return Ok(name);

@@ -30,7 +30,8 @@ pub(crate) struct SuggestArgs {
 }
 
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
-    let name = plain_name(text);
+    // The namespace of a project of Compose has hyphens in place of its underscores.
+    let name = plain_name(text).replace('_', "-");
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err("the name of a namespace has only letters, digits and hyphens");

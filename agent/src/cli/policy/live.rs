@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use weave_policy::{ClusterState, Direction, DomainName, ObjectName, Pod, Resolution};
 use weave_proto::local::control::PodSelection;
+use weave_proto::local::directory::DnsRequest;
 use weave_proto::local::status::{PolicyStatus, Status};
 
 use super::args::WhyArgs;
@@ -44,7 +45,36 @@ fn name_in_policies(resolver: &Resolver<'_>, text: &str) -> CommandResult<String
     if is_known_form || cluster.policies.is_empty() || !named_pods(&cluster, &name)?.is_empty() {
         return Ok(name);
     }
-    Ok(resolver.replicas(text)?.first().map_or(name, |found| found.allocation.address.to_string()))
+    let of_container = resolver.replicas(text)?.first().map(|found| found.allocation.address);
+    let address = of_container.or_else(|| {
+        let node = resolver.node(text).ok()?;
+        resolver.status.router.peers.iter().find(|peer| peer.name == node)?.overlay
+    });
+    Ok(address.map_or(name, |address| address.to_string()))
+}
+
+/// As [`name_in_policies`], for a destination. Without Kubernetes, a short name means what it means to the sender.
+fn destination_in_policies(resolver: &Resolver<'_>, from: &str, text: &str) -> CommandResult<String> {
+    let name = resolver.normalise(text);
+    let cluster = request_named(resolver.agent, &[from])?.cluster;
+    if is_kubernetes(&cluster) || cluster.policies.is_empty() || name.contains(['/', '.', ':']) {
+        return name_in_policies(resolver, text);
+    }
+    let sender = match from.parse() {
+        Ok(address) => cluster.endpoint(address).pod,
+        Err(_) => named_pods(&cluster, from)?.first().copied(),
+    };
+    let Some(sender) = sender else { return name_in_policies(resolver, text) };
+    let own = format!("{}/{name}", sender.namespace);
+    if !named_pods(&request_named(resolver.agent, &[&own])?.cluster, &own)?.is_empty() {
+        return Ok(own);
+    }
+    // This fails if only another project has the service.
+    let found = sender.addresses.first().map(|&address| resolver.replicas_for(address, text)).transpose()?;
+    match found.unwrap_or_default().first() {
+        Some(found) => Ok(found.allocation.address.to_string()),
+        None => name_in_policies(resolver, text),
+    }
 }
 
 /// Returns the name of the pod that a text stands for. For a workload, that is one of its pods.
@@ -88,7 +118,8 @@ fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<ObjectName> {
 /// Explains the decision about one connection.
 pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let resolver = Resolver { agent, status: &agent.status()? };
-    let (from, to) = (name_in_policies(&resolver, &args.from)?, name_in_policies(&resolver, &args.to)?);
+    let from = name_in_policies(&resolver, &args.from)?;
+    let to = destination_in_policies(&resolver, &from, &args.to)?;
     let PolicyObjects { cluster, resolved, .. } = request_named(agent, &[&from, &to])?;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
@@ -104,6 +135,17 @@ pub(in crate::cli) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Te
         Objects { cluster: &cluster, services: None, resolved: &resolved, resolver: Some(&resolver) };
     let host = plain_name(&args.to);
     let mesh_name: Option<DomainName> = resolver.without_domain(&host).and_then(|_| host.parse().ok());
+    // The name of a stopped or mistyped container must not pass for an outside host in silence.
+    if !is_kubernetes(&cluster) && objects.destinations(&to, None, args.port)?.is_empty() {
+        if mesh_name.is_some() && agent.dns(DnsRequest::List)?.names.iter().all(|it| it.name != to) {
+            return Err(objects.no_destination(&to, args.port));
+        }
+        if to.split('.').count() == 2 {
+            terminal.print_notes([format!(
+                "no running container is called {to}, so the answer is for an outside host of that name"
+            )]);
+        }
+    }
     let question = Question { from: &from, to: &to, port: args.port, mesh_name: mesh_name.as_ref() };
     answer(&objects, &question, args.output.json, terminal)
 }
