@@ -148,7 +148,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
             }
         }
         let containers = table.local.values().flatten().chain(table.remote().map(|(_, container)| container));
-        self.notes.set(ProblemKind::NomadNamespaces, merged_projects_warning(containers));
+        self.notes.set(ProblemKind::MergedProjects, merged_projects_warning(containers));
         replace_if_changed(&self.identities.table, table);
         Ok(())
     }

@@ -120,14 +120,14 @@ kinds! {
         UnconfinedContainers: Warning,
         /// podman does not report its containers' labels.
         PodmanLabels: Warning,
-    /// A container of Docker uses the network of a container in another namespace.
-    DockerSharedNetwork: Warning,
-    /// A container of podman uses the network of a container or pod in another namespace.
-    PodmanSharedNetwork: Warning,
-    /// The namespaces of some allocations of Nomad are unknown.
-    NomadNamespaces: Warning,
-    /// The kernel cannot delay the first packets of containers.
-    FirstPackets: Warning,
+        /// A container of Docker uses the network of a container in another namespace.
+        DockerSharedNetwork: Warning,
+        /// A container of podman uses the network of a container or pod in another namespace.
+        PodmanSharedNetwork: Warning,
+        /// Two projects of Compose are one namespace.
+        MergedProjects: Warning,
+        /// The kernel cannot delay the first packets of containers.
+        FirstPackets: Warning,
     }
     Some("WeaveNodeWarning") => {
         /// Another program blocks packets of pods, or disturbs the agent in another way.
