@@ -113,14 +113,22 @@ fn ensure_equal(written: &Netns, expected: &Netns, table: &str, kind: &str) -> R
     Ok(())
 }
 
+/// Returns a namespace that has the golden firewall, with the address of this node.
+fn golden_firewall(host: &Host) -> Result<Netns> {
+    let reference = host.bare_pod(&format!("golden-{}", host.name()))?;
+    let address = host.weave(&["expose"])?;
+    reference.nft(&GOLDEN_FIREWALL.replace(GOLDEN_ADDRESS, address.trim()))?;
+    Ok(reference)
+}
+
 #[test]
 fn rules_in_the_kernel_are_those_of_the_golden_files() {
     run_in_lab(|lab| {
         let Scene { hosts, server, cluster, .. } = &Scene::new(lab, &[])?;
-        let (node, reference) = (hosts[0].ns()?, hosts[0].bare_pod("reference")?);
-
-        let address = hosts[0].weave(&["expose"])?;
-        reference.nft(&GOLDEN_FIREWALL.replace(GOLDEN_ADDRESS, address.trim()))?;
+        // Only the second agent runs without Kubernetes, and so has a DNS server.
+        ensure_equal(&*hosts[1].ns()?, &golden_firewall(&hosts[1])?, "inet weave", "chain dns_of_")?;
+        let (node, reference) = (hosts[0].ns()?, golden_firewall(&hosts[0])?);
+        reference.nft("delete chain inet weave dns_of_pods; delete chain inet weave dns_of_node")?;
         for table in ["inet weave", "bridge weave"] {
             ensure_equal(&node, &reference, table, "chain")?;
         }
