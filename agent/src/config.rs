@@ -37,7 +37,7 @@ pub(crate) use domains::DomainSettings;
 pub(crate) use ipalloc_init::IpallocInit;
 pub(crate) use kubernetes::KubernetesSettings;
 pub(crate) use listen::ListenAddress;
-pub(crate) use migration::MigrationSettings;
+pub(crate) use migration::{MigrationSettings, SKIP_MIGRATION};
 pub(crate) use services::{DnsSettings, MulticastSettings, PolicySettings};
 pub(crate) use tcp::TcpSettings;
 use tunnels::Password;
@@ -47,6 +47,8 @@ pub(crate) use weave_topology::Target;
 
 /// The directory of the sockets.
 pub(crate) const DEFAULT_RUN_DIR: &str = "/run/weave";
+/// File name of the socket for Docker in that directory.
+pub(crate) const DOCKER_SOCKET: &str = "docker.sock";
 /// The directory of the state that must survive a reboot.
 pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/weave";
 /// Weave Net's range.

@@ -5,5 +5,5 @@ use std::process::ExitCode;
 use weave_agent::{cli, launch};
 
 fn main() -> ExitCode {
-    cli::run(&launch::LocalBackend)
+    cli::run(launch::launch)
 }

@@ -1,4 +1,4 @@
-//! What the command line needs from the rest of the program. `main` supplies it, so tests can run every command without root.
+//! What the command line does to its node. Tests replace it, so that they can run every command without root.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::diagnose::doctor;
 use crate::diagnose::weave_net::WeaveNetPaths;
 
 /// Runs the agent, and examines and resets its node.
-pub trait Backend {
+pub(crate) trait Backend {
     /// Returns whether this process may change the node's network.
     fn is_privileged(&self) -> bool;
 
@@ -32,7 +32,7 @@ pub trait Backend {
 
 /// The agent's directories, and the names of its devices.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ResetPaths {
+pub(crate) struct ResetPaths {
     /// The state that survives a reboot.
     pub data_dir: PathBuf,
     /// The sockets.
@@ -43,7 +43,7 @@ pub struct ResetPaths {
 
 /// One object that a reset removes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ResetItem {
+pub(crate) struct ResetItem {
     /// Its name for the user, such as `bridge weave`.
     pub what: String,
     /// What happened to it, or why it could not be removed.
@@ -52,7 +52,7 @@ pub struct ResetItem {
 
 /// What happened to an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResetOutcome {
+pub(crate) enum ResetOutcome {
     /// It existed and was removed.
     Removed,
     /// It did not exist.
@@ -63,7 +63,7 @@ pub enum ResetOutcome {
 
 impl ResetItem {
     /// Returns the outcome of removing a file.
-    pub fn of_file(what: impl Into<String>, result: io::Result<()>) -> Self {
+    pub(crate) fn of_file(what: impl Into<String>, result: io::Result<()>) -> Self {
         let outcome = match result {
             Ok(()) => Ok(ResetOutcome::Removed),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ResetOutcome::Absent),

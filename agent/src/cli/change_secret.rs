@@ -17,7 +17,7 @@ use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::terminal::Terminal;
 use crate::config::values::parse_seconds;
-use crate::kube::SecretChange;
+use crate::kube::secret_change::SecretChange;
 use crate::status::peers::{host_names, resolve_peer, split_lists};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -8,7 +8,7 @@ use std::{fs, io};
 use clap::Args;
 
 use super::backend::ResetItem;
-use crate::api::docker::SOCKET;
+use crate::config::DOCKER_SOCKET;
 
 /// The directory in which Docker looks for such files.
 const PLUGINS: &str = "/etc/docker/plugins";
@@ -50,5 +50,5 @@ impl DockerArgs {
 }
 
 fn content(run_dir: &Path) -> io::Result<String> {
-    Ok(format!("unix://{}\n", std::path::absolute(run_dir.join(SOCKET))?.display()))
+    Ok(format!("unix://{}\n", std::path::absolute(run_dir.join(DOCKER_SOCKET))?.display()))
 }

@@ -10,7 +10,7 @@ use weave_proto::text::abridged;
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::terminal::Terminal;
-use crate::kube::SKIP_MIGRATION;
+use crate::config::SKIP_MIGRATION;
 use crate::status::render::{Table, clean_lines};
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]

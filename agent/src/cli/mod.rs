@@ -21,6 +21,7 @@ mod examine;
 mod expose;
 mod flows;
 mod help;
+mod local_backend;
 mod members;
 mod migrate;
 mod netavark;
@@ -61,17 +62,19 @@ use crate::diagnose::weave_net::has_second_bridge;
 use crate::logging;
 use crate::status::render;
 
-pub use backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
+pub use local_backend::Launch;
 
 use args::{Action, CommandLine, command};
+use backend::{Backend, ResetPaths};
 use client::{AgentClient, ClientError};
 use error::{CommandError, CommandResult, Exit};
+use local_backend::LocalBackend;
 use policy::PolicyAction;
 use service_settings::ServiceSettings;
 use terminal::Terminal;
 
-/// Runs the command of this process.
-pub fn run(backend: &impl Backend) -> ExitCode {
+/// Runs the command of this process. `weave launch` calls `launch`.
+pub fn run(launch: Launch) -> ExitCode {
     secret_args::hide();
     let (mut out, mut err) = (io::stdout(), io::stderr());
     let shows_progress = err.is_terminal();
@@ -83,7 +86,7 @@ pub fn run(backend: &impl Backend) -> ExitCode {
     let is_interactive = out.is_terminal();
     let exit = run_on(
         words,
-        backend,
+        &LocalBackend { launch },
         &mut Terminal { out: &mut out, err: &mut err, shows_progress, is_interactive },
     );
     exit.into()

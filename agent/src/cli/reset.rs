@@ -21,7 +21,7 @@ use super::netavark::NetavarkArgs;
 use super::stop;
 use super::terminal::Terminal;
 use crate::api::http::AccessKeyFile;
-use crate::config::DEFAULT_DATA_DIR;
+use crate::config::{DEFAULT_DATA_DIR, DOCKER_SOCKET};
 use crate::diagnose::weave_net::{self, WeaveNetPaths};
 use crate::status::peers::locked_membership;
 use crate::status::render;
@@ -104,7 +104,7 @@ pub(super) fn reset(
     let mut items = cni_files::remove(names, &args.cni, &args.netavark);
     items.extend(args.docker.remove(run_dir));
     items.extend(backend.reset(paths));
-    for socket in [SOCKET, "cni.sock", crate::api::docker::SOCKET].map(|socket| run_dir.join(socket)) {
+    for socket in [SOCKET, "cni.sock", DOCKER_SOCKET].map(|socket| run_dir.join(socket)) {
         items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
     }
     let key_file = AccessKeyFile::at(run_dir);

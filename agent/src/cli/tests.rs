@@ -9,13 +9,14 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 use weave_proto::local::status::Status;
 
+use super::backend::{ResetItem, ResetOutcome};
 use super::*;
 use crate::api::control::ControlSocket;
 use crate::api::control::fake::FakeAgent;
 use crate::diagnose::doctor;
 use crate::diagnose::weave_net::WeaveNetPaths;
 use crate::status::render::View;
-use crate::status::render::tests::sample;
+use crate::status::samples::sample;
 
 mod documentation;
 mod examine;

@@ -7,6 +7,9 @@ use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 use super::values::parse_trimmed;
 use super::{ListenAddress, Settings};
 
+/// The value of the migration's label for a Node that never gets an agent, such as one with Windows. The migration ignores it.
+pub(crate) const SKIP_MIGRATION: &str = "skip";
+
 /// The network that the cluster leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Migration")]

@@ -15,6 +15,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use weave_base::text::trim;
 use weave_node::spec::ForwardAccept;
 use weave_peer::TOKEN_PREFIXES;
+use weave_proto::local::control::{Failure, FailureCode};
 use weave_topology::{Target, TargetError};
 
 pub(crate) use self::list::{List, ListOf, list_items};
@@ -90,4 +91,12 @@ pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
     PossibleValuesParser::new(names.map(|(name, help)| PossibleValue::new(name).help(help))).map(|name| {
         if name.eq_ignore_ascii_case("auto") { ForwardAccept::Auto } else { ForwardAccept::Never }
     })
+}
+
+/// Parses the peers in a request to the agent.
+pub(crate) fn parse_targets(peers: &[String]) -> Result<Vec<Target>, Failure> {
+    let parse = |peer: &String| {
+        peer.parse::<Target>().map_err(|error| Failure::new(FailureCode::Invalid, error.to_string()))
+    };
+    peers.iter().map(parse).collect()
 }

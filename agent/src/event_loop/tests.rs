@@ -202,7 +202,7 @@ fn published_status_matches_its_schema_and_names_unreachable_owners() {
     let (mut publisher, status) = publisher(&me);
     publisher.publish(&router(&me, &[other.name()]), Instant::now());
     let status = status.borrow();
-    crate::status::render::tests::schema::assert_valid(&status);
+    crate::status::samples::schema::assert_valid(&status);
     let detail = format!("{} (has never proved its key to this agent)", other.name());
     let is_named = |problem: &ProblemStatus| problem.detail.as_ref() == Some(&detail);
     assert!(status.problems.iter().any(is_named), "{:?}", status.problems);

@@ -9,6 +9,7 @@ use weave_node::policy::PolicyHandle;
 use weave_policy::Change;
 use weave_proto::peer::ipam::Founding;
 
+use super::standing::Membership;
 use crate::config::Target;
 use crate::event_loop::EventLoopHandle;
 use crate::identity::OwnPods;
@@ -36,36 +37,4 @@ pub(crate) struct AgentContext {
     pub policies: PolicyHandle,
     /// Receives the workloads of this node's pods. `None` if the flow log is off.
     pub own_pods: Option<watch::Sender<OwnPods>>,
-}
-
-/// Whether this peer may give out addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Membership {
-    /// The peer may give out addresses. Outside Kubernetes, this is the only state.
-    Confirmed,
-    /// The own Node lacked the annotations of this peer and its universe. The peer waits for a confirmation (see `membership`).
-    Unregistered,
-    /// The agent's store and pods belong to another cluster.
-    OtherCluster,
-}
-
-impl Membership {
-    /// Returns why this peer gives out no addresses. `None` if it does.
-    pub(crate) const fn refusal(self) -> Option<&'static str> {
-        match self {
-            Self::Confirmed => None,
-            Self::Unregistered => Some(
-                "no Node names this peer, so it may have been removed while it was away: no address can be given out until \
-                 another peer that owns addresses is connected",
-            ),
-            Self::OtherCluster => Some(
-                "this node's addresses come from another cluster, and pods still use them: delete these pods or reboot the \
-                 node; the agent then joins this cluster as a new peer",
-            ),
-        }
-    }
-
-    pub(crate) fn is_confirmed(&self) -> bool {
-        *self == Self::Confirmed
-    }
 }

@@ -27,8 +27,9 @@ use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::nodes::{self, Node, Nodes};
 use super::object_sync::missing;
 use super::universe::{self, Decision, DecisionError, FoundingStep};
-use super::{Cluster, secret};
+use super::{Cluster, secret, secret_copy};
 use crate::config::{IpallocInit, Target};
+use crate::manifests::mesh_secret;
 
 /// Mean delay before the steps begin again after a wait for other agents.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -219,31 +220,31 @@ impl Joiner<'_> {
     /// Copies the Secret to this node. Fills it first if it is empty.
     async fn fetch_secret(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<(), JoinError> {
         let api: Api<Secret> = self.cluster.objects();
-        let found = api::request("read the Secret", api.get_opt(secret::NAME)).await?;
-        let found = found.ok_or_else(|| JoinError::Wait(missing(secret::NAME)))?;
-        let text = match secret::read(&found).map_err(JoinError::Wait)? {
+        let found = api::request("read the Secret", api.get_opt(mesh_secret::NAME)).await?;
+        let found = found.ok_or_else(|| JoinError::Wait(missing(mesh_secret::NAME)))?;
+        let text = match mesh_secret::read(&found).map_err(JoinError::Wait)? {
             Some(text) => text,
             None => {
                 let text = self.secret_for_empty_object(nodes, copy)?;
                 // If another agent is faster, this fails, and the next attempt reads what that agent wrote.
-                api::fill(&api, &found, secret::content(&text)).await?;
-                tracing::info!(name = secret::NAME, "wrote the cluster secret to the Secret");
+                api::fill(&api, &found, mesh_secret::content(&text)).await?;
+                tracing::info!(name = mesh_secret::NAME, "wrote the cluster secret to the Secret");
                 text
             }
         };
-        secret::write(copy, &text).map_err(|error| JoinError::Wait(error.to_string()))
+        secret_copy::write(copy, &text).map_err(|error| JoinError::Wait(error.to_string()))
     }
 
     /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has a copy to offer.
     fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<String, JoinError> {
         let now = Instant::now();
         let empty_since = *self.secret_empty_since.get_or_insert(now);
-        if let Ok(text) = secret::read_copy(copy) {
+        if let Ok(text) = secret_copy::read(copy) {
             return Ok(text);
         }
         match secret::reason_to_wait(nodes, &self.cluster.node, empty_since, now) {
             Some(reason) => Err(JoinError::Wait(reason)),
-            None => Ok(secret::random()),
+            None => Ok(weave_peer::random_secret()),
         }
     }
 

@@ -20,7 +20,8 @@ use weave_kernel::KernelError;
 use weave_proto::local::status::Status;
 
 use super::api::ApiBackoff;
-use super::context::{AgentContext, Membership};
+use super::context::AgentContext;
+use super::standing::Membership;
 use super::universe::{self, Decision};
 use super::{Cluster, PATCH_INTERVAL, api, nodes};
 

@@ -23,7 +23,7 @@ use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNe
 use super::api;
 use super::context::AgentContext;
 use super::nodes::{Node, Nodes};
-use crate::config::KubernetesSettings;
+use crate::config::{KubernetesSettings, SKIP_MIGRATION};
 
 /// The number of objects per answer of the API server. It limits the agent's memory.
 const PAGE_SIZE: u32 = 500;
@@ -31,11 +31,9 @@ const PAGE_SIZE: u32 = 500;
 const LABEL_KEY: &str = LABEL.0;
 /// The value of the label for a Node that is to use weave.
 const MIGRATED: &str = LABEL.1;
-/// The value of the label for a Node that never gets an agent, such as one with Windows. The migration ignores it.
-pub(crate) const SKIP: &str = "skip";
 
 fn is_skipped(node: &Node) -> bool {
-    node.selectable.labels.get(LABEL_KEY) == Some(SKIP)
+    node.selectable.labels.get(LABEL_KEY) == Some(SKIP_MIGRATION)
 }
 
 fn is_labelled(node: &Node) -> bool {
@@ -187,7 +185,7 @@ mod tests {
             ("true", node("", true), &[OLD][..], true, ""),
             ("true", node("", false), &[OLD], false, "other has none"),
             ("true", node("", false), &[OWN, OLD], true, ""),
-            ("true", node(SKIP, false), &[OLD], true, ""),
+            ("true", node(SKIP_MIGRATION, false), &[OLD], true, ""),
             ("", node("", true), &[OWN, OLD], false, ""),
             ("", node("", true), &[OLD], false, ""),
             ("", node("", true), &[OWN], true, "no other network"),

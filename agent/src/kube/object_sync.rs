@@ -21,7 +21,8 @@ use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::context::AgentContext;
 use super::universe::{self, Decision};
 use super::watcher::{ObjectCache, run_watcher};
-use super::{Cluster, secret};
+use super::{Cluster, secret_copy};
+use crate::manifests::mesh_secret;
 
 /// Agents that find the same object empty write at random times within this interval, because one write is enough.
 const WRITE_JITTER: Duration = Duration::from_secs(3);
@@ -38,18 +39,18 @@ impl Cluster {
     /// Keeps this node's copy equal to the Secret, and fills the Secret if it is empty.
     pub(super) async fn sync_secret(&self, context: &AgentContext) {
         let Some(copy) = &self.secret_copy else { return };
-        let react = |found: &Secret| match secret::read(found) {
+        let react = |found: &Secret| match mesh_secret::read(found) {
             Err(error) => Reaction::Warn(error),
-            Ok(Some(text)) => match secret::write(copy, &text) {
+            Ok(Some(text)) => match secret_copy::write(copy, &text) {
                 Ok(()) => Reaction::Accept,
                 Err(error) => Reaction::Warn(error.to_string()),
             },
-            Ok(None) => match secret::read_copy(copy) {
-                Ok(text) => Reaction::Fill(secret::content(&text)),
+            Ok(None) => match secret_copy::read(copy) {
+                Ok(text) => Reaction::Fill(mesh_secret::content(&text)),
                 Err(error) => Reaction::Warn(error.to_string()),
             },
         };
-        sync(self.objects(), secret::NAME, ProblemKind::ClusterSecret, context, react).await;
+        sync(self.objects(), mesh_secret::NAME, ProblemKind::ClusterSecret, context, react).await;
     }
 
     /// Fills the ConfigMap with the first split if it is empty.

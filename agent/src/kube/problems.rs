@@ -34,7 +34,7 @@ mod tests {
 
     use super::*;
     use crate::status::problems::{Problem, ProblemTracker};
-    use crate::status::render::tests::{peer, sample};
+    use crate::status::samples::{peer, sample};
 
     /// Returns the condition after these kinds were raised, each with its name as the text.
     fn condition(status: &mut Status, kinds: &[ProblemKind]) -> Condition {

@@ -6,10 +6,10 @@
 use anyhow::{Context as _, Result, bail};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::ResourceExt as _;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use weave_peer::{Secrets, list_fingerprint};
 
-use super::secret::{self, KEY, NAME};
+use crate::manifests::mesh_secret::{self, KEY, NAME};
 
 /// `deploy/kubectl-weave` writes it.
 const ANNOTATION: &str = "weave-net/secret-step";
@@ -24,7 +24,7 @@ const OWN_STEPS: &str = "docs/tasks/operate.md#a-secret-that-another-program-man
 
 /// The Secret before or during a change.
 pub(crate) struct SecretChange {
-    object: Secret,
+    metadata: ObjectMeta,
     secrets: Secrets,
     /// What an agent reports once it uses the Secret's present list.
     pub(crate) fingerprint: u64,
@@ -32,11 +32,11 @@ pub(crate) struct SecretChange {
 
 impl SecretChange {
     pub(crate) fn new(object: Secret) -> Result<Self> {
-        let text = secret::read(&object).map_err(anyhow::Error::msg)?.with_context(|| {
+        let text = mesh_secret::read(&object).map_err(anyhow::Error::msg)?.with_context(|| {
             format!("the Secret {NAME} is empty: if the agents have a --secret-file, follow {OWN_STEPS}")
         })?;
         let secrets = Secrets::from_lines(&text, NAME)?;
-        Ok(Self { fingerprint: list_fingerprint(&secrets)?, secrets, object })
+        Ok(Self { fingerprint: list_fingerprint(&secrets)?, secrets, metadata: object.metadata })
     }
 
     /// Returns the step that was written last, or 0 before the first. Unless `force` is set, refuses a Secret that another
@@ -48,7 +48,7 @@ impl SecretChange {
                  no longer does"
             );
         }
-        let Some(mark) = self.object.annotations().get(ANNOTATION) else { return Ok(0) };
+        let Some(mark) = self.annotation(ANNOTATION) else { return Ok(0) };
         let step = (1..=3).find(|step| *mark == format!("{step}-{}", self.fingerprint));
         step.or_else(|| force.then_some(0)).with_context(|| {
             format!(
@@ -58,13 +58,17 @@ impl SecretChange {
         })
     }
 
+    fn annotation(&self, key: &str) -> Option<&String> {
+        self.metadata.annotations.as_ref()?.get(key)
+    }
+
     /// Returns the object or program that keeps the list at a value of its own.
     fn manager(&self) -> Option<String> {
-        if let Some(owner) = self.object.owner_references().first() {
+        if let Some(owner) = self.metadata.owner_references.iter().flatten().next() {
             return Some(format!("the {} {}", owner.kind, owner.name));
         }
         // A manifest that repeats the present list does not become its field manager.
-        let applied = self.object.annotations().get(LAST_APPLIED);
+        let applied = self.annotation(LAST_APPLIED);
         if applied.is_some_and(|manifest| manifest.contains(&format!("\"{KEY}\":"))) {
             return Some("a manifest of `kubectl apply`".to_owned());
         }
@@ -72,7 +76,7 @@ impl SecretChange {
         let has_list = |fields: &serde_json::Value| {
             ["f:data", "f:stringData"].iter().any(|part| fields[part].get(&field).is_some())
         };
-        let entries = self.object.managed_fields().iter();
+        let entries = self.metadata.managed_fields.iter().flatten();
         entries
             .filter(|entry| entry.fields_v1.as_ref().is_some_and(|fields| has_list(&fields.0)))
             .filter_map(|entry| entry.manager.clone())
@@ -82,10 +86,10 @@ impl SecretChange {
     /// Returns what the plugin writes after `last_step`: the words `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After step 3,
     /// there is only the first word.
     pub(crate) fn next_write(&self, last_step: u8) -> Result<String> {
-        let version = self.object.resource_version().context("the Secret has no resourceVersion")?;
+        let version = self.metadata.resource_version.clone().context("the Secret has no resourceVersion")?;
         let mut lines: Vec<_> = self.secrets.to_lines().split_inclusive('\n').map(str::to_owned).collect();
         match last_step {
-            0 => lines.push(secret::random()),
+            0 => lines.push(weave_peer::random_secret()),
             1 => lines.rotate_right(1),
             2 => lines.truncate(1),
             _ => return Ok(version),

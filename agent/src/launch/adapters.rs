@@ -19,7 +19,7 @@ use weave_proto::{Cidr, Names};
 use crate::event_loop::{EventLoopError, EventLoopHandle};
 use crate::flow_log::FlowLogHandle;
 use crate::identity::ContainerUpdates;
-use crate::kube::Membership;
+use crate::kube::standing::Membership;
 use crate::status::StatusReceiver;
 use crate::status::applied::AppliedHandle;
 

@@ -25,7 +25,6 @@ mod lost_pods;
 mod membership;
 mod node_sync;
 mod old_network;
-mod reset;
 mod restart;
 mod shared_limits;
 mod shared_settings;
@@ -34,7 +33,6 @@ mod trust;
 mod weave_net_pods;
 mod wiring;
 
-use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -45,11 +43,8 @@ use weave_node::net::{NodeNetwork, NodeSettings, overlap};
 
 use crate::api::control::ControlSocket;
 use crate::api::http::{HttpServer, MapSource};
-use crate::cli::{self, ResetItem, ResetPaths};
 use crate::config::shared::RESTART_VARIABLE;
 use crate::config::{Settings, advice};
-use crate::diagnose::doctor;
-use crate::diagnose::weave_net::WeaveNetPaths;
 use crate::event_loop::lookup::MAX_LOOKUPS;
 use crate::kube::RemovedForGood;
 use crate::policy_dir::Folder;
@@ -65,54 +60,35 @@ const TRIAL_PERIOD: Duration = Duration::from_secs(30);
 /// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits for them.
 const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKUPS + 8;
 
-/// Runs and resets the agent on this machine.
-#[derive(Debug, Clone, Copy)]
-pub struct LocalBackend;
-
-impl cli::Backend for LocalBackend {
-    fn is_privileged(&self) -> bool {
-        use rustix::thread::{CapabilitySet, capabilities};
-        capabilities(None).ok().is_none_or(|it| it.effective.contains(CapabilitySet::NET_ADMIN))
+/// Runs the agent until it is stopped. The caller has set up logging.
+///
+/// # Errors
+/// Returns an error if the agent cannot start, or if one of its tasks fails.
+pub fn launch(settings: Settings) -> Result<()> {
+    weave_kernel::sys::share_heap_between_threads();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
+        .thread_name("weave")
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    let data_dir = settings.paths.data_dir.clone();
+    // After an update has replaced the file, the kernel would append " (deleted)" to this path.
+    let program = std::env::current_exe();
+    let ended = runtime.block_on(run(settings));
+    if ended.as_ref().is_err_and(anyhow::Error::is::<RemovedForGood>) {
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        let program = program.context("cannot find this program to start it again")?;
+        return restart_as_new_peer(&program, &data_dir);
     }
-
-    fn launch(&self, settings: Settings) -> Result<()> {
-        weave_kernel::sys::share_heap_between_threads();
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .max_blocking_threads(MAX_BLOCKING_THREADS)
-            .thread_name("weave")
-            .enable_all()
-            .build()
-            .context("cannot start the runtime")?;
-        let data_dir = settings.paths.data_dir.clone();
-        // After an update has replaced the file, the kernel would append " (deleted)" to this path.
-        let program = std::env::current_exe();
-        let ended = runtime.block_on(run(settings));
-        if ended.as_ref().is_err_and(anyhow::Error::is::<RemovedForGood>) {
-            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-            let program = program.context("cannot find this program to start it again")?;
-            return restart_as_new_peer(&program, &data_dir);
-        }
-        if let Some(restart) = ended.as_ref().err().and_then(anyhow::Error::downcast_ref::<Restart>) {
-            tracing::info!("{restart}");
-            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-            return restart.execute();
-        }
-        runtime.shutdown_background();
-        ended
+    if let Some(restart) = ended.as_ref().err().and_then(anyhow::Error::downcast_ref::<Restart>) {
+        tracing::info!("{restart}");
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        return restart.execute();
     }
-
-    fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem> {
-        reset::reset(paths)
-    }
-
-    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
-        reset::weave_net(paths, remove)
-    }
-
-    fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding> {
-        doctor::examine(node)
-    }
+    runtime.shutdown_background();
+    ended
 }
 
 /// Executes this program again as a new peer, after all tasks have ended and all sockets and locks are closed.

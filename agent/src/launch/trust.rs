@@ -31,7 +31,7 @@ use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
 
 use crate::config::{IpallocInit, Settings, mesh_options};
-use crate::kube::{random_secret, write_secret};
+use crate::kube::secret_copy;
 use crate::store::{Loaded, Store, StoreOp};
 
 const NO_CLUSTER: &str =
@@ -107,7 +107,7 @@ pub(super) fn complete(
             mesh_options::save(&settings.paths.data_dir, &token)?;
             store.commit(vec![StoreOp::Targets(token.peers.clone())])?;
             if universe(loaded).is_none() || !path.exists() {
-                write_secret(&file, &token.secrets.to_lines())?;
+                secret_copy::write(&file, &token.secrets.to_lines())?;
             } else if !Secrets::from_file(&path)?.overlaps(&token.secrets) {
                 // An old token must not bring back an old secret, and the agent cannot tell which one is newer.
                 let note = other_secret_warning(&path);
@@ -120,7 +120,7 @@ pub(super) fn complete(
         Action::Found => {
             // A stored list of targets, even an empty one, tells the next start that the secret belongs to this store.
             store.commit(vec![StoreOp::Targets(Vec::new())])?;
-            write_secret(&file, &random_secret())?;
+            secret_copy::write(&file, &weave_peer::random_secret())?;
         }
         Action::ConnectToGiven => {}
         Action::Resume => settings.mesh.resume = true,

@@ -55,7 +55,7 @@ use crate::api::control::ControlSocket;
 use crate::api::http::{HttpServer, MapSource};
 use crate::api::queries::Responder;
 use crate::config::{Accelerate, PathSettings, Settings};
-use crate::diagnose::check::Checker;
+use crate::diagnose::check::{AskPeer, Checker};
 use crate::diagnose::trace::Tracer;
 use crate::diagnose::weave_net;
 use crate::event_loop::status_publisher::{StaticStatus, StatusPublisher};
@@ -64,7 +64,7 @@ use crate::event_loop::{
 };
 use crate::flow_log::{FlowLogHandle, LogAccess, MeshFlows};
 use crate::identity::{ContainerUpdates, Identities};
-use crate::kube::Membership;
+use crate::kube::standing::Membership;
 use crate::status::StatusReceiver;
 use crate::status::applied::AppliedHandle;
 use crate::status::last_seen::LastSeen;
@@ -342,8 +342,12 @@ impl Wiring {
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
         let (status, event_loop) = (self.status.clone(), self.event_loop.clone());
-        let checker =
-            Arc::new(Checker::new(self.paths.names, status.clone(), event_loop.clone(), self.node.clone()));
+        let mesh = self.event_loop.clone();
+        let ask: AskPeer = Box::new(move |peer, query, timeout| {
+            let mesh = mesh.clone();
+            async move { mesh.ask(peer, &query, timeout).await }.boxed()
+        });
+        let checker = Arc::new(Checker::new(self.paths.names, status.clone(), ask, self.node.clone()));
         let tracer = Tracer::new(status.clone(), self.node.clone());
         let responder = Responder {
             status,

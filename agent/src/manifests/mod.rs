@@ -7,6 +7,7 @@ mod annotations;
 mod fields;
 mod files;
 mod kinds;
+pub(crate) mod mesh_secret;
 mod mistakes;
 mod packed;
 

@@ -61,7 +61,7 @@ impl LastSeen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::render::tests::{peer, sample};
+    use crate::status::samples::{peer, sample};
 
     #[test]
     fn only_an_observed_loss_has_a_time() {

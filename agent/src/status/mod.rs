@@ -9,6 +9,8 @@ pub(crate) mod peers;
 pub(crate) mod problems;
 pub(crate) mod processor;
 pub(crate) mod render;
+#[cfg(test)]
+pub(crate) mod samples;
 pub(crate) mod selection;
 mod snapshot;
 pub(crate) mod traffic;

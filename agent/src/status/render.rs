@@ -569,4 +569,4 @@ pub(crate) fn named(peer: PeerName, nickname: Option<&Nickname>) -> String {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

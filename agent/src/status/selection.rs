@@ -143,4 +143,4 @@ pub(crate) fn overview(status: &Status, open: Option<PeerName>) -> Status {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -34,7 +34,7 @@ impl TrafficTotal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::render::tests::peer;
+    use crate::status::samples::peer;
 
     #[test]
     fn total_grows_although_peers_disappear_or_restart() {

@@ -47,7 +47,7 @@ pub use event::PeerEvent;
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
 pub use proxy::{ProxyLogins, ProxySettings};
-pub use secret::{SecretError, Secrets};
+pub use secret::{SecretError, Secrets, random_secret};
 use tls::Trust;
 pub use tls::{TrustError, list_fingerprint};
 pub use token::{InvitationKeys, JoinToken, PREFIXES as TOKEN_PREFIXES, TokenError};

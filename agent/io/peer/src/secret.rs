@@ -28,6 +28,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use weave_base::random::random_bytes;
 use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim as without_mark};
 
 /// The salt. It is fixed, because nodes that have never met must derive the same key. It separates this use of a secret
@@ -244,6 +245,11 @@ impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} secret(s) of {}", self.texts.len(), self.origin)
     }
+}
+
+/// Returns a new random secret in the format of the file.
+pub fn random_secret() -> String {
+    random_bytes::<32>().iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]).collect()
 }
 
 /// Returns why a secret is easy to guess, as the end of the sentence "secret 1 …". `None` if it is strong.

@@ -32,7 +32,7 @@ use weave_proto::peer::Query;
 
 use crate::config::Target;
 
-pub(crate) use server::{ControlSocket, parse_targets};
+pub(crate) use server::ControlSocket;
 
 /// The requests to the event loop. Each method returns when the change is applied and saved.
 pub(crate) trait Control {

@@ -22,6 +22,7 @@ use weave_proto::local::status::Status;
 use super::Control;
 use super::policies::PolicyObjects;
 use crate::config::Target;
+use crate::config::values::parse_targets;
 use crate::status::peers::resolve_peer;
 use crate::status::{StatusReceiver, complete_status};
 
@@ -345,13 +346,6 @@ async fn remove<C: Control>(control: &C, peer: &str, status: &Status) -> Result<
     }
     let addresses = control.remove_peer(name).await?;
     Ok(format!("{addresses} IPs taken over from {peer}"))
-}
-
-pub(crate) fn parse_targets(peers: &[String]) -> Result<Vec<Target>, Failure> {
-    let parse = |peer: &String| {
-        peer.parse::<Target>().map_err(|error| Failure::new(FailureCode::Invalid, error.to_string()))
-    };
-    peers.iter().map(parse).collect()
 }
 
 fn join(targets: &[Target]) -> String {

@@ -13,7 +13,7 @@ use weave_proto::local::status::Status;
 use super::fake::FakeAgent;
 use super::*;
 use crate::status::peers::resolve_peer;
-use crate::status::render::tests::{peer, sample};
+use crate::status::samples::{peer, sample};
 
 /// A control socket that serves requests, in its own directory.
 struct TestServer {

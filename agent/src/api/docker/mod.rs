@@ -28,11 +28,9 @@ use weave_proto::Cidr;
 use weave_proto::local::cni::{CniError, mac_from_text};
 use weave_proto::ports::DNS_ADDRESS;
 
+use crate::config::DOCKER_SOCKET;
 use crate::config::advice::{IPV6_PREFIX, MULTICAST};
 use crate::identity::docker::describe_leaving;
-
-/// File name of the socket in the run directory.
-pub(crate) const SOCKET: &str = "docker.sock";
 
 /// The name of both drivers, and of their address space.
 const NAME: &str = "weave";
@@ -63,7 +61,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         joined: Arc<Notify>,
         engine: Option<PathBuf>,
     ) -> io::Result<impl Future<Output = ()> + use<A, P>> {
-        let listener = weave_files::listen(&run_dir.join(SOCKET))?;
+        let listener = weave_files::listen(&run_dir.join(DOCKER_SOCKET))?;
         listener.set_nonblocking(true)?;
         let listener = UnixListener::from_std(listener)?;
         let plugin = Arc::new(Self { cni, joined, engine, sandboxes: Mutex::default() });

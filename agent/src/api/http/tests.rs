@@ -10,8 +10,8 @@ use weave_proto::local::status::Status;
 
 use super::*;
 use crate::api::control::fake::FakeAgent;
-use crate::status::render::tests::sample;
 use crate::status::render::{self, View};
+use crate::status::samples::sample;
 
 struct TestServer {
     agent: FakeAgent,
@@ -157,7 +157,7 @@ fn addresses_have_weave_nets_format() {
 
 #[test]
 fn report_for_the_page_has_the_details_of_one_peer() {
-    use crate::status::selection::tests::{mesh, name};
+    use crate::status::samples::large::{mesh, name};
     let server = start(FakeAgent::new(mesh(5000)));
     for (query, detailed) in [(String::new(), 1), (name(7).to_string().replace(':', "%3A"), 2)] {
         let status: Status =

@@ -8,8 +8,9 @@ use weave_proto::PeerUid;
 use weave_proto::names::USUAL;
 
 use super::*;
+use crate::diagnose::check::AskPeer;
 use crate::event_loop::Input;
-use crate::status::render::tests::{peer, sample};
+use crate::status::samples::{peer, sample};
 
 #[tokio::test]
 async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
@@ -18,7 +19,8 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let event_loop = EventLoopHandle::new(inputs, mpsc::channel(1).0);
     let (events, received) = mpsc::unbounded_channel();
     let node = NodeNetwork::start(NodeSettings::default()).unwrap();
-    let checker = Arc::new(Checker::new(&USUAL, receiver.clone(), event_loop.clone(), node.clone()));
+    let ask_peer: AskPeer = Box::new(|_, _, _| Box::pin(std::future::pending()));
+    let checker = Arc::new(Checker::new(&USUAL, receiver.clone(), ask_peer, node.clone()));
     let tracer = Tracer::new(receiver.clone(), node);
     let identity = Identity::generate(PeerUid(1)).unwrap();
     let responder = Responder {

@@ -220,7 +220,7 @@ mod tests {
     use weave_proto::peer::members::SeenStamps;
 
     use super::*;
-    use crate::status::render::tests::peer;
+    use crate::status::samples::peer;
 
     fn progress(key: u8, writer: u64, number: u64) -> ListProgress {
         let seen = SeenStamps { floor: 0, writers: [(writer, number)].into() };

@@ -1,7 +1,7 @@
 use weave_proto::local::status::AbsentPeer;
 
 use super::*;
-use crate::status::render::tests::{peer, sample};
+use crate::status::samples::{peer, sample};
 
 #[test]
 fn table_is_the_one_in_the_manual() {

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::*;
-use crate::status::selection::tests::{mesh, mesh_with_faults};
+use crate::status::samples::large::{mesh, mesh_with_faults};
 
 fn node(nodes: u16) -> Node {
     Node::serving(FakeAgent::new(mesh(nodes)))

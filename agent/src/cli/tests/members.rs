@@ -11,7 +11,7 @@ use weave_proto::local::status::{
 
 use super::*;
 use crate::api::control::fake::ADMIN_KEY;
-use crate::status::render::tests::{nickname, peer};
+use crate::status::samples::{nickname, peer};
 
 const INVITATION: &str = "5e1f09c2";
 

@@ -1,7 +1,7 @@
 use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketOutcome, TraceAnswer};
 
 use super::*;
-use crate::status::render::tests::{peer, sample};
+use crate::status::samples::{peer, sample};
 
 fn report(answer: TraceAnswer) -> TraceReport {
     TraceReport {

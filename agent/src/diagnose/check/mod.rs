@@ -29,7 +29,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::Instant;
 use weave_base::sync::lock;
@@ -47,15 +47,17 @@ use self::listener::ProbePorts;
 use self::outcome::{Connection, Outcome, Pings};
 use self::ping::{Pinger, TestPacket};
 use self::wire::WireWatch;
-use crate::event_loop::EventLoopHandle;
 use crate::status::{StatusReceiver, complete_status};
 
+/// Sends a query with a time limit to a peer, and returns its answer in JSON.
+pub(crate) type AskPeer =
+    Box<dyn Fn(PeerName, Query, Duration) -> BoxFuture<'static, Result<String, Failure>> + Send + Sync>;
+
 /// Tests paths, and helps other nodes to test theirs.
-#[derive(Debug)]
 pub(crate) struct Checker {
     names: &'static Names,
     status: StatusReceiver,
-    event_loop: EventLoopHandle,
+    ask: AskPeer,
     node: NodeNetwork,
     ports: ProbePorts,
     /// Locked while a check runs.
@@ -82,13 +84,13 @@ impl Checker {
     pub(crate) fn new(
         names: &'static Names,
         status: StatusReceiver,
-        event_loop: EventLoopHandle,
+        ask: AskPeer,
         node: NodeNetwork,
     ) -> Self {
         Self {
             names,
             status,
-            event_loop,
+            ask,
             node,
             ports: ProbePorts::default(),
             running: tokio::sync::Mutex::default(),
@@ -227,7 +229,7 @@ impl Checker {
     /// Tests a TCP connection with data.
     async fn connect(&self, from: &Source, peer: PeerName, address: Ipv4Addr) -> Connection {
         let query = Query::Probe { send_to: from.unused_address };
-        let answer = self.event_loop.ask(peer, &query, schedule::PROBE_TIMEOUT).await;
+        let answer = (self.ask)(peer, query, schedule::PROBE_TIMEOUT).await;
         let parsed = answer.and_then(|text| {
             serde_json::from_str::<ProbePort>(&text)
                 .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))

@@ -6,7 +6,17 @@ use weave_proto::names::USUAL;
 
 use super::*;
 use crate::diagnose::check::outcome::ConnectionError;
-use crate::status::render::tests::{peer, sample};
+use crate::status::samples::{peer, sample};
+
+/// Returns peers that never answer, and the queries that they receive.
+fn silent_peers() -> (AskPeer, mpsc::Receiver<Query>) {
+    let (sender, queries) = mpsc::channel(8);
+    let ask: AskPeer = Box::new(move |_, query, _| {
+        sender.try_send(query).unwrap();
+        Box::pin(std::future::pending())
+    });
+    (ask, queries)
+}
 
 #[test]
 fn check_of_500_nodes_ends_within_35_seconds_and_tests_each_node_once_at_a_time() {
@@ -149,9 +159,9 @@ fn token_is_a_fixed_number_of_hexadecimal_digits() {
 #[tokio::test]
 async fn tests_keep_their_interval_although_they_belong_to_different_checks() {
     let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
-    let (inputs, mut questions) = mpsc::channel(8);
+    let (ask, mut questions) = silent_peers();
     let node = NodeNetwork::start(NodeSettings::default()).unwrap();
-    let checker = Checker::new(&USUAL, receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0), node);
+    let checker = Checker::new(&USUAL, receiver, ask, node);
     let (all, begun) = (BTreeSet::new(), Instant::now());
     for _ in 0..5 {
         tokio::select! {
@@ -166,9 +176,9 @@ async fn tests_keep_their_interval_although_they_belong_to_different_checks() {
 async fn second_check_is_refused_while_one_runs() {
     let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
     // Nobody answers the query for a port, so the first check does not end.
-    let (inputs, _inputs) = mpsc::channel(8);
+    let (ask, _questions) = silent_peers();
     let node = NodeNetwork::start(NodeSettings::default()).unwrap();
-    let checker = Checker::new(&USUAL, receiver, EventLoopHandle::new(inputs, mpsc::channel(1).0), node);
+    let checker = Checker::new(&USUAL, receiver, ask, node);
     let (peers, all) = (BTreeSet::from([peer(1), peer(2)]), BTreeSet::new());
     tokio::select! {
         biased;

@@ -7,7 +7,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::*;
-use crate::status::render::tests::sample;
+use crate::status::samples::sample;
 
 /// A node with these files under its root.
 fn node(files: &[(&str, &str)]) -> (TempDir, Node) {

@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::status::render::tests::{peer, sample};
+use crate::status::samples::{peer, sample};
 
 const POD: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 32, 0, 2));
 const OTHER_POD: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 40, 0, 9));

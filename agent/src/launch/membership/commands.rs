@@ -18,8 +18,8 @@ use weave_proto::{PeerKey, PeerUid};
 use weave_router::Router;
 
 use super::admin_key::{self, AdminKeyFile};
-use crate::api::control::parse_targets;
 use crate::config::Settings;
+use crate::config::values::parse_targets;
 use crate::event_loop::{EventLoopHandle, MembersReceiver, internal};
 use crate::launch::invitation::Inviter;
 use crate::status::membership;

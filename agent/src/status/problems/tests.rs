@@ -3,7 +3,7 @@
 use weave_proto::local::status::{MembershipStatus, Obstacle, RejectedMethod, Severity, ShareStatus};
 
 use super::*;
-use crate::status::render::tests::{connection, nickname, peer, sample};
+use crate::status::samples::{connection, nickname, peer, sample};
 
 const START: u64 = 1_795_250_000;
 const NO_ANSWER: &str = "no answer";
@@ -288,7 +288,7 @@ fn the_worst_problem_comes_first_and_a_long_list_is_cut() {
 
 #[test]
 fn problems_of_5000_peers_are_short_and_keep_their_times() {
-    let mut status = crate::status::selection::tests::mesh_with_faults();
+    let mut status = crate::status::samples::large::mesh_with_faults();
     let linked = &mut status.router.peers[1];
     linked.method.as_mut().unwrap().name = MethodName::None;
     status.router.connections[0].method = linked.method.clone();

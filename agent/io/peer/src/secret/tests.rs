@@ -107,3 +107,10 @@ fn public_seed_is_the_derived_one() {
 
     assert_eq!(first_seed(PUBLIC_SECRET), first_seed(&format!("{PUBLIC_SECRET}\nsesame")));
 }
+
+#[test]
+fn random_secrets_are_strong_and_different() {
+    let one = random_secret();
+    assert_ne!(one, random_secret());
+    assert!(Secrets::from_lines(&one, "here").unwrap().warnings().is_empty());
+}

@@ -8,8 +8,8 @@ use weave_proto::local::status::{
 
 use super::table::Origin;
 use super::*;
-use crate::status::render::tests::{connection, nickname, peer, sample};
-use crate::status::selection::tests::{mesh, mesh_with_faults};
+use crate::status::samples::large::{mesh, mesh_with_faults};
+use crate::status::samples::{connection, nickname, peer, sample};
 
 fn text(status: Status, format: Format) -> String {
     let process = Process::observe();

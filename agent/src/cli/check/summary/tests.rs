@@ -2,8 +2,8 @@ use weave_proto::names::USUAL;
 use weave_proto::peer::check::FirewallCheck;
 
 use super::*;
-use crate::status::render::tests::peer;
-use crate::status::selection::tests::name;
+use crate::status::samples::large::name;
+use crate::status::samples::peer;
 
 fn finding(number: u8, problem: PathProblem, reason: &str) -> Finding {
     Finding { peer: peer(number), problem, reason: reason.to_owned() }

@@ -1,18 +1,50 @@
-//! Removes the agent's kernel objects and files from this machine, or those of Weave Net, for `weave reset`.
+//! The backend for this machine. For `weave reset`, it removes the agent's kernel objects and files, or those of Weave Net.
 
 use std::{fs, io};
 
+use rustix::thread::{CapabilitySet, capabilities};
 use weave_base::data_dir;
 use weave_kernel::KernelError;
 use weave_node::net;
 use weave_proto::Names;
 
-use crate::cli::{ResetItem, ResetOutcome, ResetPaths};
+use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
+use crate::config::Settings;
+use crate::diagnose::doctor;
 use crate::diagnose::weave_net::{self, WeaveNetPaths};
 use crate::store;
 
+/// Runs the agent until it is stopped.
+pub type Launch = fn(Settings) -> anyhow::Result<()>;
+
+pub(super) struct LocalBackend {
+    pub(super) launch: Launch,
+}
+
+impl Backend for LocalBackend {
+    fn is_privileged(&self) -> bool {
+        capabilities(None).ok().is_none_or(|it| it.effective.contains(CapabilitySet::NET_ADMIN))
+    }
+
+    fn launch(&self, settings: Settings) -> anyhow::Result<()> {
+        (self.launch)(settings)
+    }
+
+    fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem> {
+        reset(paths)
+    }
+
+    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+        weave_net(paths, remove)
+    }
+
+    fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding> {
+        doctor::examine(node)
+    }
+}
+
 /// Removes everything, also after failures. Returns the outcome for each object.
-pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
+fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     let mut items = kernel(paths.names);
     items.extend(host_dns(paths));
     for file in store::files(&paths.data_dir) {
@@ -30,7 +62,7 @@ pub(super) fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
 }
 
 /// Finds what Weave Net left, and removes it if `remove` is set.
-pub(super) fn weave_net(paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+fn weave_net(paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
     let found = weave_net::find(paths)?;
     let item = |leftover: weave_net::Leftover, outcome| ResetItem { what: leftover.to_string(), outcome };
     if !remove {
