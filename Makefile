@@ -15,7 +15,16 @@ export PROPTEST_RNG_SEED ?= 1
 
 LOCKED := --locked
 PROGRAMS := weave-agent weave-cni
-HAVE_NEXTEST := $(shell command -v cargo-nextest 2>/dev/null)
+
+# A test whose name starts with `long_` belongs to the long stage. ONLY selects tests of both stages by a part of their names.
+ONLY ?=
+STAGE ?= $(if $(ONLY),both,short)
+FILTER_long := test(/(^|::)long_/)
+FILTER_short := not $(FILTER_long)
+FILTER_both := all()
+FILTER = $(or $(FILTER_$(STAGE)),$(error STAGE must be short, long or both))
+# `--package` would select other features, and cargo would compile the dependencies again.
+NEXTEST = tests/with-tool.sh cargo-nextest nextest run $(LOCKED) --workspace --filterset '$(FILTER)' $(ONLY)
 
 # Program and its Debian package. `make tools` installs only missing ones.
 DEMO_TOOLS := cc:gcc ip:iproute2 nft:nftables ping:iputils-ping
@@ -27,9 +36,10 @@ TOOLS := $(DEMO_TOOLS) make:make iptables-restore:iptables tcpdump:tcpdump \
          dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf tinyproxy:tinyproxy-bin rpmbuild:rpm
 
 # The demonstration and the bench add their package to this command. So cargo selects the same features, and compiles no dependency again.
-BUILD_RELEASE := cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
+# CHECK_MIR=1 also searches the compiled crates for calls that rustc translates wrongly.
+BUILD_RELEASE := $(if $(CHECK_MIR),RUSTC_WRAPPER="$(CURDIR)/tests/mir/rustc.sh") cargo build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
-.PHONY: help chaos check demo demo-clean test test-all test-vm test-unit test-netns installed test-install test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools push push-check image lint churn scale scale-agents bench bench-instructions bench-tools deb rpm release release-tools test-arm64 tools build clean
+.PHONY: help chaos check demo demo-clean test test-all test-vm test-unit test-netns test-long lint-docs test-install test-programs downloads k8s-downloads last-release k8s-test k8s-ci k8s manifest bpf bpf-tools push push-check image lint churn scale scale-agents bench bench-instructions bench-tools deb rpm release release-tools test-arm64 tools build clean
 
 help: ## show this text
 	@echo "weave: an overlay network for containers"
@@ -39,6 +49,7 @@ help: ## show this text
 	@echo "  make demo KEEP=1            keep the nodes of the demonstration running, to explore them"
 	@echo "  make test-netns ONLY=guard  run only namespace tests whose names contain 'guard'"
 	@echo "  make k8s-test ONLY=reclaim  run only Kubernetes tests whose names contain 'reclaim'"
+	@echo "  make test-netns STAGE=long  run the long stage of the namespace tests; also for test-unit and k8s-test"
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
 	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
 	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels peers cni tables policies flows domains rest handmade"
@@ -60,12 +71,15 @@ check: ## check format and clippy, and run the unit tests of the crates that dif
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	tests/test-changed.sh $(BASE)
 
-test: test-unit test-netns ## run all tests except those on Kubernetes and in virtual machines (root)
+test: test-unit test-netns ## run the short stage of the unit and namespace tests (root)
 
-test-all: lint test test-install k8s-test test-vm ## run all checks and tests, as a release requires (root)
+test-long: ## run the long stage: most clusters, large meshes, chaos, valgrind and `cargo install` (root)
+	$(MAKE) --keep-going STAGE=long test-unit test-netns k8s-test test-install lint-docs
+
+test-all: lint test k8s-test test-long test-vm ## run all checks and tests, as a release requires (root)
 
 test-programs: tools
-	cargo build $(LOCKED) --workspace --bins --tests
+	cargo build $(LOCKED) --workspace --tests
 
 # The programs of others that the namespace tests need. They are kept outside the clone.
 downloads: tools
@@ -81,37 +95,25 @@ k8s-downloads: tools
 	tests/k8s/fetch-node.sh
 	tests/netns/fetch-runtimes.sh
 
-last-release: test-programs
-	tests/netns/fetch-release.sh
+# Only long tests run the oldest release whose agents a mesh accepts.
+last-release: tools
+	tests/netns/fetch-release.sh 0.3.0
+	$(if $(filter short,$(STAGE)),,tests/netns/fetch-release.sh 0.2.0)
 
-test-unit: test-programs ## run the unit, property and documentation tests
-ifdef HAVE_NEXTEST
-	cargo nextest run $(LOCKED) --workspace
-else
-	cargo test $(LOCKED) --workspace --lib --bins -- --skip ::timed_
-	cargo test $(LOCKED) --workspace --lib --bins -- --test-threads=1 ::timed_
-	cargo test $(LOCKED) --workspace --exclude weave-netns --exclude weave-k8s --test '*' -- --test-threads=1
-endif
-	cargo test $(LOCKED) --workspace --doc
+test-unit: tools ## run the unit tests, properties and simulations
+	$(NEXTEST) --tests
 
-ONLY ?=
-
-NETNS_TESTS := cargo test $(LOCKED) --workspace --test network --test runtimes --test operator --
+NETNS_PROGRAMS := --test network --test runtimes --test operator
 
 test-netns: build downloads last-release ## run the tests in network namespaces (root)
-ifdef HAVE_NEXTEST
-	cargo nextest run $(LOCKED) --workspace --profile netns $(ONLY)
-else
-	$(NETNS_TESTS) --test-threads=8 --skip ::timed_ --skip ::vm_ $(ONLY)
-	$(NETNS_TESTS) --test-threads=1 $(or $(ONLY),::timed_)
-endif
+	$(NEXTEST) --profile netns $(NETNS_PROGRAMS)
 
-test-vm: build test-programs ## run the tests in virtual machines, on amd64 and arm64; needs `make release-tools` (root)
+test-vm: tools build ## run the tests in virtual machines, on amd64 and arm64; needs `make release-tools` (root)
 	tests/netns/fetch-kernel.sh
 	tests/netns/fetch-vm.sh amd64
 	tests/netns/fetch-vm.sh arm64
 	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc $(BUILD_RELEASE) --target $(ARM64)
-	$(NETNS_TESTS) --test-threads=1 ::vm_
+	cargo test $(LOCKED) --workspace $(NETNS_PROGRAMS) -- --test-threads=1 ::vm_
 
 # In seconds. Without SEED, each run has another schedule.
 DURATION ?= 600
@@ -125,35 +127,20 @@ explore: ## run properties, simulations and fuzz targets with new seeds for DURA
 	@tests/explore.sh "$(DURATION)" "$(ONLY)"
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
-# NEW_CLONE=1 says that no file differs from that commit. Then cargo compiles in `target`, and `make build` reuses the agent.
-ifdef NEW_CLONE
-build: installed
-else
-installed: build
-endif
-
-# This build also checks that it has no call that rustc translates wrongly: tests/mir/rustc.sh.
-installed: tools
-	MAKEFLAGS= tests/mir/self-test.sh
+test-install: tools build ## install the last commit with `cargo install`, and follow the README with it (root)
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
-	$(if $(NEW_CLONE),into=$$clone/target,into=$$outside/target && tests/copy-dependencies.sh target/release "$$into/release") && \
-	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 RUSTC_WRAPPER="$$clone/tests/mir/rustc.sh" \
-	cargo install --locked --force --root "$$clone/target/installed" --target-dir "$$into" --git "file://$$clone" $(PROGRAMS)
-
-test-install: installed test-programs ## install the last commit with `cargo install`, and follow the README with it (root)
+	tests/copy-dependencies.sh target/release "$$outside/target/release" && \
+	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 \
+	cargo install --locked --force --root "$$clone/target/installed" --target-dir target --git "file://$$clone" $(PROGRAMS)
 	WEAVE_BIN_DIR="$$PWD/target/installed/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
 k8s-test: k8s-downloads image last-release ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
-ifdef HAVE_NEXTEST
-	cargo nextest run $(LOCKED) --workspace --profile k8s $(ONLY)
-else
-	cargo test $(LOCKED) -p weave-k8s --test '*' -- --test-threads=1 $(ONLY)
-endif
+	$(NEXTEST) --profile k8s --test kubernetes
 
 k8s-ci: k8s-test
 
 k8s: tools image ## start a Kubernetes cluster of three nodes with weave (root)
-	cargo build $(LOCKED) -p weave-k8s --bins
+	cargo build $(LOCKED) --workspace --test kubernetes
 	@target/debug/k8s
 
 manifest: ## write deploy/weave-daemonset.yaml from the Helm chart
@@ -187,20 +174,23 @@ image: build ## build the container image offline: target/weave-image.tar
 	@cp target/release/weave target/$(IMAGE_TARGET)/release/weave-net target/image/
 	@deploy/image/build.sh target/image $(IMAGE)
 
-SCRIPTS = .ci/run deploy/kubectl-weave $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
+SCRIPTS = .ci/run .ci/checkout deploy/kubectl-weave $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
-lint: bpf-tools ## check formatting, clippy, scripts, workflows, BPF objects, documentation and dependencies; warnings are errors
+lint: bpf-tools ## check formatting, clippy, scripts, workflows, BPF objects and dependencies; warnings are errors
 	agent/io/flow-cache/bpf/compile.sh --check
 	cargo fmt --all --check
 	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
 	tests/check-dependencies.sh
-	tests/check-workflows.sh
+	tests/with-tool.sh actionlint .github/workflows/*.yml
+	MAKEFLAGS= tests/mir/self-test.sh
+
+lint-docs: ## check the links in the documentation of the code
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc $(LOCKED) --workspace --no-deps --document-private-items
 
 churn: ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 AT_ONCE=10, for about an hour
 	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} AT_ONCE=$${AT_ONCE:-10} DELAY_MS=$${DELAY_MS:-1} \
-		cargo test $(LOCKED) --release -p weave-sim --test churn -- --nocapture
+		cargo test $(LOCKED) --release -p weave-sim --test routers churn:: -- --nocapture
 
 # A measurement that fails prints no figures, and the report counts that as a missed goal. The later ones still run.
 scale: build test-programs ## measure large meshes and clusters against their goals; writes scale.json and plots to target (root)
@@ -213,7 +203,7 @@ scale: build test-programs ## measure large meshes and clusters against their go
 	  PODS=150000 cargo test $(LOCKED) --workspace --lib policies::tests::scale -- --nocapture; exit $$failed; \
 	} | target/release/scale report target/scale.json target
 
-scale-agents: build test-programs ## start NODES=100 real agents together, and show when their pods communicate (root)
+scale-agents: tools build ## start NODES=100 real agents together, and show when their pods communicate (root)
 	NODES=$${NODES:-100} cargo test $(LOCKED) --workspace --test network timed_large_mesh_has -- --nocapture
 
 PARTS ?=

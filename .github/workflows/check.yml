@@ -1,4 +1,4 @@
-# Runs lint and the tests for each change. The Makefile has all steps, so that they also run without GitHub.
+# Runs lint and the short stage of the tests for each change. The Makefile has all steps, so that they also run without GitHub.
 name: Check
 
 on:
@@ -6,17 +6,21 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      targets:
+        description: The targets of make, as a list in JSON
+        type: string
 
 permissions:
   contents: read
 
 concurrency:
-  group: check-${{ github.ref }}
+  group: check-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
   CARGO_INCREMENTAL: "0"
-  CARGO_PROFILE_DEV_DEBUG: "0"
+  CHECK_MIR: "1"
 
 jobs:
   make:
@@ -24,13 +28,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test-unit, test-netns, test-install, k8s-test]
+        target: ${{ fromJSON(inputs.targets || '["lint", "test-unit", "test-netns", "k8s-test"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # The tests unpack packages of Debian, create namespaces and load kernel modules.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init
+      # Kubelets need controllers below the top control group. A container's own top group has processes, and cannot pass them on.
+      options: --privileged --init --cgroupns=host
       volumes:
         - /lib/modules:/lib/modules:ro
     steps:

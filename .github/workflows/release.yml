@@ -11,6 +11,8 @@ permissions:
 jobs:
   check:
     uses: ./.github/workflows/check.yml
+    with:
+      targets: '["lint", "test", "k8s-test", "test-long"]'
 
   build:
     runs-on: ubuntu-24.04

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs rustc, and fails if the crate's optimised MIR has a call that rustc may translate wrongly. `make test-install` builds
-# the programs through it.
+# Runs rustc, and fails if the crate's optimised MIR has a call that rustc may translate wrongly. `.ci/run` and
+# `make build CHECK_MIR=1` build the programs through it.
 #
 # rustc passes the arguments of a closure as one tuple, and lets the closure change large ones in place. That is wrong if the
 # tuple is used again (rust-lang/rust#155241), which MIR shows as `copy`. The optimiser does that when two calls have equal

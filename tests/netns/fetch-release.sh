@@ -2,14 +2,12 @@
 # Builds the programs of a release from the clone's history into a cache folder outside the clone. The tests run them next
 # to today's programs. Does nothing if they are there already.
 #
-# usage: fetch-release.sh [VERSION]     default: the last release
+# usage: fetch-release.sh VERSION
 #
 # Creates weave and weave-net in ${XDG_CACHE_HOME:-$HOME/.cache}/weave-releases/VERSION. They are development builds.
-# Run it after `cargo build --workspace --bins --tests`: it then compiles only weave's own crates.
 set -euo pipefail
 
-# src/program.rs names the same version.
-version=${1:-0.2.0}
+version=$1
 clone=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 commit=$(cat "$clone/tests/releases/$version/commit.txt")
 cache=${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-releases
@@ -30,6 +28,11 @@ trap 'rm -rf "$work"' EXIT
 rm -rf "$work"
 mkdir -p "$work/programs"
 in_clone archive "$commit" | tar -x -C "$work"
+
+# With today's profile, the release can use the dependencies that today's tests need anyway.
+sed -i '/^\[profile\./,$d' "$work/Cargo.toml"
+sed -n '/^\[profile\.dev\]/,$p' "$clone/Cargo.toml" | sed '/^\[profile\.release\]/,$d' >> "$work/Cargo.toml"
+(cd "$clone" && cargo build --locked --workspace --tests)
 "$clone/tests/copy-dependencies.sh" "$compiled" "$work/target/debug"
 
 # An example selects the same features of dependencies as `--tests`, without building tests.

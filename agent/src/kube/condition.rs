@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn long_message_is_truncated_between_characters() {
+    fn oversized_message_is_truncated_between_characters() {
         let condition = Condition { is_true: true, reason: "X", message: "ä".repeat(MAX_MESSAGE) };
         let patch = condition.patch("WeaveReady", None);
         let message = patch["status"]["conditions"][0]["message"].as_str().unwrap();

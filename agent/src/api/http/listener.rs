@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn long_timeout_lasts_from_complete_request_to_complete_answer() {
+    async fn longer_timeout_lasts_from_complete_request_to_complete_answer() {
         let (server, _client) = tokio::io::duplex(64);
         let slot = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let mut stream = TimedStream::new(Box::new(server), slot);

@@ -4,7 +4,7 @@ const ASKER: u8 = 1;
 const PEER: u8 = 2;
 
 #[test]
-fn long_answer_arrives_in_parts_although_messages_are_lost() {
+fn large_answer_arrives_in_parts_although_messages_are_lost() {
     let mut mesh = Mesh::new();
     let answer = "ä".repeat(MAX_PART + 10);
     mesh.loses_every_third = true;

@@ -1,5 +1,5 @@
-# Searches for new failures each night: docs/development/explore.md.
-name: Explore
+# Runs the long stage of the tests each night, and searches for new failures: docs/development/explore.md.
+name: Nightly
 
 on:
   schedule:
@@ -11,9 +11,13 @@ permissions:
 
 env:
   CARGO_INCREMENTAL: "0"
-  CARGO_PROFILE_DEV_DEBUG: "0"
 
 jobs:
+  long:
+    uses: ./.github/workflows/check.yml
+    with:
+      targets: '["test-long"]'
+
   explore:
     name: make explore
     runs-on: ubuntu-24.04
