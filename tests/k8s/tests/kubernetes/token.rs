@@ -8,7 +8,7 @@ use weave_netns::command::words;
 use weave_netns::run_in_lab;
 
 const NODES: [&str; 2] = ["node1", "node2"];
-const PAGE: &str = include_str!("../../../docs/start/kubernetes.md");
+const PAGE: &str = include_str!("../../../../docs/start/kubernetes.md");
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const STRATEGIC: &str = "application/strategic-merge-patch+json";

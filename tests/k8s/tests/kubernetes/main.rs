@@ -1,0 +1,18 @@
+//! The agents and their image on a real Kubernetes.
+
+mod agents;
+mod anywhere;
+mod chart;
+mod cluster;
+mod control_plane;
+mod failures;
+mod inputs;
+mod ipv6;
+mod live_migration;
+mod migration;
+mod one_mesh;
+mod policies;
+mod push;
+mod services;
+mod settings;
+mod token;

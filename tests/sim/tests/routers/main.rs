@@ -1,0 +1,17 @@
+//! Simulations of whole routers, with one virtual clock.
+
+mod churn;
+mod directory;
+mod faults;
+mod large;
+mod large_encrypted;
+mod locked;
+mod mesh;
+mod paths;
+mod pods;
+mod queries;
+mod replaced_nodes;
+mod report;
+mod rolling;
+mod sites;
+mod start;
