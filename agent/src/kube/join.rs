@@ -14,12 +14,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{self, ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use kube::api::ListParams;
 use tokio::time::{sleep, timeout};
 use weave_base::data_dir::DataFile;
 use weave_base::random::random_bytes;
+use weave_policy::v1;
 use weave_proto::Ipv6Prefix;
 use weave_proto::peer::ipam::Founding;
 

@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
+use weave_policy::v1;
 
 use super::nodes::Node;
 use super::watcher::{ObjectCache, run_delayed_watcher};

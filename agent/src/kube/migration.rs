@@ -10,12 +10,12 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use k8s_openapi::api::core::v1;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::conflist::{self, EARLY_FILE};
+use weave_policy::v1;
 use weave_proto::Cidr;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetwork};

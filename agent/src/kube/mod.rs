@@ -64,7 +64,6 @@ use std::time::Duration;
 
 use api::{ApiError, random_delay};
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource};
 use list_delay::{MAX_NODE_LIST_DELAY, watch_nodes};
@@ -73,6 +72,7 @@ use tokio::sync::{Notify, watch};
 use watcher::ObjectCache;
 use weave_base::data_dir::DataFile;
 use weave_base::task::{self, Task};
+use weave_policy::v1;
 use weave_proto::{Cidr, Ipv6Prefix, PeerKey, PeerName};
 
 use crate::config::{IpallocInit, IpamSettings, KubernetesSettings};

@@ -10,11 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1;
 use serde_json::{Value, json};
 use weave_base::identity::name_of;
 use weave_ipam::reclaim::{RegisteredNode, RegisteredNodes};
 use weave_policy::OVERLAY_ANNOTATION as OVERLAY;
+use weave_policy::v1;
 use weave_proto::peer::UniverseId;
 use weave_proto::{PeerKey, PeerName};
 use weave_topology::Target;

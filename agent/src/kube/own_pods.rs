@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::runtime::watcher::Config;
 use tokio::sync::watch;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_flow_log::End;
 use weave_policy::Update;
+use weave_policy::v1::Pod;
 
 use super::Cluster;
 use super::api::{ApiError, ApiErrorKind};

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt};
 use tokio::time::sleep;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::conflist::{self, MissingPlugin, StandardPlugin};
 use weave_policy::Update;
+use weave_policy::v1::Pod;
 
 use super::Cluster;
 use super::api::ApiError;

@@ -13,7 +13,6 @@ use std::future::pending;
 use std::time::Duration;
 
 use cluster_policy::{Availability, ClusterPolicyObject};
-use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client, Resource, ResourceExt};
@@ -22,6 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_base::notes::{Notes, ProblemKind};
 use weave_node::policy::PolicyHandle;
+use weave_policy::v1::{Namespace, Pod};
 use weave_policy::{Change, Compiler, Labels, ObjectName, PodPool, Pods, Policy, Problem, Update};
 use weave_proto::text::abridged_with;
 

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort};
 use kube::Api;
+use weave_policy::v1::{Service, ServicePort};
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::peer::trace::PacketContent;
 

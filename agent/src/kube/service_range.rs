@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::Api;
 use kube::api::ListParams;
 use tokio::time::sleep;
 use weave_base::notes::ProblemKind;
+use weave_policy::v1::Service;
 use weave_proto::Cidr;
 
 use super::Cluster;

@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Namespace, Node, Pod};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde::de::DeserializeOwned;
 use weave_flow_log::Workload;
 use weave_policy::ClusterState;
+use weave_policy::v1::{Container, IntOrString, Namespace, Node, Pod};
 use weave_policy_advice::ProbePorts;
 use weave_proto::local::control::{Failure, FailureCode};
 
@@ -91,9 +90,9 @@ fn add_probes(pod: &Pod, ports: &mut BTreeMap<u16, u64>) {
         {
             let per_hour =
                 3600_u32.div_ceil(probe.period_seconds.unwrap_or(DEFAULT_PROBE_PERIOD).unsigned_abs().max(1));
-            add(probe.http_get.as_ref().and_then(|action| port_number(&action.port, container)), per_hour);
-            add(probe.tcp_socket.as_ref().and_then(|action| port_number(&action.port, container)), per_hour);
-            add(probe.grpc.as_ref().map(|action| action.port), per_hour);
+            for action in [&probe.http_get, &probe.tcp_socket, &probe.grpc].into_iter().flatten() {
+                add(port_number(&action.port, container), per_hour);
+            }
         }
         for hook in container.lifecycle.iter().flat_map(|it| [&it.post_start, &it.pre_stop]).flatten() {
             add(hook.http_get.as_ref().and_then(|action| port_number(&action.port, container)), 0);

@@ -4,7 +4,7 @@
 //! with each version of Kubernetes. There, an unknown field is an error only if it resembles one of [`USED_FIELDS`].
 
 use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
 use serde_json::{Error, Value};
 
 /// The fields of pods, Services and Nodes on which an answer depends.
@@ -63,6 +63,16 @@ pub(super) fn refuse_other_fields(object: &Value, path: &[&str], known: &[&str])
     }
 }
 
+/// Returns an error if the object has this field with another value than `expected`.
+pub(super) fn refuse_other_value(object: &Value, field: &str, expected: &str) -> Result<(), String> {
+    match object.get(field) {
+        Some(value) if value != expected => {
+            Err(format!("{field}: invalid value: {value}, expected {expected}"))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// Returns whether `text` is `name`, apart from letter case and a typo or two. A typo adds, drops, changes or swaps letters.
 pub(super) fn resembles(text: &str, name: &str) -> bool {
     let typos = if name.len() < MIN_LEN_FOR_TWO_TYPOS { 1 } else { 2 };
@@ -116,6 +126,19 @@ impl<'de> Deserializer<'de> for Field<'de> {
         }
     }
 
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        // A derived type would take the items of a list for its fields. Only a policy's range of ports may be written so.
+        if self.value.is_array() && self.refuse != Refuse::All {
+            return Err(Error::invalid_type(Unexpected::Seq, &name));
+        }
+        self.deserialize_any(visitor)
+    }
+
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
@@ -139,7 +162,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
 
     serde::forward_to_deserialize_any! {
         bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct map
-        struct enum identifier
+        enum identifier
     }
 }
 
@@ -148,5 +171,71 @@ impl<'de> IntoDeserializer<'de, Error> for Field<'de> {
 
     fn into_deserializer(self) -> Self {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1 as whole;
+    use serde_json::json;
+    use weave_policy::v1;
+
+    use super::*;
+    use crate::manifests::Manifests;
+
+    /// Asserts that two types refuse the same fields in the objects at these paths. `0` is the item of a list.
+    fn assert_same_errors<Own: DeserializeOwned, Whole: DeserializeOwned>(paths: &[&str]) {
+        for path in paths {
+            for name in
+                USED_FIELDS.into_iter().chain(["address", "type", "ip", "status", "lables", "newField"])
+            {
+                let mut object = json!({ name: null });
+                for step in path.rsplit('.') {
+                    object = if step == "0" { json!([object]) } else { json!({ step: object }) };
+                }
+                let own = typed::<Own>(&object, &[], Refuse::Misspelt).err();
+                assert_eq!(own, typed::<Whole>(&object, &[], Refuse::Misspelt).err(), "{object}");
+            }
+        }
+    }
+
+    #[test]
+    fn small_types_refuse_the_same_fields_as_whole_ones() {
+        assert_same_errors::<v1::Pod, whole::Pod>(&[
+            "metadata",
+            "spec",
+            "spec.containers.0",
+            "spec.initContainers.0.ports.0",
+            "spec.containers.0.livenessProbe.grpc",
+            "spec.volumes.0",
+            "status",
+            "status.podIPs.0",
+        ]);
+        assert_same_errors::<v1::Node, whole::Node>(&[
+            "spec",
+            "status",
+            "status.addresses.0",
+            "status.conditions.0",
+        ]);
+        assert_same_errors::<v1::Service, whole::Service>(&["spec", "spec.ports.0", "status"]);
+        assert_same_errors::<v1::Namespace, whole::Namespace>(&["spec", "status"]);
+    }
+
+    #[test]
+    fn value_of_a_wrong_type_is_named_with_its_path() {
+        for (fields, expected) in [
+            ("kind: Pod, apiVersion: 1", "apiVersion: invalid value"),
+            ("kind: Node, spec: []", "spec: invalid type: sequence"),
+            ("kind: Pod, spec: {containers: [{}, []]}", "spec.containers[1]: invalid type: sequence"),
+            ("kind: Service, spec: {selector: {app: 1}}", "spec.selector.app: invalid type: integer"),
+            ("kind: Job", "spec.template: invalid type: null"),
+            (
+                "kind: Job, spec: {template: {metadata: {creationTimestamp: x}}}",
+                "spec.template.metadata.creationTimestamp: ",
+            ),
+        ] {
+            let errors = Manifests::parse("file", format!("{{metadata: {{name: a}}, {fields}}}")).errors;
+            assert!(errors.concat().contains(&format!(" a: {expected}")), "{fields}: {errors:?}");
+        }
     }
 }

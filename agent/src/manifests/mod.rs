@@ -15,13 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod, PodTemplateSpec, Service};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
+use weave_policy::v1::{Namespace, Node, ObjectMeta, OwnerReference, Pod, Service};
 use weave_policy::{ClusterState, ObjectName, Policy, Problem};
 
 pub(crate) use self::annotations::ignored_annotations;
-use self::fields::{Refuse, refuse_other_fields, typed};
+use self::fields::{Refuse, refuse_other_fields, refuse_other_value, typed};
 use self::files::FoundFile;
 pub(crate) use self::files::{has_manifest_extension, is_hidden};
 use self::kinds::Handling;
@@ -305,6 +304,10 @@ fn convert(
     if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
         name.namespace = "".into();
     }
+    if matches!(handling, Handling::Pod | Handling::Namespace | Handling::Node | Handling::Service) {
+        refuse_other_value(&object, "apiVersion", "v1")?;
+        refuse_other_value(&object, "kind", kind)?;
+    }
     let policy = || json!({ "metadata": object["metadata"], "spec": object["spec"] });
     let to_policy = |(policy, problems)| Object::Policy(policy, problems);
     let converted = match handling {
@@ -314,10 +317,7 @@ fn convert(
             typed::<Namespace>(&object, &[], Refuse::Misspelt)?.metadata.labels.unwrap_or_default().into(),
         ),
         Handling::Service => {
-            let Service { metadata, spec, .. } = typed(&object, &[], Refuse::Misspelt)?;
-            let metadata =
-                ObjectMeta { name: metadata.name, namespace: metadata.namespace, ..ObjectMeta::default() };
-            Object::Service(Box::new(Service { metadata, spec, status: None }))
+            Object::Service(Box::new(typed::<Service>(&object, &[], Refuse::Misspelt)?.trimmed()))
         }
         Handling::NetworkPolicy => {
             to_policy(Policy::from_network_policy(&typed(&policy(), &[], Refuse::All)?))
@@ -356,7 +356,7 @@ fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, Str
         return Ok(Object::Controlled(format!("{}[{}]", owner.name, owner.kind)));
     }
     refuse_other_fields(object, template, &["metadata", "spec"])?;
-    let template: PodTemplateSpec = typed(object, template, Refuse::Misspelt)?;
+    let template: Pod = typed(object, template, Refuse::Misspelt)?;
     let owner = OwnerReference {
         kind: kind.to_owned(),
         name: metadata.name.clone().unwrap_or_default(),
@@ -366,7 +366,7 @@ fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, Str
     let metadata = ObjectMeta {
         name: metadata.name,
         namespace: metadata.namespace,
-        labels: template.metadata.and_then(|metadata| metadata.labels),
+        labels: template.metadata.labels,
         owner_references: Some(vec![owner]),
         ..ObjectMeta::default()
     };

@@ -34,6 +34,7 @@ mod ruleset;
 mod selector;
 #[cfg(test)]
 mod tests;
+pub mod v1;
 
 pub use annotation::{DOMAINS_ANNOTATION, MAX_DESTINATIONS};
 pub use cluster_policy::ClusterNetworkPolicy;

@@ -6,12 +6,10 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::annotation::{DOMAINS_ANNOTATION, annotation_error, egress_rules};
 use crate::model::{
@@ -20,12 +18,13 @@ use crate::model::{
 use crate::ports::Protocol;
 use crate::problem::{FieldError, InField, Problem};
 use crate::selector::Selector;
+use crate::v1::{self, IntOrString};
 
 /// Annotation of a static pod's object, with the UID of the pod that the kubelet runs. The object's own UID differs.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
-impl From<&core::Pod> for Pod {
-    fn from(pod: &core::Pod) -> Self {
+impl From<&v1::Pod> for Pod {
+    fn from(pod: &v1::Pod) -> Self {
         let metadata = &pod.metadata;
         let name = metadata.name.clone().unwrap_or_default();
         let owner = metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
@@ -64,7 +63,7 @@ impl From<&core::Pod> for Pod {
 }
 
 /// Returns the named ports of all containers that run as long as the pod.
-fn named_ports(spec: &core::PodSpec) -> Vec<NamedPort> {
+fn named_ports(spec: &v1::PodSpec) -> Vec<NamedPort> {
     let sidecars = spec.init_containers.iter().flatten();
     let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
     let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
@@ -78,8 +77,8 @@ fn named_ports(spec: &core::PodSpec) -> Vec<NamedPort> {
 /// Annotation with a Node's address in the pod network, which is missing in its status.
 pub const OVERLAY_ANNOTATION: &str = "weave-net/address";
 
-impl From<&core::Node> for Node {
-    fn from(node: &core::Node) -> Self {
+impl From<&v1::Node> for Node {
+    fn from(node: &v1::Node) -> Self {
         let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
         let addresses = addresses.map(|address| &address.address);
         let overlay = node.metadata.annotations.iter().filter_map(|them| them.get(OVERLAY_ANNOTATION));

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use weave_policy::v1::{IntOrString, Service, ServicePort};
 use weave_policy::{ClusterState, DomainName, Endpoint, Pod, Protocol};
 
 use crate::api::control::policies::Resolved;

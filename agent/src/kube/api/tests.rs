@@ -1,9 +1,9 @@
 //! Requests to a local server that fails in different ways. The tests in tests/k8s use a real API server.
 
-use k8s_openapi::api::core::v1;
 use kube::api::ListParams;
 use tokio::sync::watch;
 use weave_base::task::{self, Task};
+use weave_policy::v1;
 
 use super::test_server::{Reply, TestServer};
 use super::*;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Service;
 use kube::{Api, Client};
+use weave_policy::v1::Service;
 
 use crate::kube::api::{self, ApiError};
 

@@ -103,10 +103,7 @@ fn spawn_feed(
             list_delay,
             ..PolicyFeed::new(client, nodes, &changes, &engine, &notes)
         };
-        tokio::join!(
-            feed.run(),
-            run_watcher(feed.api::<k8s_openapi::api::core::v1::Node>(), Config::default(), cache)
-        );
+        tokio::join!(feed.run(), run_watcher(feed.api::<weave_policy::v1::Node>(), Config::default(), cache));
     })
 }
 

@@ -1,5 +1,5 @@
-use k8s_openapi::api::core::v1;
 use serde_json::json;
+use weave_policy::v1;
 
 use super::*;
 use crate::kube::nodes::Node;

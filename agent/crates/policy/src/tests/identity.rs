@@ -2,8 +2,6 @@
 
 use std::net::Ipv4Addr;
 
-use k8s_openapi::api::core::v1 as core;
-
 use super::cluster::{nine_pods, pod, pod_mut, restrict, yaml};
 use crate::{Change, Compiler, ObjectName, Packet, Pod, Protocol, Update};
 
@@ -67,7 +65,7 @@ fn reported_address_outweighs_an_outdated_uid() {
 
 #[test]
 fn static_pod_has_the_uid_of_its_annotation() {
-    let object: core::Pod =
+    let object: crate::v1::Pod =
         yaml("{metadata: {uid: mirror, annotations: {kubernetes.io/config.mirror: hash}}}");
     assert_eq!(Pod::from(&object).uid, "hash".into());
 }

@@ -38,7 +38,7 @@ fn node_reaches_its_own_pods_under_default_deny() {
 fn node_has_the_address_in_the_pod_network_too() {
     let object = "{metadata: {name: n, annotations: {weave-net/address: 10.32.0.1}}, \
                    status: {addresses: [{type: InternalIP, address: 192.0.2.9}]}}";
-    let node = Node::from(&yaml::<k8s_openapi::api::core::v1::Node>(object));
+    let node = Node::from(&yaml::<crate::v1::Node>(object));
     assert_eq!(
         node.addresses.iter().map(ToString::to_string).collect::<Vec<_>>(),
         ["192.0.2.9", "10.32.0.1"]

@@ -1,0 +1,216 @@
+//! Pods, Namespaces, Nodes and Services of Kubernetes' API `core/v1`, with only the fields that weave reads.
+//!
+//! The deserialisers of the whole types in `k8s_openapi` take long to compile. As in those types, a field that is null or missing
+//! has its default value. These types cannot be serialised, because an object that is written back would lose fields.
+//!
+//! Private fields serve only the check of manifests. It refuses an unknown field with a name such as `name` or `phase`, and looks
+//! for misplaced fields only inside known ones.
+
+#![expect(missing_docs, reason = "the API reference of Kubernetes describes these types and fields")]
+
+use std::collections::BTreeMap;
+
+pub use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+pub use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use k8s_openapi::{ClusterResourceScope, Metadata, NamespaceResourceScope, Resource};
+use serde::{Deserialize, Deserializer};
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct Pod {
+    #[serde(default, deserialize_with = "or_default")]
+    pub metadata: ObjectMeta,
+    pub spec: Option<PodSpec>,
+    pub status: Option<PodStatus>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PodSpec {
+    #[serde(default, deserialize_with = "or_default")]
+    pub containers: Vec<Container>,
+    pub init_containers: Option<Vec<Container>>,
+    pub host_network: Option<bool>,
+    pub node_name: Option<String>,
+    restart_policy: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Container {
+    name: Option<String>,
+    pub ports: Option<Vec<ContainerPort>>,
+    pub restart_policy: Option<String>,
+    pub startup_probe: Option<Probe>,
+    pub readiness_probe: Option<Probe>,
+    pub liveness_probe: Option<Probe>,
+    pub lifecycle: Option<Lifecycle>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ContainerPort {
+    pub name: Option<String>,
+    pub protocol: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub container_port: i32,
+    pub host_port: Option<i32>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Lifecycle {
+    pub post_start: Option<Probe>,
+    pub pre_stop: Option<Probe>,
+}
+
+/// A probe, or a hook of the [`Lifecycle`]. A hook has neither `grpc` nor a period.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Probe {
+    pub http_get: Option<ProbeAction>,
+    pub tcp_socket: Option<ProbeAction>,
+    pub grpc: Option<ProbeAction>,
+    pub period_seconds: Option<i32>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct ProbeAction {
+    #[serde(default, deserialize_with = "or_default")]
+    pub port: IntOrString,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct PodStatus {
+    pub phase: Option<String>,
+    #[serde(rename = "podIP")]
+    pub pod_ip: Option<String>,
+    #[serde(rename = "podIPs")]
+    pub pod_ips: Option<Vec<PodIp>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct PodIp {
+    #[serde(default, deserialize_with = "or_default")]
+    pub ip: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct Namespace {
+    #[serde(default, deserialize_with = "or_default")]
+    pub metadata: ObjectMeta,
+    spec: Option<Unread>,
+    status: Option<NamespaceStatus>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+struct NamespaceStatus {
+    phase: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct Node {
+    #[serde(default, deserialize_with = "or_default")]
+    pub metadata: ObjectMeta,
+    spec: Option<Unread>,
+    pub status: Option<NodeStatus>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct NodeStatus {
+    pub addresses: Option<Vec<NodeAddress>>,
+    pub conditions: Option<Vec<NodeCondition>>,
+    phase: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct NodeAddress {
+    #[serde(rename = "type", default, deserialize_with = "or_default")]
+    pub type_: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub address: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct NodeCondition {
+    #[serde(rename = "type", default, deserialize_with = "or_default")]
+    pub type_: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub status: String,
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct Service {
+    #[serde(default, deserialize_with = "or_default")]
+    pub metadata: ObjectMeta,
+    pub spec: Option<ServiceSpec>,
+    status: Option<Unread>,
+}
+
+impl Service {
+    /// Returns the Service with only its name, namespace and specification.
+    pub fn trimmed(self) -> Self {
+        let ObjectMeta { name, namespace, .. } = self.metadata;
+        let metadata = ObjectMeta { name, namespace, ..ObjectMeta::default() };
+        Self { metadata, spec: self.spec, status: None }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct ServiceSpec {
+    #[serde(rename = "clusterIP")]
+    pub cluster_ip: Option<String>,
+    #[serde(rename = "clusterIPs")]
+    pub cluster_ips: Option<Vec<String>>,
+    pub ports: Option<Vec<ServicePort>>,
+    pub selector: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServicePort {
+    name: Option<String>,
+    pub protocol: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub port: i32,
+    pub target_port: Option<IntOrString>,
+}
+
+/// An object of which no field is read.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+struct Unread {}
+
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(field: D) -> Result<T, D::Error> {
+    Ok(Option::deserialize(field)?.unwrap_or_default())
+}
+
+/// Lets a client request the objects of a kind.
+macro_rules! resource {
+    ($kind:ident, $plural:literal, $scope:ty) => {
+        impl Resource for $kind {
+            const API_VERSION: &'static str = "v1";
+            const GROUP: &'static str = "";
+            const KIND: &'static str = stringify!($kind);
+            const VERSION: &'static str = "v1";
+            const URL_PATH_SEGMENT: &'static str = $plural;
+            type Scope = $scope;
+        }
+
+        impl Metadata for $kind {
+            type Ty = ObjectMeta;
+
+            fn metadata(&self) -> &ObjectMeta {
+                &self.metadata
+            }
+
+            fn metadata_mut(&mut self) -> &mut ObjectMeta {
+                &mut self.metadata
+            }
+        }
+    };
+}
+
+resource!(Pod, "pods", NamespaceResourceScope);
+resource!(Namespace, "namespaces", ClusterResourceScope);
+resource!(Node, "nodes", ClusterResourceScope);
+resource!(Service, "services", NamespaceResourceScope);
