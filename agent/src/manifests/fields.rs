@@ -3,9 +3,11 @@
 //! A misspelt selector selects everything, so policies and all metadata may have only known fields. Pods get new fields
 //! with each version of Kubernetes. There, an unknown field is an error only if it resembles one of [`USED_FIELDS`].
 
+use std::cell::RefCell;
+
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
-use serde_json::{Error, Value};
+use serde_json::{Error, Map, Value};
 
 /// The fields of pods, Services and Nodes on which an answer depends.
 const USED_FIELDS: [&str; 20] = [
@@ -48,9 +50,10 @@ pub(super) enum Refuse {
 /// Converts the value at `path` in an object to `T`. An error begins with the path of the field.
 pub(super) fn typed<T: DeserializeOwned>(object: &Value, path: &[&str], refuse: Refuse) -> Result<T, String> {
     let value = path.iter().fold(object, |part, field| &part[field]);
-    serde_path_to_error::deserialize(Field { name: "", value, refuse }).map_err(|error| {
-        let field = [path.join("."), error.path().to_string()].join(".");
-        format!("{}: {}", field.trim_matches('.'), error.inner()).trim_start_matches(": ").to_owned()
+    let error_path = RefCell::default();
+    T::deserialize(Field { name: "", index: None, value, refuse, error_path: &error_path }).map_err(|error| {
+        let field = format!("{}{}", path.join("."), error_path.borrow());
+        format!("{}: {error}", field.trim_matches('.')).trim_start_matches(": ").to_owned()
     })
 }
 
@@ -86,12 +89,40 @@ pub(super) fn resembles(text: &str, name: &str) -> bool {
 #[derive(Clone, Copy)]
 struct Field<'a> {
     name: &'a str,
+    /// The position, if this is an item of the list `name`.
+    index: Option<usize>,
     value: &'a Value,
     /// The rule of the object that has the field.
     refuse: Refuse,
+    /// The path of the field with the error, such as `.ports[0].name`. It grows while the error is returned.
+    error_path: &'a RefCell<String>,
 }
 
-impl Field<'_> {
+// Inside a method of `Deserializer`, these iterators would be compiled again for each visitor.
+impl<'a> Field<'a> {
+    fn items(self, items: &'a [Value]) -> impl Iterator<Item = Self> {
+        items.iter().enumerate().map(move |(index, value)| Self { index: Some(index), value, ..self })
+    }
+
+    fn fields(self, fields: &'a Map<String, Value>) -> impl Iterator<Item = (&'a str, Self)> {
+        let refuse = self.rule_inside();
+        fields
+            .iter()
+            .filter(move |(name, _)| self.name != "metadata" || !REMOVED_FIELDS.contains(&name.as_str()))
+            .map(move |(name, value)| (name.as_str(), Self { name, index: None, value, refuse, ..self }))
+    }
+
+    /// Adds this field to the path of an error, and returns the error.
+    fn locate(self, error: Error) -> Error {
+        let step = match self.index {
+            Some(index) => format!("[{index}]"),
+            None if self.name.is_empty() => return error,
+            None => format!(".{}", self.name),
+        };
+        self.error_path.borrow_mut().insert_str(0, &step);
+        error
+    }
+
     /// Returns the rule for the fields inside this one, which is an object. `Misspelt` becomes `All` inside metadata, and
     /// `Nothing` inside a field on which no answer depends.
     fn rule_inside(self) -> Refuse {
@@ -109,21 +140,15 @@ impl<'de> Deserializer<'de> for Field<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.value {
-            Value::Array(items) => SeqDeserializer::new(items.iter().map(|value| Self { value, ..self }))
-                .deserialize_any(visitor),
-            Value::Object(fields) => {
-                let refuse = self.rule_inside();
-                let fields = fields
-                    .iter()
-                    .filter(|(name, _)| self.name != "metadata" || !REMOVED_FIELDS.contains(&name.as_str()));
-                let fields = fields.map(|(name, value)| (name.as_str(), Self { name, value, refuse }));
-                MapDeserializer::new(fields).deserialize_any(visitor)
-            }
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-                self.value.deserialize_any(visitor)
-            }
-        }
+        let result = match self.value {
+            Value::Array(items) => SeqDeserializer::new(self.items(items)).deserialize_any(visitor),
+            Value::Object(fields) => visitor.visit_map(MapDeserializer::new(self.fields(fields))),
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(value) => visitor.visit_bool(*value),
+            Value::Number(number) => number.deserialize_any(visitor),
+            Value::String(text) => visitor.visit_str(text),
+        };
+        result.map_err(|error| self.locate(error))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -134,7 +159,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
     ) -> Result<V::Value, Error> {
         // A derived type would take the items of a list for its fields. Only a policy's range of ports may be written so.
         if self.value.is_array() && self.refuse != Refuse::All {
-            return Err(Error::invalid_type(Unexpected::Seq, &name));
+            return Err(self.locate(Error::invalid_type(Unexpected::Seq, &name)));
         }
         self.deserialize_any(visitor)
     }
@@ -157,7 +182,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
             Refuse::Misspelt => USED_FIELDS.iter().any(|used| resembles(self.name, used)),
             Refuse::Nothing => false,
         };
-        if is_refused { Err(Error::custom("unknown field")) } else { visitor.visit_unit() }
+        if is_refused { Err(self.locate(Error::custom("unknown field"))) } else { visitor.visit_unit() }
     }
 
     serde::forward_to_deserialize_any! {
