@@ -188,7 +188,7 @@ impl Gate {
                 self.index_lists();
             }
             self.publish_view(mesh);
-            self.review_applicants(mesh, now);
+            self.review_applicants(now);
             self.repeat_leave(now);
             self.send_inventories();
             self.request_missing(now);

@@ -2,6 +2,9 @@
 //!
 //! Such a key is an *applicant*. Its connection waits, because a list that admits it may be under way: from a neighbour, from
 //! the applicant itself, or from the admin node after the applicant's request.
+//!
+//! A member may lack the newest list, even while it reaches the admin node. So only the admin node decides that an invitation
+//! or a former key is unknown.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +12,7 @@ use weave_proto::PeerKey;
 use weave_proto::peer::members::{Denial, MemberAction, MemberRequest};
 use weave_proto::peer::{AdmissionMessage, Refusal, RefusalCode};
 
-use super::{Connection, ConnectionId, Gate, GateOutput, MeshState};
+use super::{Connection, ConnectionId, Gate, GateOutput};
 use crate::requests::{check_request, denial_for};
 
 /// How long an applicant waits that shows neither a valid request nor a new list. It covers a few slow round trips.
@@ -30,11 +33,12 @@ pub(super) struct Applicant {
     next_check: Instant,
     /// The result of the request's last check, here or on the admin node.
     verdict: Option<Result<(), Denial>>,
+    is_denied_by_admin: bool,
 }
 
 impl Applicant {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { since: now, request: None, next_check: now, verdict: None }
+        Self { since: now, request: None, next_check: now, verdict: None, is_denied_by_admin: false }
     }
 
     /// Returns the denial, unless a newer list could reverse it.
@@ -57,11 +61,12 @@ impl Gate {
         let connections = self.connections.values_mut().filter(|connection| connection.key == *key);
         for applicant in connections.filter_map(|connection| connection.applicant.as_mut()) {
             applicant.verdict = Some(Err(denial));
+            applicant.is_denied_by_admin = true;
         }
     }
 
     /// Ends the wait of the applicants that are admitted now, forwards requests, and refuses those whose time is over.
-    pub(super) fn review_applicants(&mut self, mesh: &dyn MeshState, now: Instant) {
+    pub(super) fn review_applicants(&mut self, now: Instant) {
         let mut waiting = Vec::new();
         for (&id, connection) in &mut self.connections {
             if connection.applicant.is_some() && self.lists.admits(connection.name, &connection.key) {
@@ -78,7 +83,7 @@ impl Gate {
         }
         for (_, _, id) in waiting {
             self.forward_request(id, now);
-            match self.planned_refusal(id, mesh) {
+            match self.planned_refusal(id) {
                 Some((at, refusal)) if at <= now => self.refuse(id, refusal),
                 Some((at, _)) => self.update_at(at),
                 None => {}
@@ -86,7 +91,7 @@ impl Gate {
         }
     }
 
-    /// Checks an applicant's request if that is due, and sends a valid one to the admin node.
+    /// Checks an applicant's request if that is due, and sends it to the admin node if that may grant it.
     fn forward_request(&mut self, id: ConnectionId, now: Instant) {
         let Some(applicant) = self.connections.get_mut(&id).and_then(|it| it.applicant.as_mut()) else {
             return;
@@ -102,14 +107,15 @@ impl Gate {
         let verdict = check_request(list, request, &*self.me.signer).map(drop);
         let (admin_node, message) = (list.admin_node.value, AdmissionMessage::Request(request.clone()));
         (applicant.verdict, applicant.next_check) = (Some(verdict), now + REQUEST_INTERVAL);
+        let is_undecided = applicant.final_denial().is_none() && !applicant.is_denied_by_admin;
         self.update_at(now + REQUEST_INTERVAL);
-        if verdict.is_ok() {
+        if verdict.is_ok() || is_undecided {
             self.route(admin_node, message);
         }
     }
 
     /// Returns when and why an applicant is refused if nothing changes.
-    fn planned_refusal(&self, id: ConnectionId, mesh: &dyn MeshState) -> Option<(Instant, Refusal)> {
+    fn planned_refusal(&self, id: ConnectionId) -> Option<(Instant, Refusal)> {
         let connection = self.connections.get(&id)?;
         let applicant = connection.applicant.as_ref()?;
         let list = self.lists.current().filter(|_| self.is_admitted() && !connection.transfer.awaits_list());
@@ -117,8 +123,7 @@ impl Gate {
             (None, _) => (LIST_TIMEOUT, pending("the peer has not yet received the member list")),
             (Some(list), None) => (IDLE_TIMEOUT, denial_for(list, connection.name).into()),
             (_, Some(Err(denial))) if applicant.final_denial().is_some() => (Duration::ZERO, denial.into()),
-            // With a route to the admin node, this agent's list is up to date.
-            (_, Some(Err(denial))) if self.reaches_admin_node(mesh) => (IDLE_TIMEOUT, denial.into()),
+            (_, Some(Err(denial))) if applicant.is_denied_by_admin => (IDLE_TIMEOUT, denial.into()),
             (_, Some(_)) => (
                 DECISION_TIMEOUT,
                 pending("the admin node has not answered; check that its agent runs and is connected"),

@@ -99,8 +99,8 @@ impl Mesh {
     }
 
     fn start(&mut self, node: u16, members: MembersConfig) {
+        let stored = members.saved.clone();
         let router = Router::new(config(node, members), node.into(), self.now).unwrap();
-        let stored = StoredLists::default();
         self.nodes.insert(
             node,
             Node { router, hello: None, stored, received: Vec::new(), other_outputs: Vec::new() },
@@ -343,6 +343,52 @@ fn join_waits_for_the_admin_node_whose_clock_decides() {
     mesh.connect(3, 2);
     mesh.run(1);
     assert_eq!(mesh.view(3).refusal, Some(Denial::InvitationExpired.into()));
+}
+
+#[test]
+fn member_that_missed_an_invitation_does_not_deny_it() {
+    let mut mesh = Mesh::locked(2, &[[2, 1]]);
+    mesh.disconnect(LinkId(0), &"silent".into());
+    mesh.invite(1);
+    mesh.join(3, 2);
+    mesh.run(4);
+
+    // The route to the admin node returns before its list arrives.
+    mesh.uninformed.insert(2);
+    mesh.connect(2, 1);
+    mesh.run(2);
+    assert_eq!(mesh.view(3).refusal, None);
+
+    mesh.uninformed.clear();
+    mesh.change(Change::Set([("mtu".to_owned(), "1300".to_owned())].into()));
+    mesh.run(1);
+    assert!(mesh.knows(1, 3));
+}
+
+#[test]
+fn restored_admin_node_denies_no_invitation_while_it_compares() {
+    let mut mesh = Mesh::locked(2, &[[2, 1]]);
+    let saved = mesh.nodes[&1].stored.clone();
+    mesh.invite(1);
+    mesh.disconnect(LinkId(0), &"silent".into());
+    let admin: Arc<dyn Signer> = Arc::new(Named(name(ADMIN_KEY)));
+    mesh.start(1, MembersConfig { is_enabled: true, saved, admin: Some(admin), ..MembersConfig::default() });
+    mesh.join(3, 1);
+    mesh.run(4);
+    assert_eq!(mesh.view(3).refusal, None);
+    mesh.connect(2, 1);
+    mesh.run(2);
+    assert!(mesh.knows(1, 3));
+}
+
+#[test]
+fn invitation_that_the_admin_node_lacks_is_denied() {
+    for through in [1, 2] {
+        let mut mesh = Mesh::locked(2, &[[2, 1]]);
+        mesh.join(3, through);
+        mesh.run(3);
+        assert_eq!(mesh.view(3).refusal, Some(Denial::InvitationUnknown.into()));
+    }
 }
 
 #[test]
