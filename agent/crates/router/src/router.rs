@@ -247,7 +247,10 @@ impl Router {
 
     /// Handles the source address of the VXLAN packets that a peer without a link sends to this node.
     pub fn handle_vxlan_source(&mut self, peer: PeerName, addr: IpAddr, now: Instant) {
-        self.overlay_for_event(now).handle_vxlan_source(peer, addr, now);
+        // A handshake through the mesh can end after a link has come up. Its source may be for another address of this node.
+        if self.topology.link_to(peer).is_none() {
+            self.overlay_for_event(now).handle_vxlan_source(peer, addr, now);
+        }
     }
 
     /// Handles the list of peers to which pods have sent packets since the last call.

@@ -58,6 +58,8 @@ pub(crate) struct Link {
     pub(crate) is_replacement: bool,
     /// The link is rarely probed (`topology/quiet.rs`).
     pub(crate) is_quiet: bool,
+    /// The source address of VXLAN packets that the peer has reported on this link.
+    pub(crate) vxlan_source: Option<IpAddr>,
     rank: Rank,
     /// The other end has accepted the link too.
     confirmed: bool,
@@ -81,6 +83,7 @@ impl Link {
             since: now,
             is_replacement: false,
             is_quiet: false,
+            vxlan_source: None,
             rank,
             confirmed: false,
             close_at: None,
@@ -201,6 +204,12 @@ impl Links {
     pub(crate) fn set_quiet(&mut self, peer: PeerName, is_quiet: bool) {
         if let Some(link) = self.by_peer.get_mut(&peer).and_then(|links| links.first_mut()) {
             link.is_quiet = is_quiet;
+        }
+    }
+
+    pub(crate) fn set_vxlan_source(&mut self, peer: PeerName, id: LinkId, addr: IpAddr) {
+        if let Some(link) = self.by_peer.get_mut(&peer).into_iter().flatten().find(|link| link.id == id) {
+            link.vxlan_source = Some(addr);
         }
     }
 

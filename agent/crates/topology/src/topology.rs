@@ -284,7 +284,8 @@ impl Topology {
             Message::PodAddresses(announcement) => return self.on_announcement(from, announcement, now),
             Message::Terms(terms) => self.outputs.push_back(Output::Terms { from, terms }),
             Message::VxlanSource(source) => {
-                self.outputs.push_back(Output::VxlanSource { from, addr: source.addr });
+                self.links.set_vxlan_source(from, link, source.addr);
+                self.report_vxlan_source(from);
             }
             Message::Ipv6Range(range) => self.outputs.push_back(Output::Ipv6Range { from, range }),
             Message::Offer(offer) => self.outputs.push_back(Output::Offer { link, from, offer }),

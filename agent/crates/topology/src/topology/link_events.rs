@@ -166,6 +166,15 @@ impl Topology {
         self.own.on_links_changed();
         self.reports.add_link_change(peer);
         self.snapshot.invalidate();
+        self.report_vxlan_source(peer);
+    }
+
+    /// Reports the VXLAN source address of the link in use. The source depends on the destination, and the peer sends to its
+    /// address of that link.
+    pub(super) fn report_vxlan_source(&mut self, from: PeerName) {
+        if let Some(addr) = self.links.to(from).and_then(|link| link.vxlan_source) {
+            self.outputs.push_back(Output::VxlanSource { from, addr });
+        }
     }
 
     /// Closes some links if it is time and there are more than the limit allows.

@@ -2,6 +2,7 @@ mod answers;
 mod introductions;
 mod signatures;
 mod tcp;
+mod vxlan_source;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

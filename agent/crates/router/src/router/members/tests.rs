@@ -8,7 +8,9 @@ use weave_ipam::Mode;
 use weave_members::{MembersConfig, StoredLists, sign_request};
 use weave_proto::peer::member_exchange::ContentId;
 use weave_proto::peer::members::{Denial, MAX_HISTORY, MemberAction};
-use weave_proto::peer::{Features, Hello, MembersMessage, Refusal, RefusalCode, SUPPORTED_VERSIONS};
+use weave_proto::peer::{
+    Features, Hello, MembersMessage, Refusal, RefusalCode, SUPPORTED_VERSIONS, VxlanSource,
+};
 use weave_proto::{Nickname, PeerUid, codec};
 use weave_simnet::Named;
 use weave_topology::{Direction, LinkUp, Reason};
@@ -464,4 +466,19 @@ fn admin_node_forgets_old_revoked_peers_without_addresses() {
     mesh.change(Change::Revoke { peers: (3..=200).map(name).collect(), keep_invitation: false });
     mesh.run(11);
     assert_eq!(mesh.view(2).list.as_ref().unwrap().revoked.len(), MAX_HISTORY);
+}
+
+#[test]
+fn late_handshake_does_not_replace_the_links_vxlan_source() {
+    let mut mesh = Mesh::locked(3, &[[2, 1], [3, 2]]);
+    let of_handshake = "2001:db8::1".parse().unwrap();
+    let of_link = "192.0.2.1".parse().unwrap();
+    let accepts = |mesh: &Mesh, addr| mesh.nodes[&3].router.overlay.table().vxlan_from.contains(&addr);
+    mesh.call(3, |router, now| router.handle_vxlan_source(name(1), of_handshake, now));
+    assert!(accepts(&mesh, of_handshake));
+
+    mesh.connect(3, 1);
+    mesh.send(1, mesh.last_connection(), Message::VxlanSource(VxlanSource { addr: of_link }));
+    mesh.call(3, |router, now| router.handle_vxlan_source(name(1), of_handshake, now));
+    assert!(accepts(&mesh, of_link));
 }
