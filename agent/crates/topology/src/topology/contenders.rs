@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weave_proto::PeerName;
+use weave_proto::codec::Kind;
 use weave_proto::peer::{Hello, Message};
 
 use super::Topology;
@@ -24,15 +25,17 @@ use crate::hello::{HelloSide, duplicate_identity_refusal, with_original};
 use crate::links::{Link, Links};
 use crate::{LinkId, LinkUp, Output, Reason};
 
-/// The maximum number of messages that are kept per contender. An agent sends an advertisement, a digest and possibly a probe
-/// before its link is accepted. Later messages are repeated digests.
-const MAX_KEPT_MESSAGES: usize = 4;
+/// The maximum number of messages that are kept per contender. Before its link is accepted, an agent sends an advertisement, a
+/// digest, an offer, its VXLAN source address and possibly a probe. Later messages are repetitions.
+const MAX_KEPT_MESSAGES: usize = 5;
 
 /// A connection that waits while another agent with the same identity has a link.
 #[derive(Debug)]
 pub(super) struct Contender {
     up: LinkUp,
     received: Vec<Message>,
+    /// The last message of each kind from this node's data plane.
+    pub(super) unsent: BTreeMap<Kind, Message>,
 }
 
 impl Contender {
@@ -54,7 +57,7 @@ impl Contenders {
     }
 
     fn add(&mut self, up: LinkUp) {
-        self.0.insert(up.link, Contender { up, received: Vec::new() });
+        self.0.insert(up.link, Contender { up, received: Vec::new(), unsent: BTreeMap::new() });
     }
 
     fn remove(&mut self, link: LinkId) -> Option<Contender> {
@@ -113,9 +116,12 @@ impl Topology {
 
     /// Handles the contenders whose peer has no link of another instance any more, like new connections.
     pub(super) fn admit_contenders(&mut self, now: Instant) {
-        while let Some(Contender { up, received }) = self.contenders.take_free(&self.links) {
+        while let Some(Contender { up, received, unsent }) = self.contenders.take_free(&self.links) {
             let id = up.link;
             self.on_connection(up, now);
+            for message in unsent.into_values() {
+                self.send_when_admitted(id, message);
+            }
             for message in received {
                 if let Err(error) = self.on_message(id, message, now) {
                     tracing::debug!(%error, "ignoring an early message of a new link");

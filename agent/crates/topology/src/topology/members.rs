@@ -121,10 +121,14 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Sends a message when a held connection becomes a link. Drops it if the connection is not held.
+    /// Sends a message on a link, or when a waiting connection becomes one. Drops it if the connection has ended.
     pub fn send_when_admitted(&mut self, link: LinkId, message: Message) {
-        if let Some(held) = self.members.held.get_mut(&link) {
+        if self.peer_of(link).is_some() {
+            self.outputs.push_back(Output::Send { link, message });
+        } else if let Some(held) = self.members.held.get_mut(&link) {
             held.unsent.insert(Kind::of(&message), message);
+        } else if let Some(contender) = self.contenders.get_mut(link) {
+            contender.unsent.insert(Kind::of(&message), message);
         }
     }
 
@@ -167,8 +171,8 @@ impl Topology {
                 continue;
             }
             self.on_connection(held.up, now);
-            if self.peer_of(link).is_some() {
-                self.outputs.extend(held.unsent.into_values().map(|message| Output::Send { link, message }));
+            for message in held.unsent.into_values() {
+                self.send_when_admitted(link, message);
             }
             for message in held.received.into_values() {
                 if let Err(error) = self.handle_message(link, message, now) {
