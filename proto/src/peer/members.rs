@@ -378,8 +378,6 @@ pub enum Change {
     Request(MemberRequest),
     /// Revokes members, or owners of addresses that are no members. Cancels their open invitations, unless `keep_invitation`.
     Revoke { peers: Vec<PeerName>, keep_invitation: bool },
-    /// Cancels the invitation, and revokes all members that it has admitted, except for the admin node.
-    RevokeInvitation(InvitationId),
     /// Forgets all but the last [`MAX_HISTORY`] of the revoked peers that are not `in_ring`.
     ForgetRevoked { in_ring: BTreeSet<PeerName> },
     /// Changes these settings. An empty value removes its key.

@@ -110,7 +110,6 @@ impl<'a> Draft<'a> {
             Change::Revoke { peers, keep_invitation } => {
                 self.revoke(peers.into_iter().collect(), keep_invitation)?;
             }
-            Change::RevokeInvitation(id) => self.revoke_invitation(id)?,
             Change::Set(settings) => self.set(settings)?,
             Change::Policies(hash) if hash == self.list.policies.value => {}
             Change::Policies(hash) => self.list.policies = self.stamped(hash),
@@ -371,17 +370,6 @@ impl<'a> Draft<'a> {
             self.end_invitations(EndReason::Cancelled, |open| invitations.contains(&open.id()));
         }
         Ok(())
-    }
-
-    fn revoke_invitation(&mut self, id: InvitationId) -> Result<(), ChangeError> {
-        if !self.is_known_invitation(id) {
-            return Err(ChangeError::UnknownInvitation(id));
-        }
-        self.end_invitations(EndReason::Cancelled, |open| open.id() == id);
-        let admitted = self.list.members.iter().filter(|member| member.invitation == Some(id));
-        let names =
-            admitted.filter(|member| member.key != self.admin.node).map(|member| member.name).collect();
-        self.revoke(names, false)
     }
 
     fn forget_revoked(&mut self, in_ring: &BTreeSet<PeerName>) {

@@ -163,7 +163,12 @@ fn invitation_can_be_kept_or_revoked_with_its_nodes() {
     admin.join(3, 1).unwrap();
     admin.succeed(3, 4).unwrap();
 
-    assert_eq!(admin.change(Change::RevokeInvitation(id(1))).unwrap().cancelled, [id(1)]);
+    // These are the steps of `weave revoke --invitation`.
+    assert_eq!(admin.change(Change::Cancel(id(1))).unwrap().cancelled, [id(1)]);
+    assert_eq!(admin.join(5, 1), denied(Denial::InvitationCancelled));
+    let invited = admin.list().members.iter().filter(|member| member.invitation == Some(id(1)));
+    let peers = invited.map(|member| member.name).collect();
+    admin.change(Change::Revoke { peers, keep_invitation: false }).unwrap();
 
     assert_eq!([1, 2, 3, 4].map(|node| admin.admits(node)), [true, false, false, false]);
 }
