@@ -383,11 +383,13 @@ fn del_without_a_namespace_is_sent_to_the_agent() {
 #[test]
 fn proxy_variables_are_ignored() {
     let folder = Folder::new();
-    let _agent = FakeAgent::answering(folder.path(), Answer::Done);
+    let agent = FakeAgent::answering(folder.path(), Answer::Done);
     let proxies =
         [("HTTP_PROXY", "http://127.0.0.1:9"), ("http_proxy", "http://127.0.0.1:9"), ("ALL_PROXY", "x")];
     let env: Vec<_> = env_without("DEL", &["CNI_NETNS"]).into_iter().chain(proxies).collect();
     weave_net(&env, &conf(&folder, "1.0.0")).silent_success();
+    assert!(folder.pending_dels().is_empty(), "the shim has not reached the agent");
+    assert!(matches!(agent.next().request.call, Call::Del(del) if del.key == key()));
 }
 
 #[test]
