@@ -124,13 +124,31 @@ pub fn external_ports(data_dir: &Path) -> Vec<PodPort> {
 }
 
 fn read(path: &Path) -> Option<Attachment> {
-    match std::fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-        Ok(attachment) => Some(attachment),
-        // A power failure can cut a description short. Its file is removed with the container's address.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => None,
+    match std::fs::read(path).and_then(|bytes| parse(&bytes)) {
+        Ok(attachment) => attachment,
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot read the file of an attachment");
             None
         }
+    }
+}
+
+fn parse(bytes: &[u8]) -> io::Result<Option<Attachment>> {
+    // A power failure can leave a description empty. Its file is removed with the container's address.
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(serde_json::from_slice(bytes)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_file_is_an_error_unless_it_is_empty() {
+        assert!(parse(b"").unwrap().is_none());
+        assert_eq!(parse(br#"{"key":"#).unwrap_err().kind(), ErrorKind::UnexpectedEof);
     }
 }
