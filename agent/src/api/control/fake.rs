@@ -32,6 +32,7 @@ pub(crate) struct FakeAgent {
     status: Arc<watch::Sender<StatusSnapshot>>,
     requests: Arc<Mutex<Vec<String>>>,
     hangs: bool,
+    silent_peer: Arc<Mutex<Option<PeerName>>>,
     policies: Option<ClusterState>,
     /// What each reachable peer answers to a query for flows.
     flows: Option<serde_json::Value>,
@@ -46,6 +47,7 @@ impl FakeAgent {
             status: Arc::new(status),
             requests: Arc::default(),
             hangs: false,
+            silent_peer: Arc::default(),
             policies: None,
             flows: None,
             preview: LockPreview { kubernetes: false, gateway: false, peers: Vec::new() },
@@ -70,6 +72,11 @@ impl FakeAgent {
 
     pub(crate) fn with_preview(self, preview: LockPreview) -> Self {
         Self { preview, ..self }
+    }
+
+    /// Makes a peer answer no query, although it stays reachable.
+    pub(crate) fn silence(&self, peer: PeerName) {
+        *self.silent_peer.lock().unwrap() = Some(peer);
     }
 
     pub(crate) fn change_list(&self, change: impl FnOnce(&mut MembershipStatus)) {
@@ -244,7 +251,8 @@ impl Control for FakeAgent {
         let text = if let Query::Check { .. } = query { "Check".to_owned() } else { format!("{query:?}") };
         self.record(format!("ask {peer} {text}")).await;
         let status = self.status.borrow().clone();
-        if status.router.peers.iter().any(|it| it.name == peer && it.reachable) {
+        let is_silent = *self.silent_peer.lock().unwrap() == Some(peer);
+        if !is_silent && status.router.peers.iter().any(|it| it.name == peer && it.reachable) {
             if let Query::Check { peers, only } = query {
                 let tested =
                     if only.is_empty() || only.contains(&peer) { peers.len() - 1 } else { only.len() };

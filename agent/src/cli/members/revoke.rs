@@ -58,7 +58,7 @@ Shut nodes out of a locked mesh, and free their addresses. Run this on the admin
 A revoked node can only return after `weave reset --force`, with a new invitation.
 
 If a node's invitation is still open, it is cancelled, because the node's disk may hold it. The command names the members \
-that do not know of the revocation yet. They learn it from any peer.";
+that do not know of the revocation yet. They learn it from any peer. If one of them is connected, the exit status is 4.";
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
@@ -123,17 +123,19 @@ pub(in crate::cli) fn run(
     }
     let rollout = wait_for_nodes(agent, &status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
     if !args.output.json {
-        rollout.report(terminal)?;
+        write!(terminal.out, "{rollout}")?;
     }
     let limit = if args.no_wait { Duration::ZERO } else { REMOVAL_TIMEOUT };
     terminal.progress("waiting until the addresses are free");
     let revoked = wait_for_addresses(agent, names, limit);
     terminal.progress("");
+    let result = rollout.result();
     if args.output.json {
-        terminal.print_json(&Revocation { revoked: revoked?, cancelled, rollout })
+        terminal.print_json(&Revocation { revoked: revoked?, cancelled, rollout })?;
     } else {
-        print_addresses(&revoked?, terminal)
+        print_addresses(&revoked?, terminal)?;
     }
+    result
 }
 
 /// Returns the members that an invitation has admitted, except for the admin node.

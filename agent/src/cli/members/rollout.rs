@@ -168,14 +168,12 @@ impl Rollout {
         self.result()
     }
 
-    /// Returns an error if a connected node has not applied the change. Nodes that are offline catch up by themselves.
+    /// Returns an error if a connected node has not reached the goal. Nodes that are offline catch up by themselves.
     pub(in crate::cli) fn result(&self) -> CommandResult {
         match self.nodes.iter().map(|node| &node.state).min() {
             Some(NodeState::Failed(_)) => Err(CommandError::Printed(Exit::Failed)),
-            Some(NodeState::Pending(_)) if self.goal == Goal::Applied => {
-                Err(CommandError::Printed(Exit::NotReady))
-            }
-            Some(NodeState::Pending(_) | NodeState::Offline | NodeState::Done) | None => Ok(()),
+            Some(NodeState::Pending(_)) => Err(CommandError::Printed(Exit::NotReady)),
+            Some(NodeState::Offline | NodeState::Done) | None => Ok(()),
         }
     }
 }
@@ -240,8 +238,15 @@ mod tests {
     fn late_node_is_no_success_unless_it_was_offline() {
         let late = NodeState::Pending("the agent is starting".to_owned());
         for (state, exit) in [(late, Some(Exit::NotReady)), (NodeState::Offline, None)] {
-            let nodes = vec![NodeProgress { state, name: "node1".to_owned(), peer: peer(1) }];
-            assert_eq!(Rollout { goal: Goal::Applied, nodes }.result().err().map(|error| error.exit()), exit);
+            for goal in [Goal::Known, Goal::Applied] {
+                let nodes =
+                    vec![NodeProgress { state: state.clone(), name: "node1".to_owned(), peer: peer(1) }];
+                assert_eq!(
+                    Rollout { goal, nodes }.result().err().map(|error| error.exit()),
+                    exit,
+                    "{goal:?}"
+                );
+            }
         }
     }
 

@@ -143,6 +143,20 @@ fn revoke_names_uninformed_nodes_and_can_be_repeated() {
 }
 
 #[test]
+fn revoke_prints_all_but_fails_without_a_connected_node() {
+    let run = |line, texts: &[&str]| {
+        let node = locked_node();
+        node.agent.silence(peer(2));
+        check(&node, line, Exit::NotReady, texts);
+    };
+    // Each command waits for five seconds.
+    std::thread::scope(|scope| {
+        scope.spawn(|| run("revoke --yes node4", &["node2: has not confirmed", "node4 are free."]));
+        run("revoke --yes --json node4", &["pending", "addresses_free"]);
+    });
+}
+
+#[test]
 fn revoke_by_invitation_cancels_it_first() {
     let node = locked_node();
     let output = check(&node, "revoke --yes --no-wait --json --invitation 5E1F09C2", Exit::Done, &[]);

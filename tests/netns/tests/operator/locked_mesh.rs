@@ -116,6 +116,17 @@ fn wait_output(host: &Host, arguments: &[&str], text: &str) -> Result<()> {
     })
 }
 
+/// Changes the member list just after the agent of `absent` has ended, and returns the output. The exit status must be 4 if
+/// that node still counted as connected.
+fn change_without(host: &Host, absent: &Host, arguments: &[&str]) -> Result<String> {
+    let finished = host.try_weave(arguments)?;
+    let is_offline = finished.stdout.contains(&format!("{}: offline", absent.name()));
+    let is_late = finished.stdout.contains(&format!("{}: has not confirmed", absent.name()));
+    ensure!(is_offline || is_late, "{finished:?}");
+    ensure!(finished.code == Some(if is_late { 4 } else { 0 }), "{finished:?}");
+    Ok(finished.stdout)
+}
+
 /// Lets a revoked node dial an address, and waits until the agent there has refused it.
 fn wait_refused_at(revoked: &Host, address: Ipv4Addr) -> Result<()> {
     eventually(TIMEOUT, "the agent dials", || revoked.weave(&["connect", &address.to_string()]))?;

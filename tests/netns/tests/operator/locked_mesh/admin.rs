@@ -7,12 +7,14 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::wait::eventually_true;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
-use super::{Node, TIMEOUT, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners};
+use super::{
+    Node, TIMEOUT, change_without, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners,
+};
 
 const MANUAL: &str = include_str!("../../../../../docs/tasks/locked-mesh.md");
 
 /// Runs the block of commands below a heading of the manual. The comment of each command names its nodes.
-fn follow(heading: &str, hosts: &[&Host], backup: &Path) -> Result<()> {
+fn follow(heading: &str, hosts: &[&Host], backup: &Path, absent: Option<&Host>) -> Result<()> {
     let block = MANUAL.split(&format!("### {heading}\n")).nth(1).and_then(|rest| rest.split("```").nth(1));
     let mut key = String::new();
     for line in block.with_context(|| format!("the manual lacks {heading}"))?.lines().skip(1) {
@@ -26,7 +28,11 @@ fn follow(heading: &str, hosts: &[&Host], backup: &Path) -> Result<()> {
         let named: Vec<_> = hosts.iter().filter(|host| comment.contains(host.name())).collect();
         ensure!(!named.is_empty(), "{line} names no node of the test");
         for host in named {
-            if let Some(printed) = host.weave(&arguments)?.strip_prefix("weave admin trust ") {
+            let output = match absent {
+                Some(absent) => change_without(host, absent, &arguments)?,
+                None => host.weave(&arguments)?,
+            };
+            if let Some(printed) = output.strip_prefix("weave admin trust ") {
                 key = printed.trim().to_owned();
             }
         }
@@ -41,7 +47,7 @@ fn manual_steps_back_up_move_and_replace_the_admin_key() {
         let (hosts, backup) = ([&*node1, &*node2, &*node3], lab.scratch().join("backup"));
         let (one, other) = (Node::new(&node1)?, Node::new(&node3)?);
         let connection = one.connect(&other)?;
-        follow("Back up the key", &hosts, &backup)?;
+        follow("Back up the key", &hosts, &backup, None)?;
         ensure!(
             std::fs::metadata(&backup)?.permissions().mode() & 0o777 == 0o600,
             "other users can read the backup"
@@ -49,7 +55,7 @@ fn manual_steps_back_up_move_and_replace_the_admin_key() {
 
         // The move needs nothing from the former admin node.
         node1.kill_agent()?;
-        follow("Move the key", &hosts, &backup)?;
+        follow("Move the key", &hosts, &backup, Some(&node1))?;
         node1.resume()?;
         wait_output(&node1, &["admin"], "node2")?;
         node1.ensure_fails(&["invite"], "node2")?;
@@ -58,7 +64,7 @@ fn manual_steps_back_up_move_and_replace_the_admin_key() {
         wait_flow_readers(&node3, "all")?;
 
         // The node with the old key keeps running.
-        follow("The key is lost or stolen", &hosts, &backup)?;
+        follow("The key is lost or stolen", &hosts, &backup, None)?;
         wait_members(&node1, &["node1", "node3"])?;
         node1.ensure_fails(&["admin", "take-over", &backup.display().to_string()], "not the admin key")?;
         node2.try_weave(&["revoke", "--yes", "--no-wait", "node3"])?;

@@ -10,8 +10,8 @@ use weave_netns::site::{Nat, Site};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, eventually, run_in_lab};
 
 use super::{
-    Node, TIMEOUT, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners,
-    wait_refused_at,
+    Node, TIMEOUT, change_without, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems,
+    wait_owners, wait_refused_at,
 };
 
 /// Allows UDP, and the TCP port of the pods' servers.
@@ -51,7 +51,7 @@ fn one_node_invites_configures_and_revokes_a_fleet() {
         between_sites.into_iter().try_for_each(ensure_lasted)?;
 
         home.host.power_off()?;
-        let printed = hub.host.weave(&["revoke", "--yes", "--no-wait", "shop"])?;
+        let printed = change_without(&hub.host, &home.host, &["revoke", "--yes", "--no-wait", "shop"])?;
         ensure!(printed.split("Not yet").nth(1).is_some_and(|rest| rest.contains("home")), "{printed}");
         for node in [&hub, &plant] {
             eventually(TIMEOUT, "the shop is cut off", || shop.ensure_cut_off_from(node))?;

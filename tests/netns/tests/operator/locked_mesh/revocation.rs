@@ -7,7 +7,8 @@ use weave_netns::pair::BLOCK_TUNNEL_PORTS;
 use weave_netns::{Host, eventually, run_in_lab};
 
 use super::{
-    Node, TIMEOUT, ensure_cannot_join, ensure_lasted, wait_members, wait_output, wait_owners, wait_refused_at,
+    Node, TIMEOUT, change_without, ensure_cannot_join, ensure_lasted, wait_members, wait_output, wait_owners,
+    wait_refused_at,
 };
 
 /// The time that the manual promises.
@@ -81,7 +82,7 @@ fn absent_node_learns_a_revocation_from_an_ordinary_member() {
         // Without its agent, the node never learns of its revocation, and its kernel goes on sending by VXLAN.
         lost.host.stop_agent()?;
         absent.host.stop_agent()?;
-        admin.weave(&["revoke", "--yes", "--no-wait", "lost"])?;
+        change_without(&admin, &absent.host, &["revoke", "--yes", "--no-wait", "lost"])?;
         let remaining = ["admin", "informed", "absent"];
         wait_members(&informed.host, &remaining)?;
         admin.power_off()?;
