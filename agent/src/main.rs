@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use weave_agent::{cli, launch};
-
 fn main() -> ExitCode {
-    cli::run(launch::launch)
+    weave_cli::run(weave_launch::launch)
 }

@@ -1,0 +1,318 @@
+//! The list of commands, and the parser of the command line. Each command has its options and help texts in its own module.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+
+use clap::error::{ContextKind, ContextValue};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command, CommandFactory, Id, Parser, Subcommand};
+use clap_complete::Shell;
+use weave_base::text::trim;
+use weave_settings::values::{list_items, parse_switch};
+use weave_settings::{DEFAULT_RUN_DIR, Settings};
+
+use super::change_secret::ChangeSecretArgs;
+use super::members::{admin, invite, lock, revoke};
+use super::policy::PolicyAction;
+use super::service_settings::{self, ServiceSettings};
+use super::terminal::{ConfirmArgs, JsonArgs};
+use super::{
+    attach, check, cni_files, dns, examine, expose, flows, help, migrate, nodes, peers, prime, ps, report,
+    reset, status, stop, trace, ui, values, weave_net,
+};
+
+/// The whole command line.
+#[derive(Debug, Clone, PartialEq, Eq, Parser)]
+#[command(name = "weave", version, about = ABOUT, subcommand_required = true, arg_required_else_help = true, max_term_width = 100)]
+pub(super) struct CommandLine {
+    /// Directory of the agent's sockets
+    ///
+    /// weave.sock is for this command, cni.sock for the CNI plugin. Change it only to run several agents on one machine, each
+    /// in its own network namespace.
+    #[arg(long, global = true, value_name = "DIR", env = "WEAVE_RUN_DIR", default_value = DEFAULT_RUN_DIR,
+          help_heading = "Files")]
+    pub run_dir: PathBuf,
+
+    /// Use the bridge weave2, the CNI plugin weave-net2 and the ports 6786 to 6788, so that Weave Net can run on the same node
+    ///
+    /// All agents of a mesh need the same setting, also after Weave Net is gone.
+    #[arg(long, global = true, value_name = "SWITCH", env = "WEAVE_SECOND_NAMES", num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", value_parser = parse_switch, overrides_with = "second_names", help_heading = "Migration")]
+    pub second_names: Option<bool>,
+
+    /// Accepted for scripts of Weave Net: all commands run on this node
+    #[arg(long, global = true, hide = true)]
+    pub local: bool,
+
+    #[command(subcommand)]
+    pub command: Action,
+}
+
+/// The commands.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(super) enum Action {
+    /// Run the agent of this node
+    #[command(long_about = LAUNCH, after_long_help = LAUNCH_EXAMPLES)]
+    Launch(Box<Settings>),
+
+    /// Print the command that adds one node to a locked mesh
+    #[command(long_about = invite::LONG_ABOUT, after_long_help = invite::EXAMPLES)]
+    Invite(invite::InviteArgs),
+
+    /// Shut a node out of a locked mesh, and free its addresses
+    #[command(long_about = revoke::LONG_ABOUT, after_long_help = revoke::EXAMPLES)]
+    Revoke(revoke::RevokeArgs),
+
+    /// Admit only the present nodes and invited ones
+    #[command(long_about = lock::LOCK)]
+    Lock(ConfirmArgs),
+
+    /// Admit every node that has the mesh secret again
+    #[command(long_about = lock::UNLOCK)]
+    Unlock(ConfirmArgs),
+
+    /// Show, save, move or replace the admin key of a locked mesh
+    #[command(long_about = admin::LONG_ABOUT, after_long_help = admin::EXAMPLES)]
+    Admin(admin::AdminArgs),
+
+    /// Print the command that adds nodes to a mesh that is not locked
+    #[command(long_about = peers::TOKEN, after_long_help = peers::TOKEN_EXAMPLES)]
+    Token(peers::TokenArgs),
+
+    /// List the nodes, with their addresses, paths and versions
+    #[command(long_about = nodes::LONG_ABOUT)]
+    Nodes(JsonArgs),
+
+    /// Show the state of the node and the mesh
+    #[command(long_about = status::LONG_ABOUT, after_long_help = status::EXAMPLES)]
+    Status(status::StatusArgs),
+
+    /// Test the paths between all nodes
+    #[command(long_about = check::LONG_ABOUT, after_long_help = check::EXAMPLES)]
+    Check(check::CheckArgs),
+
+    /// Show where the agent serves its web pages: the nodes, and a map of workloads
+    Ui(ui::UiArgs),
+
+    /// Follow a packet, and say where it is lost and why
+    #[command(long_about = trace::LONG_ABOUT, after_long_help = trace::EXAMPLES)]
+    Trace(trace::TraceArgs),
+
+    /// Show who has connected to whom, and what network policies have denied
+    #[command(long_about = flows::LONG_ABOUT, after_long_help = flows::EXAMPLES)]
+    Flows(flows::FlowsArgs),
+
+    /// Find out why this node has no network, and what helps
+    #[command(long_about = examine::LONG_ABOUT, after_long_help = examine::EXAMPLES)]
+    Doctor(examine::DoctorArgs),
+
+    /// Print the agent's whole state as JSON
+    #[command(long_about = report::LONG_ABOUT, after_long_help = report::EXAMPLES)]
+    Report(report::ReportArgs),
+
+    /// List the containers of this node and their addresses
+    #[command(long_about = ps::LONG_ABOUT)]
+    Ps(ps::PsArgs),
+
+    /// Attach a container that has no network of weave yet
+    #[command(long_about = attach::ATTACH, after_long_help = attach::ATTACH_EXAMPLES, allow_missing_positional = true)]
+    Attach(attach::AttachArgs),
+
+    /// Remove what `weave attach` created
+    #[command(long_about = attach::DETACH, allow_missing_positional = true)]
+    Detach(attach::ContainerArgs),
+
+    /// Let containers reach this node, and print its address in the network
+    #[command(long_about = expose::EXPOSE, after_long_help = expose::EXPOSE_EXAMPLES)]
+    Expose(expose::ExposeArgs),
+
+    /// Close this node's address in the network to containers
+    #[command(long_about = expose::HIDE)]
+    Hide(expose::ExposeArgs),
+
+    /// Add a DNS name
+    #[command(long_about = dns::ADD, after_long_help = dns::ADD_EXAMPLES)]
+    DnsAdd(dns::NameArgs),
+
+    /// Remove DNS names
+    #[command(long_about = dns::REMOVE)]
+    DnsRemove(dns::NameArgs),
+
+    /// Print the addresses of a name, as containers find them
+    DnsLookup {
+        /// The name, such as web or web.weave.local
+        name: String,
+    },
+
+    /// Print the options that let a container find others by name
+    #[command(long_about = dns::ARGS)]
+    DnsArgs,
+
+    /// Show how far the migration from another network is, and the next step
+    #[command(long_about = migrate::ABOUT)]
+    Migrate(migrate::MigrateArgs),
+
+    /// Connect to further peers
+    #[command(long_about = peers::CONNECT, after_long_help = peers::CONNECT_EXAMPLES)]
+    Connect(peers::ConnectArgs),
+
+    /// Stop connecting to peers
+    #[command(long_about = peers::FORGET)]
+    Forget(peers::ForgetArgs),
+
+    /// Remove a peer that will never return, and take over its addresses
+    #[command(long_about = peers::RMPEER, after_long_help = peers::RMPEER_EXAMPLES)]
+    Rmpeer(peers::RmpeerArgs),
+
+    /// Show or change the settings of a locked mesh
+    #[command(long_about = super::set::LONG_ABOUT, after_long_help = super::set::EXAMPLES)]
+    Set(super::set::SetArgs),
+
+    /// Explain, suggest and apply network policies
+    #[command(subcommand)]
+    Policy(PolicyAction),
+
+    /// Wait until pods can get addresses
+    #[command(long_about = prime::LONG_ABOUT)]
+    Prime(prime::PrimeArgs),
+
+    /// Stop the agent; pods keep their network
+    #[command(long_about = stop::LONG_ABOUT)]
+    Stop,
+
+    /// Remove weave from this node
+    #[command(long_about = reset::LONG_ABOUT)]
+    Reset(reset::ResetArgs),
+
+    /// Install the CNI plugin on this node
+    #[command(long_about = cni_files::LONG_ABOUT)]
+    SetupCni(cni_files::SetupCniArgs),
+
+    /// Print the versions of this command and of the running agent
+    Version(JsonArgs),
+
+    /// Add or remove the entry of --host-dns in /etc/resolv.conf, for the units of systemd
+    #[command(hide = true)]
+    ResolvConf {
+        #[arg(hide = true, value_parser = ["add", "remove"])]
+        change: String,
+    },
+
+    /// Replace the mesh secret in Kubernetes. An interrupted change continues when you repeat the command
+    #[command(hide = true, override_usage = "kubectl weave change-secret [OPTIONS]")]
+    ChangeSecret(ChangeSecretArgs),
+
+    /// Print a completion script for a shell
+    #[command(long_about = COMPLETION)]
+    Completion {
+        /// The shell
+        shell: Shell,
+    },
+}
+
+/// Returns the parser of the command line. It ignores empty environment variables, because manifests often pass on empty ones.
+pub(super) fn command() -> Command {
+    let command = help::with_short_help(CommandLine::command());
+    // Help does not depend on the terminal and the machine on which the tests run.
+    let command = if cfg!(test) { command.term_width(100) } else { command };
+    weave_net::with_options(values::with_common_rules(ServiceSettings::read().as_defaults(command)))
+}
+
+/// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes as arguments.
+pub(crate) fn variables() -> BTreeSet<String> {
+    let command = CommandLine::command();
+    let arguments = command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments));
+    let names = arguments.filter_map(Arg::get_env).map(|name| name.to_string_lossy().into_owned());
+    names.chain(["EXTRA_ARGS", "WEAVE_PEERS"].map(str::to_owned)).collect()
+}
+
+/// Appends the words of EXTRA_ARGS to `weave launch --kubernetes`, as Weave Net's manifests expect. Quotes work as in a shell.
+/// Without them, the second word of a password would count as a peer, and be logged. Returns `None` if a quote is not closed.
+pub(crate) fn with_extra(mut words: Vec<OsString>, extra: &str) -> Option<Vec<OsString>> {
+    let has = |wanted: &str| words.iter().skip(1).any(|word| word == wanted);
+    if has("launch") && has("--kubernetes") {
+        words.extend(shlex::split(&trim(extra).replace("\r\n", "\n"))?.into_iter().map(OsString::from));
+    }
+    Some(words)
+}
+
+/// Returns the options that were set, for the log. Secrets are left out.
+pub(crate) fn given(matches: &ArgMatches) -> String {
+    let Some((name, matches)) = matches.subcommand() else { return String::new() };
+    let command = command();
+    let is_group = |id: &Id| {
+        let groups = command.find_subcommand(name).into_iter().flat_map(Command::get_groups);
+        groups.into_iter().any(|group| group.get_id() == id)
+    };
+    let mut words = Vec::new();
+    let is_secret =
+        |id: &Id| ["password", "token", "https_proxy", "lower_https_proxy"].contains(&id.as_str());
+    for id in matches.ids().filter(|id| !is_secret(id) && !is_group(id)) {
+        let is_given = matches!(
+            matches.value_source(id.as_str()),
+            Some(ValueSource::CommandLine | ValueSource::EnvVariable)
+        );
+        if let (true, Ok(Some(values))) = (is_given, matches.try_get_raw(id.as_str())) {
+            let values: Vec<_> = values.map(OsStr::to_string_lossy).collect();
+            words.push(format!("{}={}", id.as_str().replace('_', "-"), values.join(",")));
+        }
+    }
+    if words.is_empty() { "none".to_owned() } else { words.join(" ") }
+}
+
+/// Returns a note for an invalid value that comes from an environment variable.
+pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
+    let (Some(ContextValue::String(flag)), Some(ContextValue::String(value))) =
+        (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue))
+    else {
+        return None;
+    };
+    let flag = flag.split(' ').next()?.strip_prefix("--")?;
+    let command = command();
+    let arguments = command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments));
+    let options: Vec<_> = arguments.filter(|arg| arg.get_long() == Some(flag)).collect();
+    let name = options.iter().find_map(|arg| arg.get_env())?;
+    // The built-in defaults are valid. So an invalid default comes from the settings file of the systemd unit.
+    if options.iter().flat_map(|arg| arg.get_default_values()).any(|default| default == value) {
+        return Some(format!(
+            "the value comes from {} in {}",
+            name.to_string_lossy(),
+            service_settings::FILE
+        ));
+    }
+    let found = std::env::var_os(name)?.to_string_lossy().into_owned();
+    let is_from_there = found == *value || list_items(&found).any(|item| item == value);
+    is_from_there.then(|| format!("the value comes from the environment variable {}", name.to_string_lossy()))
+}
+
+const ABOUT: &str = "A network for containers on many hosts";
+
+const LAUNCH: &str = "\
+Run the agent of this node in the foreground until SIGTERM or SIGINT. Needs root, or the capabilities NET_ADMIN and \
+NET_RAW, NET_BIND_SERVICE for DNS, and BPF for the flow cache.
+
+The agent connects to the given peers, and listens for others on UDP port 6783. Packets of pods use UDP ports 6784 and \
+6785. Pods keep their network while the agent is stopped, and the next launch takes over without losing a packet. \
+`weave reset` removes everything.";
+
+const LAUNCH_EXAMPLES: &str = "\
+Examples:
+  The first node of a locked mesh. `weave invite` then prints the command for a further node:
+    weave launch --locked
+  The first node of a mesh that is not locked. It prints the command for all others:
+    weave launch
+  A further node, with the token from a file or from another node:
+    weave launch --token-file /root/token
+    ssh node1 weave token | weave launch --token-file -
+  A node that has joined, after a reboot:
+    weave launch
+  Three nodes that start a mesh together with your own secret. Run this on each, with the addresses of the others:
+    weave launch --ipalloc-init consensus=3 --secret-file /etc/weave/secret 10.0.0.2 10.0.0.3
+  In a pod of a Kubernetes cluster, on each Node:
+    weave launch --kubernetes --node-name \"$NODE_NAME\"";
+
+const COMPLETION: &str = "\
+Print a completion script for a shell, for example:
+
+  weave completion bash > /etc/bash_completion.d/weave";

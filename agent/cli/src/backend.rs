@@ -1,0 +1,73 @@
+//! What the command line does to its node. Tests replace it, so that they can run every command without root.
+
+use std::io;
+use std::path::PathBuf;
+
+use weave_diagnose::doctor;
+use weave_diagnose::weave_net::WeaveNetPaths;
+use weave_proto::Names;
+use weave_settings::Settings;
+
+/// Runs the agent, and examines and resets its node.
+pub(crate) trait Backend {
+    /// Returns whether this process may change the node's network.
+    fn is_privileged(&self) -> bool;
+
+    /// Runs the agent until it is stopped. Logging is set up already.
+    fn launch(&self, settings: Settings) -> anyhow::Result<()>;
+
+    /// Removes the agent's kernel state and files while no agent runs. Continues after failures.
+    fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem>;
+
+    /// Finds what Weave Net left, and removes it if `remove` is set. Continues after failures.
+    ///
+    /// # Errors
+    /// Returns an error if the search fails. Then nothing was removed.
+    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>>;
+
+    /// Examines this node.
+    fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding>;
+}
+
+/// The agent's directories, and the names of its devices.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ResetPaths {
+    /// The state that survives a reboot.
+    pub data_dir: PathBuf,
+    /// The sockets.
+    pub run_dir: PathBuf,
+    /// The names of the bridge and its ports.
+    pub names: &'static Names,
+}
+
+/// One object that a reset removes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ResetItem {
+    /// Its name for the user, such as `bridge weave`.
+    pub what: String,
+    /// What happened to it, or why it could not be removed.
+    pub outcome: Result<ResetOutcome, String>,
+}
+
+/// What happened to an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ResetOutcome {
+    /// It existed and was removed.
+    Removed,
+    /// It did not exist.
+    Absent,
+    /// It exists, and was only listed.
+    Kept,
+}
+
+impl ResetItem {
+    /// Returns the outcome of removing a file.
+    pub(crate) fn of_file(what: impl Into<String>, result: io::Result<()>) -> Self {
+        let outcome = match result {
+            Ok(()) => Ok(ResetOutcome::Removed),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ResetOutcome::Absent),
+            Err(error) => Err(error.to_string()),
+        };
+        Self { what: what.into(), outcome }
+    }
+}

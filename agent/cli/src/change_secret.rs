@@ -1,0 +1,179 @@
+//! The part of `kubectl weave change-secret` that runs in an agent's pod, once per step.
+//!
+//! It reads the Secret from its standard input, waits until all agents use that list, and prints the next one. The plugin writes
+//! it with the operator's rights, because agents may not. The questions travel through the mesh, so they also reach outside
+//! machines, and Nodes whose kubelet the API server cannot reach.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use weave_proto::PeerName;
+use weave_proto::local::control::{FailureCode, PeerAnswer, PeerQuery};
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+use weave_proto::text::abridged;
+use weave_settings::values::parse_seconds;
+use weave_status::peers::{host_names, resolve_peer, split_lists};
+
+use super::client::AgentClient;
+use super::error::{CommandError, CommandResult};
+use super::terminal::Terminal;
+use crate::secret_change::SecretChange;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the command waits before it names nodes. A healthy agent reads its secrets every two seconds.
+const NOTE_DELAY: Duration = Duration::from_secs(5);
+/// How long a node may take to answer, in seconds.
+const QUERY_TIMEOUT: u32 = 3;
+const PARALLEL_QUERIES: u32 = 64;
+const MAX_NAMED_NODES: usize = 20;
+
+/// What holds before the first step, and after each one.
+const RESULTS: [&str; 4] = [
+    "have the secrets that the Secret lists",
+    "accept the new secret (step 1 of 3)",
+    "use the new secret (step 2 of 3)",
+    "refuse the old secret and its tokens (step 3 of 3)",
+];
+
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub(super) struct ChangeSecretArgs {
+    /// Do not wait for this node, by host name or peer name. Can be repeated
+    #[arg(long, value_name = "NODE")]
+    without: Vec<String>,
+
+    /// Stop if a step takes this many seconds, or a duration such as 5m
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "10m")]
+    timeout: u64,
+
+    /// Change nothing, but wait until all agents have the secrets that the Secret lists
+    #[arg(long)]
+    wait_only: bool,
+
+    /// Change the Secret although another program has written it
+    #[arg(long, conflicts_with = "wait_only")]
+    force: bool,
+
+    /// Set by the plugin: the standard input has the Secret of this namespace
+    #[arg(long, hide = true)]
+    secret_of: Option<String>,
+}
+
+/// Why the command waits for a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Delay {
+    OldAgent,
+    NoAnswer,
+    OtherSecrets,
+    OutsideMachine,
+}
+
+impl Delay {
+    fn advice(self, namespace: &str) -> String {
+        match self {
+            Self::OldAgent => "an agent of 0.2.0 cannot report its secrets, so update it".to_owned(),
+            Self::NoAnswer => {
+                "no answer. --without NODE skips a node that is down: a Node gets the new secret when it \
+                               returns, but an outside machine then needs a new token"
+                    .to_owned()
+            }
+            Self::OtherSecrets => {
+                "the agent has other secrets than the Secret. It may not reach the API server, or may have \
+                                   its own --secret-file. If the node is no longer yours, add --without NODE"
+                    .to_owned()
+            }
+            Self::OutsideMachine => format!(
+                "an outside machine cannot read the Secret. Copy this step's list to its secret file:\n  \
+                 kubectl -n {namespace} get secret weave-net-secret -o jsonpath='{{.data.secrets}}' | base64 -d | \
+                 ssh root@MACHINE 'cat > /var/lib/weave/cluster-secret'"
+            ),
+        }
+    }
+}
+
+pub(super) fn run(
+    agent: &AgentClient,
+    args: &ChangeSecretArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    if args.secret_of.is_none() {
+        return Err(CommandError::usage(
+            "in Kubernetes, run `kubectl weave change-secret` with the plugin of this version; elsewhere, follow \
+             docs/tasks/operate.md#change-the-mesh-secret",
+        ));
+    }
+    // The parser's message could quote the secret.
+    let object = serde_json::from_reader(std::io::stdin().lock())
+        .map_err(|_| CommandError::usage("the standard input has no Secret in JSON"))?;
+    let change = SecretChange::new(object).map_err(CommandError::Agent)?;
+    let step = if args.wait_only { 0 } else { change.last_step(args.force).map_err(CommandError::Agent)? };
+    let count = wait_for_agents(agent, change.fingerprint, args, terminal)?;
+    writeln!(terminal.err, "{count} agents {}.", RESULTS[usize::from(step)])?;
+    if !args.wait_only {
+        writeln!(terminal.out, "{}", change.next_write(step).map_err(CommandError::Agent)?)?;
+    }
+    Ok(())
+}
+
+/// Waits until all agents report the fingerprint, except the skipped ones. Returns their number, as in "2 of 3".
+fn wait_for_agents(
+    agent: &AgentClient,
+    fingerprint: u64,
+    args: &ChangeSecretArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<String> {
+    let (started, mut status) = (Instant::now(), agent.status()?);
+    let skipped = split_lists(&status, &args.without).into_iter().map(|node| resolve_peer(&status, &node));
+    let skipped = skipped.collect::<Result<BTreeSet<_>, _>>()?;
+    let (mut confirmed, mut printed) = (BTreeSet::new(), BTreeSet::new());
+    loop {
+        let names = host_names(&status);
+        let peers = names
+            .keys()
+            .copied()
+            .filter(|peer| !skipped.contains(peer) && !confirmed.contains(peer))
+            .collect();
+        let query =
+            PeerQuery { peers, query: Query::Secrets {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
+        let mut delays = BTreeMap::<Delay, BTreeSet<&String>>::new();
+        agent.ask(query, |answer| match delay(&status, &answer, fingerprint) {
+            Some(delay) => delays.entry(delay).or_default().extend(names.get(&answer.peer)),
+            None => confirmed.extend([answer.peer]),
+        })?;
+        if delays.is_empty() {
+            return Ok(format!("{} of {}", confirmed.len(), names.len()));
+        }
+        let notes = delays.iter().map(|(delay, nodes)| {
+            let advice = delay.advice(args.secret_of.as_deref().unwrap_or_default());
+            format!("waiting for {}: {advice}", abridged(nodes, MAX_NAMED_NODES))
+        });
+        let is_late = started.elapsed().as_secs() >= args.timeout;
+        if is_late || started.elapsed() >= NOTE_DELAY {
+            terminal.print_notes(notes.filter(|note| printed.insert(note.clone())));
+        }
+        if is_late {
+            let nodes: Vec<_> = delays.values().flatten().collect();
+            return Err(CommandError::not_ready(format!(
+                "stopped waiting for {}: repeat the command to continue",
+                abridged(nodes, MAX_NAMED_NODES)
+            )));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        status = agent.status()?;
+    }
+}
+
+/// Returns why an answer does not confirm the fingerprint. `None` if it does.
+fn delay(status: &Status, answer: &PeerAnswer, fingerprint: u64) -> Option<Delay> {
+    match &answer.result {
+        Ok(reported) if reported.as_u64() == Some(fingerprint) => None,
+        Ok(_) if is_outside(status, answer.peer) => Some(Delay::OutsideMachine),
+        Ok(_) => Some(Delay::OtherSecrets),
+        Err(failure) if failure.code == FailureCode::Unsupported => Some(Delay::OldAgent),
+        Err(_) => Some(Delay::NoAnswer),
+    }
+}
+
+fn is_outside(status: &Status, peer: PeerName) -> bool {
+    status.ipam.iter().flat_map(|ipam| &ipam.shares).any(|share| share.peer == peer && share.outside)
+}

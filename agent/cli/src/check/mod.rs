@@ -1,0 +1,173 @@
+//! `weave check`: has all nodes test the paths between them, and says what is wrong.
+//!
+//! The agent of this node asks all others ([`Query::Check`]). Each tests the paths from its node, at the same time. [`plan`]
+//! divides the nodes into *groups*, whose members test the paths between them. [`summary`] joins the reports.
+
+mod plan;
+mod summary;
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, mpsc};
+use std::time::Duration;
+
+use weave_base::sync::lock;
+use weave_diagnose::check::schedule::longest_check;
+use weave_proto::local::control::{Failure, FailureCode, PeerAnswer, PeerQuery};
+use weave_proto::peer::Query;
+use weave_proto::peer::check::CheckReport;
+use weave_proto::{Names, PeerName};
+use weave_status::peers::{host_names, locked_membership, resolve_peer, split_lists, unique_labels};
+
+use self::plan::{CheckPlan, MAX_GROUP};
+use self::summary::{Answers, Summary};
+use super::client::{AgentClient, ClientError};
+use super::error::{CommandError, CommandResult, Exit};
+use super::terminal::{JsonArgs, Terminal};
+
+pub(super) const LONG_ABOUT: &str = "\
+Test the paths between all nodes. Each agent sends packets from its node to all others, on the way that packets of pods take: \
+small ones, packets of the largest size, and a TCP connection with data. Where packets must be encrypted, it also looks for \
+readable ones on the node's network devices. If pods have IPv6, it sends the packets in both families. Each node \
+also tests whether its firewall forwards packets from and to pods.
+
+The table names each problem with the nodes, the reason and what helps. The exit status is 1 if packets are lost or readable, or if an \
+agent did not answer. Warnings do not change it. A node sends at most 20 tests per second.
+
+Above 200 nodes, the default is a sample: each node tests its paths to about 15 others, and named nodes test those to each other and \
+to 200 others.";
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  weave check
+  weave check node3                     only the paths from and to node3
+  weave check --all node3               the same without a sample
+  kubectl -n kube-system exec ds/weave-net -- weave check";
+
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub(super) struct CheckArgs {
+    /// Test only paths from or to these nodes, by host name or peer name [default: all]
+    #[arg(value_name = "NODE")]
+    pub nodes: Vec<String>,
+
+    /// Test no sample above 200 nodes, but all paths. That takes 50 s per 1,000 nodes. Above 1,000, name nodes
+    #[arg(long)]
+    pub all: bool,
+
+    #[command(flatten)]
+    pub output: JsonArgs,
+}
+
+/// Time for messages between agents, in addition to that of the tests.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
+
+pub(super) fn check(
+    agent: &AgentClient,
+    args: &CheckArgs,
+    ports: &'static Names,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let status = agent.status()?;
+    let is_locked = locked_membership(&status).is_some();
+    // Each test of a revoked node would fail, and blame the other node.
+    let is_alone = !status.router.peers.iter().any(|peer| peer.reachable && peer.name != status.name);
+    if is_alone && is_locked && !status.waiting_for.is_empty() {
+        return Err(CommandError::failed(format!("cannot test any path: {}", status.waiting_for.join("; "))));
+    }
+    let labels = unique_labels(host_names(&status));
+    let named = split_lists(&status, &args.nodes);
+    let chosen = named.iter().map(|node| resolve_peer(&status, node)).collect::<Result<_, _>>()?;
+    let nodes: Vec<PeerName> = labels.keys().copied().collect();
+    let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
+        return Err(CommandError::usage(format!(
+            "cannot test all paths between {} nodes, only between {MAX_GROUP}: name nodes, or leave out --all for a sample",
+            nodes.len()
+        )));
+    };
+    let answers = ask_groups(agent, &plan, terminal);
+    terminal.progress("");
+    let summary = Summary {
+        labels,
+        answers: answers?,
+        plan,
+        plaintext: status.router.plaintext_peers,
+        ports,
+        is_locked,
+    };
+    if args.output.json {
+        terminal.print_json(&summary.to_json())?;
+    } else {
+        write!(terminal.out, "{summary}")?;
+    }
+    if summary.is_ok() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Lets the nodes of each group test the paths between them. Returns the answer of each node.
+fn ask_groups(
+    agent: &AgentClient,
+    plan: &CheckPlan,
+    terminal: &mut Terminal<'_>,
+) -> Result<Answers, ClientError> {
+    let (nodes, seconds) = (plan.nodes(), plan.duration().as_secs());
+    let paths = if plan.is_sample { "a sample of the paths" } else { "the paths" };
+    terminal.progress(&format!("testing {paths} between {nodes} nodes; this takes about {seconds} s"));
+    let groups = Mutex::new(plan.groups.iter());
+    let next_group = || lock(&groups).next();
+    let (sender, results) = mpsc::channel();
+    std::thread::scope(|scope| {
+        // Each thread takes one group after the other, and sends the answers to the calling thread.
+        for sender in vec![sender; plan.parallel()] {
+            scope.spawn(move || {
+                while let Some(group) = next_group() {
+                    // Sending fails only after an error, which ends the check.
+                    let asked = agent.ask(query(group, &plan.chosen), |answer| drop(sender.send(Ok(answer))));
+                    if let Err(error) = asked {
+                        // Taking the remaining groups stops all threads.
+                        while next_group().is_some() {}
+                        let _ = sender.send(Err(error));
+                    }
+                }
+            });
+        }
+        let mut answers = Answers::new();
+        for result in results {
+            let PeerAnswer { peer, result } = result?;
+            let mut answer = result.and_then(parse);
+            if let Some(earlier) = answers.remove(&peer) {
+                answer = earlier.and_then(|earlier| Ok(merged(earlier, answer?, plan.chosen.len())));
+            }
+            answers.insert(peer, answer);
+            terminal.progress(&format!("{} of {nodes} nodes have finished", answers.len()));
+        }
+        Ok(answers)
+    })
+}
+
+fn query(group: &BTreeSet<PeerName>, chosen: &BTreeSet<PeerName>) -> PeerQuery {
+    let timeout = longest_check(group.len()) + ANSWER_TIMEOUT;
+    PeerQuery {
+        peers: group.iter().copied().collect(),
+        query: Query::Check { peers: group.clone(), only: chosen.clone() },
+        timeout: u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX),
+        parallel: u32::MAX,
+    }
+}
+
+/// Adds a node's report about a further group to its earlier one. Only the nodes that the operator has chosen are in several
+/// groups, and `chosen_nodes` is their number.
+fn merged(mut report: CheckReport, further: CheckReport, chosen_nodes: usize) -> CheckReport {
+    // In each group, the node tests its paths to the other chosen nodes again. Count them only once.
+    let repeated_paths = chosen_nodes.saturating_sub(1);
+    report.tested += further.tested.saturating_sub(repeated_paths);
+    report.encrypted = report.tested.min(report.encrypted + further.encrypted);
+    report.ipv6 = report.tested.min(report.ipv6 + further.ipv6);
+    report.findings.extend(further.findings);
+    report.limited.extend(further.limited);
+    if let Some(further) = further.firewall {
+        report.firewall.get_or_insert_with(|| further.clone()).drops.extend(further.drops);
+    }
+    report
+}
+
+fn parse(answer: serde_json::Value) -> Result<CheckReport, Failure> {
+    serde_json::from_value(answer).map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+}

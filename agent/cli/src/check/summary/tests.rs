@@ -1,0 +1,174 @@
+use weave_proto::names::USUAL;
+use weave_proto::peer::check::FirewallCheck;
+use weave_status::samples::large::name;
+use weave_status::samples::peer;
+
+use super::*;
+
+fn finding(number: u8, problem: PathProblem, reason: &str) -> Finding {
+    Finding { peer: peer(number), problem, reason: reason.to_owned() }
+}
+
+/// Creates the result of a check of `nodes` nodes, of which some have findings.
+fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) -> Summary {
+    let report = |number| CheckReport {
+        tested: usize::from(nodes) - 1,
+        encrypted: 0,
+        ipv6: 0,
+        limited: Vec::new(),
+        firewall: Some(FirewallCheck::default()),
+        findings: findings.iter().filter(|(from, _)| *from == number).map(|(_, it)| it.clone()).collect(),
+    };
+    let answer = |number| {
+        let failure = failures.iter().find(|(failed, _)| *failed == number);
+        (peer(number), failure.map_or_else(|| Ok(report(number)), |(_, failure)| Err(failure.clone())))
+    };
+    Summary {
+        plaintext: None,
+        ports: &USUAL,
+        is_locked: false,
+        labels: (1..=nodes).map(|number| (peer(number), format!("node{number}"))).collect(),
+        answers: (1..=nodes).map(answer).collect(),
+        plan: CheckPlan { groups: vec![(1..=nodes).map(peer).collect()], ..CheckPlan::default() },
+    }
+}
+
+#[test]
+fn node_that_has_not_tested_its_firewall_is_named() {
+    let mut summary = summary(2, &[], &[]);
+    summary.answers.insert(peer(2), Ok(CheckReport::default()));
+    assert!(
+        summary.is_ok() && summary.to_string().contains("The agents of node2 could not test"),
+        "{summary}"
+    );
+}
+
+fn unreachable(number: u8) -> (u8, Failure) {
+    (number, Failure::new(FailureCode::Unreachable, "no link leads to it"))
+}
+
+#[test]
+fn healthy_mesh_gets_no_table() {
+    let mut summary = summary(3, &[], &[]);
+    assert_eq!(
+        summary.to_string(),
+        "3 of 3 nodes tested 6 paths.\nAll is well: pods on these nodes can reach each other.\n"
+    );
+    for report in summary.answers.values_mut().flatten() {
+        report.encrypted = 2;
+    }
+    let text = summary.to_string();
+    assert!(text.contains("6 paths must be encrypted, and no test packet on them was readable.\n"), "{text}");
+    assert!(summary.is_ok());
+}
+
+#[test]
+fn problem_on_all_paths_of_a_node_is_one_line() {
+    let lost = |from, to| (from, finding(to, PathProblem::NoReply, "by fastdp (no reply for 9 s)"));
+    let large = (4, finding(5, PathProblem::LargePacketsLost, "packets of 1450 bytes are lost"));
+    let findings =
+        [lost(1, 3), lost(2, 3), lost(3, 1), lost(3, 2), lost(3, 4), lost(3, 5), lost(1, 2), large];
+    let summary = summary(5, &findings, &[]);
+
+    let text = summary.to_string();
+    let rows: Vec<&str> = text.lines().filter(|line| line.starts_with("FAILED")).collect();
+    assert_eq!(rows.len(), 3, "{text}");
+    assert!(rows[0].contains("node3 <-> all others no packet arrives"), "{text}");
+    assert!(rows[0].ends_with("open UDP 6783, 6784 and 6785 between the nodes"), "{text}");
+    assert!(rows[1].contains("node1 <-> node2 "), "{text}");
+    assert!(rows[2].contains("node4 <-> node5 "), "{text}");
+    assert!(text.ends_with("The check has failed.\n") && !summary.is_ok(), "{text}");
+}
+
+#[test]
+fn stopped_agent_and_missing_node_are_told_apart() {
+    let failures = [unreachable(3), unreachable(4)];
+    let lost = |from| (from, finding(4, PathProblem::NoReply, "by fastdp"));
+    let untested = |from| (from, finding(3, PathProblem::NotTested, "no link leads to it"));
+    let text = summary(4, &[lost(1), lost(2), untested(1), untested(2)], &failures).to_string();
+
+    let rows: Vec<&str> = text.lines().filter(|line| line.starts_with("FAILED")).collect();
+    assert_eq!(rows.len(), 2, "{text}");
+    assert!(rows[0].contains("node3 no answer from its agent "), "{text}");
+    assert!(rows[0].ends_with("start the agent; pods on this node may still be connected"), "{text}");
+    assert!(rows[1].contains("node4 no answer from node and agent "), "{text}");
+    assert!(rows[1].contains("only if the node is gone for good, run `weave rmpeer`"), "{text}");
+    assert!(text.contains("2 of 4 nodes tested 6 paths"), "{text}");
+}
+
+#[test]
+fn locked_mesh_gets_commands_for_the_admin_node() {
+    let large = (1, finding(2, PathProblem::LargePacketsLost, "packets of 1450 bytes are lost"));
+    let lost = |from| (from, finding(3, PathProblem::NoReply, "by fastdp"));
+    let mut summary = summary(3, &[large, lost(1), lost(2)], &[unreachable(3)]);
+    summary.is_locked = true;
+    let text = summary.to_string();
+    assert!(text.contains("`weave set mtu=BYTES`") && !text.contains("--mtu"), "{text}");
+    assert!(text.contains("`weave revoke`") && !text.contains("rmpeer"), "{text}");
+}
+
+#[test]
+fn nodes_are_not_called_silent_if_no_other_has_tested_them() {
+    let other = "its agent is testing for another `weave check`";
+    let refused = |number| (number, Failure::new(FailureCode::Refused, other));
+    let text = summary(3, &[], &[refused(1), refused(2), refused(3)]).to_string();
+    let row = format!("node1, node2, node3 not tested by its agent {other} check again in a minute");
+    assert!(text.contains(&row), "{text}");
+}
+
+#[test]
+fn check_of_chosen_nodes_is_silent_about_others_that_are_off() {
+    let lost = (2, finding(3, PathProblem::NoReply, "by fastdp"));
+    let mut summary = summary(3, &[lost], &[unreachable(3)]);
+    summary.plan.chosen = [peer(2)].into();
+    assert!(summary.is_ok(), "{summary}");
+    summary.plan.chosen = [peer(3)].into();
+    assert!(!summary.is_ok(), "{summary}");
+}
+
+#[test]
+fn many_old_agents_are_one_line_and_a_slow_path_is_a_warning() {
+    let old = |number| (number, Failure::new(FailureCode::Unsupported, "its agent is older"));
+    let text = summary(9, &[], &(3..=9).map(old).collect::<Vec<_>>()).to_string();
+    assert!(text.contains("FAILED node3, node4, node5, node6, 3 more not tested by its agent"), "{text}");
+
+    let slow = summary(3, &[(1, finding(2, PathProblem::SlowMethod, "packets take quic"))], &[]);
+    assert!(slow.is_ok());
+    assert!(slow.to_string().starts_with("        NODES"), "{slow}");
+    assert!(slow.to_string().contains("\nwarning node1 <-> node2 slow method"), "{slow}");
+}
+
+#[test]
+fn json_has_the_lines_and_the_reports() {
+    let summary = summary(2, &[(1, finding(2, PathProblem::NoReply, "by fastdp"))], &[unreachable(2)]);
+    let json = summary.to_json();
+    assert_eq!((&json["ok"], &json["problems"][0]["nodes"]), (&false.into(), &"node2".into()));
+    assert_eq!(json["reports"][peer(1).to_string()]["findings"][0]["problem"], "no-reply");
+    assert_eq!(json["reports"][peer(2).to_string()]["failed"]["code"], "unreachable");
+}
+
+#[test]
+fn released_fields_of_a_check_exist() {
+    let summary = summary(3, &[(1, finding(2, PathProblem::NoReply, "by fastdp"))], &[unreachable(3)]);
+    weave_lab::releases::assert_kept("json check", weave_lab::releases::fields(&summary.to_json()));
+}
+
+#[test]
+fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
+    let nodes: Vec<_> = (0..5000).map(name).collect();
+    let plan = CheckPlan::new(&nodes, BTreeSet::new(), false).unwrap();
+    let mut answers = Answers::new();
+    for group in &plan.groups {
+        for &from in group {
+            let lost = |&peer| Finding { peer, problem: PathProblem::NoReply, reason: String::new() };
+            let findings = group.iter().filter(|to| **to != from).map(lost).collect();
+            answers.insert(from, Ok(CheckReport { findings, ..CheckReport::default() }));
+        }
+    }
+    answers.insert(name(7), Err(unreachable(7).1));
+    let labels = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
+    let lines = Summary { labels, answers, plan, plaintext: None, ports: &USUAL, is_locked: false }.lines();
+    assert_eq!(lines.len(), 1 + MAX_LINES + 1);
+    assert_eq!(lines[0].problem, "no answer from node and agent", "only its group has tested the node");
+    assert_eq!(lines[MAX_LINES + 1].nodes, "36945 more pairs");
+}

@@ -1,0 +1,221 @@
+//! Sends requests to the agent of this node over its unix socket.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use weave_cni::restart;
+use weave_proto::local::control::{
+    Answer, Done, Failure, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection, Request, SOCKET,
+    ServiceAddress,
+};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::migration::MigrationStatus;
+use weave_proto::local::status::{MembershipStatus, Status};
+use weave_settings::advice::start_command;
+use weave_status::answers::policies::PolicyObjects;
+
+/// Time limit for the agent's answer. A little longer than the agent's own limit.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// The most peers that one request sends a query to. Their names take 40 kB of [`MAX_REQUEST`].
+const MAX_PEERS_PER_REQUEST: usize = 2000;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClientError {
+    #[error("cannot reach the agent at {}: is it running? Start it with `{}`, then wait for it with `weave prime`", .0.display(), start_command())]
+    NotRunning(PathBuf),
+    #[error("only root can use the agent's socket {}: try sudo, or read http://127.0.0.1:6784/status", .0.display())]
+    NotPermitted(PathBuf),
+    #[error("the agent at {} did not answer within {} s: is it stopped? See its log", .0.display(), REQUEST_TIMEOUT.as_secs())]
+    NoAnswer(PathBuf),
+    #[error("the request is too long ({0} bytes, at most {MAX_REQUEST}): name fewer peers at a time")]
+    TooLong(usize),
+    #[error("the connection to the agent at {} failed: {error}", socket.display())]
+    Broken { socket: PathBuf, error: io::Error },
+    #[error("cannot read the answer of the agent at {} ({error}): do both have the same version?", socket.display())]
+    Malformed { socket: PathBuf, error: String },
+    #[error(transparent)]
+    Refused(Failure),
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct AgentClient {
+    socket: PathBuf,
+}
+
+impl AgentClient {
+    /// Returns a client for the agent with its sockets in `run_dir`. The agent need not run.
+    pub(crate) fn at(run_dir: &Path) -> Self {
+        Self { socket: run_dir.join(SOCKET) }
+    }
+
+    pub(crate) fn status(&self) -> Result<Status, ClientError> {
+        // Unlike a change, this request can also be repeated if the agent ends while it answers.
+        let answer = self.across_restart(|| self.request(&Request::Status {}))?;
+        if let Answer::Status(status) = answer { Ok(*status) } else { Err(self.unexpected(&answer)) }
+    }
+
+    /// Requests the objects on which network policies depend, with at least the selected pods.
+    pub(crate) fn policies(&self, pods: PodSelection) -> Result<PolicyObjects, ClientError> {
+        let answer = self.request(&Request::Policies { pods: Some(pods) })?;
+        let Answer::Policies(cluster) = answer else { return Err(self.unexpected(&answer)) };
+        serde_json::from_value(cluster).map_err(|error| self.malformed(error))
+    }
+
+    pub(crate) fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, ClientError> {
+        let answer =
+            self.request(&Request::Service { namespace: namespace.to_owned(), name: name.to_owned() })?;
+        if let Answer::Service(service) = answer { Ok(service) } else { Err(self.unexpected(&answer)) }
+    }
+
+    /// Reads or changes DNS names.
+    pub(crate) fn dns(&self, request: DnsRequest) -> Result<DnsStatus, ClientError> {
+        let answer = self.request(&Request::Dns { request })?;
+        if let Answer::Dns(status) = answer { Ok(status) } else { Err(self.unexpected(&answer)) }
+    }
+
+    pub(crate) fn groups(&self) -> Result<Vec<GroupStatus>, ClientError> {
+        let answer = self.request(&Request::Groups {})?;
+        if let Answer::Groups(groups) = answer { Ok(groups) } else { Err(self.unexpected(&answer)) }
+    }
+
+    pub(crate) fn migration(&self) -> Result<MigrationStatus, ClientError> {
+        let answer = self.request(&Request::Migration {})?;
+        if let Answer::Migration(status) = answer { Ok(status) } else { Err(self.unexpected(&answer)) }
+    }
+
+    /// Sends a request about the member list or the admin key.
+    pub(crate) fn members(&self, request: MembersRequest) -> Result<MembersAnswer, ClientError> {
+        let answer = self.request(&Request::Members { request })?;
+        if let Answer::Members(answer) = answer { Ok(answer) } else { Err(self.unexpected(&answer)) }
+    }
+
+    /// Changes the member list or the admin key. Returns the new list.
+    pub(crate) fn change_members(&self, request: MembersRequest) -> Result<MembershipStatus, ClientError> {
+        let MembersAnswer::Changed(membership) = self.members(request)? else {
+            return Err(self.malformed("it sent no member list"));
+        };
+        Ok(*membership)
+    }
+
+    /// Executes a request in the agent. Returns what it did.
+    pub(crate) fn execute(&self, request: &Request) -> Result<Done, ClientError> {
+        let answer = self.request(request)?;
+        if let Answer::Done(done) = answer { Ok(done) } else { Err(self.unexpected(&answer)) }
+    }
+
+    /// Asks peers of the mesh. Calls `on_answer` for each, in the order in which they answer.
+    pub(crate) fn ask(
+        &self,
+        query: PeerQuery,
+        mut on_answer: impl FnMut(PeerAnswer),
+    ) -> Result<(), ClientError> {
+        for peers in query.peers.chunks(MAX_PEERS_PER_REQUEST) {
+            let part = PeerQuery { peers: peers.to_vec(), query: query.query.clone(), ..query };
+            self.ask_once(part, &mut on_answer)?;
+        }
+        Ok(())
+    }
+
+    fn ask_once(&self, query: PeerQuery, on_answer: &mut impl FnMut(PeerAnswer)) -> Result<(), ClientError> {
+        let limit = query.time_limit() + REQUEST_TIMEOUT;
+        let mut answers = BufReader::new(self.send(&Request::Query(query), limit)?);
+        loop {
+            let answer = self.read(&mut answers)?;
+            if let Answer::Peer(answer) = answer {
+                on_answer(answer);
+            } else {
+                return if let Answer::Done(_) = answer { Ok(()) } else { Err(self.unexpected(&answer)) };
+            }
+        }
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.connect().is_ok()
+    }
+
+    fn connect(&self) -> io::Result<UnixStream> {
+        self.across_restart(|| UnixStream::connect(&self.socket))
+    }
+
+    fn across_restart<T, E>(&self, attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+        restart::retry(self.socket.parent().unwrap_or(&self.socket), attempt)
+    }
+
+    fn unexpected(&self, answer: &Answer) -> ClientError {
+        let kind = match answer {
+            Answer::Status(_) => "a status",
+            Answer::Policies(_) => "policies",
+            Answer::Service(_) => "a Service",
+            Answer::Dns(_) => "names",
+            Answer::Groups(_) => "groups",
+            Answer::Members(_) => "members",
+            Answer::Migration(_) => "a migration",
+            Answer::Peer(_) => "an answer of another peer",
+            Answer::Done(_) => "a confirmation",
+            Answer::Failed(_) => "a failure",
+        };
+        self.malformed(format!("it sent {kind}"))
+    }
+
+    pub(super) fn malformed(&self, error: impl ToString) -> ClientError {
+        ClientError::Malformed { socket: self.socket.clone(), error: error.to_string() }
+    }
+
+    fn request(&self, request: &Request) -> Result<Answer, ClientError> {
+        self.read(&mut BufReader::new(self.send(request, REQUEST_TIMEOUT)?))
+    }
+
+    /// Sends a request. Returns the connection, on which the answer must begin within `limit`.
+    fn send(&self, request: &Request, limit: Duration) -> Result<UnixStream, ClientError> {
+        let mut line =
+            serde_json::to_vec(request).map_err(|error| self.broken(io::Error::other(error.to_string())))?;
+        line.push(b'\n');
+        if line.len() > MAX_REQUEST {
+            return Err(ClientError::TooLong(line.len()));
+        }
+        let mut stream = self.connect().map_err(|error| self.unreachable(error))?;
+        stream.set_read_timeout(Some(limit)).map_err(|error| self.broken(error))?;
+        stream.set_write_timeout(Some(limit)).map_err(|error| self.broken(error))?;
+        match stream.write_all(&line) {
+            // If the agent refuses the request early, its answer has the reason.
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(self.broken(error)),
+            Ok(()) | Err(_) => Ok(stream),
+        }
+    }
+
+    /// Reads one line of the answer.
+    fn read(&self, stream: &mut impl BufRead) -> Result<Answer, ClientError> {
+        let mut line = Vec::new();
+        stream.take(MAX_ANSWER as u64).read_until(b'\n', &mut line).map_err(|error| self.broken(error))?;
+        if line.last() != Some(&b'\n') {
+            return Err(self.broken(io::Error::new(io::ErrorKind::UnexpectedEof, "the answer is incomplete")));
+        }
+        let answer = serde_json::from_slice(&line).map_err(|error| self.malformed(error))?;
+        if let Answer::Failed(failure) = answer { Err(ClientError::Refused(failure)) } else { Ok(answer) }
+    }
+
+    fn unreachable(&self, error: io::Error) -> ClientError {
+        let socket = self.socket.clone();
+        let is = |kind| error.kind() == kind;
+        if is(io::ErrorKind::NotFound) || is(io::ErrorKind::ConnectionRefused) {
+            ClientError::NotRunning(socket)
+        } else if is(io::ErrorKind::PermissionDenied) {
+            ClientError::NotPermitted(socket)
+        } else {
+            ClientError::Broken { socket, error }
+        }
+    }
+
+    fn broken(&self, error: io::Error) -> ClientError {
+        let socket = self.socket.clone();
+        if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
+            ClientError::NoAnswer(socket)
+        } else {
+            ClientError::Broken { socket, error }
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Installs and removes the CNI plugins and the network file, for `weave setup-cni` and `weave reset`.
+//!
+//! The *second names* are the names and ports that `--second-names` selects, so that Weave Net can run on the same node.
+//! With the usual names, weave replaces Weave Net, and the installation removes Weave Net's plugins and network file.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::{ArgAction, Args};
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+use serde_json::Value;
+use weave_cni_server::Paths;
+use weave_cni_server::conflist::{self, Conflist};
+use weave_diagnose::{doctor, weave_net};
+use weave_proto::Names;
+use weave_proto::names;
+use weave_settings::DEFAULT_DATA_DIR;
+use weave_settings::values::parse_switch;
+
+use super::backend::ResetItem;
+use super::docker::DockerArgs;
+use super::error::{CommandError, CommandResult, Exit};
+use super::netavark::NetavarkArgs;
+use super::terminal::Terminal;
+
+/// The name under which the same program is installed as an IPAM plugin for other networks.
+const IPAM_PLUGIN: &str = "weave-ipam";
+/// Weave Net's network file. It sorts before ours, so the container runtime would use it instead.
+const WEAVE_NET_CONFLIST: &str = "10-weave.conf";
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct SetupCniArgs {
+    #[command(flatten)]
+    pub dirs: CniDirs,
+
+    #[command(flatten)]
+    pub netavark: NetavarkArgs,
+
+    #[command(flatten)]
+    pub docker: DockerArgs,
+
+    /// The plugin's program [default: weave-net in the directory of this program]
+    #[arg(long, value_name = "FILE")]
+    pub plugin: Option<PathBuf>,
+
+    /// Has no effect. Accepted for manifests of Weave Net: a pod can always reach itself through a Service
+    #[arg(long, value_name = "BOOL", env = "HAIRPIN_MODE", default_value_t = true, action = ArgAction::Set,
+          value_parser = parse_switch)]
+    pub hairpin_mode: bool,
+
+    /// Install only the plugins. In Kubernetes, the agent writes the network when pods can be attached
+    #[arg(long)]
+    pub no_network: bool,
+
+    /// With --no-network, install also on a node that has the bridge of Weave Net. Its pods lose their network
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_REPLACE_WEAVE_NET", num_args = 0..=1, require_equals = true,
+          action = ArgAction::Set, default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
+    pub replace_weave_net: bool,
+
+    /// Where the agent keeps its state
+    #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
+    pub data_dir: PathBuf,
+}
+
+/// The directories in which container runtimes look for CNI plugins and networks.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct CniDirs {
+    /// Directory in which the container runtime looks for CNI plugins
+    #[arg(long, value_name = "DIR", env = "WEAVE_CNI_PLUGIN_DIR", default_value = "/opt/cni/bin")]
+    pub bin_dir: PathBuf,
+
+    /// Directory in which the container runtime looks for networks
+    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
+    pub conf_dir: PathBuf,
+}
+
+pub(super) const LONG_ABOUT: &str = "\
+Install the CNI plugins weave-net and weave-ipam, and the network 10-weave.conflist. A network file that was changed by \
+hand is not replaced. If podman uses netavark instead of CNI, install the network driver `weave` for it, too. \
+If Docker is installed, do the same for Docker. If the plugin loopback is missing, install one.
+
+The network includes the standard plugins portmap (hostPort) and bandwidth if they are installed in the plugins' \
+directory, because a runtime refuses a network with a missing plugin. The command names missing plugins and what pods \
+cannot do without them. The network offers CNI 1.1.0 (with STATUS and GC) if all its plugins support it.";
+
+pub(super) fn install(
+    args: &SetupCniArgs,
+    names: &'static Names,
+    run_dir: &Path,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let replaces_weave_net = !names.are_second();
+    if replaces_weave_net {
+        weave_net::ensure_stopped(&args.data_dir)?;
+        if args.no_network && !args.replace_weave_net {
+            ensure_no_weave_net()?;
+        }
+    }
+    let CniDirs { bin_dir, conf_dir } = &args.dirs;
+    // Files that are up to date are not written. Without this check, the command could succeed for any user.
+    ensure_writable(bin_dir)?;
+    if !args.no_network {
+        ensure_writable(conf_dir)?;
+    }
+    let source = args.plugin.clone().map_or_else(plugin_next_to_this_program, Ok)?;
+    // Open the file first, so that an error names it and not the directory.
+    fs::File::open(&source).map_err(failed_to("read the CNI plugin", &source))?;
+    conflist::install_shim(names, &source, bin_dir)
+        .map_err(failed_to("install the CNI plugin in", bin_dir))?;
+    for path in programs(names, bin_dir) {
+        writeln!(terminal.out, "installed {}", path.display())?;
+    }
+    let SetupCniArgs { netavark, docker, .. } = args;
+    if netavark.needs_driver() {
+        let result = netavark.install(&bin_dir.join(names.plugin));
+        report_driver("podman", &netavark.driver(), result, netavark.netavark_dir.is_some(), terminal)?;
+    }
+    if docker.needs_driver() {
+        let result = docker.install(run_dir);
+        report_driver("Docker", &docker.file(), result, docker.docker_plugin_dir.is_some(), terminal)?;
+    }
+    let (chained, missing) = conflist::find_standard_plugins(bin_dir);
+    // Docker does not use the standard plugins.
+    if cfg!(test) || !doctor::has_only_docker(Path::new("/")) {
+        missing.iter().try_for_each(|consequence| writeln!(terminal.err, "note: {consequence}"))?;
+    }
+    if !args.hairpin_mode {
+        writeln!(terminal.err, "note: hairpin mode stays on, because Services need it")?;
+    }
+    if replaces_weave_net {
+        for old in weave_net::programs(bin_dir) {
+            fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
+            writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
+        }
+    }
+    if args.no_network {
+        return remove_legacy_network(names, conf_dir, terminal);
+    }
+    conflist::broken_links(bin_dir).try_for_each(|link| writeln!(terminal.err, "note: {link}"))?;
+    let absolute = |dir: &Path| std::path::absolute(dir).map_err(failed_to("find the directory", dir));
+    let paths = Paths { run_dir: absolute(run_dir)?, data_dir: absolute(&args.data_dir)?, names };
+    install_network(&Conflist { paths, chained }, conf_dir, terminal)
+}
+
+/// Returns an error if this node has the bridge of Weave Net. Both DaemonSets have the same name, so applying weave's manifest
+/// replaces Weave Net node by node. The error stops that rollout. Kubernetes has already ended Weave Net's router on this node.
+///
+/// A node without pods is refused too: its new pods would get addresses that Weave Net uses on other nodes.
+fn ensure_no_weave_net() -> CommandResult {
+    let failed = |error| CommandError::failed(format!("cannot look for the bridge of Weave Net: {error}"));
+    if weave_net::bridge_index().map_err(failed)?.is_none() {
+        return Ok(());
+    }
+    Err(CommandError::failed(
+        "this node has the bridge of Weave Net, and weave is no update of it: all pods would lose their network. \
+         Apply Weave Net's manifest again now, and follow docs/start/migrating-from-weave-net.md. To replace it with an outage, run \
+         `kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_REPLACE_WEAVE_NET=true`",
+    ))
+}
+
+/// Refuses a user other than root who may neither write to the directory nor create it.
+fn ensure_writable(dir: &Path) -> CommandResult {
+    let mut results = dir.ancestors().map(|dir| access(dir, Access::WRITE_OK));
+    let of_nearest_existing = results.find(|result| *result != Err(Errno::NOENT));
+    if of_nearest_existing == Some(Err(Errno::ACCESS)) && !rustix::process::geteuid().is_root() {
+        return Err(CommandError::needs_root(&format!("write to {}", dir.display())));
+    }
+    Ok(())
+}
+
+/// Prints the `result` of installing a runtime's network driver. The network for CNI works without a driver. So a failure is an
+/// error only if the driver `is_requested` by an option.
+fn report_driver(
+    runtime: &str,
+    path: &Path,
+    result: io::Result<()>,
+    is_requested: bool,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    match result.map_err(failed_to(&format!("install {runtime}'s network driver"), path)) {
+        Ok(()) => writeln!(terminal.out, "installed {}, a network driver for {runtime}", path.display())?,
+        Err(error) if is_requested => return Err(error),
+        Err(error) => writeln!(terminal.err, "note: {error}")?,
+    }
+    Ok(())
+}
+
+/// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the file exists.
+fn install_network(network: &Conflist, conf_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
+    let names = network.paths.names;
+    remove_legacy_network(names, conf_dir, terminal)?;
+    let path = conflist::path(names, conf_dir);
+    let found = match fs::read(&path) {
+        Ok(found) => Some(serde_json::from_slice::<Value>(&found).unwrap_or_default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(failed_to("read the network", &path)(error)),
+    };
+    match found {
+        Some(found) if found == network.render() => {
+            writeln!(terminal.out, "{} is up to date", path.display())?;
+        }
+        Some(found) if !network.is_earlier(&found) && !weave_net::is_stock_network(&found) => {
+            writeln!(
+                terminal.out,
+                "{} was changed by hand and stays as it is. To replace it, remove it and run this command again",
+                path.display()
+            )?;
+        }
+        found => {
+            network.install(conf_dir).map_err(failed_to("write the network", &path))?;
+            let done = if found.is_some() { "updated" } else { "installed" };
+            writeln!(terminal.out, "{done} {}", path.display())?;
+        }
+    }
+    if let Some(hidden) = conflist::hidden_by(names, conf_dir) {
+        writeln!(terminal.err, "note: {hidden}")?;
+    }
+    Ok(())
+}
+
+fn remove_legacy_network(names: &Names, conf_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
+    let old = conf_dir.join(WEAVE_NET_CONFLIST);
+    if conflist::uses_shim(names, &old) {
+        fs::remove_file(&old).map_err(failed_to("remove Weave Net's network", &old))?;
+        let (old, ours) = (old.display(), conflist::FILE);
+        writeln!(terminal.out, "removed {old}, which would be used instead of {ours}")?;
+    }
+    Ok(())
+}
+
+/// Removes podman's driver, the network file unless it belongs to another plugin, and the plugins.
+pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> Vec<ResetItem> {
+    let network = conflist::path(names, &dirs.conf_dir);
+    let mut items: Vec<_> = netavark.remove(&dirs.bin_dir.join(names.plugin)).into_iter().collect();
+    if conflist::uses_shim(names, &network) || !network.exists() {
+        items.push(ResetItem::of_file(network.display().to_string(), fs::remove_file(&network)));
+    }
+    // Another network may rely on our `loopback`, which needs no agent. Cilium installs its own only where there is none.
+    let has_other_network =
+        conflist::networks(&dirs.conf_dir).iter().any(|it| !conflist::uses_shim(names, it));
+    let kept = conflist::own_loopback(names, &dirs.bin_dir).filter(|_| has_other_network);
+    for path in programs(names, &dirs.bin_dir).into_iter().rev().filter(|path| Some(path) != kept.as_ref()) {
+        items.push(ResetItem::of_file(path.display().to_string(), fs::remove_file(&path)));
+    }
+    items
+}
+
+/// Returns the programs that `weave setup-cni` has installed.
+fn programs(names: &Names, bin_dir: &Path) -> Vec<PathBuf> {
+    let own = [names.plugin].into_iter().chain((!names.are_second()).then_some(IPAM_PLUGIN));
+    own.map(|name| bin_dir.join(name)).chain(conflist::own_loopback(names, bin_dir)).collect()
+}
+
+fn plugin_next_to_this_program() -> CommandResult<PathBuf> {
+    let program =
+        std::env::current_exe().map_err(failed_to("find the directory of", Path::new("this program")))?;
+    Ok(program.with_file_name(names::USUAL.plugin))
+}
+
+fn failed_to(action: &str, path: &Path) -> impl Fn(io::Error) -> CommandError {
+    move |error| {
+        let exit =
+            if error.kind() == io::ErrorKind::PermissionDenied { Exit::NotPermitted } else { Exit::Failed };
+        CommandError::Message(exit, format!("cannot {action} {}: {error}", path.display()))
+    }
+}

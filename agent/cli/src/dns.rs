@@ -1,0 +1,187 @@
+//! `weave dns-add`, `dns-remove`, `dns-lookup`, `dns-args` and `weave status dns`, with the arguments of Weave Net.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use clap::{ArgAction, Args};
+use weave_base::text::trim;
+use weave_proto::local::directory::{DnsRequest, DnsStatus, NameSelection, NameStatus};
+use weave_proto::ports::DNS_ADDRESS;
+use weave_settings::values::Url;
+use weave_status::render::Table;
+
+use super::attach::find_attached;
+use super::client::AgentClient;
+use super::error::{CommandError, CommandResult};
+use super::resolver::Resolver;
+use super::terminal::Terminal;
+
+/// `weave dns-add` and `weave dns-remove`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[command(disable_help_flag = true)]
+pub(super) struct NameArgs {
+    /// IP addresses, and then a container as for `weave attach`. Without an address, those of the container count
+    #[arg(value_name = "ADDRESS|CONTAINER", required = true)]
+    pub words: Vec<String>,
+
+    /// The name, such as db or db.weave.local
+    #[arg(short = 'h', long, value_name = "NAME")]
+    pub name: Option<String>,
+
+    /// Print help
+    #[arg(long, action = ArgAction::Help)]
+    help: Option<bool>,
+}
+
+pub(super) const ADD: &str = "\
+Add a name that containers on all nodes can look up. A container's names end with the container. A name without a container \
+stays until `weave dns-remove`, also after a reboot. A name can have several addresses, on any nodes.";
+
+pub(super) const ADD_EXAMPLES: &str = "\
+Examples:
+  weave dns-add web -h shop.weave.local       a further name of the container web
+  weave dns-add 192.0.2.7 -h printer          a name for another host";
+
+pub(super) const REMOVE: &str = "\
+Remove names on the node that has them. Without --name, all names of the container are removed. Addresses without a container \
+lose only the names that `weave dns-add` gave them.";
+
+pub(super) const ARGS: &str = "\
+Print the options with which a container of Docker or podman finds others by name. They are the same on all nodes. If DNS is off, \
+print nothing.
+
+  docker run --network weave $(weave dns-args) …";
+
+/// The length of the shortest ID that `weave ps` prints, which is that of a network namespace.
+const MIN_ID_LEN: usize = 10;
+
+const OFF: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
+
+pub(super) fn add(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult {
+    let NamedObjects { selections, container_names } = named_objects(agent, args, run_dir)?;
+    for mut selection in selections {
+        if selection.names.is_empty() {
+            // Leave out the container's host name, which ends with a dot: it may be in another domain.
+            selection.names.extend(container_names.iter().filter(|name| !name.ends_with('.')).cloned());
+        }
+        if selection.names.is_empty() {
+            return Err(CommandError::usage("add the name: -h NAME"));
+        }
+        agent.dns(DnsRequest::Add(selection))?;
+    }
+    Ok(())
+}
+
+pub(super) fn remove(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult {
+    for selection in named_objects(agent, args, run_dir)?.selections {
+        agent.dns(DnsRequest::Remove(selection))?;
+    }
+    Ok(())
+}
+
+/// The addresses, the container and the DNS name of a command line, in the form of requests to the agent.
+struct NamedObjects {
+    /// One selection per interface of the container, or a single one without a container.
+    selections: Vec<NameSelection>,
+    /// The names that the container has from its runtime.
+    container_names: Vec<String>,
+}
+
+fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult<NamedObjects> {
+    // The first words are addresses. A prefix length is ignored.
+    let addresses: Vec<IpAddr> =
+        args.words.iter().map_while(|word| trim(word).split('/').next()?.parse().ok()).collect();
+    let other_words = &args.words[addresses.len()..];
+    // Make a name with dots absolute, by a final dot. The agent then refuses it if it is in another domain.
+    let absolute = |name: &str| {
+        if name.contains('.') { format!("{}.", name.trim_end_matches('.')) } else { name.to_owned() }
+    };
+    let names = args.name.iter().map(|name| absolute(trim(name))).collect();
+    let selection = NameSelection { attachment: None, names, addresses };
+    match other_words {
+        [] => Ok(NamedObjects { selections: vec![selection], container_names: Vec::new() }),
+        [container] => {
+            let (attachments, container_names) = find_attached(agent, container, run_dir)?;
+            let for_interface = |key| NameSelection { attachment: Some(key), ..selection.clone() };
+            Ok(NamedObjects {
+                selections: attachments.into_iter().map(for_interface).collect(),
+                container_names,
+            })
+        }
+        [word, ..] => Err(CommandError::usage(format!(
+            "{word:?} is not an IP address, and only the last word can be a container"
+        ))),
+    }
+}
+
+/// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
+pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_>) -> CommandResult {
+    let (server, _) = server(agent)?.ok_or_else(|| CommandError::failed(OFF))?;
+    let name = Url::parse(name).map_or_else(|| trim(name), |url| url.host);
+    let is_dns_name = !name.contains(['/', ',', '[', '@']) && name.parse::<IpAddr>().is_err();
+    let mut addresses = Vec::new();
+    // A DNS name gets only the server's answer, because the operator tests the server with this command.
+    let is_id = name.len() >= MIN_ID_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_id || !is_dns_name {
+        let status = &agent.status()?;
+        let resolver = Resolver { agent, status };
+        for address in resolver.replicas(name)?.iter().map(|it| it.allocation.address) {
+            addresses.push(address);
+            addresses.extend(status.node.ipv6_twin(address));
+        }
+    }
+    if is_dns_name && addresses.is_empty() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let found = runtime.and_then(|runtime| runtime.block_on(weave_dns::lookup(server, name)));
+        addresses = found
+            .map_err(|error| CommandError::failed(format!("cannot look up {name:?} at {server}: {error}")))?;
+    }
+    if addresses.is_empty() {
+        writeln!(terminal.err, "note: {name:?} has no address")?;
+    }
+    Ok(addresses.iter().try_for_each(|address| writeln!(terminal.out, "{address}"))?)
+}
+
+pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
+    let Some((_, domain)) = server(agent)? else { return Ok(writeln!(terminal.err, "note: {OFF}")?) };
+    if agent.status()?.node.hidden {
+        writeln!(terminal.err, "note: containers cannot reach {DNS_ADDRESS} until `weave expose`")?;
+    }
+    // Override Docker's ndots:0. With that, Docker's own resolver would answer short names, and it knows only this node.
+    Ok(writeln!(terminal.out, "--dns={DNS_ADDRESS} --dns-search={domain}. --dns-option=ndots:1")?)
+}
+
+/// Returns the server's address and its domain. `None` if DNS is off.
+fn server(agent: &AgentClient) -> CommandResult<Option<(IpAddr, String)>> {
+    let DnsStatus { domain, address, .. } = agent.dns(DnsRequest::Settings)?;
+    let Some(domain) = domain else { return Ok(None) };
+    let Some(address) = address else {
+        return Err(CommandError::not_ready(
+            "the DNS server does not listen: `weave status` shows the reason",
+        ));
+    };
+    Ok(Some((address, domain)))
+}
+
+/// Lists the names of all nodes, in the columns of Weave Net.
+pub(super) fn status(agent: &AgentClient, is_json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
+    let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
+    if domain.is_none() {
+        writeln!(terminal.err, "note: {OFF}")?;
+    }
+    if is_json {
+        return terminal.print_json(&names);
+    }
+    let mut table = Table::default();
+    for NameStatus { name, address, container, peer } in names {
+        let container = container.unwrap_or_else(|| "weave:extern".to_owned());
+        table.row([name, address.to_string(), container, peer.to_string()]);
+    }
+    Ok(write!(terminal.out, "{table}")?)
+}
+
+/// Changes `/etc/resolv.conf` for an agent whose sandbox forbids that.
+pub(super) fn set_resolv_conf_entry(has_entry: bool) -> CommandResult {
+    let failed = |error| CommandError::failed(format!("cannot change {}: {error}", weave_dns::RESOLV_CONF));
+    weave_dns::set_resolv_conf_entry(has_entry).map(drop).map_err(failed)
+}

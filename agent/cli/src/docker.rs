@@ -1,0 +1,54 @@
+//! Makes the drivers `weave` known to Docker, by a file that names the agent's socket.
+//!
+//! Unlike a socket, the file exists after a reboot. So if Docker starts before the agent, it knows the drivers and waits.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Args;
+use weave_settings::DOCKER_SOCKET;
+
+use super::backend::ResetItem;
+
+/// The directory in which Docker looks for such files.
+const PLUGINS: &str = "/etc/docker/plugins";
+/// The file's name. Docker takes the part before the dot as the name of the drivers.
+const FILE: &str = "weave.spec";
+/// Where packages install Docker's daemon.
+const DAEMONS: [&str; 3] = ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd"];
+
+/// The options of `weave setup-cni` and `weave reset` for Docker.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct DockerArgs {
+    /// Directory in which Docker looks for plugins [default: /etc/docker/plugins, if Docker is installed]
+    #[arg(long, value_name = "DIR", env = "WEAVE_DOCKER_PLUGIN_DIR")]
+    pub docker_plugin_dir: Option<PathBuf>,
+}
+
+impl DockerArgs {
+    /// Returns whether Docker is installed, or the operator has named its directory.
+    pub(super) fn needs_driver(&self) -> bool {
+        self.docker_plugin_dir.is_some() || DAEMONS.iter().any(|path| Path::new(path).exists())
+    }
+
+    pub(super) fn install(&self, run_dir: &Path) -> io::Result<()> {
+        let file = self.file();
+        file.parent().map_or(Ok(()), fs::create_dir_all)?;
+        weave_files::replace(&file, content(run_dir)?.as_bytes(), 0o644)
+    }
+
+    /// Removes the file if it names the socket in `run_dir`.
+    pub(super) fn remove(&self, run_dir: &Path) -> Option<ResetItem> {
+        let file = self.file();
+        let is_ours = fs::read_to_string(&file).ok()? == content(run_dir).ok()?;
+        is_ours.then(|| ResetItem::of_file(file.display().to_string(), fs::remove_file(&file)))
+    }
+
+    pub(super) fn file(&self) -> PathBuf {
+        self.docker_plugin_dir.as_deref().unwrap_or_else(|| Path::new(PLUGINS)).join(FILE)
+    }
+}
+
+fn content(run_dir: &Path) -> io::Result<String> {
+    Ok(format!("unix://{}\n", std::path::absolute(run_dir.join(DOCKER_SOCKET))?.display()))
+}

@@ -1,0 +1,100 @@
+//! The errors of commands, and the exit status that each one causes.
+
+use std::io;
+use std::process::ExitCode;
+
+use weave_diagnose::weave_net;
+use weave_proto::local::cni::{CniError, ErrorCode};
+use weave_proto::local::control::FailureCode;
+use weave_status::peers::NoSuchPeer;
+
+use super::client::ClientError;
+
+pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
+
+/// The exit status. Scripts depend on the numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub(super) enum Exit {
+    Done = 0,
+    Failed = 1,
+    Usage = 2,
+    NotRunning = 3,
+    NotReady = 4,
+    NotPermitted = 5,
+    /// The agent is ready, but there are problems. Only `weave status --strict` returns this.
+    Problems = 6,
+}
+
+impl From<Exit> for ExitCode {
+    fn from(exit: Exit) -> Self {
+        Self::from(exit as u8)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CommandError {
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error(transparent)]
+    NoSuchPeer(#[from] NoSuchPeer),
+    #[error(transparent)]
+    WeaveNetRuns(#[from] weave_net::Running),
+    /// Neither the node nor its runtimes know a container by this name.
+    #[error("{0}")]
+    NoSuchContainer(String),
+    #[error("{1}")]
+    Message(Exit, String),
+    /// The message is printed already.
+    #[error("")]
+    Printed(Exit),
+    #[error("cannot print: {0}")]
+    Output(#[from] io::Error),
+    #[error("cannot write JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("{0:#}")]
+    Agent(anyhow::Error),
+}
+
+impl CommandError {
+    pub(super) fn failed(message: impl Into<String>) -> Self {
+        Self::Message(Exit::Failed, message.into())
+    }
+
+    pub(super) fn usage(message: impl Into<String>) -> Self {
+        Self::Message(Exit::Usage, message.into())
+    }
+
+    pub(super) fn not_ready(message: impl Into<String>) -> Self {
+        Self::Message(Exit::NotReady, message.into())
+    }
+
+    /// Returns the error of a command that needs root for `action`.
+    pub(super) fn needs_root(action: &str) -> Self {
+        Self::Message(Exit::NotPermitted, format!("only root can {action}: try sudo"))
+    }
+
+    pub(super) fn exit(&self) -> Exit {
+        match self {
+            Self::Client(ClientError::NotRunning(_)) => Exit::NotRunning,
+            Self::Client(ClientError::NotPermitted(_)) => Exit::NotPermitted,
+            Self::Client(ClientError::Refused(failure)) if failure.code == FailureCode::NotReady => {
+                Exit::NotReady
+            }
+            Self::Client(ClientError::Refused(failure)) if failure.code == FailureCode::Denied => {
+                Exit::NotPermitted
+            }
+            Self::Message(exit, _) | Self::Printed(exit) => *exit,
+            Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
+            Self::Client(_) | Self::NoSuchPeer(_) | Self::WeaveNetRuns(_) => Exit::Failed,
+            Self::NoSuchContainer(_) | Self::Output(_) | Self::Json(_) | Self::Agent(_) => Exit::Failed,
+        }
+    }
+}
+
+impl From<CniError> for CommandError {
+    fn from(error: CniError) -> Self {
+        let is_temporary = matches!(error.code, ErrorCode::TryAgain | ErrorCode::NotAvailable);
+        Self::Message(if is_temporary { Exit::NotReady } else { Exit::Failed }, error.to_string())
+    }
+}

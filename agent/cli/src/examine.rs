@@ -1,0 +1,163 @@
+//! `weave doctor`: prints what the checks of [`weave_diagnose::doctor`] have found.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use weave_base::time::unix_time;
+use weave_diagnose::doctor::{Finding, Node, PeerClock, Severity};
+use weave_diagnose::weave_net::WeaveNetPaths;
+use weave_proto::local::control::{PeerAnswer, PeerQuery};
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+use weave_proto::ports::DEFAULT_PORT;
+use weave_proto::{Cidr, Names};
+use weave_settings::{DEFAULT_DATA_DIR, DEFAULT_RANGE, parse_port};
+use weave_status::render;
+
+use super::backend::Backend;
+use super::client::{AgentClient, ClientError};
+use super::cni_files::CniDirs;
+use super::error::{CommandError, CommandResult, Exit};
+use super::terminal::{JsonArgs, Terminal};
+
+/// How many peers are asked for their time. With this node's, that makes five clocks, so three outvote two wrong ones.
+const CLOCK_PEERS: u32 = 4;
+/// Seconds for the answer of a peer. It needs one round trip, and the operator waits.
+const CLOCK_TIMEOUT: u32 = 3;
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct DoctorArgs {
+    /// Repair what can be repaired while pods are connected
+    #[arg(long)]
+    pub fix: bool,
+
+    /// The range of pods, if the agent is not running
+    #[arg(long, value_name = "CIDR", env = "IPALLOC_RANGE", default_value = DEFAULT_RANGE,
+          value_parser = weave_settings::values::parse_trimmed::<Cidr>)]
+    pub ipalloc_range: Cidr,
+
+    /// The port for connections between agents, if the agent is not running
+    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT,
+          value_parser = |text: &str| parse_port(text).map(u16::from))]
+    pub port: u16,
+
+    /// Where the agent keeps its state
+    #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
+    pub data_dir: PathBuf,
+
+    /// Directory of the kernel's settings. In a container, /proc/sys is read-only
+    #[arg(long, value_name = "DIR", env = "WEAVE_PROC_SYS", default_value = "/proc/sys")]
+    pub proc_sys: PathBuf,
+
+    #[command(flatten)]
+    pub cni: CniDirs,
+
+    #[command(flatten)]
+    pub output: JsonArgs,
+}
+
+pub(super) const LONG_ABOUT: &str = "\
+Examine this node, and print what is wrong and what helps. The command also works before the installation, and when the \
+agent does not start. It changes nothing without --fix.
+
+The exit status is 1 if there is a problem. Warnings do not change it.";
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  weave doctor
+  weave doctor --fix
+  kubectl -n kube-system exec POD -c weave -- weave doctor";
+
+pub(super) fn run(
+    agent: &AgentClient,
+    args: DoctorArgs,
+    names: &'static Names,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let DoctorArgs { fix, ipalloc_range, port, data_dir, proc_sys, cni, output } = args;
+    let (status, agent_error) = match agent.status() {
+        Ok(status) => (Some(status), None),
+        Err(ClientError::NotRunning(_)) => (None, None),
+        Err(error @ ClientError::NotPermitted(_)) => return Err(error.into()),
+        Err(error) => (None, Some(error.to_string())),
+    };
+    // A running agent knows its range and its port better than the options do.
+    let ipam = status.as_ref().and_then(|status| status.ipam.as_ref());
+    let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
+    let control_port = status.as_ref().map_or_else(|| names.in_place_of(port), |status| status.router.port);
+    let paths = WeaveNetPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
+    let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
+    let root = PathBuf::from("/");
+    let node = Node { root, proc_sys, paths, range, names, control_port, status, agent_error, clocks };
+    let mut findings = backend.examine(&node);
+    if fix && findings.iter().any(|finding| finding.fix.is_some()) {
+        repair(&findings, terminal);
+        findings = backend.examine(&node);
+    }
+    if output.json {
+        terminal.print_json(&findings)?;
+    } else {
+        terminal.out.write_all(text(&findings).as_bytes())?;
+    }
+    let is_problem = |finding: &Finding| finding.severity == Severity::Problem;
+    if findings.iter().any(is_problem) { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+}
+
+fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
+    let others = || status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
+    let peers = others().take(CLOCK_PEERS as usize).map(|peer| peer.name).collect();
+    let query = PeerQuery { peers, query: Query::Clock {}, timeout: CLOCK_TIMEOUT, parallel: CLOCK_PEERS };
+    let (start, mut clocks) = (unix_time(), Vec::new());
+    // The other checks must still run if the agent refuses the query.
+    let _refused = agent.ask(query, |PeerAnswer { peer, result }| {
+        if let Some(time) = result.ok().and_then(|time| time.as_u64())
+            && let Some(peer) = others().find(|it| it.name == peer)
+        {
+            clocks.push(PeerClock { nickname: peer.nickname.to_string(), time, asked: start..=unix_time() });
+        }
+    });
+    clocks
+}
+
+/// Applies the fixes, and reports each on standard error.
+fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) {
+    for fix in findings.iter().filter_map(|finding| finding.fix.as_ref()) {
+        let path = fix.path.display();
+        let _ = match fix.apply() {
+            Ok(()) => {
+                let next = fix.reload.map(|command| format!(": now run `{command}`")).unwrap_or_default();
+                writeln!(terminal.err, "wrote {path}{next}")
+            }
+            Err(error) => writeln!(terminal.err, "weave: cannot write {path}: {error}"),
+        };
+    }
+}
+
+/// Returns problems first, then warnings, and last the checks without a fault.
+fn text(findings: &[Finding]) -> String {
+    let mut sorted: Vec<_> = findings.iter().collect();
+    sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    let mut out = String::new();
+    for finding in sorted {
+        let label = match finding.severity {
+            Severity::Skipped => "skipped",
+            Severity::Ok => "ok",
+            Severity::Warning => "warning",
+            Severity::Problem => "problem",
+        };
+        let line = render::clean_lines(&finding.text);
+        out.push_str(&format!("{label:<9}{}: {line}\n", finding.check));
+        if let Some(remedy) = &finding.remedy {
+            out.push_str(&format!("{:9}next: {}\n", "", render::clean_lines(remedy)));
+        }
+    }
+    let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
+    let fixes = findings.iter().filter(|finding| finding.fix.is_some()).count();
+    let (problems, warnings) = (count(Severity::Problem), count(Severity::Warning));
+    out.push_str(&format!("\nProblems: {problems}, warnings: {warnings}."));
+    if fixes > 0 {
+        out.push_str(&format!(" `weave doctor --fix` repairs {fixes} of them."));
+    }
+    out + "\n"
+}

@@ -1,0 +1,176 @@
+//! `weave flows`: shows who has connected to whom in the whole mesh.
+
+mod follow;
+mod gather;
+mod names;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::net::IpAddr;
+
+use weave_base::text::trim;
+use weave_base::time::{timestamp, unix_time};
+pub(super) use weave_flow_log::period;
+use weave_flow_log::{Flow, FlowReport, GapKind, Protocol, RETENTION};
+use weave_proto::Cidr;
+use weave_proto::peer::flows::FlowFilter;
+use weave_settings::values::{PortArg, Since};
+use weave_status::render::clean_lines;
+
+pub(super) use self::gather::gather;
+pub(super) use self::text::coverage;
+use super::client::AgentClient;
+use super::error::{CommandError, CommandResult, Exit};
+use super::resolver::Resolver;
+use super::terminal::Terminal;
+
+pub(super) const LONG_ABOUT: &str = "\
+Show who has connected to whom in the last seven days, on all nodes. A line is a flow: all connections with the same source, \
+destination, protocol, port and verdict. The destination of a Service's connection is the pod behind it.
+
+END is a workload or a node. A container or pod, by any name, ID or address, stands for its workload. For a host outside the \
+mesh, END is a domain name, an address or a network.
+
+Warnings name the nodes whose flows are missing. The exit status is 1 if a node did not answer, or if none has a flow log.";
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  weave flows --namespace shop
+  weave flows --to shop/db --port 5432 --since 2h
+  weave flows --denied --follow         what network policies deny, as it happens
+  weave flows --to 0.0.0.0/0 --json     connections to nodes and to outside hosts";
+
+/// Limits the text of a filter. No name in Kubernetes or DNS is longer, even with its namespace.
+const MAX_NAME_BYTES: usize = 320;
+
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub(super) struct FlowsArgs {
+    /// Only flows with an end in this namespace
+    #[arg(long, short, value_name = "NAMESPACE", value_parser = parse_name)]
+    namespace: Option<String>,
+
+    /// Only flows from this end
+    #[arg(long, value_name = "END", value_parser = parse_name)]
+    from: Option<String>,
+
+    /// Only flows to this end
+    #[arg(long, value_name = "END", value_parser = parse_name)]
+    to: Option<String>,
+
+    /// Only flows to this port, as PORT or PORT/PROTOCOL
+    #[arg(long, value_name = "PORT")]
+    port: Option<PortArg>,
+
+    /// Only flows that network policies have denied
+    #[arg(long)]
+    denied: bool,
+
+    /// Only this period, such as 10m or 1h30m, or since a date such as 2026-12-31, in UTC unless it has an offset [default: 7d, and 1m with --follow]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    since: Option<Since>,
+
+    /// Only what this node has counted: connections to it and its pods, and those that leave the mesh or are denied there
+    #[arg(long, value_name = "NODE", value_parser = parse_name)]
+    node: Option<String>,
+
+    /// Keep printing each flow that is new, or is used again after a minute's pause
+    #[arg(long, short)]
+    follow: bool,
+
+    /// Print one JSON object per line
+    #[arg(long)]
+    json: bool,
+}
+
+impl FlowsArgs {
+    /// Returns whether a flow has the protocol of `--port`. The agents select only by its number.
+    fn has_protocol_of(&self, Flow { key, .. }: &Flow) -> bool {
+        let named = self.port.filter(|port| port.has_protocol);
+        key.protocol == Protocol::Any || named.is_none_or(|port| port.protocol == key.protocol.for_policies())
+    }
+}
+
+pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let mut filter = FlowFilter {
+        namespace: args.namespace.clone(),
+        from: args.from.clone(),
+        to: args.to.clone(),
+        port: args.port.map(|port| port.number),
+        denied: args.denied,
+        since_seconds: args.since.map(|since| since.seconds_ago),
+        details: false,
+    };
+    args.from.iter().chain(&args.to).try_for_each(|end| check_network(agent, end))?;
+    if let Some(Since { seconds_ago, assumes_utc: true }) = args.since {
+        let start = timestamp(unix_time().saturating_sub(seconds_ago));
+        terminal.print_notes([format!("the period begins at {start} UTC")]);
+    }
+    let has_names = args.namespace.is_some() || args.from.is_some() || args.to.is_some();
+    if args.follow && !has_names {
+        return follow::run(agent, filter, args, terminal);
+    }
+    let node = args.node.as_deref();
+    let mut report = gather(agent, &filter, node, terminal)?;
+    let mut unknown_names = Vec::new();
+    // The whole log is requested only if the names select nothing as they are written.
+    if has_names && report.answered > 0 && report.flows.iter().all(|flow| flow.key.is_folded()) {
+        let (all, written) = (gather(agent, &FlowFilter::default(), node, terminal)?, filter.clone());
+        unknown_names = names::translate(&Resolver { agent, status: &agent.status()? }, &all, &mut filter);
+        terminal.print_notes(&unknown_names);
+        if filter != written && !args.follow {
+            report = gather(agent, &filter, node, terminal)?;
+        }
+    }
+    if args.follow {
+        return follow::run(agent, filter, args, terminal);
+    }
+    report.flows.retain(|flow| args.has_protocol_of(flow));
+    if args.json {
+        for flow in &report.flows {
+            writeln!(terminal.out, "{}", text::json_line(flow)?)?;
+        }
+    } else if report.answered > 0 && (unknown_names.is_empty() || !report.flows.is_empty()) {
+        report = report.by_workload();
+        write!(terminal.out, "{}", text::table(&report, unix_time()))?;
+    }
+    terminal.out.flush()?;
+    for warning in report.warnings() {
+        let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
+    }
+    if have_all_answered(&report) { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Returns whether all nodes have answered, and at least one has a log.
+fn have_all_answered(report: &FlowReport) -> bool {
+    report.answered > 0
+        && report.gaps.iter().all(|gap| !matches!(gap.kind, GapKind::NoAnswer | GapKind::NoAccess))
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    match trim(text) {
+        "" => Err("write a name, or leave the option out".to_owned()),
+        name if name.len() > MAX_NAME_BYTES => Err(format!("a name has at most {MAX_NAME_BYTES} bytes")),
+        name => Ok(name.to_owned()),
+    }
+}
+
+/// Refuses an invalid network, unless it is an address as `weave ps` prints it.
+fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
+    let is_address = |text: &str| text.parse::<IpAddr>().is_ok();
+    if end.split_once('/').is_some_and(|(address, _)| is_address(address))
+        && let Err(error) = end.parse::<Cidr>()
+        && !agent.status().is_ok_and(|status| is_address(&Resolver { agent, status: &status }.normalise(end)))
+    {
+        return Err(CommandError::usage(error.to_string()));
+    }
+    Ok(())
+}
+
+pub(super) fn parse_since(text: &str) -> Result<Since, String> {
+    let since = Since::parse(text, unix_time())?;
+    if !(1..=RETENTION).contains(&since.seconds_ago) {
+        return Err("write a period from 1s to 7d: the log keeps seven days".to_owned());
+    }
+    Ok(since)
+}

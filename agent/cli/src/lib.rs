@@ -1,0 +1,294 @@
+//! The command line `weave`: parses it, sends a request to the agent, and prints the answer.
+//!
+//! `args` lists the commands, and each has a module. [`Backend`] does what needs root.
+//!
+//! Results go to standard output, and errors to standard error. If the reader closes the pipe (`weave status | head -1`),
+//! that is not an error.
+
+mod address;
+mod args;
+mod attach;
+mod backend;
+mod change_secret;
+mod check;
+mod client;
+mod cni_files;
+mod container;
+mod dns;
+mod docker;
+mod error;
+mod examine;
+mod expose;
+mod flows;
+mod help;
+mod local_backend;
+mod members;
+mod migrate;
+mod netavark;
+mod nodes;
+mod peers;
+mod policy;
+mod prime;
+mod ps;
+mod report;
+mod reset;
+mod resolver;
+mod secret_args;
+mod secret_change;
+mod service_settings;
+mod set;
+mod status;
+mod stop;
+mod terminal;
+#[cfg(test)]
+mod tests;
+mod trace;
+mod ui;
+mod values;
+mod watch;
+mod weave_net;
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
+
+use clap::error::ContextKind;
+use clap::{ArgMatches, Command, FromArgMatches};
+use serde_json::json;
+use weave_base::VERSION;
+use weave_diagnose::weave_net::has_second_bridge;
+use weave_proto::names;
+use weave_settings::logging;
+use weave_settings::{Settings, mesh_options, shared};
+use weave_status::render;
+
+pub use local_backend::Launch;
+
+use args::{Action, CommandLine, command};
+use backend::{Backend, ResetPaths};
+use client::{AgentClient, ClientError};
+use error::{CommandError, CommandResult, Exit};
+use local_backend::LocalBackend;
+use policy::PolicyAction;
+use service_settings::ServiceSettings;
+use terminal::Terminal;
+
+/// Runs the command of this process. `weave launch` calls `launch`.
+pub fn run(launch: Launch) -> ExitCode {
+    secret_args::hide();
+    let (mut out, mut err) = (io::stdout(), io::stderr());
+    let shows_progress = err.is_terminal();
+    let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
+    let Some(words) = args::with_extra(std::env::args_os().collect(), &extra.to_string_lossy()) else {
+        let _ = writeln!(err, "weave: EXTRA_ARGS has a quote that is not closed: write it as for a shell");
+        return Exit::Usage.into();
+    };
+    let is_interactive = out.is_terminal();
+    let exit = run_on(
+        words,
+        &LocalBackend { launch },
+        &mut Terminal { out: &mut out, err: &mut err, shows_progress, is_interactive },
+    );
+    exit.into()
+}
+
+/// Runs the command in `words`, which begin with the program's name.
+fn run_on(
+    words: impl IntoIterator<Item = OsString>,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> Exit {
+    let words: Vec<_> = words.into_iter().collect();
+    if let Some(refusal) = secret_args::refusal(&words) {
+        let _ = writeln!(terminal.err, "weave: {refusal}");
+        return Exit::Usage;
+    }
+    let mut command = command();
+    let parsed = command
+        .try_get_matches_from_mut(words)
+        .and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches)));
+    let (mut line, matches) = match parsed {
+        Ok(parsed) => parsed,
+        Err(error) => return show_usage(error, terminal),
+    };
+    let reviewed = review_launch(&mut line.command, &command, &matches);
+    // Free the parser and its help texts. `weave launch` would otherwise keep them in memory for as long as the agent runs.
+    drop(command);
+    let result = reviewed
+        .and_then(|()| perform(line, &args::given(&matches), backend, terminal))
+        .and_then(|()| Ok(terminal.out.flush()?));
+    let Err(error) = result else { return Exit::Done };
+    let exit = error.exit();
+    if exit != Exit::Done && !matches!(error, CommandError::Printed(_)) {
+        let _ = writeln!(terminal.err, "weave: {}", render::clean_lines(&error.to_string()));
+    }
+    exit
+}
+
+/// Checks the options of `weave launch` in ways that the parser cannot, and adds the warnings to its settings.
+fn review_launch(action: &mut Action, command: &Command, matches: &ArgMatches) -> CommandResult {
+    let (Action::Launch(settings), Some((_, options))) = (action, matches.subcommand()) else {
+        return Ok(());
+    };
+    values::refuse_empty(command, options).map_err(CommandError::usage)?;
+    settings.explicit = values::explicit_options(command, options);
+    settings.notes = values::unclear_switches(command, matches);
+    let without_effect = weave_net::review(options, &settings.ipam).map_err(CommandError::usage)?;
+    settings.notes.extend(without_effect);
+    if let Some(launch) = command.find_subcommand("launch") {
+        let is_in_kubernetes = settings.kubernetes.kubernetes;
+        let file = ServiceSettings::read();
+        settings.notes.extend(file.notes(launch, &args::variables(), is_in_kubernetes));
+        settings.notes.extend(file.unapplied_protections(&settings.explicit));
+    }
+    Ok(())
+}
+
+/// Prints clap's message. Help and version are successes and go to standard output.
+fn show_usage(mut error: clap::Error, terminal: &mut Terminal<'_>) -> Exit {
+    let note = weave_net::note(&error);
+    if note.is_some() {
+        // The note says what to use instead. clap's suggestion of a similar word would mislead.
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+    }
+    let text = error.render();
+    if error.use_stderr() {
+        // The parser repeats a word that it refuses. That may be a part of a token, too short for `secret_args` to recognise.
+        if secret_args::has_token_prefix(&text.to_string().to_ascii_lowercase()) {
+            let _ = writeln!(terminal.err, "weave: {}", secret_args::MISPLACED);
+            return Exit::Usage;
+        }
+        let _ = write!(terminal.err, "{text}");
+        let note = note.map(str::to_owned).or_else(|| args::variable_note(&error));
+        if let Some(note) = note {
+            let _ = writeln!(terminal.err, "\n  note: {note}");
+        }
+        return Exit::Usage;
+    }
+    match write!(terminal.out, "{text}").and_then(|()| terminal.out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Exit::Failed,
+        Ok(()) | Err(_) => Exit::Done,
+    }
+}
+
+/// Runs a parsed command. `given` lists the options that were set, for the agent's log.
+fn perform(
+    line: CommandLine,
+    given: &str,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let CommandLine { run_dir, command, second_names, .. } = line;
+    let names = if has_second_names(second_names, &command) { &names::SECOND } else { &names::USUAL };
+    let agent = AgentClient::at(&run_dir);
+    match command {
+        Action::Launch(mut settings) => {
+            settings.paths.run_dir = run_dir;
+            settings.use_names(names);
+            settings.note_variables(&args::variables());
+            launch(*settings, given, backend)
+        }
+        Action::Status(args) => status::run(&agent, &args, terminal),
+        Action::Nodes(output) => nodes::run(&agent, &output, terminal),
+        Action::Report(args) => report::run(&agent, &args, terminal),
+        Action::Check(args) => check::check(&agent, &args, names, terminal),
+        Action::Trace(args) => trace::run(&agent, &args, terminal),
+        Action::Flows(args) => flows::run(&agent, &args, terminal),
+        Action::Ps(args) => ps::run(&agent, &args, terminal),
+        Action::Attach(args) => attach::attach(&agent, &args, &run_dir, terminal),
+        Action::Detach(args) => attach::detach(&agent, &args, &run_dir, terminal),
+        Action::Expose(args) => expose::expose(&agent, &args, terminal),
+        Action::Hide(args) => expose::hide(&agent, &args, terminal),
+        Action::DnsAdd(args) => dns::add(&agent, &args, &run_dir),
+        Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir),
+        Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
+        Action::DnsArgs => dns::args(&agent, terminal),
+        Action::ResolvConf { change } => dns::set_resolv_conf_entry(change == "add"),
+        Action::ChangeSecret(args) => change_secret::run(&agent, &args, terminal),
+        Action::Migrate(args) => migrate::run(&agent, &args, terminal),
+        Action::Connect(args) => peers::connect(&agent, &args, terminal),
+        Action::Forget(args) => peers::forget(&agent, &args, terminal),
+        Action::Invite(args) => members::invite::run(&agent, &args, terminal),
+        Action::Revoke(args) => members::revoke::run(&agent, &args, terminal),
+        Action::Lock(args) => members::lock::lock(&agent, &args, terminal),
+        Action::Unlock(args) => members::lock::unlock(&agent, &args, terminal),
+        Action::Admin(args) => members::admin::run(&agent, &args, terminal),
+        Action::Token(args) => peers::token(&agent, &args, terminal),
+        Action::Rmpeer(args) => peers::rmpeer(&agent, &args, terminal),
+        Action::Policy(PolicyAction::Check(args)) => policy::check(&agent, &args, terminal),
+        Action::Policy(PolicyAction::Suggest(args)) => policy::suggest(&agent, &args, terminal),
+        Action::Policy(PolicyAction::Why(args)) => policy::why(&agent, &args, terminal),
+        Action::Policy(PolicyAction::Apply(args)) => policy::apply(&agent, &args, terminal),
+        Action::Policy(PolicyAction::Show) => policy::show(&agent, terminal),
+        Action::Set(args) => set::run(&agent, &args, terminal),
+        Action::Prime(args) => prime::run(&agent, args),
+        Action::Doctor(args) => examine::run(&agent, args, names, backend, terminal),
+        Action::Ui(args) => ui::run(&args, names, &run_dir, terminal),
+        Action::Stop => stop::run(&agent, terminal),
+        Action::Reset(args) => {
+            let paths = ResetPaths { data_dir: args.data_dir.clone(), run_dir, names };
+            reset::reset(&agent, &args, &paths, backend, terminal)
+        }
+        Action::SetupCni(args) => cni_files::install(&args, names, &run_dir, terminal),
+        Action::Version(args) => version(&agent, args.json, terminal),
+        Action::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut args::command(), "weave", &mut script);
+            Ok(terminal.out.write_all(&script)?)
+        }
+    }
+}
+
+/// Returns whether a command uses the names and ports of `--second-names`. The option is missing outside the agent's pod, and
+/// on a node that has it from its join token. So commands also look on the node for signs of these names.
+fn has_second_names(option: Option<bool>, command: &Action) -> bool {
+    if option == Some(true) {
+        true
+    } else if let Action::Reset(args) = command {
+        args.cni.bin_dir.join(names::SECOND.plugin).exists() || has_second_bridge()
+    } else if let Action::SetupCni(args) = command {
+        option.is_none() && mesh_options::inherits_second_names(&args.data_dir)
+    } else {
+        matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && has_second_bridge()
+    }
+}
+
+fn launch(mut settings: Settings, given: &str, backend: &impl Backend) -> CommandResult {
+    // A restart in place must not fail on files that have changed since the first start, or on a used standard input.
+    let is_restart = std::env::var_os(shared::RESTART_VARIABLE).is_some();
+    let missing =
+        args::variables().into_iter().filter(|name| !is_restart && std::env::var_os(name).is_none());
+    if let Some(refusal) = settings.refusal().or_else(|| ServiceSettings::read().refusal(missing)) {
+        return Err(CommandError::usage(refusal));
+    }
+    if !backend.is_privileged() {
+        return Err(CommandError::needs_root("run the agent, which needs the capability NET_ADMIN"));
+    }
+    if is_restart {
+        settings.mesh.resume = true;
+    } else {
+        settings.read_token().map_err(|error| CommandError::usage(error.to_string()))?;
+    }
+    logging::install(settings.log);
+    tracing::info!("weave {VERSION}");
+    tracing::info!("Command line options: {given}");
+    for note in &settings.notes {
+        tracing::warn!("{note}");
+    }
+    backend.launch(settings).map_err(CommandError::Agent)
+}
+
+fn version(agent: &AgentClient, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
+    let running = agent.status();
+    let text = match (json, &running) {
+        (true, running) => {
+            let running = running.as_ref().ok().map(|status| &status.version);
+            json!({ "weave": VERSION, "agent": running }).to_string()
+        }
+        (false, Ok(status)) => format!("weave {VERSION}\nagent {}", render::clean_lines(&status.version)),
+        (false, Err(ClientError::NotRunning(_))) => format!("weave {VERSION}\nagent not running"),
+        (false, Err(error)) => format!("weave {VERSION}\nagent unknown: {error}"),
+    };
+    Ok(writeln!(terminal.out, "{text}")?)
+}

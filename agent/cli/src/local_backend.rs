@@ -1,0 +1,103 @@
+//! The backend for this machine. For `weave reset`, it removes the agent's kernel objects and files, or those of Weave Net.
+
+use std::{fs, io};
+
+use rustix::thread::{CapabilitySet, capabilities};
+use weave_base::data_dir;
+use weave_diagnose::doctor;
+use weave_diagnose::weave_net::{self, WeaveNetPaths};
+use weave_kernel::KernelError;
+use weave_node::net;
+use weave_proto::Names;
+use weave_settings::Settings;
+
+use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
+
+/// Runs the agent until it is stopped.
+pub type Launch = fn(Settings) -> anyhow::Result<()>;
+
+pub(super) struct LocalBackend {
+    pub(super) launch: Launch,
+}
+
+impl Backend for LocalBackend {
+    fn is_privileged(&self) -> bool {
+        capabilities(None).ok().is_none_or(|it| it.effective.contains(CapabilitySet::NET_ADMIN))
+    }
+
+    fn launch(&self, settings: Settings) -> anyhow::Result<()> {
+        (self.launch)(settings)
+    }
+
+    fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem> {
+        reset(paths)
+    }
+
+    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+        weave_net(paths, remove)
+    }
+
+    fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding> {
+        doctor::examine(node)
+    }
+}
+
+/// Removes everything, also after failures. Returns the outcome for each object.
+fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
+    let mut items = kernel(paths.names);
+    items.extend(host_dns(paths));
+    for file in weave_store::files(&paths.data_dir) {
+        items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
+    }
+    for path in data_dir::own_entries(&paths.data_dir) {
+        let (what, removed) = if path.is_dir() {
+            ("directory", fs::remove_dir_all(&path))
+        } else {
+            ("file", fs::remove_file(&path))
+        };
+        items.push(ResetItem::of_file(format!("{what} {}", path.display()), removed));
+    }
+    items
+}
+
+/// Finds what Weave Net left, and removes it if `remove` is set.
+fn weave_net(paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+    let found = weave_net::find(paths)?;
+    let item = |leftover: weave_net::Leftover, outcome| ResetItem { what: leftover.to_string(), outcome };
+    if !remove {
+        return Ok(found.into_iter().map(|leftover| item(leftover, Ok(ResetOutcome::Kept))).collect());
+    }
+    let outcome =
+        |result: io::Result<()>| result.map(|()| ResetOutcome::Removed).map_err(|error| error.to_string());
+    Ok(weave_net::remove(found)
+        .into_iter()
+        .map(|(leftover, result)| item(leftover, outcome(result)))
+        .collect())
+}
+
+/// Undoes `--host-dns`. systemd-resolved forgets the routing domain together with its device.
+fn host_dns(paths: &ResetPaths) -> [ResetItem; 2] {
+    let outcome = match weave_dns::set_resolv_conf_entry(false) {
+        Ok(true) => Ok(ResetOutcome::Removed),
+        Ok(false) => Ok(ResetOutcome::Absent),
+        Err(error) => Err(error.to_string()),
+    };
+    let marker = paths.run_dir.join(weave_dns::ROUTING_MARKER);
+    [
+        ResetItem { what: format!("the agent's entry in {}", weave_dns::RESOLV_CONF), outcome },
+        ResetItem::of_file("the routing domain in systemd-resolved", fs::remove_file(marker)),
+    ]
+}
+
+fn kernel(names: &Names) -> Vec<ResetItem> {
+    let failed =
+        |error: KernelError| ResetItem { what: "kernel state".to_owned(), outcome: Err(error.to_string()) };
+    match net::reset::reset(names) {
+        Ok(report) => {
+            let removed =
+                report.removed.into_iter().map(|what| ResetItem { what, outcome: Ok(ResetOutcome::Removed) });
+            removed.chain(report.errors.into_iter().map(failed)).collect()
+        }
+        Err(error) => vec![failed(error)],
+    }
+}

@@ -1,0 +1,69 @@
+//! Checks that a command of a locked mesh runs on a node that can perform it. Each error says what to do instead.
+
+use weave_proto::local::members::{LockPreview, MembersAnswer, MembersRequest};
+use weave_proto::local::status::{MembershipStatus, Status};
+use weave_status::peers::locked_membership;
+
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult};
+
+const NOT_LOCKED: &str = "this mesh is not locked: every node with the command of `weave token` can join. \
+                          `weave lock` locks it";
+
+/// Returns what locking would do. In Kubernetes, fails with the advice `in_kubernetes`.
+pub(super) fn lock_preview(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<LockPreview> {
+    let MembersAnswer::Preview(preview) = agent.members(MembersRequest::Preview {})? else {
+        return Err(agent.malformed("it sent no list of peers").into());
+    };
+    if preview.kubernetes {
+        return Err(CommandError::failed(format!(
+            "this mesh belongs to a Kubernetes cluster: {in_kubernetes}"
+        )));
+    }
+    Ok(preview)
+}
+
+/// Returns the status of a node that has nothing to do with Kubernetes.
+pub(super) fn standalone_status(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<Status> {
+    let status = agent.status()?;
+    if status.membership.is_none() {
+        lock_preview(agent, in_kubernetes)?;
+    }
+    Ok(status)
+}
+
+/// Returns the status of a node in a locked mesh.
+pub(crate) fn locked_status(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<Status> {
+    let status = standalone_status(agent, in_kubernetes)?;
+    if membership(&status)?.admin.is_none() {
+        return Err(CommandError::not_ready("this node has no member list yet: `weave status` says why"));
+    }
+    locked_membership(&status).ok_or_else(|| CommandError::failed(NOT_LOCKED))?;
+    Ok(status)
+}
+
+/// Returns the status of the admin node of a locked mesh.
+pub(crate) fn admin_status(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<Status> {
+    let status = locked_status(agent, in_kubernetes)?;
+    let membership = membership(&status)?;
+    if membership.admin != Some(status.name) {
+        return Err(CommandError::failed(format!(
+            "only the admin node {} can change this mesh: run the command there. If that node is lost, see `weave admin --help`",
+            admin_name(membership)
+        )));
+    }
+    Ok(status)
+}
+
+/// Returns the member list of a mesh that is locked, or was locked before.
+pub(super) fn membership(status: &Status) -> CommandResult<&MembershipStatus> {
+    status.membership.as_deref().ok_or_else(|| CommandError::failed(NOT_LOCKED))
+}
+
+pub(super) fn admin_name(membership: &MembershipStatus) -> String {
+    match (&membership.admin_nickname, membership.admin) {
+        (Some(nickname), _) => nickname.to_string(),
+        (None, Some(peer)) => peer.to_string(),
+        (None, None) => "unknown".to_owned(),
+    }
+}

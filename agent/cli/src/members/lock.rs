@@ -1,0 +1,146 @@
+//! `weave lock` and `weave unlock`: switch a running mesh between admission by a member list and by the secret alone.
+
+use std::time::Duration;
+
+use weave_proto::PeerKey;
+use weave_proto::local::members::{LockCandidate, LockPreview, MembersRequest};
+use weave_proto::local::status::{DataEncryption, Status};
+use weave_status::peers::{is_revoked, locked_membership};
+use weave_status::render::Table;
+
+use super::checks::{admin_name, admin_status, lock_preview, standalone_status};
+use super::rollout::{Goal, wait_for_nodes};
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult};
+use crate::terminal::{ConfirmArgs, Terminal};
+
+/// How long the agents may take to apply the change. They restart one after another, within about ten seconds.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) const LOCK: &str = "\
+Lock this mesh, so that it admits only its present nodes and those that `weave invite` invites. This node becomes the admin \
+node. Connections last, and the commands of `weave token` admit no further nodes.
+
+The command first lists the nodes, and admits exactly these. All agents must be newer than 0.2.0.";
+
+pub(crate) const UNLOCK: &str = "\
+Unlock this mesh, so that the mesh secret alone admits a node. Revoked nodes and all old invitations have that secret. \
+Run this on the admin node before you go back to 0.2.0.";
+
+const IN_KUBERNETES: &str = "it has no lock, because the API server holds its Nodes, settings and policies. \
+                             To shut a machine out, run `kubectl weave change-secret`";
+
+pub(crate) fn lock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let status = agent.status()?;
+    if let Some(membership) = locked_membership(&status) {
+        let admin = admin_name(membership);
+        return terminal.print_line(&format!("The mesh is locked already. Its admin node is {admin}."));
+    }
+    let mut preview = lock_preview(agent, IN_KUBERNETES)?;
+    preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
+    // A closed pipe would end the command with success, although the mesh is not locked.
+    let _ = write!(terminal.out, "{}", table(&status, &preview));
+    let admitted: Vec<_> =
+        preview.peers.iter().filter(|peer| admitted_key(&status, peer).is_some()).collect();
+    let outdated: Vec<_> =
+        admitted.iter().filter(|peer| !peer.supported).map(|peer| host_name(peer)).collect();
+    if !outdated.is_empty() {
+        return Err(CommandError::failed(format!(
+            "cannot lock yet: waiting for the update of these agents, which have 0.2.0 or older: {}. \
+             Update them, or remove those that are gone with `weave rmpeer`. Then run `weave lock` again",
+            outdated.join(", ")
+        )));
+    }
+    terminal.print_notes(remaining_gaps(&status, &preview));
+    terminal.confirm("Lock the mesh with these nodes as its members?", args.yes)?;
+
+    let keys = admitted.iter().filter_map(|peer| peer.key).collect();
+    let locked = agent.change_members(MembersRequest::Lock { keys })?;
+    let count = locked.members.len();
+    let noun = if count == 1 { "member" } else { "members" };
+    writeln!(terminal.out, "The mesh is locked, with {count} {noun}. This node is its admin node.")?;
+    writeln!(terminal.out, "Admin key: {}", locked.admin_key)?;
+    let result = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?.report(terminal);
+    terminal.print_notes(["save the admin key with `weave admin backup FILE`. `weave invite` adds a node"]);
+    result
+}
+
+fn host_name(peer: &LockCandidate) -> String {
+    peer.nickname.as_ref().map_or_else(|| peer.name.to_string(), ToString::to_string)
+}
+
+fn admitted_key(status: &Status, peer: &LockCandidate) -> Option<PeerKey> {
+    peer.key.filter(|_| !is_revoked(status, peer.name))
+}
+
+fn table(status: &Status, preview: &LockPreview) -> Table {
+    let mut table = Table::default();
+    table.row(["NAME", "PEER", "STATE", "ADMITTED"].map(str::to_owned));
+    for peer in &preview.peers {
+        let state = match (peer.name == status.name, peer.reachable) {
+            (true, _) => "this node",
+            (false, true) => "online",
+            (false, false) => "offline",
+        };
+        let verdict = match admitted_key(status, peer) {
+            Some(_) if peer.supported => "yes",
+            Some(_) => "after its update",
+            None if is_revoked(status, peer.name) => "no: it was revoked",
+            None => "no: its key is unknown",
+        };
+        table.row([host_name(peer), peer.name.to_string(), state.to_owned(), verdict.to_owned()]);
+    }
+    table
+}
+
+/// Returns a note for each thing that the operator may expect of the lock, but that it does not do.
+fn remaining_gaps(status: &Status, preview: &LockPreview) -> Vec<&'static str> {
+    let router = &status.router;
+    let mut paths = router.peers.iter().filter_map(|peer| peer.method.as_ref());
+    let mut notes = Vec::new();
+    if preview.peers.iter().any(|peer| peer.key.is_none()) {
+        notes.push(
+            "a node whose key is unknown keeps its addresses, but is shut out. Start it before you lock the mesh, \
+             or free its addresses afterwards with `weave revoke PEER`",
+        );
+    }
+    if router.encryption.data == DataEncryption::Disabled || router.plaintext_peers.is_some() {
+        notes.push(
+            "the mesh stays unencrypted on some or all nodes, so other hosts can read and forge its packets. \
+             Afterwards, run `weave set encrypt=true`",
+        );
+    } else if paths.any(|method| method.has_path() && !method.encrypted) {
+        notes.push(
+            "packets in trusted subnets stay unencrypted, so other hosts there can read and forge them. \
+             Afterwards, run `weave set trusted-subnets=off`",
+        );
+    }
+    if preview.gateway {
+        notes.push(
+            "the mesh stays open to its nodes' LANs, whose hosts can route packets to the containers. \
+             Afterwards, run `weave set no-gateway=true`",
+        );
+    }
+    notes
+}
+
+pub(crate) fn unlock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    if locked_membership(&standalone_status(agent, IN_KUBERNETES)?).is_none() {
+        return terminal.print_line("The mesh is not locked.");
+    }
+    let status = admin_status(agent, IN_KUBERNETES)?;
+    terminal.print_notes([
+        "revoked nodes, old tokens and all invitations have the mesh secret, which is enough to join an unlocked mesh. \
+         To keep them out, follow \"Change the mesh secret\" in docs/tasks/operate.md",
+    ]);
+    terminal.confirm("Unlock the mesh?", args.yes)?;
+    agent.change_members(MembersRequest::Unlock {})?;
+    writeln!(terminal.out, "The mesh is unlocked. `weave token` prints the command that adds a node.")?;
+    terminal.print_notes([
+        "all open invitations are cancelled",
+        "each node keeps the last settings and policies, unless its own options say otherwise",
+        "0.2.0 needs the settings and policies as options, and refuses --locked and invitations. Before you go back to it, \
+         change each node's command or its variables, such as WEAVE_LOCKED and WEAVE_TOKEN",
+    ]);
+    wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?.report(terminal)
+}

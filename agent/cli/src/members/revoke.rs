@@ -1,0 +1,257 @@
+//! `weave revoke`: shuts nodes out of a locked mesh, and reports who knows that and whether their addresses are free.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde::Serialize;
+use weave_base::time::timestamp;
+use weave_proto::PeerName;
+use weave_proto::local::members::MembersRequest;
+use weave_proto::local::status::{InvitationState, MembershipStatus, Status};
+use weave_proto::peer::members::InvitationId;
+use weave_proto::text::abridged;
+use weave_settings::values::{list_items, parse_trimmed};
+use weave_status::peers::{NoSuchPeer, host_names, member_names, reachable_peers, resolve_member};
+use weave_status::render::Table;
+
+use super::checks::{admin_status, membership};
+use super::invite::{admitted_by, is_open, require_known};
+use super::risks::{MAX_NAMED, risks};
+use super::rollout::{GOSSIP_TIMEOUT, Goal, POLL_INTERVAL, Rollout, wait_for_nodes};
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult};
+use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
+
+/// How long the command waits for the addresses. The voters sign a removal after they have not reached the peer for five seconds.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct RevokeArgs {
+    /// The nodes, by host name or peer name
+    #[arg(value_name = "NODE", required_unless_present = "invitation")]
+    nodes: Vec<String>,
+
+    /// Cancel this invitation, and revoke all nodes that it has admitted
+    #[arg(long, value_name = "ID", value_parser = parse_trimmed::<InvitationId>,
+          conflicts_with_all = ["nodes", "keep_invitation"])]
+    invitation: Option<InvitationId>,
+
+    /// Leave the nodes' invitations open, although their disks may hold them
+    #[arg(long)]
+    keep_invitation: bool,
+
+    /// Do not wait until the nodes' addresses are free
+    #[arg(long)]
+    no_wait: bool,
+
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+
+    #[command(flatten)]
+    output: JsonArgs,
+}
+
+pub(crate) const LONG_ABOUT: &str = "\
+Shut nodes out of a locked mesh, and free their addresses. Run this on the admin node. The nodes may be online or offline. \
+A revoked node can only return after `weave reset --force`, with a new invitation.
+
+If a node's invitation is still open, it is cancelled, because the node's disk may hold it. The command names the members \
+that do not know of the revocation yet. They learn it from any peer. If one of them is connected, the exit status is 4.";
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  weave revoke node7
+  weave revoke --yes --keep-invitation node8    in a script that has deleted the machine
+  weave revoke --invitation 5e1f09c2            if that invitation has leaked";
+
+const IN_KUBERNETES: &str =
+    "run `kubectl delete node NODE`, and then `kubectl weave change-secret` to keep the machine out";
+
+#[derive(Serialize)]
+struct RevokedNode {
+    name: String,
+    peer: PeerName,
+    addresses_free: bool,
+}
+
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Revocation {
+    revoked: Vec<RevokedNode>,
+    cancelled: Vec<String>,
+    #[serde(flatten)]
+    rollout: Rollout,
+}
+
+pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let before = admin_status(agent, IN_KUBERNETES)?;
+    let invitation = args.invitation.map(|id| id.to_string());
+    let mut peers = match &invitation {
+        Some(id) => invited_peers(membership(&before)?, id)?,
+        None => named_peers(&before, &args.nodes)?,
+    };
+    if !args.confirm.yes {
+        let _ = write!(terminal.err, "{}", table(&before, &peers));
+    }
+    terminal.print_notes(risks(&before, &peers));
+    terminal.confirm("Revoke these nodes for good?", args.confirm.yes)?;
+
+    // Nodes may have joined while the operator read the question.
+    let status = agent.status()?;
+    let mut after = membership(&status)?.clone();
+    if let Some(id) = invitation {
+        if is_open(&after, &id) {
+            after = agent.change_members(MembersRequest::Cancel { invitation: id.clone() })?;
+        }
+        peers = invited_peers(&after, &id)?;
+    }
+    if !peers.is_empty() {
+        let peers = peers.iter().copied().collect();
+        after =
+            agent.change_members(MembersRequest::Revoke { peers, keep_invitations: args.keep_invitation })?;
+    }
+    let cancelled = newly_cancelled(membership(&status)?, &after);
+    let names = names(&status, &peers);
+    if !args.output.json {
+        print_change(&names, &cancelled, terminal)?;
+    }
+    let rollout = wait_for_nodes(agent, &status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
+    if !args.output.json {
+        write!(terminal.out, "{rollout}")?;
+    }
+    let limit = if args.no_wait { Duration::ZERO } else { REMOVAL_TIMEOUT };
+    terminal.progress("waiting until the addresses are free");
+    let revoked = wait_for_addresses(agent, names, limit);
+    terminal.progress("");
+    let result = rollout.result();
+    if args.output.json {
+        terminal.print_json(&Revocation { revoked: revoked?, cancelled, rollout })?;
+    } else {
+        print_addresses(&revoked?, terminal)?;
+    }
+    result
+}
+
+/// Returns the members that an invitation has admitted, except for the admin node.
+fn invited_peers(membership: &MembershipStatus, id: &str) -> CommandResult<BTreeSet<PeerName>> {
+    require_known(membership, id)?;
+    let peers = admitted_by(membership, id).into_iter().map(|member| member.name);
+    Ok(peers.filter(|peer| Some(*peer) != membership.admin).collect())
+}
+
+/// Resolves all names, so that one wrong name changes nothing. A word can be a list.
+fn named_peers(status: &Status, words: &[String]) -> CommandResult<BTreeSet<PeerName>> {
+    let mut peers = BTreeSet::new();
+    for word in words {
+        let is_unknown = matches!(resolve_member(status, word), Err(NoSuchPeer::Unknown { .. }));
+        let is_list = is_unknown && list_items(word).next().is_some();
+        let names = if is_list { list_items(word).collect() } else { vec![word.as_str()] };
+        for name in names {
+            peers.insert(named_peer(status, name)?);
+        }
+    }
+    Ok(peers)
+}
+
+fn named_peer(status: &Status, name: &str) -> CommandResult<PeerName> {
+    match resolve_member(status, name) {
+        Ok(peer) if peer == status.name => Err(CommandError::failed(
+            "the admin node cannot revoke itself. First run `weave admin backup FILE` here, and \
+             `weave admin take-over FILE` on another member",
+        )),
+        Err(NoSuchPeer::Ambiguous { peers, .. }) => Err(CommandError::failed(format!(
+            "{name:?} is ambiguous. Write a name from the column PEER:\n{}",
+            table(status, &peers).to_string().trim_end()
+        ))),
+        result => Ok(result?),
+    }
+}
+
+/// Returns the host name of each peer, or its peer name if it has none.
+fn names(status: &Status, peers: &BTreeSet<PeerName>) -> BTreeMap<PeerName, String> {
+    let mut known = host_names(status);
+    known.extend(member_names(status));
+    let revoked = status.membership.iter().flat_map(|membership| &membership.revoked);
+    known.extend(revoked.map(|peer| (peer.name, peer.nickname.to_string())));
+    peers.iter().map(|peer| (*peer, known.remove(peer).unwrap_or_else(|| peer.to_string()))).collect()
+}
+
+/// Returns the facts by which the operator can tell the peers apart.
+fn table(status: &Status, peers: &BTreeSet<PeerName>) -> Table {
+    let online = reachable_peers(status);
+    let mut table = Table::default();
+    table.row(["NAME", "PEER", "STATE", "ADMITTED", "INVITATION"].map(str::to_owned));
+    for (peer, name) in names(status, peers) {
+        let member = status.membership.iter().flat_map(|it| &it.members).find(|member| member.name == peer);
+        table.row([
+            name,
+            peer.to_string(),
+            if online.contains(&peer) { "online" } else { "offline" }.to_owned(),
+            member.map_or_else(|| "no".to_owned(), |member| timestamp(member.admitted_at)),
+            member.and_then(|member| member.invitation.as_deref()).unwrap_or("-").to_owned(),
+        ]);
+    }
+    table
+}
+
+fn newly_cancelled(before: &MembershipStatus, after: &MembershipStatus) -> Vec<String> {
+    let cancelled = after.invitations.iter().filter(|it| it.state == InvitationState::Cancelled);
+    cancelled.filter(|it| is_open(before, &it.id)).map(|it| it.id.clone()).collect()
+}
+
+fn print_change(
+    names: &BTreeMap<PeerName, String>,
+    cancelled: &[String],
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    if names.is_empty() {
+        terminal.print_line("The invitation has no member to revoke.")?;
+    } else {
+        terminal.print_line(&format!("Revoked {}.", abridged(names.values(), MAX_NAMED)))?;
+    }
+    for id in cancelled {
+        writeln!(terminal.out, "Cancelled the invitation {id}, which was still open.")?;
+    }
+    Ok(())
+}
+
+/// Waits until the peers own no addresses, or `limit` is over.
+fn wait_for_addresses(
+    agent: &AgentClient,
+    names: BTreeMap<PeerName, String>,
+    limit: Duration,
+) -> CommandResult<Vec<RevokedNode>> {
+    let deadline = Instant::now() + limit;
+    let mut owners: BTreeSet<_> = names.keys().copied().collect();
+    loop {
+        let status = agent.status()?;
+        // The status of an agent that is starting or overloaded lists no peers and no shares.
+        if !status.router.peers.is_empty() {
+            let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+            owners = shares.map(|share| share.peer).filter(|peer| names.contains_key(peer)).collect();
+        }
+        if owners.is_empty() || Instant::now() >= deadline {
+            break;
+        }
+        sleep(POLL_INTERVAL);
+    }
+    Ok(names
+        .into_iter()
+        .map(|(peer, name)| RevokedNode { name, peer, addresses_free: !owners.contains(&peer) })
+        .collect())
+}
+
+fn print_addresses(revoked: &[RevokedNode], terminal: &mut Terminal<'_>) -> CommandResult {
+    const NOT_FREE: &str = "not free yet: this node frees them as soon as enough members have agreed. \
+                            If absent nodes prevent that, `weave status` says so";
+    for (is_free, verdict) in [(true, "free"), (false, NOT_FREE)] {
+        let nodes = revoked.iter().filter(|node| node.addresses_free == is_free);
+        let names = abridged(nodes.map(|node| &node.name), MAX_NAMED);
+        if !names.is_empty() {
+            terminal.print_line(&format!("The addresses of {names} are {verdict}."))?;
+        }
+    }
+    Ok(())
+}

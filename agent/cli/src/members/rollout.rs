@@ -1,0 +1,265 @@
+//! Waits until a change of the member list has reached the nodes, and says which ones it has not reached.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use weave_proto::PeerName;
+use weave_proto::local::control::{PeerAnswer, PeerQuery};
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+use weave_proto::peer::members::ListVersion;
+use weave_proto::text::abridged_with;
+use weave_status::answers::list_progress::ListProgress;
+use weave_status::applied::Applied;
+use weave_status::peers::{member_names, reachable_peers, unique_labels};
+use weave_status::render::clean_lines;
+
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult, Exit};
+use crate::terminal::Terminal;
+
+/// How long a list may take to reach all connected nodes.
+pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between two rounds of queries. An agent accepts about six per second from one peer.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Seconds for one node's answer. A lost query is repeated after one second.
+const QUERY_TIMEOUT: u32 = 2;
+/// The number of nodes that are asked at the same time. The answers are short.
+const PARALLEL_QUERIES: u32 = 500;
+/// The most nodes that the text names. The JSON has all.
+const MAX_NAMED: usize = 50;
+
+/// What a command waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// A node has the list, and so admits only its members.
+    Known,
+    /// A node also works with the list's settings and policies.
+    Applied,
+}
+
+/// How far a node is. The worst state is first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(tag = "state", content = "reason", rename_all = "lowercase")]
+enum NodeState {
+    Failed(String),
+    Pending(String),
+    Offline,
+    Done,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct NodeProgress {
+    #[serde(flatten)]
+    state: NodeState,
+    name: String,
+    peer: PeerName,
+}
+
+/// How far a change has come on each member.
+#[derive(Debug, Serialize)]
+pub(crate) struct Rollout {
+    #[serde(skip)]
+    goal: Goal,
+    nodes: Vec<NodeProgress>,
+}
+
+/// Asks the members until they have caught up with this node's list, or `limit` is over.
+///
+/// A change can restart agents, also this one. So the function waits for all nodes that were reachable `before` the change.
+pub(crate) fn wait_for_nodes(
+    agent: &AgentClient,
+    before: &Status,
+    goal: Goal,
+    limit: Duration,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Rollout> {
+    let start = Instant::now();
+    let deadline = start + limit;
+    let (status, version) = own_list(agent, deadline)?;
+    let online = &reachable_peers(before) | &reachable_peers(&status);
+    let names = unique_labels(member_names(&status));
+    let mut waiting: BTreeSet<_> = names.keys().copied().filter(|peer| online.contains(peer)).collect();
+    let mut states = BTreeMap::new();
+    loop {
+        let mut answers = ask(agent, waiting.iter().copied().collect());
+        waiting.retain(|peer| {
+            let answer = answers.remove(peer);
+            // Such a node needs `weave admin trust`, unless the operator has run that a moment ago.
+            let has_other_key = answer.as_ref().is_some_and(|it| it.admin_key != version.admin_key);
+            let state = node_state(answer, &version, goal);
+            let is_pending = matches!(state, NodeState::Pending(_));
+            states.insert(*peer, state);
+            is_pending && (!has_other_key || start.elapsed() < GOSSIP_TIMEOUT)
+        });
+        if waiting.is_empty() || Instant::now() >= deadline {
+            break;
+        }
+        terminal.progress(&format!("waiting for {} of {} nodes", waiting.len(), names.len()));
+        sleep(POLL_INTERVAL);
+    }
+    terminal.progress("");
+    let mut nodes = Vec::new();
+    for (peer, name) in names {
+        nodes.push(NodeProgress { state: states.remove(&peer).unwrap_or(NodeState::Offline), name, peer });
+    }
+    nodes.sort();
+    Ok(Rollout { goal, nodes })
+}
+
+/// Returns this node's status, and the version of its list.
+fn own_list(agent: &AgentClient, deadline: Instant) -> CommandResult<(Status, ListVersion)> {
+    loop {
+        if let Ok(status) = agent.status()
+            && status.membership.is_some()
+            && let Some(own) = ask(agent, vec![status.name]).remove(&status.name)
+        {
+            return Ok((status, own.version()));
+        }
+        if Instant::now() >= deadline {
+            return Err(CommandError::failed(
+                "the change is saved, but this node's agent no longer answers: see its log",
+            ));
+        }
+        sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the answers of the peers that have a list.
+fn ask(agent: &AgentClient, peers: Vec<PeerName>) -> BTreeMap<PeerName, ListProgress> {
+    let mut answers = BTreeMap::new();
+    let query =
+        PeerQuery { peers, query: Query::Rollout {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
+    // The request fails while this node's agent restarts. The caller then asks again.
+    let _ = agent.ask(query, |PeerAnswer { peer, result }| {
+        if let Ok(Ok(progress)) = result.map(serde_json::from_value) {
+            answers.insert(peer, progress);
+        }
+    });
+    answers
+}
+
+fn node_state(answer: Option<ListProgress>, version: &ListVersion, goal: Goal) -> NodeState {
+    let Some(progress) = answer else {
+        return NodeState::Pending("has not confirmed it; see `weave status` there".to_owned());
+    };
+    if progress.admin_key != version.admin_key {
+        return NodeState::Pending(
+            "has the list of another admin key; see `weave admin trust --help`".to_owned(),
+        );
+    }
+    if !progress.seen.contains(version.stamp) {
+        return NodeState::Pending("has not received it yet".to_owned());
+    }
+    match (goal, progress.applied) {
+        (Goal::Known, _) | (Goal::Applied, Applied::Yes) => NodeState::Done,
+        (Goal::Applied, Applied::Pending(reason)) => NodeState::Pending(reason),
+        (Goal::Applied, Applied::Failed(reason)) => NodeState::Failed(reason),
+    }
+}
+
+impl Rollout {
+    /// Prints the text, and returns the [`result`](Self::result).
+    pub(crate) fn report(&self, terminal: &mut Terminal<'_>) -> CommandResult {
+        write!(terminal.out, "{self}")?;
+        self.result()
+    }
+
+    /// Returns an error if a connected node has not reached the goal. Nodes that are offline catch up by themselves.
+    pub(crate) fn result(&self) -> CommandResult {
+        match self.nodes.iter().map(|node| &node.state).min() {
+            Some(NodeState::Failed(_)) => Err(CommandError::Printed(Exit::Failed)),
+            Some(NodeState::Pending(_)) => Err(CommandError::Printed(Exit::NotReady)),
+            Some(NodeState::Offline | NodeState::Done) | None => Ok(()),
+        }
+    }
+}
+
+impl NodeProgress {
+    /// Returns the line that explains the node's state. `None` if the node is done.
+    fn explanation(&self) -> Option<String> {
+        let name = &self.name;
+        let line = match &self.state {
+            NodeState::Done => return None,
+            NodeState::Offline => {
+                format!("{name}: offline; it learns the change from any peer when it returns")
+            }
+            NodeState::Pending(reason) => format!("{name}: {reason}"),
+            NodeState::Failed(reason) => format!("{name}: failed: {reason}"),
+        };
+        Some(clean_lines(&line.replace('\n', " ")))
+    }
+}
+
+impl fmt::Display for Rollout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (singular, plural) = match self.goal {
+            Goal::Known => ("knows", "know"),
+            Goal::Applied => ("has applied", "have applied"),
+        };
+        let late: Vec<_> = self.nodes.iter().filter_map(NodeProgress::explanation).collect();
+        match (self.nodes.len(), late.len()) {
+            (1, 0) => writeln!(f, "This node {singular} the change."),
+            (all, 0) => writeln!(f, "All {all} nodes {plural} the change."),
+            (all, count) => {
+                writeln!(f, "{} of {all} nodes {plural} the change. Not yet:", all - count)?;
+                writeln!(f, "  {}", abridged_with("\n  ", late, MAX_NAMED))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_proto::PeerKey;
+    use weave_proto::peer::members::SeenStamps;
+
+    use super::*;
+    use weave_status::samples::peer;
+
+    fn progress(key: u8, writer: u64, number: u64) -> ListProgress {
+        let seen = SeenStamps { floor: 0, writers: [(writer, number)].into() };
+        ListProgress { admin_key: PeerKey([key; 32]), seen, applied: Applied::Yes }
+    }
+
+    #[test]
+    fn older_lists_forks_and_other_keys_are_not_done() {
+        let version = progress(1, 7, 5).version();
+        for answer in [None, Some(progress(1, 7, 4)), Some(progress(1, 8, 6)), Some(progress(2, 7, 5))] {
+            assert!(matches!(node_state(answer, &version, Goal::Known), NodeState::Pending(_)));
+        }
+        assert_eq!(node_state(Some(progress(1, 7, 6)), &version, Goal::Applied), NodeState::Done);
+    }
+
+    #[test]
+    fn late_node_is_no_success_unless_it_was_offline() {
+        let late = NodeState::Pending("the agent is starting".to_owned());
+        for (state, exit) in [(late, Some(Exit::NotReady)), (NodeState::Offline, None)] {
+            for goal in [Goal::Known, Goal::Applied] {
+                let nodes =
+                    vec![NodeProgress { state: state.clone(), name: "node1".to_owned(), peer: peer(1) }];
+                assert_eq!(
+                    Rollout { goal, nodes }.result().err().map(|error| error.exit()),
+                    exit,
+                    "{goal:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn node_that_cannot_apply_a_change_fails_the_command() {
+        let answer =
+            ListProgress { applied: Applied::Failed("no\nIPv6\x1b".to_owned()), ..progress(1, 7, 5) };
+        let version = answer.version();
+        assert_eq!(node_state(Some(answer.clone()), &version, Goal::Known), NodeState::Done);
+        let state = node_state(Some(answer), &version, Goal::Applied);
+        let nodes = vec![NodeProgress { state, name: "node1".to_owned(), peer: peer(1) }];
+        let rollout = Rollout { goal: Goal::Applied, nodes };
+        assert!(rollout.to_string().ends_with("Not yet:\n  node1: failed: no IPv6?\n"), "{rollout}");
+        assert_eq!(rollout.result().unwrap_err().exit(), Exit::Failed);
+    }
+}

@@ -1,0 +1,235 @@
+//! `weave migrate`: shows how far a cluster has moved from Weave Net or Flannel, and prints the commands of a step if it is safe.
+//!
+//! The cluster moves Node by Node. A Node is *switched* by a label: its new pods then use weave. The Node is finished
+//! when it has no pod of the old network left. The agents may neither label nor drain Nodes, so the operator runs the commands.
+
+use clap::{Args, Subcommand};
+use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetworkKind};
+use weave_proto::text::abridged;
+use weave_settings::SKIP_MIGRATION;
+use weave_status::render::{Table, clean_lines};
+
+use super::client::AgentClient;
+use super::error::{CommandError, CommandResult};
+use super::terminal::Terminal;
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct MigrateArgs {
+    /// A step other than the next one.
+    #[command(subcommand)]
+    pub step: Option<Step>,
+
+    /// Print the Nodes as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A step of the migration.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(super) enum Step {
+    /// Print the commands that give a Node's new pods the network of weave
+    Switch {
+        /// The Node
+        node: String,
+    },
+    /// Print the commands that return a Node to the old network
+    Back {
+        /// The Node
+        node: String,
+    },
+    /// Print the commands that remove the old network
+    Finish,
+}
+
+pub(super) const ABOUT: &str = "\
+Show how far the migration from Weave Net or Flannel is, and the commands of the next step. The agents must run in Kubernetes with \
+--migrate-from. The command changes nothing. For a step that would cut pods off, it prints the reason and ends with the status 1.";
+
+/// The most Nodes that a reason names.
+const MAX_NAMES: usize = 5;
+
+pub(super) fn run(agent: &AgentClient, args: &MigrateArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let status = agent.migration()?;
+    if let Some(warning) = &status.warning {
+        writeln!(terminal.err, "warning: {}", clean_lines(warning).trim_end())?;
+    }
+    let text = match &args.step {
+        Some(step) => commands(&status, step).map_err(CommandError::failed)?,
+        None if args.json => serde_json::to_string_pretty(&status)?,
+        None => overview(&status),
+    };
+    Ok(writeln!(terminal.out, "{}", clean_lines(&text).trim_end())?)
+}
+
+fn overview(status: &MigrationStatus) -> String {
+    let mut table = Table::default();
+    table.row(["NODE", "AGENT", "SWITCHED", "OLD PODS", "NEW PODS"].map(str::to_owned));
+    for node in &status.nodes {
+        let agent = if node.is_ready { "ready" } else { "not ready" };
+        let switched = if node.is_labelled { "yes" } else { "no" };
+        let (old_pods, new_pods) = (node.old_pods.to_string(), node.new_pods.to_string());
+        table.row([node.name.as_str(), agent, switched, &old_pods, &new_pods].map(str::to_owned));
+    }
+    // Finish a Node that is switched already before the next one is switched.
+    let next = status.nodes.iter().filter(|node| is_unfinished(node)).min_by_key(|node| !node.is_labelled);
+    let step = next.map_or(Step::Finish, |node| Step::Switch { node: node.name.clone() });
+    let next = commands(status, &step).unwrap_or_else(|reason| format!("Wait: {reason}"));
+    format!("From {} to weave\n\n{table}\n{next}", status.from)
+}
+
+const fn is_unfinished(node: &MigratingNode) -> bool {
+    !node.is_labelled || node.old_pods > 0
+}
+
+/// Returns the commands of a step, or why it is not safe.
+fn commands(status: &MigrationStatus, step: &Step) -> Result<String, String> {
+    let find = |name: &str| {
+        status.nodes.iter().find(|node| node.name == name).ok_or_else(|| format!("there is no Node {name:?}"))
+    };
+    let (label, value) = LABEL;
+    let old_network = status.from;
+    match step {
+        Step::Switch { node } => {
+            let found = find(node)?;
+            // A Node that has switched is better finished: the obstacle ends with the last old pod.
+            if let Some(obstacle) = status.obstacle.as_ref().filter(|_| !found.is_labelled) {
+                return Err(obstacle.clone());
+            }
+            ensure_safe(status)?;
+            Ok(if !is_unfinished(found) {
+                format!("{node} has switched.")
+            } else if found.is_labelled {
+                format!(
+                    "Next, delete the pods of {node} that have an address of {old_network}:\n  kubectl get pods -A -o wide --field-selector spec.nodeName={node}"
+                )
+            } else {
+                format!("Next, switch {node}:\n{}", relabel(node, &format!("{label}={value}")))
+            })
+        }
+        Step::Back { node } => {
+            find(node)?;
+            let commands = relabel(node, &format!("{label}-"));
+            Ok(format!(
+                "To return {node} to {old_network}, run these commands, and then delete its pods of DaemonSets:\n{commands}"
+            ))
+        }
+        Step::Finish => {
+            if let Some(nodes) = nodes_where(status, is_unfinished) {
+                return Err(format!("these Nodes still need the old network: {nodes}"));
+            }
+            ensure_safe(status)?;
+            Ok(finish(old_network.kind).to_owned())
+        }
+    }
+}
+
+/// Returns the reason if a step forward would cut pods off.
+fn ensure_safe(status: &MigrationStatus) -> Result<(), String> {
+    if let Some(nodes) = nodes_where(status, |node| node.other_pods > 0) {
+        return Err(format!(
+            "correct the range in migrateFrom, because these Nodes have pods in neither {} nor weave: {nodes}",
+            status.from
+        ));
+    }
+    if let Some(nodes) = nodes_where(status, |node| !node.is_ready) {
+        let (label, _) = LABEL;
+        return Err(format!(
+            "pods of weave cannot be reached from Nodes without a ready agent: {nodes}. Give a Node that never gets one the \
+             label {label}={SKIP_MIGRATION}"
+        ));
+    }
+    Ok(())
+}
+
+/// Lists the first Nodes that meet a condition. `None` if no Node does.
+fn nodes_where(status: &MigrationStatus, condition: fn(&MigratingNode) -> bool) -> Option<String> {
+    let names: Vec<_> =
+        status.nodes.iter().filter(|node| condition(node)).map(|node| node.name.as_str()).collect();
+    (!names.is_empty()).then(|| abridged(names, MAX_NAMES))
+}
+
+fn relabel(node: &str, label: &str) -> String {
+    format!(
+        "  kubectl drain {node} --ignore-daemonsets --delete-emptydir-data\n  kubectl label --overwrite node {node} {label}\n  kubectl uncordon {node}"
+    )
+}
+
+const fn finish(kind: OldNetworkKind) -> &'static str {
+    match kind {
+        OldNetworkKind::WeaveNet => {
+            "Next, remove Weave Net. After that, no Node can go back:
+  1. kubectl -n kube-system delete daemonset weave-net
+  2. In each pod of weave-net2, run `weave reset --weave-net`.
+  3. In the chart's values, replace migrateFrom by `secondNames: true`."
+        }
+        OldNetworkKind::Flannel => {
+            "Next, remove Flannel. After that, no Node can go back:
+  1. Delete Flannel's DaemonSet.
+  2. On each node, remove its file from /etc/cni/net.d, and its devices cni0 and flannel.1.
+  3. In the chart's values, remove migrateFrom."
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a cluster with these Nodes: whether each is ready and labelled, and its old pods.
+    fn cluster(nodes: &[(bool, bool, usize)]) -> MigrationStatus {
+        let node = |(number, &(is_ready, is_labelled, old_pods)): (usize, _)| MigratingNode {
+            name: format!("n{number}"),
+            is_ready,
+            is_labelled,
+            old_pods,
+            ..MigratingNode::default()
+        };
+        MigrationStatus {
+            from: "weave-net".parse().unwrap(),
+            nodes: nodes.iter().enumerate().map(node).collect(),
+            obstacle: None,
+            warning: None,
+        }
+    }
+
+    #[test]
+    fn next_step_follows_from_the_nodes() {
+        for (nodes, next) in [
+            (
+                [(true, false, 3), (false, false, 0)],
+                "Wait: pods of weave cannot be reached from Nodes without a ready agent: n1",
+            ),
+            ([(true, true, 0), (true, false, 3)], "label --overwrite node n1 weave-net/migrated=true"),
+            ([(true, false, 3), (true, true, 1)], "delete the pods of n1"),
+            ([(false, false, 3), (true, true, 1)], "without a ready agent: n0"),
+            ([(true, true, 0), (true, true, 0)], "remove Weave Net"),
+        ] {
+            let text = overview(&cluster(&nodes));
+            assert!(text.contains(next), "{text}");
+        }
+    }
+
+    #[test]
+    fn pods_outside_both_ranges_stop_the_migration() {
+        for is_labelled in [false, true] {
+            let mut status = cluster(&[(true, is_labelled, 0); 2]);
+            status.nodes[1].other_pods = 1;
+            let text = overview(&status);
+            assert!(
+                text.contains("Wait: correct the range in migrateFrom") && text.ends_with(": n1"),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn unsafe_steps_are_refused_and_going_back_is_not() {
+        let status = cluster(&[(false, true, 1); 7]);
+        let refusal = commands(&status, &Step::Finish).unwrap_err();
+        assert_eq!(refusal, "these Nodes still need the old network: n0, n1, n2, n3, n4, 2 more");
+        assert!(commands(&status, &Step::Switch { node: "other".to_owned() }).is_err());
+        assert!(
+            commands(&status, &Step::Back { node: "n1".to_owned() }).unwrap().contains("weave-net/migrated-")
+        );
+    }
+}

@@ -1,0 +1,233 @@
+//! `weave nodes`: lists the nodes of the mesh, and this node's path to each.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::Serialize;
+use weave_base::time::{timestamp, unix_time};
+use weave_proto::local::control::{FailureCode, PeerAnswer, PeerQuery};
+use weave_proto::local::status::{MethodName, Status};
+use weave_proto::peer::Query;
+use weave_proto::{Ipv6Range, PeerName};
+use weave_status::peers::{host_names, is_revoked, locked_membership, member_names};
+use weave_status::render::Table;
+
+use super::client::AgentClient;
+use super::error::{CommandError, CommandResult};
+use super::terminal::{JsonArgs, Terminal};
+
+/// How long a node may take to send its version, in seconds.
+const QUERY_TIMEOUT: u32 = 3;
+/// The number of nodes that are asked at the same time.
+const PARALLEL_QUERIES: u32 = 32;
+/// A longer version is cut, so that one node cannot make the table unreadable.
+const MAX_VERSION_LENGTH: usize = 32;
+
+pub(super) const LONG_ABOUT: &str = "\
+List the nodes of the mesh, this one first. A node is online if this node's agent reaches its agent. PATH, ENCRYPTED and \
+ROUND-TRIP describe how packets travel from this node to that one; `weave check` tests all other pairs, too. \
+An offline node is listed until `weave rmpeer` removes it.
+
+In a locked mesh, each member is listed until `weave revoke`, with the time of its admission in UTC and its invitation.";
+
+/// One row of the table.
+#[derive(Debug, Serialize)]
+struct Node {
+    name: String,
+    peer: PeerName,
+    local: bool,
+    addresses: Vec<IpAddr>,
+    underlay: Option<IpAddr>,
+    online: bool,
+    last_seen: Option<u64>,
+    /// `None` for this node, and if the node is offline or has no path.
+    path: Option<NodePath>,
+    version: Option<String>,
+    /// `None` unless the node is a member of a locked mesh.
+    member: Option<Admission>,
+    revoked: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Admission {
+    admitted_at: u64,
+    /// `None` if the node was in the mesh when that was locked.
+    invitation: Option<String>,
+    admin: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct NodePath {
+    method: MethodName,
+    /// The name of the relay.
+    via: Option<String>,
+    encrypted: bool,
+    round_trip_us: Option<u64>,
+}
+
+pub(super) fn run(agent: &AgentClient, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let status = agent.status()?;
+    let nodes = list_nodes(&status, &ask_versions(agent, &status)?);
+    if output.json {
+        return terminal.print_json(&nodes);
+    }
+    write!(terminal.out, "{}", table(&nodes, unix_time()))?;
+    if !status.problems.is_empty() {
+        writeln!(terminal.err, "weave: there are problems, which `weave status` explains")?;
+    }
+    Ok(())
+}
+
+/// Returns the versions of this agent and of those that answer.
+fn ask_versions(agent: &AgentClient, status: &Status) -> Result<BTreeMap<PeerName, String>, CommandError> {
+    let mut versions = BTreeMap::from([(status.name, status.version.clone())]);
+    let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
+    let mut remaining: Vec<_> = others.map(|peer| peer.name).collect();
+    // An agent of 0.2.0 has its version only in the status, which is much longer.
+    for (query, pointer) in [(Query::Version {}, ""), (Query::Status {}, "/version")] {
+        let peers = std::mem::take(&mut remaining);
+        let query = PeerQuery { peers, query, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
+        agent.ask(query, |PeerAnswer { peer, result }| match result {
+            Ok(answer) => {
+                if let Some(version) = answer.pointer(pointer).and_then(|value| value.as_str()) {
+                    versions.insert(peer, version.chars().take(MAX_VERSION_LENGTH).collect());
+                }
+            }
+            Err(failure) if failure.code == FailureCode::Unsupported => remaining.push(peer),
+            Err(_) => {}
+        })?;
+    }
+    Ok(versions)
+}
+
+fn list_nodes(status: &Status, versions: &BTreeMap<PeerName, String>) -> Vec<Node> {
+    let mut names = host_names(status);
+    let mut admissions = admissions(status);
+    let is_locked = locked_membership(status).is_some();
+    if is_locked {
+        names.extend(member_names(status));
+    }
+    let underlay = underlay_addresses(status);
+    let peers: BTreeMap<_, _> = status.router.peers.iter().map(|peer| (peer.name, peer)).collect();
+    let absent_peers: BTreeMap<_, _> =
+        status.router.absent_peers.iter().map(|peer| (peer.name, peer)).collect();
+    let ipv6_range = status.node.ipv6_range.and_then(|range| Ipv6Range::try_from(range).ok());
+    let mut nodes = Vec::new();
+    for (&peer, name) in &names {
+        let online = peers.get(&peer).filter(|peer| peer.reachable);
+        let absent = absent_peers.get(&peer);
+        let ipv4 = peers.get(&peer).and_then(|peer| peer.overlay).or_else(|| absent?.overlay);
+        let ipv6 = ipv4.and_then(|address| ipv6_range?.address(address)).map(IpAddr::from);
+        let method = online.and_then(|peer| peer.method.as_ref()).filter(|method| method.has_path());
+        nodes.push(Node {
+            name: name.clone(),
+            peer,
+            local: peer == status.name,
+            addresses: ipv4.into_iter().chain(ipv6).collect(),
+            underlay: underlay.get(&peer).copied().or_else(|| absent?.underlay),
+            online: online.is_some(),
+            last_seen: absent.and_then(|peer| peer.last_seen),
+            path: method.map(|method| NodePath {
+                method: method.name,
+                via: method.via.and_then(|relay| names.get(&relay).cloned()),
+                encrypted: method.encrypted,
+                round_trip_us: method.round_trip_us,
+            }),
+            version: versions.get(&peer).cloned(),
+            member: admissions.remove(&peer),
+            revoked: is_locked && is_revoked(status, peer),
+        });
+    }
+    nodes.sort_by_cached_key(|node| (!node.local, node.name.clone()));
+    nodes
+}
+
+fn admissions(status: &Status) -> BTreeMap<PeerName, Admission> {
+    let Some(membership) = locked_membership(status) else { return BTreeMap::new() };
+    let admissions = membership.members.iter().map(|member| {
+        let admin = membership.admin == Some(member.name);
+        (
+            member.name,
+            Admission { admitted_at: member.admitted_at, invitation: member.invitation.clone(), admin },
+        )
+    });
+    admissions.collect()
+}
+
+/// Returns the address at which a neighbour sees each peer. This node's own links come first in the status, and win.
+fn underlay_addresses(status: &Status) -> BTreeMap<PeerName, IpAddr> {
+    let mut addresses = BTreeMap::new();
+    let links = status.router.peers.iter().filter(|peer| peer.reachable).flat_map(|peer| peer.links.iter());
+    // A link by TCP has the port 0, and no real address.
+    for link in links.filter(|link| link.address.port() != 0) {
+        addresses.entry(link.peer).or_insert_with(|| link.address.ip());
+    }
+    addresses
+}
+
+fn table(nodes: &[Node], now: u64) -> Table {
+    let mut table = Table::default();
+    let mut headings =
+        vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "ENCRYPTED", "ROUND-TRIP", "VERSION"];
+    if nodes.iter().any(|node| node.member.is_some()) {
+        headings.extend(["ADMITTED", "INVITATION"]);
+    }
+    table.row(headings.iter().map(ToString::to_string));
+    for node in nodes {
+        let addresses: Vec<_> = node.addresses.iter().map(IpAddr::to_string).collect();
+        let path = node.path.as_ref();
+        let cells = [
+            Some(node.name.clone()),
+            (!addresses.is_empty()).then(|| addresses.join(",")),
+            node.underlay.map(|address| address.to_string()),
+            Some(state_text(node, now)),
+            path_text(node),
+            path.map(|path| if path.encrypted { "yes" } else { "no" }.to_owned()),
+            path.and_then(|path| path.round_trip_us)
+                .map(|micros| format!("{:.1} ms", micros as f64 / 1000.0)),
+            node.version.clone(),
+            Some(admission_text(node)),
+            node.member.as_ref().and_then(|member| member.invitation.clone()),
+        ];
+        table.row(cells.into_iter().take(headings.len()).map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+    }
+    table
+}
+
+fn state_text(node: &Node, now: u64) -> String {
+    if node.local {
+        "this node".to_owned()
+    } else if node.online {
+        "online".to_owned()
+    } else if let Some(time) = node.last_seen {
+        format!("offline, seen {} ago", rounded_age(now.saturating_sub(time)))
+    } else {
+        "offline".to_owned()
+    }
+}
+
+fn admission_text(node: &Node) -> String {
+    match &node.member {
+        Some(member) => timestamp(member.admitted_at),
+        None if node.revoked => "revoked".to_owned(),
+        None => "no".to_owned(),
+    }
+}
+
+fn path_text(node: &Node) -> Option<String> {
+    match &node.path {
+        Some(NodePath { via: Some(relay), .. }) => Some(format!("relay {relay}")),
+        Some(path) => Some(path.method.to_string()),
+        None => (node.online && !node.local).then(|| "none".to_owned()),
+    }
+}
+
+/// Returns a time in the largest unit of which it has at least two.
+fn rounded_age(seconds: u64) -> String {
+    let units = [(86_400, "days"), (3600, "h"), (60, "min")];
+    let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / length)
+}

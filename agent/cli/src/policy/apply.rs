@@ -1,0 +1,136 @@
+//! `weave policy apply` and `weave policy show`: replace and print the policies of a locked mesh.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use weave_base::text::{self, MAX_SETTINGS_MIB};
+use weave_manifests::{Gap, Manifests};
+use weave_policy::ClusterState;
+use weave_policy_advice::Trial;
+use weave_proto::local::control::PodSelection;
+use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::peer::members::{MAX_POLICY_BYTES, MAX_POLICY_FILES, PolicyBundle};
+
+use super::args::ApplyArgs;
+use super::observed::{Observations, to_result, to_text};
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult, Exit};
+use crate::members::{Goal, admin_status, wait_for_nodes};
+use crate::terminal::Terminal;
+
+/// How long the command waits for the nodes. They normally need less than a second.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Shows what the folder's policies would change and deny, asks, and gives them to all nodes.
+pub(crate) fn apply(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let status = admin_status(agent, "use `kubectl apply -f FOLDER`")?;
+    let bundle = pack(&args.folder, terminal)?;
+    if let MembersAnswer::Policies(Some(applied)) = agent.members(MembersRequest::ShowPolicies {})? {
+        refuse_emptied_files(&args.folder, &applied)?;
+    }
+    // A file may have changed meanwhile, so the trial reads what the nodes will read.
+    let manifests = without_errors(Manifests::parse_all(&bundle.files))?.cluster;
+    if manifests.policies.is_empty() && !args.allow_empty {
+        let folder = args.folder.display();
+        return Err(CommandError::usage(format!(
+            "{folder} has no policy: to remove all policies, add --allow-empty"
+        )));
+    }
+    print_changes(&agent.policies(PodSelection::Workloads(Vec::new()))?.cluster, &manifests, terminal);
+    match Observations::request(agent, None, None, terminal) {
+        Ok(Observations { report, cluster, .. }) => {
+            let trial = Trial::of_replacement(&report, &cluster, &manifests);
+            terminal.print_notes(&trial.notes);
+            let _ = writeln!(terminal.out, "{}", to_text(&trial, &report, "These policies"));
+            if args.dry_run {
+                return to_result(&trial, "the lines above");
+            }
+        }
+        Err(error) if args.dry_run || error.exit() != Exit::NotReady => return Err(error),
+        Err(error) => terminal.print_notes([format!("the flow log cannot say what would break: {error}")]),
+    }
+    terminal.confirm("Replace the policies of all nodes?", args.yes)?;
+    agent.members(MembersRequest::Policies { bundle: Some(bundle) })?;
+    wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?.report(terminal)
+}
+
+fn without_errors(manifests: Manifests) -> CommandResult<Manifests> {
+    if manifests.errors.is_empty() {
+        Ok(manifests)
+    } else {
+        Err(CommandError::usage(manifests.errors.join("\n")))
+    }
+}
+
+/// Checks the folder, and returns its files with policies or namespaces.
+fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<PolicyBundle> {
+    let refuse = |path: &Path, reason: &str| CommandError::usage(format!("{}: {reason}", path.display()));
+    if folder.exists() && !folder.is_dir() && !folder.is_file() {
+        return Err(refuse(folder, "it is neither a file nor a folder"));
+    }
+    let manifests = Manifests::read_objects(&[folder.to_owned()]);
+    terminal.print_notes(manifests.notes.iter().chain(&manifests.namespace_notes()));
+    let manifests = without_errors(manifests)?;
+    let base = if folder.is_dir() { folder } else { folder.parent().unwrap_or(folder) };
+    let mut bundle = PolicyBundle::default();
+    for file in BTreeSet::from_iter(manifests.policy_files.values().chain(manifests.namespace_files.values()))
+    {
+        if manifests.secret_files.contains(file) {
+            return Err(refuse(file, "all nodes would get this file, so move its Secret into another one"));
+        }
+        let text =
+            text::read_file(file, MAX_SETTINGS_MIB).map_err(|error| refuse(file, &error.to_string()))?;
+        bundle.files.insert(file.strip_prefix(base).unwrap_or(file).display().to_string(), text);
+    }
+    if !bundle.is_valid() {
+        let kib = MAX_POLICY_BYTES / 1024;
+        let limits =
+            format!("policies can have at most {kib} KiB in {MAX_POLICY_FILES} files with printable names");
+        return Err(refuse(folder, &limits));
+    }
+    Ok(bundle)
+}
+
+/// Refuses an applied file that has lost its content, as after a failed download.
+fn refuse_emptied_files(folder: &Path, applied: &PolicyBundle) -> CommandResult {
+    let (_, gaps) = Manifests::read_with_gaps(folder, &BTreeSet::new());
+    match applied
+        .files
+        .keys()
+        .map(|name| folder.join(name))
+        .find(|file| gaps.get(file) == Some(&Gap::NoManifest))
+    {
+        Some(file) => Err(CommandError::usage(format!(
+            "{}: it has no manifest any more: write it again, or delete it to remove its policies",
+            file.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn print_changes(before: &ClusterState, after: &ClusterState, terminal: &mut Terminal<'_>) {
+    for name in BTreeSet::from_iter(before.policies.keys().chain(after.policies.keys())) {
+        let (change, policy) = match (before.policies.get(name), after.policies.get(name)) {
+            (None, Some(new)) => ("add", new),
+            (Some(old), None) => ("remove", old),
+            (Some(old), Some(new)) if old != new => ("change", new),
+            _ => continue,
+        };
+        // A closed pipe must not end the command with success before it has applied anything.
+        let _ = writeln!(terminal.out, "{change:<7}{policy}");
+    }
+}
+
+/// Prints the applied files as one stream of YAML.
+pub(crate) fn show(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
+    let MembersAnswer::Policies(Some(bundle)) = agent.members(MembersRequest::ShowPolicies {})? else {
+        return Err(CommandError::failed(
+            "this node has no policies of `weave policy apply`: `weave status policy` shows those from other sources",
+        ));
+    };
+    for (name, text) in &bundle.files {
+        writeln!(terminal.out, "---\n# {name}\n{}", text.trim_end())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! `weave policy check`: reads manifests, and prints what their policies allow.
+
+use serde_json::json;
+use weave_manifests::Manifests;
+use weave_policy::{ClusterState, connectivity};
+use weave_policy_advice::host_network_notes;
+use weave_status::answers::policies::Resolved;
+use weave_status::render;
+
+use super::args::CheckArgs;
+use super::ends::Objects;
+use super::observed;
+use super::question::{Question, answer};
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult};
+use crate::terminal::Terminal;
+
+/// Prints all pairs that may connect, answers one question, or tries the manifests on the flow log.
+pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let manifests =
+        if args.packed { Manifests::unpack(&args.paths) } else { Manifests::read_objects(&args.paths) };
+    terminal.print_notes(&manifests.notes);
+    if !manifests.errors.is_empty() {
+        return Err(CommandError::usage(manifests.errors.join("\n")));
+    }
+    if args.observed {
+        terminal.print_notes(manifests.namespace_notes());
+        return observed::check(agent, &manifests.cluster, args, terminal);
+    }
+    terminal.print_notes(host_network_notes(manifests.cluster.policies.values(), &manifests.cluster));
+    let pods = &manifests.cluster.pods;
+    if pods.is_empty() {
+        terminal.print_notes(["the manifests have no pods or workloads"]);
+    } else if pods.values().any(|pod| &*pod.namespace != "default") {
+        terminal.print_notes(manifests.namespace_notes());
+    }
+    if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
+        let objects = Objects {
+            cluster: &manifests.cluster,
+            services: Some(&manifests.services),
+            resolved: &Resolved::new(),
+            resolver: None,
+        };
+        return answer(&objects, &Question { from, to, port, mesh_name: None }, args.output.json, terminal);
+    }
+    print_pairs(&manifests.cluster, args.output.json, terminal)
+}
+
+fn print_pairs(cluster: &ClusterState, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
+    let pairs = connectivity(cluster);
+    if json {
+        let documents: Vec<_> = pairs
+            .iter()
+            .map(
+                |pair| json!({ "src": pair.source, "dst": pair.destination, "conn": pair.ports.to_string() }),
+            )
+            .collect();
+        return terminal.print_json(&documents);
+    }
+    for pair in &pairs {
+        let line = format!("{} => {} : {}", pair.source, pair.destination, pair.ports);
+        writeln!(terminal.out, "{}", render::clean_lines(&line))?;
+    }
+    Ok(())
+}

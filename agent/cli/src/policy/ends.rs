@@ -1,0 +1,182 @@
+//! Finds the ends of a connection by what the operator has written: an address, a pod, a workload, a Service or a domain name.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_policy::v1::{IntOrString, Service, ServicePort};
+use weave_policy::{ClusterState, DomainName, Endpoint, Pod, Protocol};
+use weave_settings::values::{PortArg, did_you_mean};
+use weave_status::answers::policies::Resolved;
+use weave_status::containers::{Match, best_matches, match_pod, split_name, without_kind};
+
+use crate::error::{CommandError, CommandResult};
+use crate::resolver::{Resolver, ambiguous};
+
+/// The objects from which a question is answered: those in manifests, or those of the agent.
+pub(super) struct Objects<'a> {
+    pub(super) cluster: &'a ClusterState,
+    /// The Services in manifests. `None` if the agent answers, which knows no Services.
+    pub(super) services: Option<&'a [Service]>,
+    /// Empty for manifests.
+    pub(super) resolved: &'a Resolved,
+    /// `None` for manifests.
+    pub(super) resolver: Option<&'a Resolver<'a>>,
+}
+
+impl<'a> Objects<'a> {
+    /// Returns the ends that the source of a question names. An error if there is none.
+    pub(super) fn sources(&self, name: &str, port: PortArg) -> CommandResult<Vec<End<'a>>> {
+        let found = ends(self.cluster, name, port)?;
+        if found.is_empty() { Err(self.no_source(name)) } else { Ok(found) }
+    }
+
+    /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service, or else `domain`.
+    pub(super) fn destinations(
+        &self,
+        name: &str,
+        domain: Option<&'a DomainName>,
+        port: PortArg,
+    ) -> CommandResult<Vec<End<'a>>> {
+        // Only the exact name of a workload wins over that of a Service.
+        let is_exact = |pod: &Arc<Pod>| !pod.finished && match_pod(pod, name) == Some(Match::Exact);
+        let mut found = pods_of_service(self, name, port);
+        if found.is_empty() || self.cluster.pods.values().any(is_exact) {
+            found = ends(self.cluster, name, port)?;
+        }
+        if found.is_empty()
+            && let Some(domain) = domain
+        {
+            let endpoint = Endpoint { names: std::slice::from_ref(domain), ..Endpoint::default() };
+            found.push(End { name: domain.to_string(), endpoint, port: port.number });
+        }
+        Ok(found)
+    }
+
+    /// Returns the end of a message that offers the nearest name.
+    fn offer(&self, name: &str) -> String {
+        let names = self.cluster.pods.values().map(|pod| without_kind(&pod.to_string()).to_owned());
+        match self.resolver {
+            Some(resolver) => resolver.offer(name, names),
+            None => did_you_mean(name, names),
+        }
+    }
+
+    /// Returns the error for the source of a connection that does not exist.
+    fn no_source(&self, name: &str) -> CommandError {
+        let message = match self.services {
+            Some(_) => format!("the manifests have no workload {name:?}"),
+            None if !is_kubernetes(self.cluster) => format!(
+                "no container or service of Compose is known as {name:?}; write NAMESPACE/NAME or an address. \
+                 `weave status policy` lists the containers of a node"
+            ),
+            None => {
+                format!("Kubernetes has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
+            }
+        };
+        CommandError::usage(message + &self.offer(name))
+    }
+
+    /// Returns the error for a destination that does not exist.
+    pub(super) fn no_destination(
+        &self,
+        name: &str,
+        PortArg { protocol, number, .. }: PortArg,
+    ) -> CommandError {
+        let message = match self.services {
+            Some(_) => format!(
+                "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
+            ),
+            // Without Kubernetes, there are no Services.
+            None if !is_kubernetes(self.cluster) => return self.no_source(name),
+            None => {
+                let (namespace, short_name) = split_name(name);
+                format!(
+                    "Kubernetes has no pod or workload {name:?}; write NAMESPACE/NAME or an address. For a Service \
+                     of Kubernetes, use the address and port of one of its pods: kubectl -n {namespace} get endpointslices \
+                     -l kubernetes.io/service-name={short_name}"
+                )
+            }
+        };
+        CommandError::usage(message + &self.offer(name))
+    }
+}
+
+/// One end of a connection.
+pub(super) struct End<'a> {
+    pub(super) name: String,
+    pub(super) endpoint: Endpoint<'a>,
+    /// The port to connect to. A Service translates the port that was asked for.
+    pub(super) port: u16,
+}
+
+impl<'a> End<'a> {
+    /// Returns the end with its pod's address of one family. `None` if it has no such address.
+    pub(super) fn in_family(&self, is_ipv6: bool) -> Option<Endpoint<'a>> {
+        let of_pod = self.endpoint.pod.into_iter().flat_map(|pod| pod.addresses.iter());
+        let address = self.endpoint.address.iter().chain(of_pod).find(|it| it.is_ipv6() == is_ipv6)?;
+        Some(Endpoint { address: Some(*address), ..self.endpoint })
+    }
+}
+
+/// Returns the address with this text, or the pods with this name.
+fn ends<'a>(cluster: &'a ClusterState, name: &str, port: PortArg) -> CommandResult<Vec<End<'a>>> {
+    if let Ok(address) = name.parse::<IpAddr>() {
+        let endpoint = cluster.endpoint(address);
+        let name = endpoint.pod.map_or_else(|| name.to_owned(), Pod::to_string);
+        return Ok(vec![End { name, endpoint, port: port.number }]);
+    }
+    let pods = named_pods(cluster, name)?.into_iter();
+    Ok(pods.map(|pod| End { name: pod.to_string(), endpoint: pod.into(), port: port.number }).collect())
+}
+
+/// Returns the running pods that match a name best. An error if they are in several namespaces.
+pub(super) fn named_pods<'a>(cluster: &'a ClusterState, name: &str) -> CommandResult<Vec<&'a Pod>> {
+    let running = cluster.pods.values().map(Arc::as_ref).filter(|pod| !pod.finished);
+    let pods = best_matches(running, |pod| match_pod(pod, name));
+    if pods.iter().any(|pod| pod.namespace != pods[0].namespace) {
+        let candidates: BTreeSet<_> = pods.iter().map(|pod| pod.object_name().to_string()).collect();
+        return Err(CommandError::usage(ambiguous(name, &candidates)));
+    }
+    Ok(pods)
+}
+
+/// Returns the pods behind a Service, with the ports to which it translates `port`.
+fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<End<'a>> {
+    let (namespace, name) = split_name(name.trim_end_matches("[Service]"));
+    let service = objects.services.unwrap_or_default().iter().find(|service| {
+        let metadata = &service.metadata;
+        metadata.name.as_deref() == Some(name)
+            && metadata.namespace.as_deref().unwrap_or("default") == namespace
+    });
+    let Some(spec) = service.and_then(|service| service.spec.as_ref()) else { return Vec::new() };
+    let is_asked = |candidate: &&ServicePort| {
+        let protocol = candidate.protocol.as_deref().unwrap_or("TCP");
+        candidate.port == i32::from(port.number) && Protocol::from_name(protocol) == Some(port.protocol)
+    };
+    let (Some(selector), Some(service_port)) = (&spec.selector, spec.ports.iter().flatten().find(is_asked))
+    else {
+        return Vec::new();
+    };
+    let is_selected = |pod: &&Pod| {
+        &*pod.namespace == namespace
+            && !pod.finished
+            && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value.as_str()))
+    };
+    let pods = objects.cluster.pods.values().map(Arc::as_ref).filter(is_selected).filter_map(|pod| {
+        let number = match &service_port.target_port {
+            None => port.number,
+            Some(IntOrString::Int(number)) => (*number).try_into().ok()?,
+            Some(IntOrString::String(name)) => {
+                pod.ports.iter().find(|named| named.name == *name && named.protocol == port.protocol)?.number
+            }
+        };
+        Some(End { name: pod.to_string(), endpoint: pod.into(), port: number })
+    });
+    pods.collect()
+}
+
+/// Returns whether an agent has these objects from Kubernetes, and not from `--policy-dir`.
+pub(crate) const fn is_kubernetes(cluster: &ClusterState) -> bool {
+    cluster.container_ranges.is_none()
+}

@@ -1,0 +1,205 @@
+//! `weave policy check --observed`: lists the flows of the flow log that manifests would newly deny.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use weave_base::time::unix_time;
+use weave_flow_log::{Flow, FlowReport};
+use weave_policy::ClusterState;
+use weave_policy_advice::{Cluster, Denial, FlowName, Outcome, Replay, Trial};
+use weave_proto::local::control::PodSelection;
+use weave_proto::peer::flows::FlowFilter;
+use weave_settings::values::Since;
+use weave_status::render::Table;
+
+use super::args::CheckArgs;
+use crate::client::{AgentClient, ClientError};
+use crate::error::{CommandError, CommandResult, Exit};
+use crate::flows::{coverage, gather, period};
+use crate::terminal::Terminal;
+
+/// The most namespaces whose pods are requested one by one. Beyond that, one list of all pods is quicker.
+const MAX_NAMED_NAMESPACES: usize = 50;
+
+/// Prints what the manifests would deny.
+pub(super) fn check(
+    agent: &AgentClient,
+    manifests: &ClusterState,
+    args: &CheckArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let namespaces = affected_namespaces(manifests);
+    let only_namespace = match Vec::from_iter(namespaces)[..] {
+        [] => return Err(CommandError::usage("the manifests have no policy, workload, Namespace or Node")),
+        [namespace] if !namespace.is_empty() => Some(namespace),
+        _ => None,
+    };
+    let Observations { report, whole_log, cluster } =
+        Observations::request(agent, only_namespace, args.since, terminal)?;
+    let mut trial = Trial::of_manifests(&report, &cluster, manifests);
+    trial.try_older_flows(&whole_log, &cluster, manifests);
+    terminal.print_notes(&trial.notes);
+    let text = if args.output.json {
+        format!("{:#}", to_json(&trial, &report))
+    } else {
+        to_text(&trial, &report, "These manifests")
+    };
+    // A closed pipe must not hide the exit status.
+    let printed = writeln!(terminal.out, "{text}");
+    to_result(&trial, "the lines above")?;
+    Ok(printed?)
+}
+
+/// Returns the namespaces whose flows the manifests can affect. The empty name stands for all.
+fn affected_namespaces(manifests: &ClusterState) -> BTreeSet<&str> {
+    let mut namespaces = BTreeSet::new();
+    namespaces.extend(manifests.policies.values().map(|policy| policy.namespace.as_str()));
+    namespaces.extend(manifests.pods.values().map(|pod| pod.namespace.as_str()));
+    namespaces.extend(manifests.namespaces.keys().map(String::as_str));
+    if !manifests.nodes.is_empty() {
+        namespaces.insert("");
+    }
+    namespaces
+}
+
+/// The flow log, and today's objects of the cluster.
+pub(super) struct Observations {
+    pub(super) report: FlowReport,
+    /// The flows of any age if the report is limited to a period. Otherwise it is empty.
+    pub(super) whole_log: Vec<Flow>,
+    pub(super) cluster: Cluster,
+}
+
+impl Observations {
+    /// Requests the flows with an end in a namespace, or all flows, and the objects that decide on them.
+    pub(super) fn request(
+        agent: &AgentClient,
+        namespace: Option<&str>,
+        since: Option<Since>,
+        terminal: &mut Terminal<'_>,
+    ) -> CommandResult<Self> {
+        let filter = FlowFilter {
+            namespace: namespace.map(str::to_owned),
+            since_seconds: since.map(|since| since.seconds_ago),
+            details: true,
+            ..FlowFilter::default()
+        };
+        let mut report = gather(agent, &filter, None, terminal)?.by_workload();
+        if report.answered == 0 {
+            return Err(CommandError::not_ready(report.warnings().join("\n")));
+        }
+        // The summary must not claim more history than was tried.
+        let start = since.map(|since| unix_time().saturating_sub(since.seconds_ago));
+        report.oldest_start = report.oldest_start.max(start);
+        report.newest_start = report.newest_start.max(start);
+        let whole_log = match since {
+            Some(_) => {
+                gather(agent, &FlowFilter { since_seconds: None, ..filter }, None, terminal)?
+                    .by_workload()
+                    .flows
+            }
+            None => Vec::new(),
+        };
+        let ends =
+            report.flows.iter().chain(&whole_log).flat_map(|flow| [&flow.key.source, &flow.key.destination]);
+        let mut namespaces: BTreeSet<_> = ends.filter_map(|end| end.namespace()).chain(namespace).collect();
+        if namespaces.len() > MAX_NAMED_NAMESPACES {
+            namespaces.clear();
+        }
+        let selection = PodSelection::Workloads(namespaces.into_iter().map(str::to_owned).collect());
+        let objects = agent.policies(selection)?;
+        let status = agent.status()?;
+        let ipv4_range = status.ipam.map(|ipam| ipam.range).filter(|_| !status.node.ipv6_only);
+        let ipv6_range = status.node.ipv6_range.and_then(|range| range.try_into().ok());
+        Ok(Self {
+            report,
+            whole_log,
+            cluster: Cluster::new(objects.cluster, ipv4_range, ipv6_range)
+                .with_probes(&objects.probes)
+                .with_multicast(has_multicast(agent)?),
+        })
+    }
+}
+
+/// Returns whether multicast is on. An agent without it refuses to list the groups.
+fn has_multicast(agent: &AgentClient) -> Result<bool, ClientError> {
+    match agent.groups() {
+        Ok(_) => Ok(true),
+        Err(ClientError::Refused(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the error with the command's exit status, unless the policies are safe. `doubts` says where the reasons are.
+pub(super) fn to_result(trial: &Trial, doubts: &str) -> CommandResult {
+    match trial.outcome() {
+        Outcome::Safe => Ok(()),
+        Outcome::Denies => Err(CommandError::Printed(Exit::Failed)),
+        Outcome::Widened => {
+            Err(CommandError::failed(format!("the policies allow more than was seen: review {doubts}")))
+        }
+        Outcome::Uncertain if trial.is_complete => {
+            Err(CommandError::not_ready(format!("the policies may deny future connections: review {doubts}")))
+        }
+        Outcome::Uncertain => Err(CommandError::not_ready(format!(
+            "the flow log is incomplete, so flows may be denied that it lacks: review {doubts}"
+        ))),
+    }
+}
+
+/// Returns the flows that would be denied, and a summary. `subject` names the manifests, in the plural.
+pub(super) fn to_text(trial: &Trial, report: &FlowReport, subject: &str) -> String {
+    let now = unix_time();
+    let Replay { flows, denied, uncertain } = &trial.replay;
+    let mut text = String::new();
+    if !denied.is_empty() {
+        text += &format!("{}\n", table(denied, now));
+    }
+    if !uncertain.is_empty() {
+        let heading = "An end of these flows is unknown. Whether they would be denied depends on that end:";
+        text += &format!("{heading}\n{}\n", table(uncertain, now));
+    }
+    let count = if denied.is_empty() { "none".to_owned() } else { denied.len().to_string() };
+    text += &format!("{subject} would deny {count} of {flows} observed flows.\n");
+    text + &coverage(report, now) + " A job that runs less often may be missing."
+}
+
+fn to_json(trial: &Trial, report: &FlowReport) -> Value {
+    let documents = |denials: &BTreeMap<FlowName, Denial>| -> Vec<Value> {
+        let document = |(name, denial): (&FlowName, &Denial)| {
+            json!({
+                "src": name.source, "dst": name.destination, "conn": name.port_text(),
+                "connections": denial.connections, "last": denial.last, "denied_by": denial.denied_by,
+            })
+        };
+        denials.iter().map(document).collect()
+    };
+    json!({
+        "denied": documents(&trial.replay.denied),
+        "uncertain": documents(&trial.replay.uncertain),
+        "flows": trial.replay.flows,
+        "oldest_start": report.oldest_start,
+        "newest_start": report.newest_start,
+        "complete": trial.is_complete,
+        "safe": trial.outcome() == Outcome::Safe,
+        "notes": trial.notes,
+    })
+}
+
+fn table(denials: &BTreeMap<FlowName, Denial>, now: u64) -> Table {
+    let mut table = Table::default();
+    table.row(
+        ["SOURCE", "DESTINATION", "PORT", "CONNECTIONS", "LAST", "WOULD BE DENIED BY"].map(str::to_owned),
+    );
+    for (name, denial) in denials {
+        table.row([
+            name.source.clone(),
+            name.destination.clone(),
+            name.port_text(),
+            denial.connections.to_string(),
+            format!("{} ago", period(now.saturating_sub(denial.last))),
+            Vec::from_iter(denial.denied_by.iter().map(String::as_str)).join(", "),
+        ]);
+    }
+    table
+}

@@ -1,0 +1,69 @@
+//! `weave prime`: waits until pods of this node can get addresses.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use weave_proto::local::status::{ProblemCategory, Status};
+use weave_settings::values::parse_seconds;
+
+use super::client::{AgentClient, ClientError};
+use super::error::{CommandError, CommandResult};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+pub(super) struct PrimeArgs {
+    /// Give up after this many seconds, or after a duration such as 5m
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    pub timeout: Option<u64>,
+}
+
+pub(super) const LONG_ABOUT: &str = "\
+Wait until the range is split and pods of this node can get addresses. This is for scripts that start one peer after the \
+other. If no agent runs yet, the command waits for it too: as long as --timeout allows, or else 10 seconds.";
+
+/// Time between two requests while `weave prime` waits.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long `weave prime` without `--timeout` waits for an agent that is not running. A start takes a second, or a few if the
+/// previous agent has not ended yet.
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
+    let timeout = args.timeout.map(Duration::from_secs);
+    let started = Instant::now();
+    let mut last_running = started;
+    loop {
+        let answer = agent.status();
+        let is_late = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
+        match answer {
+            Ok(status) => {
+                let Some(awaited) = awaited_addresses(&status) else { return Ok(()) };
+                if is_late {
+                    return Err(CommandError::not_ready(format!("no addresses yet: {awaited}")));
+                }
+                last_running = Instant::now();
+            }
+            Err(error @ ClientError::NotRunning(_)) => {
+                if is_late || (timeout.is_none() && last_running.elapsed() >= START_TIMEOUT) {
+                    return Err(error.into());
+                }
+            }
+            Err(error) => return Err(error.into()),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns what the node waits for. `None` if it can give out addresses, and has tried to apply its settings to the kernel.
+fn awaited_addresses(status: &Status) -> Option<&str> {
+    let is_set_up = status.node.mtu.is_some() || !status.node.problems.is_empty();
+    match &status.ipam {
+        Some(ipam) if !ipam.ready => Some(&ipam.state),
+        // In a locked mesh, containers also wait for the node's admission and for the mesh's settings.
+        Some(_) if is_set_up && status.membership.as_ref().is_some_and(|mesh| mesh.locked) => {
+            let problem = status.problems.iter().find(|it| it.category == ProblemCategory::NotReady)?;
+            Some(problem.detail.as_ref().unwrap_or(&problem.summary))
+        }
+        Some(_) if is_set_up => None,
+        Some(_) | None => Some("the agent is still starting"),
+    }
+}

@@ -1,0 +1,49 @@
+//! `weave ps`: lists the containers of this node and their addresses.
+
+use clap::Args;
+use weave_settings::values::list_items;
+use weave_status::render;
+
+use super::client::AgentClient;
+use super::error::{CommandError, CommandResult};
+use super::resolver::Resolver;
+use super::terminal::{JsonArgs, Terminal};
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct PsArgs {
+    /// Show only these: a container, pod or workload by name, ID or address, or a network namespace
+    #[arg(value_name = "CONTAINER")]
+    pub containers: Vec<String>,
+
+    #[command(flatten)]
+    pub output: JsonArgs,
+}
+
+pub(super) const LONG_ABOUT: &str = "\
+List the containers of this node that have an address, with ID, MAC address, IP addresses and name. \
+The rows `weave:expose` are the node's addresses on the bridge.";
+
+pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let status = agent.status()?;
+    let mut ids = Vec::new();
+    let resolver = Resolver { agent, status: &status };
+    for word in &args.containers {
+        // A path can have blanks, and the name that this command prints can have commas.
+        let is_list = list_items(word).any(|item| item != word) && resolver.local_ids(word).is_empty();
+        let names = if is_list { list_items(word).collect() } else { vec![word.as_str()] };
+        for name in names {
+            let found = resolver.local_ids(name);
+            if found.is_empty() {
+                return Err(CommandError::failed(format!(
+                    "no container {name:?} has an address on this node: `weave ps` lists those that have{}",
+                    resolver.hint_for_local(name)
+                )));
+            }
+            ids.extend(found);
+        }
+    }
+    if !args.output.json {
+        return Ok(terminal.out.write_all(render::ps(&status, &ids).as_bytes())?);
+    }
+    terminal.print_json(&render::allocations(&status, &ids))
+}

@@ -1,0 +1,229 @@
+//! `weave reset`: removes weave, or what Weave Net left, from the node.
+//!
+//! The CNI network is removed first, so that the container runtime attaches no more pods. The state is removed last, so that
+//! an interrupted reset can be repeated. A failure does not stop the rest.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Args;
+use weave_base::data_dir::{ADMIN_KEY, LOCKED};
+use weave_diagnose::weave_net::{self, WeaveNetPaths};
+use weave_proto::PeerName;
+use weave_proto::local::control::{Request, SOCKET};
+use weave_proto::local::status::Status;
+use weave_settings::access_key::AccessKeyFile;
+use weave_settings::{DEFAULT_DATA_DIR, DOCKER_SOCKET};
+use weave_status::peers::locked_membership;
+use weave_status::render;
+use weave_store::Store;
+
+use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
+use super::client::{AgentClient, ClientError};
+use super::cni_files::{self, CniDirs};
+use super::docker::DockerArgs;
+use super::error::{CommandError, CommandResult, Exit};
+use super::netavark::NetavarkArgs;
+use super::stop;
+use super::terminal::Terminal;
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct ResetArgs {
+    /// Stop the agent first if it runs
+    #[arg(long)]
+    pub force: bool,
+
+    /// Also reset the admin node of a locked mesh that has other nodes
+    #[arg(long, conflicts_with = "weave_net")]
+    pub delete_admin_key: bool,
+
+    /// Remove only what Weave Net left on this node
+    #[arg(long, conflicts_with = "force")]
+    pub weave_net: bool,
+
+    /// List what --weave-net would remove, and remove nothing
+    #[arg(long, requires = "weave_net")]
+    pub dry_run: bool,
+
+    /// Where the agent keeps its state
+    #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
+    pub data_dir: PathBuf,
+
+    #[command(flatten)]
+    pub cni: CniDirs,
+
+    #[command(flatten)]
+    pub netavark: NetavarkArgs,
+
+    #[command(flatten)]
+    pub docker: DockerArgs,
+}
+
+pub(super) const LONG_ABOUT: &str = "\
+Remove weave from this node: the bridge, tunnel devices, routes, firewall table, state, sockets, the CNI plugin and its \
+network. Pods that are still attached lose their network. The sysctl net.ipv4.ip_forward stays on, because other programs \
+may need it.
+
+Before this, remove the containers and networks of podman and Docker with the driver `weave`. Both need the driver for that.
+
+With --force, a running agent first hands its addresses to another peer. Without a running agent, or if no peer is in reach, the \
+other peers still reserve these addresses: run `weave rmpeer` on one of them.
+
+With --weave-net, the command removes only what Weave Net left: its devices, the iptables chains WEAVE* and the rules that \
+jump to them, its ipsets, plugin, network and database. Use it when no pod uses \
+its network. The agent may run, but Weave Net must not. --dry-run lists what would be removed.";
+
+pub(super) fn reset(
+    agent: &AgentClient,
+    args: &ResetArgs,
+    paths: &ResetPaths,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    if !backend.is_privileged() {
+        return Err(CommandError::needs_root("reset this node, which needs the capability NET_ADMIN"));
+    }
+    if args.weave_net {
+        return reset_weave_net(args, backend, terminal);
+    }
+    let (names, run_dir) = (paths.names, paths.run_dir.as_path());
+    // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
+    if !names.are_second() {
+        weave_net::ensure_stopped(&args.data_dir)?;
+    }
+    let is_locked = LOCKED.at(&args.data_dir).exists();
+    if is_locked && !args.delete_admin_key && is_admin_of_others(agent, &args.data_dir) {
+        return Err(CommandError::failed(
+            "this node has the admin key of a locked mesh, which the other nodes need for joins and changes: move the key with \
+             `weave admin backup FILE` here and `weave admin take-over FILE` on another node, or add --delete-admin-key. Nothing \
+             was removed",
+        ));
+    }
+    let handover = end_agent(agent, args.force, is_locked)?
+        .or_else(|| Store::mesh_member(&args.data_dir).map(|name| removal_advice(name, is_locked)));
+    let mut items = cni_files::remove(names, &args.cni, &args.netavark);
+    items.extend(args.docker.remove(run_dir));
+    items.extend(backend.reset(paths));
+    for socket in [SOCKET, "cni.sock", DOCKER_SOCKET].map(|socket| run_dir.join(socket)) {
+        items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
+    }
+    let key_file = AccessKeyFile::at(run_dir);
+    items.push(ResetItem::of_file(key_file.path().display().to_string(), fs::remove_file(key_file.path())));
+    for dir in [run_dir, &args.data_dir] {
+        items.extend(remove_empty(dir));
+    }
+    let result = show(&items, terminal);
+    if let Some(handover) = handover {
+        writeln!(terminal.out, "{handover}")?;
+    }
+    result
+}
+
+/// Returns whether this node has an admin key, and its mesh has other nodes.
+fn is_admin_of_others(agent: &AgentClient, data_dir: &Path) -> bool {
+    if !ADMIN_KEY.at(data_dir).exists() {
+        return false;
+    }
+    let members = match agent.status() {
+        Ok(status) => status.membership.map(|membership| membership.members.len()),
+        Err(_) => Store::member_count(data_dir),
+    };
+    // Without a list, nothing shows that the key is no longer needed.
+    members != Some(1)
+}
+
+/// Removes what Weave Net left, or shows it.
+fn reset_weave_net(args: &ResetArgs, backend: &impl Backend, terminal: &mut Terminal<'_>) -> CommandResult {
+    if !args.dry_run {
+        weave_net::ensure_stopped(&args.data_dir)?;
+    }
+    let CniDirs { bin_dir, conf_dir } = args.cni.clone();
+    let paths = WeaveNetPaths { data_dir: args.data_dir.clone(), bin_dir, conf_dir };
+    let items = backend.weave_net(&paths, !args.dry_run).map_err(|error| {
+        CommandError::failed(format!("cannot find out what Weave Net left on this node: {error}"))
+    })?;
+    show(&items, terminal)
+}
+
+/// Makes the agent leave the mesh and stop, if `force` is set. Returns what became of its addresses if an agent was running.
+fn end_agent(agent: &AgentClient, force: bool, is_locked: bool) -> CommandResult<Option<String>> {
+    if !agent.is_running() {
+        return Ok(None);
+    }
+    if !force {
+        return Err(CommandError::failed(
+            "the agent is running: use --force, so that it hands its addresses to another peer and stops",
+        ));
+    }
+    let handover = agent.status().ok().map(|status| leave_mesh(agent, &status, is_locked));
+    match stop::end(agent) {
+        Ok(()) | Err(CommandError::Client(ClientError::NotRunning(_))) => Ok(handover),
+        // An agent that runs again would restore what the reset removes, and lose its store.
+        Err(error) => {
+            let message = format!("{error}. Nothing was removed\n{}", handover.unwrap_or_default());
+            Err(CommandError::Message(error.exit(), message))
+        }
+    }
+}
+
+/// Lets the agent hand its addresses to another peer. Returns the result as a text for the operator.
+fn leave_mesh(agent: &AgentClient, status: &Status, is_locked: bool) -> String {
+    let name = status.name;
+    match agent.execute(&Request::Leave {}) {
+        Ok(done) if misses_admin_node(status) => format!(
+            "This peer was {name}; {}. The admin node is not connected, and still lists this node: run `weave revoke {name}` there.",
+            done.message
+        ),
+        Ok(done) => format!("This peer was {name}; {}.", done.message),
+        Err(error) => format!("{error}\n{}", removal_advice(name, is_locked)),
+    }
+}
+
+/// Returns whether the mesh is locked, and this node does not reach its admin node.
+fn misses_admin_node(status: &Status) -> bool {
+    let admin = locked_membership(status).and_then(|membership| membership.admin);
+    admin.is_some_and(|admin| !status.router.peers.iter().any(|peer| peer.name == admin && peer.reachable))
+}
+
+/// Says how to free the addresses of a peer that has not handed them over.
+fn removal_advice(name: PeerName, is_locked: bool) -> String {
+    if is_locked {
+        return format!(
+            "This peer was {name}; if the mesh still has it as a member, free its addresses with `weave revoke {name}` on the \
+             admin node."
+        );
+    }
+    format!(
+        "This peer was {name}; the other peers still count its addresses as taken: run `weave rmpeer {name}` on one of them, \
+         or in Kubernetes `kubectl weave rmpeer {name}`."
+    )
+}
+
+/// Removes a directory, unless it contains files of others.
+fn remove_empty(dir: &Path) -> Option<ResetItem> {
+    let result = fs::remove_dir(dir);
+    match &result {
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => None,
+        Ok(()) | Err(_) => Some(ResetItem::of_file(dir.display().to_string(), result)),
+    }
+}
+
+/// Prints what was removed, and the failures. Returns an error if a removal has failed.
+fn show(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResult {
+    for ResetItem { what, outcome } in items {
+        match outcome {
+            Ok(ResetOutcome::Removed) => writeln!(terminal.out, "removed {what}")?,
+            Ok(ResetOutcome::Kept) => writeln!(terminal.out, "would remove {what}")?,
+            Ok(ResetOutcome::Absent) => {}
+            Err(reason) => {
+                let _ =
+                    writeln!(terminal.err, "weave: cannot remove {what}: {}", render::clean_lines(reason));
+            }
+        }
+    }
+    if items.iter().all(|item| item.outcome == Ok(ResetOutcome::Absent)) {
+        writeln!(terminal.out, "there was nothing to remove")?;
+    }
+    let has_failed = items.iter().any(|item| item.outcome.is_err());
+    if has_failed { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+}

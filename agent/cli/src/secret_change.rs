@@ -1,0 +1,153 @@
+//! Decides on the next step of `kubectl weave change-secret`.
+//!
+//! The Secret holds the whole state, so an interrupted change can continue on any machine. Each step writes the list of secrets
+//! and the annotation `STEP-FINGERPRINT` at once. If another program writes the list, the fingerprint no longer matches.
+
+use anyhow::{Context as _, Result, bail};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use weave_manifests::mesh_secret::{self, KEY, NAME};
+use weave_peer::{Secrets, list_fingerprint};
+
+/// `deploy/kubectl-weave` writes it.
+const ANNOTATION: &str = "weave-net/secret-step";
+
+/// The field managers that write once, and never restore a value. The API server calls the agents `unknown`.
+const ONE_TIME_WRITERS: [&str; 5] =
+    ["unknown", "kubectl-create", "kubectl-edit", "kubectl-patch", "kubectl-replace"];
+
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+const OWN_STEPS: &str = "docs/tasks/operate.md#a-secret-that-another-program-manages";
+
+/// The Secret before or during a change.
+pub(crate) struct SecretChange {
+    metadata: ObjectMeta,
+    secrets: Secrets,
+    /// What an agent reports once it uses the Secret's present list.
+    pub(crate) fingerprint: u64,
+}
+
+impl SecretChange {
+    pub(crate) fn new(object: Secret) -> Result<Self> {
+        let text = mesh_secret::read(&object).map_err(anyhow::Error::msg)?.with_context(|| {
+            format!("the Secret {NAME} is empty: if the agents have a --secret-file, follow {OWN_STEPS}")
+        })?;
+        let secrets = Secrets::from_lines(&text, NAME)?;
+        Ok(Self { fingerprint: list_fingerprint(&secrets)?, secrets, metadata: object.metadata })
+    }
+
+    /// Returns the step that was written last, or 0 before the first. Unless `force` is set, refuses a Secret that another
+    /// program writes: after step 3, its old secret would separate the agents until all have it again.
+    pub(crate) fn last_step(&self, force: bool) -> Result<u8> {
+        if !force && let Some(manager) = self.manager() {
+            bail!(
+                "{manager} manages the Secret {NAME}, and may restore the old secret: follow {OWN_STEPS}, or add --force if it \
+                 no longer does"
+            );
+        }
+        let Some(mark) = self.annotation(ANNOTATION) else { return Ok(0) };
+        let step = (1..=3).find(|step| *mark == format!("{step}-{}", self.fingerprint));
+        step.or_else(|| force.then_some(0)).with_context(|| {
+            format!(
+                "the Secret {NAME} was edited during the change: if a program manages it, follow {OWN_STEPS}; otherwise \
+                 add --force to begin again"
+            )
+        })
+    }
+
+    fn annotation(&self, key: &str) -> Option<&String> {
+        self.metadata.annotations.as_ref()?.get(key)
+    }
+
+    /// Returns the object or program that keeps the list at a value of its own.
+    fn manager(&self) -> Option<String> {
+        if let Some(owner) = self.metadata.owner_references.iter().flatten().next() {
+            return Some(format!("the {} {}", owner.kind, owner.name));
+        }
+        // A manifest that repeats the present list does not become its field manager.
+        let applied = self.annotation(LAST_APPLIED);
+        if applied.is_some_and(|manifest| manifest.contains(&format!("\"{KEY}\":"))) {
+            return Some("a manifest of `kubectl apply`".to_owned());
+        }
+        let field = format!("f:{KEY}");
+        let has_list = |fields: &serde_json::Value| {
+            ["f:data", "f:stringData"].iter().any(|part| fields[part].get(&field).is_some())
+        };
+        let entries = self.metadata.managed_fields.iter().flatten();
+        entries
+            .filter(|entry| entry.fields_v1.as_ref().is_some_and(|fields| has_list(&fields.0)))
+            .filter_map(|entry| entry.manager.clone())
+            .find(|manager| !ONE_TIME_WRITERS.contains(&manager.as_str()))
+    }
+
+    /// Returns what the plugin writes after `last_step`: the words `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After step 3,
+    /// there is only the first word.
+    pub(crate) fn next_write(&self, last_step: u8) -> Result<String> {
+        let version = self.metadata.resource_version.clone().context("the Secret has no resourceVersion")?;
+        let mut lines: Vec<_> = self.secrets.to_lines().split_inclusive('\n').map(str::to_owned).collect();
+        match last_step {
+            0 => lines.push(weave_peer::random_secret()),
+            1 => lines.rotate_right(1),
+            2 => lines.truncate(1),
+            _ => return Ok(version),
+        }
+        let list = lines.concat();
+        let fingerprint = list_fingerprint(&Secrets::from_lines(&list, "the list with the new secret")?)?;
+        let base64 = serde_json::to_string(&ByteString(list.into_bytes()))?;
+        Ok(format!("{version} {}-{fingerprint} {}", last_step + 1, base64.trim_matches('"')))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// The list with the one secret "old".
+    const OLD: &str = "b2xkCg==";
+
+    fn stored(mut metadata: Value, list: &str) -> SecretChange {
+        metadata["resourceVersion"] = json!("7");
+        let object = json!({ "metadata": metadata, "data": { KEY: list } });
+        SecretChange::new(serde_json::from_value(object).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn each_step_follows_from_the_stored_secret_alone() {
+        let mut change = stored(json!({}), OLD);
+        let (mut lists, mut fingerprints) = (Vec::new(), Vec::new());
+        for step in 0..3 {
+            let write = change.next_write(step).unwrap();
+            let words: Vec<_> = write.split(' ').collect();
+            change = stored(json!({ "annotations": { ANNOTATION: words[1] } }), words[2]);
+            assert_eq!(change.last_step(false).unwrap(), step + 1);
+            lists.push(change.secrets.to_lines());
+            fingerprints.push(change.fingerprint);
+        }
+        let new = &lists[2];
+        assert_eq!(lists[..2], [format!("old\n{new}"), format!("{new}old\n")]);
+        assert_ne!(fingerprints[0], fingerprints[1]);
+        assert_eq!(change.next_write(3).unwrap(), "7");
+    }
+
+    #[test]
+    fn secret_that_another_program_writes_needs_force() {
+        let of_helm = |fields| json!({ "managedFields": [{ "manager": "helm", "fieldsV1": fields }] });
+        let owner = json!({ "apiVersion": "v1", "kind": "SealedSecret", "name": "mesh", "uid": "1" });
+        for (metadata, reason) in [
+            (of_helm(json!({ "f:data": { "f:secrets": {} } })), "helm manages"),
+            (json!({ "annotations": { LAST_APPLIED: r#"{"data":{"secrets":""}}"# } }), "a manifest"),
+            (json!({ "ownerReferences": [owner] }), "the SealedSecret mesh manages"),
+            (json!({ "annotations": { ANNOTATION: "2-1234" } }), "was edited"),
+        ] {
+            let change = stored(metadata, OLD);
+            assert!(change.last_step(false).unwrap_err().to_string().contains(reason), "{reason}");
+            assert_eq!(change.last_step(true).unwrap(), 0);
+        }
+        // The chart creates the Secret without a list.
+        assert_eq!(stored(of_helm(json!({ "f:type": {} })), OLD).last_step(false).unwrap(), 0);
+    }
+}

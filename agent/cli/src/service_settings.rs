@@ -1,0 +1,232 @@
+//! Reads the file with the settings of the agent's systemd unit.
+//!
+//! The file has three uses here:
+//!
+//! * Its variables are the defaults of the commands that work without an agent. For example, the Debian package installs the CNI
+//!   plugin in another directory than the default. `weave doctor` must look there, and `weave reset` must remove it there.
+//! * `weave launch` refuses to start if the file sets a variable in a form that systemd ignores, such as `export NAME=VALUE`.
+//!   To find such a line, the file is read twice: leniently, as the operator meant it, and strictly, as systemd reads it.
+//! * The agent warns of every other line that has no effect. A warning never repeats a line, because it may contain a secret.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+
+use clap::{Arg, Command};
+use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
+use weave_settings::advice::{ENCRYPT, LaunchOption, MOVE_TO_UNIT, NO_GATEWAY, POLICY_DIR};
+use weave_settings::unused_variables;
+use weave_settings::values::parse_switch;
+
+use super::values::has_type;
+pub(super) use weave_settings::advice::SETTINGS_FILE as FILE;
+
+/// The commands that take their defaults from the file. None may have an option for a secret, because `--help` shows defaults.
+const COMMANDS: [&str; 3] = ["doctor", "setup-cni", "reset"];
+
+/// The variables that only `weave launch --kubernetes` reads, and what helps on other nodes.
+const ONLY_IN_KUBERNETES: [(&str, &str); 5] = [
+    ("EXTRA_ARGS", "write the variable of each option, such as WEAVE_ENCRYPT=true"),
+    ("KUBE_PEERS", "use WEAVE_PEERS"),
+    ("EXPECT_NPC", "use WEAVE_POLICY_DIR"),
+    ("NODE_NAME", "use the option --nickname"),
+    ("WEAVE_RECLAIM_AFTER", "remove lost nodes with `weave rmpeer`"),
+];
+
+/// The beginnings of variables that libraries read, or the programs that the agent runs.
+const OF_THE_SYSTEM: [&str; 12] = [
+    "PATH", "TZ", "LANG", "LC_", "LD_", "GLIBC_", "MALLOC_", "RES_", "RUST_", "TOKIO_", "XTABLES_",
+    "NO_COLOR",
+];
+
+/// The content of [`FILE`].
+#[derive(Default)]
+pub(super) struct ServiceSettings(Vec<u8>);
+
+impl ServiceSettings {
+    /// Reads the file. It counts as empty if it is missing, or if this user may not read it.
+    pub(super) fn read() -> Self {
+        // Tests do not depend on the machine on which they run.
+        if cfg!(test) {
+            return Self(std::env::var_os("TEST_SERVICE_SETTINGS").unwrap_or_default().into_encoded_bytes());
+        }
+        let bytes = File::open(FILE).and_then(|file| text::read_bytes(file, MAX_SETTINGS_MIB));
+        Self(bytes.unwrap_or_default())
+    }
+
+    /// Makes the variables the defaults of their options.
+    pub(super) fn as_defaults(&self, command: Command) -> Command {
+        let text = self.text();
+        let with_default =
+            |arg: Arg| match arg.get_env().and_then(|name| intended_value(&text, name.to_str()?)) {
+                // clap accepts only static defaults.
+                Some(value) => arg.default_value(&*value.leak()),
+                None => arg,
+            };
+        command.mut_subcommands(|one| {
+            if COMMANDS.contains(&one.get_name()) { one.mut_args(with_default) } else { one }
+        })
+    }
+
+    /// Returns why the agent must not start: the file sets one of the `missing` variables in a form that systemd ignores.
+    /// `missing` are those that the environment lacks. The agent could otherwise run without its token or without encryption.
+    pub(super) fn refusal(&self, missing: impl IntoIterator<Item = String>) -> Option<String> {
+        let text = self.text();
+        let is_intended = |name: &str| intended_value(&text, name).is_some();
+        let name = missing.into_iter().find(|name| is_intended(name) && !self.is_read_by_systemd(name))?;
+        Some(format!(
+            "systemd does not pass on {name} from {FILE}: write {name}=VALUE in capitals and without `export`, and save the file as UTF-8 \
+             without a byte order mark"
+        ))
+    }
+
+    /// Returns whether the file sets a variable by the strict reading: without `export` and a byte order mark, and in the exact
+    /// letter case. The variables for proxies have two spellings, of which one is enough.
+    fn is_read_by_systemd(&self, name: &str) -> bool {
+        let raw = String::from_utf8_lossy(&self.0);
+        let (upper, lower) = (name.to_ascii_uppercase(), name.to_ascii_lowercase());
+        let is_name = |found: &str| found == upper || (found == lower && upper.ends_with("_PROXY"));
+        raw.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| is_name(found.trim()))
+    }
+
+    /// Returns a warning for each line that has no effect on `launch`. `known` are the variables of all options.
+    pub(super) fn notes(
+        &self,
+        launch: &Command,
+        known: &BTreeSet<String>,
+        is_in_kubernetes: bool,
+    ) -> Vec<String> {
+        let note = |(number, line): (usize, &str)| {
+            let reason = match assignment(line) {
+                None => advice_on_form(line, launch),
+                Some((_, "" | "\"\"" | "''")) => return None,
+                Some((name, _)) => advice_on_name(name, known, is_in_kubernetes)?,
+            };
+            Some(format!("line {number} of {FILE} has no effect: {reason}"))
+        };
+        statements(&self.text()).filter_map(note).collect()
+    }
+
+    /// Returns a warning for each protection that the file asks for, but that is not among the `explicit` options of this start.
+    pub(super) fn unapplied_protections(&self, explicit: &BTreeSet<String>) -> Vec<String> {
+        let text = self.text();
+        let warning = |LaunchOption { name, variable }| {
+            let is_on = parse_switch(&intended_value(&text, variable)?) != Ok(false);
+            (is_on && !explicit.contains(name)).then(|| {
+                format!(
+                    "{variable} in {FILE} has no effect, because systemd has not started this agent: give it --{name}, or \
+                     {MOVE_TO_UNIT}"
+                )
+            })
+        };
+        [ENCRYPT, POLICY_DIR, NO_GATEWAY].into_iter().filter_map(warning).collect()
+    }
+
+    fn text(&self) -> String {
+        // systemd accepts comments in any encoding.
+        text::decode(self.0.clone()).unwrap_or_else(|_| String::from_utf8_lossy(&self.0).into_owned())
+    }
+}
+
+/// Returns the lines with their numbers, except empty ones, comments, and those that continue a value (systemd.exec(5)).
+fn statements(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut lines = (1..).zip(text.lines().map(trim));
+    std::iter::from_fn(move || {
+        let (number, line) = lines.find(|(_, line)| !line.is_empty() && !line.starts_with(['#', ';']))?;
+        let value = line.split_once('=').map_or("", |(_, value)| trim(value));
+        let quote = value.chars().next().filter(|first| matches!(first, '"' | '\''));
+        if let Some(quote) = quote.filter(|&quote| value.matches(quote).count() == 1) {
+            lines.find(|(_, line)| line.contains(quote));
+        } else if value.ends_with('\\') {
+            lines.find(|(_, line)| !line.ends_with('\\'));
+        }
+        Some((number, line))
+    })
+}
+
+/// Returns the name and the value of a line that systemd passes on.
+fn assignment(line: &str) -> Option<(&str, &str)> {
+    let (name, value) = line.split_once('=')?;
+    let is_valid = name.trim().chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+    is_valid.then_some((name.trim(), value.trim()))
+}
+
+/// Says how to write a line that is no assignment, such as `--encrypt` or `WEAVE_ENCRYPT: true`.
+fn advice_on_form(line: &str, launch: &Command) -> String {
+    let option = line.split([' ', '\t', ':', '=']).find_map(|word| {
+        launch.get_arguments().find(|arg| match word.strip_prefix("--") {
+            Some(flag) => arg.get_long() == Some(flag),
+            None => arg.get_env().is_some_and(|name| name.eq_ignore_ascii_case(word)),
+        })
+    });
+    let Some(option) = option else { return "write NAME=VALUE, or begin a comment with #".to_owned() };
+    let value = if has_type::<bool>(option) { "true" } else { "VALUE" };
+    match option.get_env() {
+        Some(name) => format!("write it in the form {}={value}", name.display()),
+        None => "this option has no variable, so add it to ExecStart with `systemctl edit --full weave`"
+            .to_owned(),
+    }
+}
+
+/// Says why a variable has no effect. `None` if it has one, or if [`unused_variables`] judges it.
+fn advice_on_name(name: &str, known: &BTreeSet<String>, is_in_kubernetes: bool) -> Option<String> {
+    if let Some((_, advice)) = ONLY_IN_KUBERNETES.iter().find(|(other, _)| *other == name) {
+        return (!is_in_kubernetes).then(|| format!("{name} is only for Kubernetes; {advice}"));
+    }
+    let is_of_system = OF_THE_SYSTEM.iter().any(|prefix| name.starts_with(prefix));
+    let is_unknown = !known.contains(name) && !is_of_system && !unused_variables::is_judged(name);
+    is_unknown.then(|| "the agent has no such variable; `weave launch --help` lists them".to_owned())
+}
+
+/// Returns the last value of a variable, without quotes (systemd.exec(5)). `None` if it is missing or empty.
+/// This is the lenient reading: it accepts `export` and any letter case.
+fn intended_value(text: &str, name: &str) -> Option<String> {
+    let is_name = |found: &str| trim(trim(found).trim_start_matches("export ")).eq_ignore_ascii_case(name);
+    let (_, written) =
+        text.lines().filter_map(|line| line.split_once('=')).rfind(|(found, _)| is_name(found))?;
+    let written = trim(written);
+    let is_quoted = written.starts_with(['"', '\'']);
+    let value = if is_quoted { shlex::split(written)?.join(" ") } else { written.to_owned() };
+    (!value.is_empty()).then_some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_base::text::encodings;
+
+    use super::*;
+
+    #[test]
+    fn last_assignment_counts_without_its_quotes() {
+        let text = "DIR=/first\nDIR=\"/my plugins\"\n#DIR=/comment\nDIRECTORY=/other\nEMPTY=\n";
+        assert_eq!(intended_value(text, "DIR").as_deref(), Some("/my plugins"));
+        assert_eq!(intended_value(text, "EMPTY"), None);
+    }
+
+    #[test]
+    fn protection_that_a_manual_start_lacks_is_named() {
+        let file = ServiceSettings("WEAVE_ENCRYPT=1\nWEAVE_POLICY_DIR=/p\nWEAVE_NO_GATEWAY=false\n".into());
+        let warnings = file.unapplied_protections(&["policy-dir".to_owned()].into());
+        assert!(matches!(&warnings[..], [only] if only.starts_with("WEAVE_ENCRYPT in")), "{warnings:?}");
+    }
+
+    #[test]
+    fn encoding_and_blanks_do_not_change_a_value() {
+        let latin1 = b"# gr\xfcn\nDIR=/it's #1\n".to_vec();
+        for bytes in encodings(" DIR = /it's #1 \n").into_iter().chain([latin1]) {
+            assert_eq!(intended_value(&ServiceSettings(bytes).text(), "DIR").as_deref(), Some("/it's #1"));
+        }
+    }
+
+    #[test]
+    fn missing_variable_that_systemd_ignores_is_refused_by_name() {
+        let refusal = |bytes| ServiceSettings(bytes).refusal(["WEAVE_TOKEN".to_owned()]);
+        let [plain, marked @ ..] = encodings("WEAVE_TOKEN=hunter2\n");
+        for bytes in marked.into_iter().chain(["export WEAVE_TOKEN=hunter2".into(), "weave_token=x".into()]) {
+            let refusal = refusal(bytes).unwrap();
+            assert!(refusal.contains("WEAVE_TOKEN from /etc/weave") && !refusal.contains("hunter2"));
+        }
+        for bytes in [plain, "\u{feff}# comment\r\nWEAVE_TOKEN = x\r\n".into(), "export OTHER=1".into()] {
+            assert_eq!(refusal(bytes), None);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Where commands print, and in which format.
+
+use std::io::{self, IsTerminal, Write};
+
+use clap::Args;
+use serde::Serialize;
+use weave_status::render::clean_lines;
+
+use super::error::{CommandError, CommandResult};
+
+/// The output format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+pub(super) struct JsonArgs {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The option of the commands that ask before a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+pub(super) struct ConfirmArgs {
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+pub(super) struct Terminal<'a> {
+    /// Standard output, for results.
+    pub out: &'a mut dyn Write,
+    pub err: &'a mut dyn Write,
+    /// Whether standard error is a terminal, where a long command shows its progress.
+    pub shows_progress: bool,
+    /// Whether standard output is a terminal, where text can be replaced.
+    pub is_interactive: bool,
+}
+
+impl Terminal<'_> {
+    pub(super) fn print_json(&mut self, value: &impl Serialize) -> CommandResult {
+        Ok(writeln!(self.out, "{}", serde_json::to_string_pretty(value)?)?)
+    }
+
+    /// Prints a result that can contain texts from other machines.
+    pub(super) fn print_line(&mut self, text: &str) -> CommandResult {
+        Ok(writeln!(self.out, "{}", clean_lines(text))?)
+    }
+
+    /// Asks the operator, unless `yes` is set. Returns an error if the answer is no, or if there is no terminal.
+    pub(super) fn confirm(&mut self, question: &str, yes: bool) -> CommandResult {
+        if yes {
+            return Ok(());
+        }
+        if !self.shows_progress || !io::stdin().is_terminal() {
+            return Err(CommandError::usage(
+                "nothing was changed, because no terminal can confirm it: add --yes",
+            ));
+        }
+        write!(self.err, "{question} [y/N] ")?;
+        let mut answer = String::new();
+        let is_confirmed = io::stdin().read_line(&mut answer).is_ok()
+            && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
+        if is_confirmed { Ok(()) } else { Err(CommandError::failed("nothing was changed")) }
+    }
+
+    /// Prints each text as a note on standard error.
+    pub(super) fn print_notes(&mut self, notes: impl IntoIterator<Item = impl AsRef<str>>) {
+        for note in notes {
+            // A closed standard error must not change the exit status.
+            let _ = writeln!(self.err, "note: {}", clean_lines(note.as_ref()));
+        }
+    }
+
+    /// Replaces the last line of the terminal. An empty text deletes it.
+    pub(super) fn progress(&mut self, text: &str) {
+        if self.shows_progress {
+            let _ = write!(self.err, "\r\x1b[K{text}").and_then(|()| self.err.flush());
+        }
+    }
+}

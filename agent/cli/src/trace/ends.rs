@@ -1,0 +1,228 @@
+//! Resolves the two *ends* of `weave trace`, its source and its destination, to an address and a node.
+//!
+//! The operator names each end as a pod, a container, a node or an address. The destination can also be a Service, or a
+//! domain name that the source has resolved.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_policy::DomainName;
+use weave_proto::PeerName;
+use weave_proto::local::control::PodSelection;
+use weave_proto::local::status::Status;
+use weave_proto::peer::trace::PacketContent;
+use weave_settings::values::plain_name;
+use weave_status::containers;
+use weave_status::peers::{NoSuchPeer, host_names, resolve_peer};
+
+use super::{Destination, TraceArgs};
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult};
+use crate::policy::is_kubernetes;
+use crate::resolver::Resolver;
+use crate::terminal::Terminal;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct TraceEnd {
+    /// The name of the pod or container, if known, and otherwise the address.
+    pub(super) name: String,
+    pub(super) address: IpAddr,
+    pub(super) kind: EndKind,
+    /// The peer of its node. `None` for addresses outside the mesh.
+    pub(super) peer: Option<PeerName>,
+    /// The host name of its node. Empty for addresses outside the mesh.
+    pub(super) node: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EndKind {
+    /// A pod or another container.
+    Pod,
+    /// A node, by its address in the overlay.
+    Node,
+    /// Something outside the mesh, or a Service.
+    Outside,
+}
+
+/// Finds both ends, with addresses of one family. Returns them with the packet to send.
+pub(super) fn find_both(
+    agent: &AgentClient,
+    status: &Status,
+    args: &TraceArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<([TraceEnd; 2], PacketContent)> {
+    let resolver = Resolver { agent, status };
+    let from = find(&resolver, &args.from, None, terminal)?;
+    // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
+    let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
+    let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !has_ipv4_argument);
+    let (to, content) = match resolved_address(agent, &from, &args.to.name, wants_ipv6) {
+        Some(address) => (with_address(status, address), args.to.content()),
+        None => match find_service(agent, status, &args.to, wants_ipv6)? {
+            Some(service) => service,
+            None => (find(&resolver, &args.to.name, Some(from.address), terminal)?, args.to.content()),
+        },
+    };
+    let uses_ipv6 = wants_ipv6 || to.address.is_ipv6();
+    let mut ends = [from, to];
+    for end in ends.iter_mut().filter(|end| uses_ipv6 && end.address.is_ipv4()) {
+        let missing = || {
+            CommandError::usage(format!("{} has no IPv6 address, or pods of this node have none", end.name))
+        };
+        end.address = status.node.ipv6_twin(end.address).ok_or_else(missing)?;
+    }
+    Ok((ends, content))
+}
+
+/// Returns an address that a pod of this node has got for a domain name, if possible in the wanted family.
+fn resolved_address(agent: &AgentClient, pod: &TraceEnd, name: &str, wants_ipv6: bool) -> Option<IpAddr> {
+    let domain: DomainName = name.parse().ok()?;
+    if service_name(&plain_name(name)).is_some() {
+        return None;
+    }
+    // Without a namespace, the name would select the pods of all namespaces.
+    let (namespace, short_name) = containers::split_name(&pod.name);
+    let names = vec![format!("{namespace}/{short_name}"), pod.address.to_string()];
+    let objects = agent.policies(PodSelection::Named(names)).ok()?;
+    let resolutions = objects.resolved.into_values().flatten().filter(|it| it.name == domain);
+    resolutions.max_by_key(|it| (it.address.is_ipv6() == wants_ipv6, it.expires)).map(|it| it.address)
+}
+
+/// Returns the name and the namespace in NAME.NAMESPACE.svc. The cluster's domain may follow.
+fn service_name(text: &str) -> Option<(&str, &str)> {
+    let is_label = |text: &&str| {
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    let labels: Vec<_> = text.split('.').take_while(is_label).collect();
+    if let [name, namespace, "svc", ..] = labels[..] { Some((name, namespace)) } else { None }
+}
+
+/// Finds a Service, and returns it with the packet to send there. `None` if the destination is not written as a Service.
+fn find_service(
+    agent: &AgentClient,
+    status: &Status,
+    to: &Destination,
+    wants_ipv6: bool,
+) -> CommandResult<Option<(TraceEnd, PacketContent)>> {
+    let plain = plain_name(&to.name);
+    let Some((name, namespace)) = service_name(&plain) else {
+        return Ok(None);
+    };
+    let service = agent.service(namespace, name)?;
+    // Without a given port, take one of the Service's, and prefer TCP.
+    // Services answer no pings, and many ignore an empty datagram.
+    let mut candidates =
+        service.ports.iter().copied().filter(|port| to.port.is_none() || *port == to.content());
+    let first_tcp = candidates.clone().find(|port| matches!(port, PacketContent::Tcp(_)));
+    let Some(content) = first_tcp.or_else(|| candidates.next()) else {
+        let ports: Vec<_> = service.ports.iter().map(ToString::to_string).collect();
+        let list =
+            if ports.is_empty() { "SCTP, which cannot be traced".to_owned() } else { ports.join(", ") };
+        return Err(CommandError::usage(format!(
+            "the Service {namespace}/{name} has only these ports: {list}"
+        )));
+    };
+    let address = if wants_ipv6 { service.ipv6.unwrap_or(service.address) } else { service.address };
+    Ok(Some((with_address(status, address), content)))
+}
+
+/// Finds the source, or the destination of `sender`.
+fn find(
+    resolver: &Resolver<'_>,
+    text: &str,
+    sender: Option<IpAddr>,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<TraceEnd> {
+    let status = resolver.status;
+    if let Ok(address) = resolver.normalise(text).parse() {
+        return Ok(with_address(status, address));
+    }
+    // Only the exact name of a node wins over that of a container.
+    let is_node = host_names(status).iter().any(|(peer, name)| name == text || peer.to_string() == text);
+    let replicas = match sender {
+        _ if is_node => Vec::new(),
+        Some(sender) => resolver.replicas_for(sender, text)?,
+        None => resolver.replicas(text)?,
+    };
+    if let Some(found) = replicas.first() {
+        let (name, address, peer) = (found.name(), found.allocation.address, found.peer);
+        if replicas.len() > 1 {
+            terminal.print_notes([format!(
+                "{text} has {} addresses: tracing {name} at {address}",
+                replicas.len()
+            )]);
+        }
+        let name = containers::label(&found.allocation).unwrap_or(name);
+        return Ok(TraceEnd {
+            name,
+            address,
+            kind: EndKind::Pod,
+            peer: Some(peer),
+            node: host_name(status, peer),
+        });
+    }
+    let peer = if is_node { resolve_peer(status, text) } else { resolver.node(text) };
+    let peer = peer.map_err(|error| match error {
+        NoSuchPeer::Ambiguous { .. } => CommandError::usage(error.to_string()),
+        NoSuchPeer::Unknown { .. } => unknown_end(resolver, text),
+    })?;
+    let message =
+        format!("{} has no address in the overlay yet, or cannot be reached", host_name(status, peer));
+    let address = overlay_address(status, peer).ok_or_else(|| CommandError::usage(message))?;
+    Ok(with_address(status, address))
+}
+
+fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
+    let mut message =
+        format!("there is no pod, container or node {text:?}: `weave ps` on its node lists the containers");
+    let objects = resolver.agent.policies(PodSelection::Named(Vec::new()));
+    if objects.is_ok_and(|objects| is_kubernetes(&objects.cluster)) {
+        message +=
+            ". For a Kubernetes pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc";
+    }
+    if text.parse::<DomainName>().is_ok() {
+        message += ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";
+    }
+    CommandError::usage(message + &resolver.offer(text, host_names(resolver.status).into_values()))
+}
+
+/// Returns the end with this address: a node if it is a node's address in the overlay, a pod if a peer owns it, or else outside.
+pub(super) fn with_address(status: &Status, address: IpAddr) -> TraceEnd {
+    // The status identifies nodes and pods by their IPv4 addresses.
+    let ipv4 = status.node.to_ipv4(address);
+    let mut allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
+    let own_pod = allocations.find(|it| it.address == ipv4).and_then(containers::label);
+    let name = own_pod.unwrap_or_else(|| address.to_string());
+    if let Some(peer) = node_at(status, ipv4) {
+        let node = host_name(status, peer);
+        TraceEnd { name: node.clone(), address, kind: EndKind::Node, peer: Some(peer), node }
+    } else if let Some(peer) = owner_of(status, ipv4) {
+        TraceEnd { name, address, kind: EndKind::Pod, peer: Some(peer), node: host_name(status, peer) }
+    } else {
+        TraceEnd { name, address, kind: EndKind::Outside, peer: None, node: String::new() }
+    }
+}
+
+/// Returns the peer whose node has this address in the overlay.
+fn node_at(status: &Status, address: IpAddr) -> Option<PeerName> {
+    let advertisers = status.router.peers.iter().filter(|peer| peer.overlay == Some(address));
+    let mut candidates = advertisers.map(|peer| peer.name).chain([status.name]);
+    candidates.find(|&peer| overlay_address(status, peer) == Some(address))
+}
+
+fn owner_of(status: &Status, address: IpAddr) -> Option<PeerName> {
+    let ipam = status.ipam.as_ref().filter(|ipam| ipam.range.contains(address))?;
+    ipam.entries.iter().find(|entry| entry.span.contains(address)).map(|entry| entry.owner)
+}
+
+/// Returns the IPv4 address of a node in the overlay.
+pub(super) fn overlay_address(status: &Status, peer: PeerName) -> Option<IpAddr> {
+    if peer == status.name {
+        status.node.address
+    } else {
+        status.router.peers.iter().find(|known| known.name == peer)?.overlay
+    }
+}
+
+fn host_name(status: &Status, peer: PeerName) -> String {
+    host_names(status).remove(&peer).unwrap_or_else(|| peer.to_string())
+}

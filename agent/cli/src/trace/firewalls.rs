@@ -1,0 +1,193 @@
+//! Finds the firewall rule that drops the packet of `weave trace`.
+//!
+//! The agents of the sender's node (*first*) and the receiver's (*last*) get a `Query::Watch`. Meanwhile, the packet is sent
+//! again and again. Each agent reports what its firewall did with the packet and with the reply. These reports become steps.
+
+use std::net::SocketAddr;
+use std::thread;
+use std::time::Duration;
+
+use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+use weave_proto::peer::trace::{
+    FirewallReport, FirewallRule, PacketOutcome, TraceAnswer, TracePacket, TraceReport,
+};
+
+use super::steps::{LossProof, StepResult, TraceStep};
+use super::{ask, ends};
+use crate::client::AgentClient;
+
+/// The chains in which kube-proxy rejects packets, in its mode iptables.
+const SERVICE_CHAINS: [&str; 2] = ["KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES"];
+
+/// The pause before each repetition of the packet. An agent accepts eight queries per second from one peer.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(300);
+
+/// A node's report, or why it has none. `None` if the node was not asked.
+type Watched = Option<Result<FirewallReport, Failure>>;
+
+/// What the firewalls on the path did.
+#[derive(Debug, Default)]
+pub(super) struct Firewalls {
+    /// The sender's node.
+    pub(super) first: Watched,
+    /// The receiver's node, if it is another one.
+    pub(super) last: Watched,
+}
+
+/// Repeats a packet while the nodes watch. `sent` is the report of the first attempt. Does nothing if that was answered.
+pub(super) fn watch(
+    agent: &AgentClient,
+    status: &Status,
+    sender: PeerName,
+    packet: TracePacket,
+    sent: &TraceReport,
+) -> Firewalls {
+    if sent.answer == TraceAnswer::Accepted {
+        return Firewalls::default();
+    }
+    let Some(source) = sent.source else { return Firewalls::default() };
+    let destination = sent.translated.map_or(packet.to, |pod| pod.ip());
+    let receiver = ends::with_address(status, destination).peer.filter(|peer| *peer != sender);
+    let mut is_answered = false;
+    let [first, last] = thread::scope(|scope| {
+        let start =
+            |peer| scope.spawn(move || ask(agent, peer, Query::Watch { source, content: packet.content }));
+        let watches = [Some(start(sender)), receiver.map(start)];
+        thread::sleep(REPEAT_INTERVAL);
+        while !watches.iter().flatten().all(|watch| watch.is_finished()) {
+            match ask::<TraceReport>(agent, sender, Query::Send(packet)) {
+                Ok(repeated) => is_answered |= repeated.answer == TraceAnswer::Accepted,
+                Err(failure) => return [Some(Err(failure)), None],
+            }
+            thread::sleep(REPEAT_INTERVAL);
+        }
+        watches.map(|watch| watch?.join().ok())
+    });
+    let mut firewalls = Firewalls { first, last };
+    // A Service may have sent the repetitions to a pod on a third node.
+    if firewalls.destination().is_some_and(|seen| seen.ip() != destination) {
+        firewalls.last = None;
+    }
+    if is_answered && firewalls.have_passed() {
+        // The reports may describe the repetition that was answered, so they do not explain the loss.
+        let message =
+            "a repetition was answered. The fault comes and goes, or only some pods of the Service have it";
+        return Firewalls { first: Some(Err(Failure::new(FailureCode::Other, message))), last: None };
+    }
+    firewalls
+}
+
+fn report(watched: &Watched) -> Option<&FirewallReport> {
+    watched.as_ref()?.as_ref().ok()
+}
+
+fn has_passed(watched: &Watched) -> bool {
+    report(watched).is_some_and(|report| report.packet == PacketOutcome::Passed)
+}
+
+impl Firewalls {
+    /// Returns the packet's destination after the first node's translations.
+    pub(super) fn destination(&self) -> Option<SocketAddr> {
+        report(&self.first)?.destination
+    }
+
+    /// Returns whether the packet has passed all nodes that were asked.
+    pub(super) fn have_passed(&self) -> bool {
+        has_passed(&self.first) && (self.last.is_none() || has_passed(&self.last))
+    }
+
+    pub(super) fn have_seen_reply(&self) -> bool {
+        let mut reports = [&self.first, &self.last].into_iter().filter_map(report);
+        reports.any(|report| report.reply != PacketOutcome::Unseen)
+    }
+
+    /// Returns the steps on the first node, on the last node, and of the reply. Steps after the loss are `None`. `first` and
+    /// `last` are the names of the nodes.
+    pub(super) fn steps(&self, first: &str, last: &str) -> [Option<TraceStep>; 3] {
+        let reply = |watched, node| loss_step(node, "the reply", &report(watched)?.reply);
+        let mut steps = [
+            packet_step(&self.first, first),
+            packet_step(&self.last, last),
+            reply(&self.last, last).or_else(|| reply(&self.first, first)),
+        ];
+        let has_failed =
+            |step: &Option<TraceStep>| matches!(step, Some(TraceStep { result: StepResult::Failed, .. }));
+        if let Some(failed) = steps.iter().position(has_failed) {
+            steps[failed + 1..].fill_with(|| None);
+        }
+        steps
+    }
+}
+
+fn step(result: StepResult, text: String, next: Option<String>) -> TraceStep {
+    TraceStep { result, step: "firewall", text, round_trip_us: None, next, proof: LossProof::Silence }
+}
+
+fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
+    let (result, text) = match watched.as_ref()?.as_ref().map(|report| &report.packet) {
+        Err(failure) => (StepResult::Unclear, format!("{node}: not tested, {}", failure.message)),
+        Ok(PacketOutcome::Unseen) => (StepResult::Unclear, format!("{node} does not see the packet")),
+        Ok(PacketOutcome::Passed) => (StepResult::Ok, format!("{node} lets the packet pass")),
+        Ok(outcome) => return loss_step(node, "the packet", outcome),
+    };
+    Some(step(result, text, None))
+}
+
+/// Returns the failed step if `node` has dropped the packet, and otherwise `None`. `what` is "the packet" or "the reply".
+fn loss_step(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
+    let (text, next) = match outcome {
+        PacketOutcome::Unseen | PacketOutcome::Passed => return None,
+        PacketOutcome::Lost => (
+            format!("{node} drops {what}, but not by a rule of nftables"),
+            format!(
+                "on {node}, see `weave doctor`, the rules in `iptables-legacy-save`, and the routes in `ip route`"
+            ),
+        ),
+        PacketOutcome::Dropped(rule) if rule.table == POLICY_TABLE => (
+            format!("{node} drops {what} by the network policies"),
+            format!("`weave status policy` on {node} shows the policies and what they deny"),
+        ),
+        PacketOutcome::Dropped(rule) if rule.table == TABLE => (
+            format!("{node} drops {what} by the agent's own {}", rule_name(rule)),
+            format!("`weave status` on {node} has the reason in the line Drops"),
+        ),
+        PacketOutcome::Dropped(rule) if is_of_kube_proxy(rule) => (
+            format!("{node} drops {what} by kube-proxy's {}", rule_name(rule)),
+            "usually, the Service has no ready pod for this port: see `kubectl describe service`".to_owned(),
+        ),
+        PacketOutcome::Dropped(rule) => (
+            format!("{node} drops {what} by the {}", rule_name(rule)),
+            format!("let that firewall accept it. `{}` on {node} shows the rules", list_command(rule)),
+        ),
+    };
+    let proof = if *outcome == PacketOutcome::Lost { LossProof::Silence } else { LossProof::Rule };
+    Some(TraceStep { proof, ..step(StepResult::Failed, text, Some(next)) })
+}
+
+fn is_of_kube_proxy(rule: &FirewallRule) -> bool {
+    rule.table == "kube-proxy" || SERVICE_CHAINS.contains(&rule.chain.as_str())
+}
+
+fn rule_name(FirewallRule { family, table, chain, handle }: &FirewallRule) -> String {
+    let rule =
+        handle.map_or_else(|| "policy of".to_owned(), |handle| format!("rule with handle {handle} in"));
+    format!("{rule} chain {family} {table} {chain}")
+}
+
+/// Returns the command that lists a rule's chain. The operator may run it as root, and the names come from another machine.
+/// So the command contains them only if they have no character that is special to a shell.
+fn list_command(FirewallRule { family, table, chain, .. }: &FirewallRule) -> String {
+    let is_plain = |name: &&String| {
+        !name.starts_with('-')
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte))
+    };
+    if [family, table, chain].iter().all(is_plain) {
+        format!("nft --handle list chain {family} {table} {chain}")
+    } else {
+        "nft --handle list ruleset".to_owned()
+    }
+}

@@ -1,0 +1,269 @@
+//! `weave trace`: follows a packet from a pod or node to its destination, and says where it is lost.
+//!
+//! [`ends`] finds the nodes of source and destination. Their agents then send test packets ([`Query::Send`]). One travels
+//! the whole path. Pings test its parts: from each node to its pod, and from node to node. If the first packet is not
+//! answered, [`firewalls`] finds the rule that drops it. [`evidence`] turns the results into the steps that are printed.
+
+mod ends;
+mod evidence;
+mod firewalls;
+mod steps;
+#[cfg(test)]
+mod tests;
+
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use serde::de::DeserializeOwned;
+use weave_base::random::random_bytes;
+use weave_policy::{Connection, Endpoint, Protocol};
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};
+use weave_proto::local::status::{MethodStatus, Status};
+use weave_proto::peer::Query;
+use weave_proto::peer::trace::{PacketContent, TracePacket, TraceReport};
+use weave_settings::values::{PortArg, Url};
+use weave_status::answers::policies::PolicyObjects;
+
+use self::ends::{EndKind, TraceEnd};
+use self::evidence::{Evidence, Policies};
+use super::client::{AgentClient, ClientError};
+use super::error::{CommandError, CommandResult, Exit};
+use super::policy::{Judgement, judge};
+use super::terminal::{JsonArgs, Terminal};
+
+pub(super) const LONG_ABOUT: &str = "\
+Follow a packet, and say where it is lost and why.
+
+The agents send real packets: one from end to end, as if it came from the pod, and one over each part of the path. The packet from end to \
+end passes all firewalls and network policies. With a port, it requests a TCP connection, which ends at once, or is an empty UDP datagram. \
+Without a port, it is a ping. If it is not answered, the command names the firewall rule that drops it or its reply.
+
+A trace starts at a pod, container or node of any node. The exit status is 0 if the \
+packet was answered, and otherwise 1.";
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  weave trace shop/web shop/db:5432
+  weave trace shop/web db.shop.svc              the Service db in shop, at its first TCP port
+  weave trace a1b2c3 192.0.2.7:443              from a container to an address outside
+  weave trace -6 shop/web shop/db:5432          by IPv6
+  weave trace node1 node2";
+
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub(super) struct TraceArgs {
+    /// Where the packet starts: a pod (NAMESPACE/NAME), a container, an address of one, or a node
+    #[arg(value_name = "FROM")]
+    pub from: String,
+
+    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), a domain name in its policies, or any address. The port is PORT or PORT/UDP. An IPv6 address with a port needs brackets
+    #[arg(value_name = "TO[:PORT]")]
+    pub to: Destination,
+
+    /// Send IPv6 packets. This is the default for an IPv6 address, and where pods or a Service have no IPv4
+    #[arg(long, short = '6')]
+    pub ipv6: bool,
+
+    #[command(flatten)]
+    pub output: JsonArgs,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Destination {
+    /// A pod, container, node or address.
+    pub name: String,
+    /// The port. `None` for a ping.
+    pub port: Option<PortArg>,
+}
+
+impl FromStr for Destination {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(Url { scheme, host, port, .. }) = Url::parse(text) {
+            let port = match (scheme.as_str(), port) {
+                ("udp", Some(port)) => &format!("{port}/udp"),
+                (_, Some(port)) => port,
+                ("http", None) => "80",
+                ("https", None) => "443",
+                (_, None) => return Err(format!("add the port after {host}")),
+            };
+            return Ok(Self { name: host.to_owned(), port: Some(port.parse()?) });
+        }
+        let bare = |name: &str| {
+            name.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(name).to_owned()
+        };
+        // The colons of an IPv6 address do not begin a port. `weave ps` prints it with a prefix length.
+        let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
+        let is_address = bare(with_prefix.map_or(text, |(address, _)| address)).parse::<IpAddr>().is_ok();
+        let (name, port) = match text.rsplit_once(':') {
+            Some(parts) if !is_address => parts,
+            Some(_) | None => return Ok(Self { name: bare(text), port: None }),
+        };
+        let port: PortArg = port.parse().map_err(|_| {
+            format!("the port {port:?} is invalid: write a number from 1 to 65535, then /UDP if needed")
+        })?;
+        if port.protocol == Protocol::Sctp {
+            return Err("only TCP and UDP can be traced".to_owned());
+        }
+        Ok(Self { name: bare(name), port: Some(port) })
+    }
+}
+
+impl Destination {
+    const fn content(&self) -> PacketContent {
+        match self.port {
+            None => PacketContent::Ping,
+            Some(PortArg { protocol: Protocol::Udp, number, .. }) => PacketContent::Udp(number),
+            Some(PortArg { number, .. }) => PacketContent::Tcp(number),
+        }
+    }
+}
+
+/// Time limit for the answer of another agent, in seconds. It sends a packet three times, for two seconds in all.
+const TIMEOUT: u32 = 10;
+
+pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let status = agent.status()?;
+    let ([from, to], content) = ends::find_both(agent, &status, args, terminal)?;
+    terminal.progress("sending test packets");
+    let evidence = collect(agent, &status, from, to, content);
+    terminal.progress("");
+    let evidence = evidence?;
+    let steps = evidence::steps(&evidence);
+    if args.output.json {
+        terminal.print_json(&steps::json(&steps, evidence.is_answered()))?;
+    } else {
+        terminal.out.write_all(steps::text(&steps, evidence.is_answered()).as_bytes())?;
+    }
+    if evidence.is_answered() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Has the agents of both nodes send packets, and evaluates the policies.
+fn collect(
+    agent: &AgentClient,
+    status: &Status,
+    from: TraceEnd,
+    to: TraceEnd,
+    content: PacketContent,
+) -> CommandResult<Evidence> {
+    let Some(sender) = from.peer else {
+        let message = format!(
+            "{} is neither a pod nor a node, so no packet can start there; `weave policy why` says which connections from \
+             outside are allowed",
+            from.name
+        );
+        return Err(CommandError::usage(message));
+    };
+    // First, one packet travels the whole path.
+    let pod = (from.kind == EndKind::Pod).then_some(from.address);
+    let flow = Some(u64::from_ne_bytes(random_bytes()));
+    let packet = TracePacket { from: pod, to: to.address, content, flow };
+    let whole: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
+        let message = format!("{}: {}", from.node, failure.message);
+        ClientError::Refused(Failure { message, ..failure })
+    })?;
+    let firewalls = firewalls::watch(agent, status, sender, packet, &whole);
+
+    // If the destination was translated, it is a Service. The pod behind it is then the end of the path.
+    let addressed = SocketAddr::new(to.address, port_of(content));
+    let backend = firewalls.destination().filter(|seen| *seen != addressed).or(whole.translated);
+    let service = backend.is_some().then_some(addressed);
+    let (to, content) = match backend {
+        Some(pod) => (ends::with_address(status, pod.ip()), with_port(content, pod.port())),
+        None => (to, content),
+    };
+
+    // Then pings test the parts of the path.
+    let ping = |peer, to| {
+        let packet = TracePacket { from: None, to, content: PacketContent::Ping, flow: None };
+        ask::<TraceReport>(agent, peer, Query::Send(packet))
+    };
+    let receiver = to.peer.filter(|&receiver| receiver != sender);
+    let mut last_node = receiver.and_then(|receiver| ends::overlay_address(status, receiver));
+    if to.address.is_ipv6() {
+        last_node = last_node.and_then(|address| status.node.ipv6_twin(address));
+    }
+    let between = last_node.map(|address| ping(sender, address));
+    // This must directly follow the ping between the nodes. In a large mesh, the sender's status lists only some peers, but it
+    // includes the destination of the last test packet.
+    let method = receiver.and_then(|receiver| method(agent, status, sender, receiver));
+    let ping_pod = |end: &TraceEnd| match (end.kind, end.peer) {
+        (EndKind::Pod, Some(peer)) => Some(ping(peer, end.address)),
+        _ => None,
+    };
+    let (from_pod, to_pod) = (ping_pod(&from), ping_pod(&to));
+    let policies = verdict(agent, status, &from, &to, content);
+    Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
+}
+
+const fn port_of(content: PacketContent) -> u16 {
+    match content {
+        PacketContent::Ping => 0,
+        PacketContent::Tcp(port) | PacketContent::Udp(port) => port,
+    }
+}
+
+const fn with_port(content: PacketContent, port: u16) -> PacketContent {
+    match content {
+        PacketContent::Ping => PacketContent::Ping,
+        PacketContent::Tcp(_) => PacketContent::Tcp(port),
+        PacketContent::Udp(_) => PacketContent::Udp(port),
+    }
+}
+
+/// Returns the decisions of the network policies. `None` if there are no policies.
+fn verdict(
+    agent: &AgentClient,
+    status: &Status,
+    from: &TraceEnd,
+    to: &TraceEnd,
+    content: PacketContent,
+) -> Option<Policies> {
+    let addresses = [from.address, to.address].into_iter().flat_map(|it| [it, status.node.to_ipv4(it)]);
+    let pods = PodSelection::Named(addresses.map(|it| it.to_string()).collect());
+    // The request fails without Kubernetes, where there are no policies.
+    let PolicyObjects { cluster, resolved, .. } = &agent.policies(pods).ok()?;
+    if cluster.policies.is_empty() {
+        return None;
+    }
+    let endpoint = |end: &TraceEnd| {
+        // The API server may report only one of a pod's addresses.
+        let (found, twin) =
+            (cluster.endpoint(end.address), cluster.endpoint(status.node.to_ipv4(end.address)));
+        Endpoint { pod: found.pod.or(twin.pod), node: found.node.or(twin.node), ..found }
+    };
+    let connection = Connection {
+        source: endpoint(from),
+        destination: endpoint(to),
+        protocol: match content {
+            PacketContent::Ping => Protocol::Other,
+            PacketContent::Tcp(_) => Protocol::Tcp,
+            PacketContent::Udp(_) => Protocol::Udp,
+        },
+        port: port_of(content),
+    };
+    let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
+    Some(Policies {
+        is_allowed: verdict.is_allowed(),
+        egress: verdict.egress.to_string(),
+        ingress: verdict.ingress.to_string(),
+        hint,
+        is_uncertain,
+    })
+}
+
+/// Returns the method that carries packets from one peer to another.
+fn method(agent: &AgentClient, status: &Status, from: PeerName, to: PeerName) -> Option<MethodStatus> {
+    let method_in = |status: &Status| status.router.peers.iter().find(|peer| peer.name == to)?.method.clone();
+    if from == status.name { method_in(status) } else { method_in(&ask(agent, from, Query::Status {}).ok()?) }
+}
+
+fn ask<T: DeserializeOwned>(agent: &AgentClient, peer: PeerName, query: Query) -> Result<T, Failure> {
+    let mut result = Err(Failure::new(FailureCode::TimedOut, "its agent did not answer"));
+    let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 };
+    agent
+        .ask(query, |answer| result = answer.result)
+        .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
+    serde_json::from_value(result?).map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+}

@@ -1,0 +1,72 @@
+//! The result of a trace: the steps on the packet's path, as text and as JSON.
+
+use std::fmt::Write as _;
+
+use serde::Serialize;
+use weave_status::render::{self, Table};
+
+/// A step on the path of the packet.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(super) struct TraceStep {
+    pub(super) result: StepResult,
+    /// The name, such as `route` or `firewall`.
+    pub(super) step: &'static str,
+    pub(super) text: String,
+    /// The time until the answer to the test packet, in microseconds.
+    pub(super) round_trip_us: Option<u64>,
+    /// What helps.
+    pub(super) next: Option<String>,
+    #[serde(skip)]
+    pub(super) proof: LossProof,
+}
+
+/// How a step shows a loss, the most exact first. Of several failed steps, the most exact one is named as the cause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LossProof {
+    /// A policy or a firewall has a rule against the packet.
+    Rule,
+    /// A ping over this part of the path is lost, too.
+    Ping,
+    /// The packet is gone for an unknown reason.
+    Silence,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum StepResult {
+    Ok,
+    /// The step could not be tested, or its ping got no answer although the destination answers.
+    Unclear,
+    Failed,
+}
+
+pub(super) fn json(steps: &[TraceStep], is_answered: bool) -> serde_json::Value {
+    serde_json::json!({ "answered": is_answered, "steps": steps })
+}
+
+/// Returns the steps for the terminal. The last line is the result.
+pub(super) fn text(steps: &[TraceStep], is_answered: bool) -> String {
+    let mut table = Table::default();
+    for step in steps {
+        let result = match step.result {
+            StepResult::Ok => "ok",
+            StepResult::Unclear => "unclear",
+            StepResult::Failed => "FAILED",
+        };
+        let time = step.round_trip_us.map(milliseconds).unwrap_or_default();
+        table.row([result, step.step, &step.text, &time].map(str::to_owned));
+    }
+    let mut out = format!("{table}\n");
+    let failed = steps.iter().filter(|step| step.result == StepResult::Failed);
+    let cause = failed.min_by_key(|step| step.proof).filter(|_| !is_answered);
+    let Some(lost) = cause else { return out + "The packet arrives, and the answer comes back.\n" };
+    let _ = writeln!(out, "The packet is lost or refused at the step \"{}\".", lost.step);
+    if let Some(next) = &lost.next {
+        let _ = writeln!(out, "next: {}", render::clean_lines(next));
+    }
+    out
+}
+
+fn milliseconds(micros: u64) -> String {
+    format!("{}.{} ms", micros / 1000, micros % 1000 / 100)
+}

@@ -1,0 +1,97 @@
+//! The rules for the values of all options and their environment variables.
+//!
+//! An empty variable counts as not set. Paths are trimmed, and keywords ignore letter case. `weave launch` also refuses most
+//! empty options, and warns if a switch has a value that is neither true nor false.
+
+use std::any::TypeId;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::path::PathBuf;
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+use weave_base::text::trim;
+use weave_settings::values::{parse_switch, trim_path};
+
+/// Variables that count as set if they have only blanks. Otherwise a damaged value would switch encryption off.
+const SET_BY_BLANKS: [&str; 2] = ["WEAVE_PASSWORD", "WEAVE_ENCRYPT"];
+
+/// Options of `weave launch` for which an empty value means "none".
+const MAY_BE_EMPTY: [&str; 6] =
+    ["http-addr", "metrics-addr", "docker-api", "podman-api", "no-masquerade", "kube-peers"];
+
+/// Applies the rules to all options of a command and of its subcommands.
+pub(super) fn with_common_rules(command: Command) -> Command {
+    let with_rules = |arg: Arg| {
+        let arg = if arg.get_env().is_some_and(is_empty) {
+            arg.env(None::<&'static str>)
+        } else {
+            arg.hide_env_values(true)
+        };
+        if has_type::<PathBuf>(&arg) {
+            return arg.value_parser(PathBufValueParser::new().try_map(trim_path));
+        }
+        let has_choices = !has_type::<bool>(&arg) && !arg.get_possible_values().is_empty();
+        arg.ignore_case(has_choices)
+    };
+    command.mut_args(with_rules).mut_subcommands(with_common_rules)
+}
+
+/// Returns whether an environment variable exists, but counts as not set.
+fn is_empty(name: &OsStr) -> bool {
+    let Some(value) = std::env::var_os(name) else { return false };
+    if SET_BY_BLANKS.iter().any(|it| name == *it) {
+        value.is_empty()
+    } else {
+        trim(&value.to_string_lossy()).is_empty()
+    }
+}
+
+pub(super) fn has_type<T: 'static>(arg: &Arg) -> bool {
+    arg.get_value_parser().type_id() == TypeId::of::<T>()
+}
+
+/// Returns a warning for each switch of the subcommand that an unknown word has turned on.
+pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<String> {
+    let Some((name, matches)) = matches.subcommand() else { return Vec::new() };
+    let options = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
+    let warning = |arg: &Arg| {
+        let value = matches.get_raw(arg.get_id().as_str())?.next()?.to_str()?;
+        let (flag, variable) = (arg.get_long()?, arg.get_env()?.to_str()?);
+        let is_unclear = !value.is_empty() && parse_switch(value).is_err();
+        is_unclear.then(|| {
+            format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false")
+        })
+    };
+    options.filter(|arg| has_type::<bool>(arg)).filter_map(warning).collect()
+}
+
+/// Returns the options of `weave launch` that the command line or a variable sets.
+pub(super) fn explicit_options(command: &Command, launch: &ArgMatches) -> BTreeSet<String> {
+    let is_set = |arg: &&Arg| {
+        launch.value_source(arg.get_id().as_str()).is_some_and(|it| it != ValueSource::DefaultValue)
+    };
+    let options = command.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
+    options.filter(is_set).filter_map(Arg::get_long).map(str::to_owned).collect()
+}
+
+/// Refuses an empty option of `weave launch`. It usually comes from a variable of the shell that is not set.
+pub(super) fn refuse_empty(command: &Command, launch: &ArgMatches) -> Result<(), String> {
+    let is_blank = |arg: &&Arg| {
+        let id = arg.get_id().as_str();
+        launch.value_source(id) == Some(ValueSource::CommandLine)
+            && launch.get_raw(id).into_iter().flatten().any(|it| trim(&it.to_string_lossy()).is_empty())
+    };
+    let options = command.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
+    // The hidden options are those of Weave Net, whose script passes empty ones.
+    let mut empty = options.filter(|arg| !arg.is_hide_set()).filter(is_blank).filter_map(Arg::get_long);
+    match empty.find(|flag| !MAY_BE_EMPTY.contains(flag)) {
+        Some(flag) => Err(empty_option(flag)),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn empty_option(flag: &str) -> String {
+    format!("--{flag} is empty: is a variable not set? Give the option a value, or leave it out")
+}

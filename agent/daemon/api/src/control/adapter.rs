@@ -1,0 +1,203 @@
+//! Carries out the operator's requests, which arrive on the control socket.
+//!
+//! `api::control` decodes each request and calls the trait `Control`. This file passes the call to the responsible part of the
+//! agent.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_base::notes::Notes;
+use weave_cni_server::{AddressAllocator as _, AddressError};
+use weave_event_loop::{EventLoopError, EventLoopHandle, internal};
+use weave_features::attachment::adapters::{AllocatorAdapter, unexpected};
+use weave_features::directory::DirectoryAdapter;
+use weave_features::flow_log::LogAccess;
+use weave_features::membership::invitation::Inviter;
+use weave_features::membership::locked::MemberCommands;
+use weave_features::network::hidden::HiddenSetting;
+use weave_ipam::{Answer, Request, RequestError};
+use weave_node::policy::PolicyHandle;
+use weave_policy::{ClusterState, Compiler};
+use weave_policy_advice::ProbePorts;
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::migration::{MigrationStatus, OldNetwork};
+use weave_proto::peer::Query;
+use weave_proto::{Cidr, PeerName};
+use weave_settings::KubernetesSettings;
+use weave_status::StatusReceiver;
+use weave_status::answers::policies::Resolved;
+use weave_topology::Target;
+
+use crate::control::Control;
+
+#[derive(Debug, Clone)]
+pub struct ControlAdapter {
+    pub event_loop: EventLoopHandle,
+    pub policies: PolicyHandle,
+    pub addresses: AllocatorAdapter,
+    pub directory: DirectoryAdapter,
+    pub old_network: Option<OldNetwork>,
+    pub range: Cidr,
+    pub access: LogAccess,
+    pub notes: Notes,
+    pub inviter: Inviter,
+    pub members: MemberCommands,
+    pub kubernetes: KubernetesSettings,
+    pub hidden: HiddenSetting,
+    pub status: StatusReceiver,
+}
+
+impl ControlAdapter {
+    /// Requests the removal of a peer, possibly this one. Returns the peer that takes over its addresses, and their number.
+    async fn remove(&self, request: Request) -> Result<(PeerName, u64), Failure> {
+        match self.event_loop.request(request).await {
+            Ok(Answer::Removed { heir, addresses }) => Ok((heir, addresses)),
+            Ok(other) => Err(internal(unexpected(&other))),
+            Err(error) => Err(Failure::new(code(&error), error.to_string())),
+        }
+    }
+}
+
+impl Control for ControlAdapter {
+    async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+        self.event_loop.connect(targets, replace).await
+    }
+
+    async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
+        self.event_loop.forget(targets).await
+    }
+
+    async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
+        // As the heir, the machine would keep these addresses while it is offline.
+        if self.kubernetes.is_outside() {
+            let message = format!(
+                "a machine outside the cluster takes over no addresses: run `kubectl weave rmpeer {peer}`"
+            );
+            return Err(Failure::new(FailureCode::Refused, message));
+        }
+        self.remove(Request::RemovePeer { peer }).await.map(|(_, addresses)| addresses)
+    }
+
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+        let handover = self.remove(Request::Leave).await?;
+        self.members.leave().await;
+        Ok(handover)
+    }
+
+    async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure> {
+        self.members.run(request).await
+    }
+
+    async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
+        if let Some(locked) = self.status.borrow().membership.as_ref().filter(|it| it.locked) {
+            let name = locked.admin_nickname.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
+            let message = format!(
+                "the mesh is locked, so a token admits no node: run `weave invite` on the admin node{name}"
+            );
+            return Err(Failure::new(FailureCode::Refused, message));
+        }
+        self.inviter
+            .command(addresses, None)
+            .map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
+    }
+
+    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
+        self.hidden.set(is_hidden).map_err(|error| internal(format!("{error:#}")))?;
+        let mut status = self.status.clone();
+        let reported = status.wait_for(|status| status.node.hidden == is_hidden).await;
+        let status = reported.map_err(|_| internal(EventLoopError::Stopping))?;
+        if is_hidden && let Some(problem) = status.node.problems.first() {
+            return Err(internal(format!("the setting is saved, but may have no effect yet: {problem}")));
+        }
+        Ok(())
+    }
+
+    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
+        if is_wanted && self.kubernetes.kubernetes {
+            let message = format!(
+                "cannot add {address} to a Node of Kubernetes: network policies for nodes would not apply to it. Use a Service"
+            );
+            return Err(Failure::new(FailureCode::Refused, message));
+        }
+        let key = AttachmentKey::extra(address);
+        let stored = if is_wanted {
+            self.addresses.allocate(key, Some(address), None).await.map(drop)
+        } else {
+            self.addresses.free(key, None).await
+        };
+        stored.map_err(|error| match error {
+            AddressError::Later(message) => Failure::new(FailureCode::NotReady, message),
+            AddressError::Failed(message) => Failure::new(FailureCode::Refused, message),
+        })?;
+        let mut status = self.status.clone();
+        let applied =
+            status.wait_for(|status| status.node.extra_addresses.contains(&address) == is_wanted).await;
+        applied.map(drop).map_err(|_| internal(EventLoopError::Stopping))
+    }
+
+    async fn policies(&self) -> Result<ClusterState, Failure> {
+        self.policies.read(Compiler::snapshot).await.ok_or_else(|| {
+            let message = "this agent enforces no network policies: it has no --policy-dir, or they are disabled in Kubernetes";
+            Failure::new(FailureCode::NotReady, message)
+        })
+    }
+
+    async fn workloads(&self, namespaces: &[String]) -> Result<(ClusterState, ProbePorts), Failure> {
+        if self.kubernetes.kubernetes {
+            weave_kube::list_workloads(&self.kubernetes, namespaces).await
+        } else {
+            // With `--policy-dir`, the engine knows all containers, even while the folder has no policies.
+            Ok((self.policies().await?, ProbePorts::new()))
+        }
+    }
+
+    async fn resolved(&self) -> Resolved {
+        self.policies.resolutions().await
+    }
+
+    async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {
+        self.directory.dns(request, &self.addresses).await
+    }
+
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
+        self.directory.groups(&self.addresses).await
+    }
+
+    async fn migration(&self) -> Result<MigrationStatus, Failure> {
+        weave_kube::migration_status(&self.kubernetes, self.old_network, self.range, &self.notes).await
+    }
+
+    async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {
+        weave_kube::find_service(&self.kubernetes, namespace, name).await
+    }
+
+    async fn ask(
+        &self,
+        peer: PeerName,
+        query: &Query,
+        timeout: Duration,
+    ) -> Result<serde_json::Value, Failure> {
+        let answer = self.access.ask(&self.event_loop, peer, query, timeout).await?;
+        serde_json::from_str(&answer).map_err(|error| internal(format!("its agent sent no JSON: {error}")))
+    }
+
+    async fn shutdown(&self) -> Result<(), Failure> {
+        self.event_loop.stop();
+        Ok(())
+    }
+}
+
+fn code(error: &EventLoopError) -> FailureCode {
+    match error {
+        EventLoopError::NotStored(_) | EventLoopError::Stopping => FailureCode::Internal,
+        EventLoopError::Refused(
+            RequestError::NotReady { .. } | RequestError::NoSpace { .. } | RequestError::DuplicateIdentity(_),
+        ) => FailureCode::NotReady,
+        EventLoopError::Refused(RequestError::TimedOut { .. }) => FailureCode::TimedOut,
+        EventLoopError::Refused(RequestError::OwnsNothing(_)) => FailureCode::NotFound,
+        EventLoopError::Refused(_) => FailureCode::Refused,
+    }
+}

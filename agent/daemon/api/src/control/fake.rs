@@ -1,0 +1,290 @@
+//! An agent in memory, for tests of the control socket, the HTTP server and the command line.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use weave_policy::ClusterState;
+use weave_policy_advice::ProbePorts;
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus, MemberNode, NameStatus};
+use weave_proto::local::members::{LockPreview, MembersAnswer, MembersRequest, SecretText};
+use weave_proto::local::migration::{MigratingNode, MigrationStatus};
+use weave_proto::local::status::{InvitationState, MembershipStatus, RevokedStatus, Status, TargetStatus};
+use weave_proto::peer::Query;
+use weave_proto::peer::check::{CheckReport, FirewallCheck};
+use weave_proto::peer::members::SeenStamps;
+use weave_proto::{PeerKey, PeerName};
+use weave_settings::Target;
+use weave_status::answers::list_progress::ListProgress;
+use weave_status::applied::Applied;
+use weave_status::{StatusReceiver, StatusSnapshot};
+
+use super::Control;
+
+/// The content of a backup.
+pub const ADMIN_KEY: &str = "first line\nsecond line\n";
+
+/// Applies requests to its status document, and records them.
+#[derive(Debug, Clone)]
+pub struct FakeAgent {
+    status: Arc<watch::Sender<StatusSnapshot>>,
+    requests: Arc<Mutex<Vec<String>>>,
+    hangs: bool,
+    silent_peer: Arc<Mutex<Option<PeerName>>>,
+    policies: Option<ClusterState>,
+    /// What each reachable peer answers to a query for flows.
+    flows: Option<serde_json::Value>,
+    preview: LockPreview,
+    end: Arc<Mutex<Option<oneshot::Sender<()>>>>,
+}
+
+impl FakeAgent {
+    pub fn new(status: Status) -> Self {
+        let (status, _) = watch::channel(status.into());
+        Self {
+            status: Arc::new(status),
+            requests: Arc::default(),
+            hangs: false,
+            silent_peer: Arc::default(),
+            policies: None,
+            flows: None,
+            preview: LockPreview { kubernetes: false, gateway: false, peers: Vec::new() },
+            end: Arc::default(),
+        }
+    }
+
+    /// Creates an agent that never answers requests.
+    pub(crate) fn hanging(status: Status) -> Self {
+        Self { hangs: true, ..Self::new(status) }
+    }
+
+    /// Creates an agent that knows these objects.
+    pub fn with_policies(status: Status, cluster: &ClusterState) -> Self {
+        Self { policies: Some(cluster.clone()), ..Self::new(status) }
+    }
+
+    /// Returns the same agent in a mesh whose nodes all have this flow log, and no multicast.
+    pub fn with_flows(self, flows: serde_json::Value) -> Self {
+        Self { flows: Some(flows), ..self }
+    }
+
+    pub fn with_preview(self, preview: LockPreview) -> Self {
+        Self { preview, ..self }
+    }
+
+    /// Makes a peer answer no query, although it stays reachable.
+    pub fn silence(&self, peer: PeerName) {
+        *self.silent_peer.lock().unwrap() = Some(peer);
+    }
+
+    pub fn change_list(&self, change: impl FnOnce(&mut MembershipStatus)) {
+        self.change(|status| change(Arc::make_mut(status.membership.get_or_insert_default())));
+    }
+
+    pub fn status(&self) -> StatusReceiver {
+        self.status.subscribe()
+    }
+
+    pub fn change(&self, change: impl FnOnce(&mut Status)) {
+        self.status.send_modify(|status| change(status.make_mut()));
+    }
+
+    /// Sets the channel that reports a shutdown request.
+    pub fn on_shutdown(&self, end: oneshot::Sender<()>) {
+        *self.end.lock().unwrap() = Some(end);
+    }
+
+    /// Returns all requests, one per line.
+    pub fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
+    }
+
+    async fn record(&self, line: String) {
+        self.requests.lock().unwrap().push(line);
+        if self.hangs {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Control for FakeAgent {
+    async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+        self.record(format!("connect {targets:?} {replace}")).await;
+        self.change(|status| {
+            if replace {
+                status.router.targets.clear();
+            }
+            let new = targets.iter().map(|it| TargetStatus { target: it.to_string(), problem: None });
+            status.router.targets.extend(new);
+        });
+        Ok(())
+    }
+
+    async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
+        self.record(format!("forget {targets:?}")).await;
+        let names: Vec<_> = targets.iter().map(ToString::to_string).collect();
+        self.change(|status| status.router.targets.retain(|it| !names.contains(&it.target)));
+        Ok(())
+    }
+
+    async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
+        self.record(format!("remove {peer}")).await;
+        let status = self.status.borrow().clone();
+        let is_reachable = status.router.peers.iter().any(|it| it.name == peer && it.reachable);
+        if is_reachable {
+            let error = weave_ipam::RequestError::StillAlive(peer);
+            return Err(Failure::new(FailureCode::Refused, error.to_string()));
+        }
+        let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+        Ok(shares.filter(|share| share.peer == peer).map(|share| share.addresses).sum())
+    }
+
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+        self.record("leave".to_owned()).await;
+        Err(Failure::new(FailureCode::Refused, "no other peer is in reach"))
+    }
+
+    async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
+        self.record(format!("token {addresses:?}")).await;
+        Ok("weave launch --token weave-join-b25seQ".to_owned())
+    }
+
+    async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure> {
+        if let MembersRequest::Preview {} = request {
+            return Ok(MembersAnswer::Preview(self.preview.clone()));
+        }
+        if let MembersRequest::Backup {} = request {
+            return Ok(MembersAnswer::Key(SecretText(ADMIN_KEY.to_owned())));
+        }
+        self.record(format!("members {}", serde_json::to_string(&request).unwrap())).await;
+        self.change_list(|list| {
+            list.locked |= matches!(request, MembersRequest::Lock { .. });
+            if let MembersRequest::Cancel { invitation } = &request {
+                list.invitations.iter_mut().find(|it| it.id == *invitation).unwrap().state =
+                    InvitationState::Cancelled;
+            }
+            if let MembersRequest::Revoke { peers, .. } = &request {
+                let revoked = list.members.extract_if(.., |member| peers.contains(&member.name));
+                list.revoked.extend(revoked.map(|it| RevokedStatus { name: it.name, nickname: it.nickname }));
+            }
+        });
+        Ok(MembersAnswer::Changed(Box::new(self.status.borrow().membership.as_deref().unwrap().clone())))
+    }
+
+    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
+        self.change(|status| status.node.hidden = is_hidden);
+        Ok(())
+    }
+
+    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
+        self.record(format!("extra address {address} {is_wanted}")).await;
+        Ok(())
+    }
+
+    async fn policies(&self) -> Result<ClusterState, Failure> {
+        self.policies.clone().ok_or_else(|| Failure::new(FailureCode::NotReady, "no policies"))
+    }
+
+    async fn workloads(&self, namespaces: &[String]) -> Result<(ClusterState, ProbePorts), Failure> {
+        self.record(format!("workloads {namespaces:?}")).await;
+        Ok((self.policies().await?, ProbePorts::new()))
+    }
+
+    async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {
+        self.record(format!("dns {}", serde_json::to_string(&request).unwrap())).await;
+        let status = self.status.borrow();
+        let names = [("db", 2, Some("4f2a9c81d3e7")), ("printer", 7, None), ("web", 3, Some("b71e05c9aa42"))];
+        let names = names.map(|(name, last, container): (&str, u8, Option<&str>)| NameStatus {
+            name: name.to_owned(),
+            address: if container.is_some() { [10, 32, 0, last] } else { [192, 0, 2, last] }.into(),
+            container: container.map(str::to_owned),
+            peer: status.name,
+        });
+        Ok(DnsStatus {
+            domain: Some("weave.local".to_owned()),
+            address: status.node.address,
+            names: names.into(),
+        })
+    }
+
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
+        if self.flows.is_some() {
+            return Err(Failure::new(FailureCode::Refused, "multicast is off".to_owned()));
+        }
+        let status = self.status.borrow();
+        let others = status.router.peers.iter().filter(|peer| peer.name != status.name).take(1);
+        let nodes: Vec<_> = others
+            .map(|peer| MemberNode { peer: peer.name, nickname: Some(peer.nickname.clone()) })
+            .collect();
+        Ok(vec![
+            GroupStatus {
+                group: [224, 2, 2, 3].into(),
+                pods: vec!["shop/cache-0".to_owned()],
+                nodes: nodes.clone(),
+            },
+            GroupStatus { group: [239, 255, 0, 1].into(), pods: Vec::new(), nodes },
+        ])
+    }
+
+    async fn migration(&self) -> Result<MigrationStatus, Failure> {
+        let node = |(name, is_labelled, old_pods, new_pods): (&str, _, _, _)| MigratingNode {
+            other_pods: 0,
+            name: name.to_owned(),
+            is_ready: true,
+            is_labelled,
+            old_pods,
+            new_pods,
+        };
+        let nodes =
+            [("node1", true, 0, 9), ("node2", false, 14, 0), ("node3", false, 11, 0)].map(node).into();
+        Ok(MigrationStatus { from: "flannel".parse().unwrap(), nodes, obstacle: None, warning: None })
+    }
+
+    async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {
+        Err(Failure::new(FailureCode::NotFound, "no Services"))
+    }
+
+    async fn ask(&self, peer: PeerName, query: &Query, _: Duration) -> Result<serde_json::Value, Failure> {
+        // The query of a check names many peers.
+        let text = if let Query::Check { .. } = query { "Check".to_owned() } else { format!("{query:?}") };
+        self.record(format!("ask {peer} {text}")).await;
+        let status = self.status.borrow().clone();
+        let is_silent = *self.silent_peer.lock().unwrap() == Some(peer);
+        if !is_silent && status.router.peers.iter().any(|it| it.name == peer && it.reachable) {
+            if let Query::Check { peers, only } = query {
+                let tested =
+                    if only.is_empty() || only.contains(&peer) { peers.len() - 1 } else { only.len() };
+                let report = CheckReport {
+                    tested,
+                    firewall: Some(FirewallCheck::default()),
+                    ..CheckReport::default()
+                };
+                return Ok(serde_json::to_value(report).unwrap());
+            }
+            if let Query::Rollout {} = query {
+                let progress = ListProgress {
+                    admin_key: PeerKey([0; 32]),
+                    seen: SeenStamps::default(),
+                    applied: Applied::Yes,
+                };
+                return Ok(serde_json::to_value(progress).unwrap());
+            }
+            if let (Query::Flows(_), Some(flows)) = (query, &self.flows) {
+                return Ok(flows.clone());
+            }
+            Ok(serde_json::json!({ "name": peer }))
+        } else {
+            Err(Failure::new(FailureCode::Unreachable, "no link"))
+        }
+    }
+
+    async fn shutdown(&self) -> Result<(), Failure> {
+        self.record("shutdown".to_owned()).await;
+        if let Some(end) = self.end.lock().unwrap().take() {
+            let _ = end.send(());
+        }
+        Ok(())
+    }
+}

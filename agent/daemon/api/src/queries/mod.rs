@@ -1,0 +1,168 @@
+//! Answers queries: questions that an operator sends to any peer of the mesh, through the agent of their own node.
+//!
+//! ```text
+//!   weave … ──unix socket──> control ──> event_loop ──> router ── messages ──> router ──> event_loop ──> this module
+//! ```
+//!
+//! [`weave_router`] forwards the messages, repeats lost ones and limits how many queries others have here at a time. This module
+//! runs one task per query and cancels it when nobody waits for the answer any more.
+//!
+//! To add a query:
+//!
+//! 1. Add a variant to [`Query`], with a doc that says what the answer is. Fields may be added later, with `#[serde(default)]`.
+//!    Agents of earlier versions answer with [`FailureCode::Unsupported`].
+//! 2. Answer it in [`Responder::answer`] by any value that `serde` can write. Every member can ask, so the answer must not contain a
+//!    secret, and the work must be limited. Say in docs/reference/threat-model.md what a member can read or cause.
+//!    If only the readers of a locked mesh may have the answer, add the query to [`shows_connections`].
+//! 3. Send it by `AgentClient::ask` from a command, or by [`EventLoopHandle::ask`] from the agent.
+//! 4. Describe it in docs/development/wire.md.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::Serialize;
+use tokio::sync::{mpsc, watch};
+use weave_base::task::{self, Task};
+use weave_base::time::unix_time;
+use weave_diagnose::check::Checker;
+use weave_diagnose::trace::Tracer;
+use weave_event_loop::{EventLoopHandle, MembersReceiver, QueryEvent};
+use weave_features::flow_log::{FlowLogHandle, LogAccess, shows_connections};
+use weave_peer::MeshTrust;
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+use weave_proto::peer::query::SignedQuery;
+use weave_router::{QueryId, QueryResult};
+use weave_settings::logging;
+use weave_status::answers::list_progress::ListProgress;
+use weave_status::applied::AppliedHandle;
+use weave_status::{StatusReceiver, complete_status, render, selection};
+
+#[derive(Clone)]
+pub struct Responder {
+    pub status: StatusReceiver,
+    pub members: MembersReceiver,
+    pub applied: AppliedHandle,
+    pub event_loop: EventLoopHandle,
+    pub checker: Arc<Checker>,
+    pub trust: MeshTrust,
+    pub access: LogAccess,
+    pub tracer: Tracer,
+    pub flow_log: FlowLogHandle,
+    /// The destination of the last test packet. In a large mesh, the answer to `Query::Status` lists only some peers.
+    /// It includes the peer of this address, because `weave trace` reads the path to that peer next.
+    pub traced: watch::Sender<Option<IpAddr>>,
+}
+
+impl Responder {
+    /// Answers queries until the sender of the events is gone.
+    pub async fn run(self, mut events: mpsc::UnboundedReceiver<QueryEvent>) {
+        let mut running: BTreeMap<(PeerName, QueryId), Task> = BTreeMap::new();
+        while let Some(event) = events.recv().await {
+            running.retain(|_, task| !task.is_finished());
+            match event {
+                QueryEvent::Received { from, id, text } => {
+                    tracing::debug!(%from, text, "answering a query");
+                    let responder = self.clone();
+                    let work = async move {
+                        let result = responder.respond(from, &text).await;
+                        responder.event_loop.answer(from, id, result).await;
+                    };
+                    running.insert((from, id), task::spawn("query", work));
+                }
+                QueryEvent::Ended { from, id } => drop(running.remove(&(from, id))),
+            }
+        }
+    }
+
+    async fn respond(&self, from: PeerName, text: &str) -> QueryResult {
+        let query = parse(text)?;
+        let Query::Signed(signed) = query else { return self.answer(from, query, None).await };
+        let answer = self.answer(from, parse(&signed.text)?, Some(&signed)).await?;
+        self.access.seal(&signed, answer)
+    }
+
+    async fn status_excerpt(&self) -> Status {
+        let status = complete_status(&self.status).await;
+        selection::excerpt(&status, *self.traced.borrow())
+    }
+
+    async fn answer(&self, from: PeerName, query: Query, signed: Option<&SignedQuery>) -> QueryResult {
+        if shows_connections(&query)
+            && let Err(denial) = self.access.check(from, signed)
+        {
+            let Query::Status {} = query else { return Err(denial) };
+            return to_json(&only_paths(self.status_excerpt().await, &denial));
+        }
+        match query {
+            Query::Signed(_) => Err(Failure::new(FailureCode::Invalid, "the query is signed twice")),
+            Query::Status {} => to_json(&self.status_excerpt().await),
+            Query::Log {} => to_json(&logging::recent_lines()),
+            Query::Clock {} => to_json(&unix_time()),
+            Query::Version {} => to_json(&weave_base::VERSION),
+            Query::Rollout {} => {
+                let status = self.status.borrow().clone();
+                let view = self.members.borrow().clone();
+                let progress = view.list.as_ref().map(|list| ListProgress {
+                    admin_key: list.admin_key,
+                    seen: list.seen.clone(),
+                    applied: self.applied.state(list, &status.node),
+                });
+                to_json(&progress)
+            }
+            Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
+            Query::Probe { send_to } => to_json(&self.checker.answer_probe(from, send_to).await?),
+            Query::Find { container } => {
+                let status = complete_status(&self.status).await;
+                to_json(&render::allocations(&status, &[container]))
+            }
+            Query::Send(packet) => {
+                self.traced.send_replace(Some(self.status.borrow().node.to_ipv4(packet.to)));
+                to_json(&self.tracer.send(from, packet).await?)
+            }
+            Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),
+            Query::Flows(filter) => to_json(&self.flow_log.flows(filter).await?),
+            Query::Holders { addresses } => to_json(&self.flow_log.holders(&addresses)?),
+            Query::Handover { address, until_ms } => {
+                to_json(&self.flow_log.hand_over(address, until_ms).await?)
+            }
+            Query::Secrets {} => to_json(&self.trust.list_fingerprint()),
+            Query::Unknown => Err(Failure::new(
+                FailureCode::Unsupported,
+                format!(
+                    "its agent has version {}, which does not know the query: update it",
+                    weave_base::VERSION
+                ),
+            )),
+        }
+    }
+}
+
+fn parse(text: &str) -> Result<Query, Failure> {
+    serde_json::from_str(text)
+        .map_err(|error| Failure::new(FailureCode::Invalid, format!("the query is invalid: {error}")))
+}
+
+/// Returns the part of a status that every member may read, and that `weave trace` needs. Problems and counters name containers
+/// and their destinations.
+fn only_paths(status: Status, denial: &Failure) -> Status {
+    Status {
+        version: status.version,
+        started_at: status.started_at,
+        router: status.router,
+        omitted_peers: status.omitted_peers,
+        waiting_for: status.waiting_for,
+        warnings: vec![format!("this status has only the paths to other nodes: {denial}")],
+        ..Status::starting(status.name, status.nickname, status.uid)
+    }
+}
+
+fn to_json(answer: &impl Serialize) -> QueryResult {
+    serde_json::to_string(answer).map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,144 @@
+//! Sends requests to the event loop.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, oneshot};
+use weave_base::random::random_bytes;
+use weave_ipam::reclaim::RingSnapshot;
+use weave_ipam::{Answer, Request, RequestError};
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::peer::Query;
+use weave_proto::peer::labels::NodeLabels;
+use weave_proto::{PeerKey, PeerName};
+use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
+use weave_topology::Target;
+
+use super::{Done, Input};
+
+/// Sends inputs to the event loop. Cheap to clone. Each request fails if the agent is stopping, and a change also if the disk
+/// cannot be written.
+#[derive(Debug, Clone)]
+pub struct EventLoopHandle {
+    inputs: mpsc::Sender<Input>,
+    stop: mpsc::Sender<()>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum EventLoopError {
+    #[error(transparent)]
+    Refused(#[from] RequestError),
+    /// The change cannot be written to the disk, so a restart would forget it.
+    #[error("{0}")]
+    NotStored(String),
+    #[error("the agent is stopping: try again when it runs")]
+    Stopping,
+}
+
+impl EventLoopHandle {
+    pub const fn new(inputs: mpsc::Sender<Input>, stop: mpsc::Sender<()>) -> Self {
+        Self { inputs, stop }
+    }
+
+    /// Sends a request to the allocator. Dropping the future cancels it.
+    pub async fn request(&self, request: Request) -> Result<Answer, EventLoopError> {
+        self.call(|caller| Input::Request(request, caller)).await?
+    }
+
+    /// Sends an input with a channel for its answer, and waits for the answer.
+    async fn call<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> Result<T, EventLoopError> {
+        let (caller, answer) = oneshot::channel();
+        self.inputs.send(input(caller)).await.map_err(|_| EventLoopError::Stopping)?;
+        answer.await.map_err(|_| EventLoopError::Stopping)
+    }
+
+    /// Sends a change, and waits until it is on the disk.
+    async fn store(&self, input: impl FnOnce(Done) -> Input) -> Result<(), Failure> {
+        self.call(input).await.map_err(internal)?.map_err(internal)
+    }
+
+    pub async fn allocations(&self) -> Result<Vec<weave_ipam::Allocation>, EventLoopError> {
+        self.call(Input::List).await
+    }
+
+    /// Returns the owners of addresses and the peers in reach. In a large mesh, the status is too old and too brief for that.
+    pub async fn ring_snapshot(&self) -> Result<RingSnapshot, EventLoopError> {
+        self.call(Input::Ring).await
+    }
+
+    /// Returns what the function returns for the router. The event loop waits meanwhile.
+    pub async fn read<T: Send + 'static>(&self, read: fn(&Router) -> T) -> Result<T, EventLoopError> {
+        self.call(|caller| Input::Read(Box::new(move |router| drop(caller.send(read(router)))))).await
+    }
+
+    /// Like [`Self::read`], for a function that changes the router. Returns when the change is on the disk.
+    pub async fn change<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&mut Router, Instant) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let (caller, result) = oneshot::channel();
+        let change = Box::new(|router: &mut Router, now| drop(caller.send(change(router, now))));
+        self.store(|done| Input::Change(change, done)).await?;
+        result.await.map_err(internal)
+    }
+
+    /// Publishes the labels of this node's containers.
+    pub async fn set_labels(&self, labels: NodeLabels) -> Result<(), EventLoopError> {
+        self.inputs.send(Input::Labels(labels)).await.map_err(|_| EventLoopError::Stopping)
+    }
+
+    /// Adds peers to connect to. With `replace`, removes all others. Returns when the change is on the disk.
+    pub async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+        self.store(|done| Input::Connect { targets, replace, is_for_all_nodes: false, done }).await
+    }
+
+    /// Adds the Nodes of the cluster as peers to connect to. All agents get the same list, so in a large mesh each dials only
+    /// some.
+    pub async fn connect_nodes(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+        self.store(|done| Input::Connect { targets, replace, is_for_all_nodes: true, done }).await
+    }
+
+    /// Removes peers to connect to. Returns when the change is on the disk.
+    pub async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
+        self.store(|done| Input::Forget { targets, done }).await
+    }
+
+    /// Replaces the keys that the Nodes of the cluster list.
+    pub async fn set_node_keys(&self, keys: BTreeSet<PeerKey>) {
+        // Fails only if the agent is stopping.
+        let _ = self.inputs.send(Input::NodeKeys(keys)).await;
+    }
+
+    /// Merges the cluster's roster of outside machines, and returns what to do about it. See [`Router::sync_roster`].
+    pub async fn sync_roster(
+        &self,
+        stored: Option<Roster>,
+        of_nodes: BTreeSet<PeerName>,
+    ) -> Result<RosterStep, EventLoopError> {
+        self.call(|caller| Input::Roster(stored.map(Box::new), of_nodes, caller)).await
+    }
+
+    /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.
+    /// Dropping the future cancels the work.
+    pub async fn ask(&self, peer: PeerName, query: &Query, timeout: Duration) -> QueryResult {
+        let text = serde_json::to_string(query).map_err(internal)?;
+        let id = QueryId(u64::from_ne_bytes(random_bytes()));
+        let question = Question { id, peer, text, timeout, max_answer: query.max_answer() };
+        self.call(|caller| Input::Ask(question, caller)).await.map_err(internal)?
+    }
+
+    pub async fn answer(&self, from: PeerName, id: QueryId, result: QueryResult) {
+        // Fails only if the agent is stopping.
+        let _ = self.inputs.send(Input::Answer { from, id, result }).await;
+    }
+
+    pub fn stop(&self) {
+        // If the queue is full, the agent is stopping already.
+        let _ = self.stop.try_send(());
+    }
+}
+
+/// Returns the failure for an error that the caller cannot correct.
+pub fn internal(error: impl ToString) -> Failure {
+    Failure::new(FailureCode::Internal, error.to_string())
+}

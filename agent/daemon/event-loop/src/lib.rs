@@ -1,0 +1,479 @@
+//! The event loop passes inputs to the router, and the executor carries out the router's outputs.
+//!
+//! ```text
+//!   peers ─────────────────┐                              ┌─> store     (committed first)
+//!   CNI   ─┐   Input    ┌──v─────────┐ Effect ┌──────────┐├─> peers
+//!   CLI   ─┼──────────> │ event loop │ ─────> │ executor │├─> kernel, data plane
+//!   DNS   ─┤            └────────────┘        └──────────┘├─> DNS
+//!   timer ─┘                │                             └─> replies to callers
+//!                           v
+//!                         status
+//! ```
+//!
+//! They are two tasks. The event loop never waits for a disk, socket or the kernel, so a slow disk delays replies but not the
+//! mesh. If a caller disconnects, its request is cancelled.
+//!
+//! A *turn* is one pass of the loop: it handles what has arrived, and passes the router's outputs to the executor as one batch.
+//! Messages of peers and events of the data plane have their own queues ([`Inbox`]). Each turn handles them for at most
+//! [`MESSAGES_TIME`], so that a peer that sends too many does not delay timers and requests for addresses.
+
+#![expect(missing_docs, reason = "only the program `weave` uses this crate")]
+
+mod executor;
+mod handle;
+mod log;
+pub mod lookup;
+pub mod status_publisher;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, oneshot, watch};
+use weave_base::recorder::recorder;
+use weave_base::time::unix_time;
+use weave_dataplane::driver::DriverEvent;
+use weave_ipam::{Allocation, Answer, Request, RequestId};
+use weave_members::MembersView;
+use weave_peer::PeerEvent;
+use weave_proto::peer::directory::{Directory, Entries};
+use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::{PodAddress, RoutedBody};
+use weave_proto::{PeerKey, PeerName};
+use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
+use weave_topology::Target;
+
+pub use executor::{Effect, Executor, QueryEvent, run_executor};
+pub use handle::{EventLoopError, EventLoopHandle, internal};
+
+/// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.
+const INPUTS_PER_TURN: usize = 64;
+
+/// Time per turn for messages and events of the data plane. A request for an address waits for a few turns.
+const MESSAGES_TIME: Duration = Duration::from_millis(5);
+
+/// The channel for the answer to a request to the allocator.
+pub(crate) type ReplySender = oneshot::Sender<Result<Answer, EventLoopError>>;
+
+/// The channel for the answer to a query: a question to an agent through the mesh, as `weave check` sends.
+pub(crate) type QuerySender = oneshot::Sender<QueryResult>;
+
+/// The channel that confirms that a change is on the disk, or says why it is not.
+pub type Done = oneshot::Sender<Result<(), String>>;
+
+/// The member list of a locked mesh. A change arrives after it is on the disk.
+pub type MembersReceiver = watch::Receiver<MembersView>;
+
+/// A function that changes the router.
+type RouterChange = Box<dyn FnOnce(&mut Router, Instant) + Send>;
+
+/// An input of the event loop.
+pub enum Input {
+    /// A link was established. Its later events come through the queue of events.
+    Peer(PeerEvent),
+    /// The result of resolving a host name.
+    Resolved(Target, Result<Vec<std::net::SocketAddr>, String>),
+    /// A request to the allocator.
+    Request(Request, ReplySender),
+    /// The operator adds peers to connect to.
+    Connect {
+        targets: Vec<Target>,
+        /// Removes all earlier targets.
+        replace: bool,
+        /// All nodes get these targets, so each of a large mesh dials only a sample.
+        is_for_all_nodes: bool,
+        done: Done,
+    },
+    /// The operator removes peers to connect to.
+    Forget { targets: Vec<Target>, done: Done },
+    /// The fingerprints of the accepted cluster secrets.
+    Secrets(BTreeSet<u64>),
+    /// The keys that the Kubernetes Nodes list.
+    NodeKeys(BTreeSet<PeerKey>),
+    /// The cluster's roster of outside machines, and the peers that the Nodes name.
+    Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
+    /// Sends a query to a peer.
+    Ask(Question, QuerySender),
+    /// The answer to a query of another peer.
+    Answer {
+        from: PeerName,
+        /// The asking peer's number for the query.
+        id: QueryId,
+        result: QueryResult,
+    },
+    /// Requests all allocations of this node.
+    List(oneshot::Sender<Vec<Allocation>>),
+    /// Requests the owners of addresses and the peers in reach.
+    Ring(oneshot::Sender<weave_ipam::reclaim::RingSnapshot>),
+    /// The names and multicast groups of this node.
+    Entries(Entries),
+    /// The labels of this node's containers.
+    Labels(NodeLabels),
+    /// Calls the function with the router.
+    Read(Box<dyn FnOnce(&Router) + Send>),
+    /// Calls the function with the router, and confirms when its changes are on the disk.
+    Change(RouterChange, Done),
+    /// Another module has changed something that the status shows.
+    Refresh,
+}
+
+/// The queues that the event loop reads. A sender must report a new link in `inputs` before it puts anything about that link into
+/// another queue.
+pub struct Inbox {
+    /// New links, and requests of this node. All that are there are handled before anything else.
+    pub inputs: mpsc::Receiver<Input>,
+    /// Events of links, and failed attempts to connect.
+    pub events: mpsc::Receiver<PeerEvent>,
+    /// Reports of the data plane.
+    pub reports: mpsc::UnboundedReceiver<DriverEvent>,
+    /// New pods of this node. They are announced, so that all peers know them before the API server reports them.
+    pub new_pods: mpsc::Receiver<Vec<PodAddress>>,
+}
+
+/// Owns the router and the callers that wait for answers.
+pub struct EventLoop {
+    router: Router,
+    inbox: Inbox,
+    effects: mpsc::Sender<Vec<Effect>>,
+    pods: mpsc::Sender<PodAddress>,
+    directory: watch::Sender<Directory>,
+    allocations: watch::Sender<Vec<Allocation>>,
+    label_changes: watch::Sender<()>,
+    /// The callers that wait for answers of the allocator, by the number of their request.
+    callers: BTreeMap<u64, ReplySender>,
+    next_request: u64,
+    /// The callers that wait for answers of other peers.
+    asking: BTreeMap<QueryId, QuerySender>,
+    status: status_publisher::StatusPublisher,
+}
+
+impl EventLoop {
+    /// Creates the event loop for a new router. [`Self::run`] carries out the router's first outputs. `pods` gets the new pods
+    /// of other nodes. What it cannot hold is dropped, because the API server reports the same addresses later.
+    pub fn new(
+        router: Router,
+        inbox: Inbox,
+        effects: mpsc::Sender<Vec<Effect>>,
+        pods: mpsc::Sender<PodAddress>,
+        status: status_publisher::StatusPublisher,
+    ) -> Self {
+        Self {
+            router,
+            inbox,
+            effects,
+            pods,
+            directory: watch::Sender::default(),
+            allocations: watch::Sender::default(),
+            label_changes: watch::Sender::default(),
+            callers: BTreeMap::new(),
+            next_request: 1,
+            asking: BTreeMap::new(),
+            status,
+        }
+    }
+
+    /// Subscribes to the names and multicast groups of all nodes.
+    pub fn directory(&self) -> watch::Receiver<Directory> {
+        self.directory.subscribe()
+    }
+
+    /// Subscribes to changes of the labels of other nodes' containers.
+    pub fn label_changes(&self) -> watch::Receiver<()> {
+        self.label_changes.subscribe()
+    }
+
+    /// Subscribes to this node's allocations. A change is published before its request is answered. The status of a large mesh
+    /// shows it only seconds later.
+    pub fn watch_allocations(&self) -> watch::Receiver<Vec<Allocation>> {
+        self.publish_allocations();
+        self.allocations.subscribe()
+    }
+
+    fn publish_allocations(&self) {
+        let current = || self.router.ipam().allocations();
+        let is_changed = current().ne(self.allocations.borrow().iter());
+        if is_changed {
+            self.allocations.send_replace(current().cloned().collect());
+        }
+    }
+
+    /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time, because no caller
+    /// gets an answer before the executor has carried out what it depends on.
+    pub async fn run(mut self) {
+        let mut batch = Vec::with_capacity(INPUTS_PER_TURN);
+        loop {
+            if self.send_effects(Vec::new()).await.is_err() {
+                return;
+            }
+            let wake = self.wake_at();
+            let (mut event, mut report) = (None, None);
+            tokio::select! {
+                taken = self.inbox.inputs.recv_many(&mut batch, INPUTS_PER_TURN) => {
+                    if taken == 0 {
+                        return;
+                    }
+                }
+                Some(taken) = self.inbox.events.recv() => event = Some(taken),
+                Some(taken) = self.inbox.reports.recv() => report = Some(taken),
+                Some(pods) = self.inbox.new_pods.recv() => self.router.announce_pods(pods, Instant::now()),
+                Ok(()) = self.status.notes.changed() => self.status.mark_notes_changed(),
+                Some(request) = self.status.requests.recv() => self.status.add_request(request),
+                () = sleep_until(wake) => {}
+            }
+            let now = Instant::now();
+            self.router.set_wall_clock(unix_time(), now);
+            let mut changes = Vec::new();
+            for input in batch.drain(..) {
+                self.handle_input(input, &mut changes, now);
+            }
+            self.handle_messages(event, report, &mut changes, now);
+            if self.router.poll_timeout().is_some_and(|(at, _)| at <= now) {
+                self.router.handle_timeout(now);
+            }
+            self.drop_cancelled(now);
+            if self.send_effects(changes).await.is_err() {
+                return;
+            }
+            recorder().turns.observe(now.elapsed().as_secs_f64());
+        }
+    }
+
+    /// Handles the event or report that has started the turn, and further ones until [`MESSAGES_TIME`] is over.
+    fn handle_messages(
+        &mut self,
+        mut event: Option<PeerEvent>,
+        mut report: Option<DriverEvent>,
+        changes: &mut Vec<Done>,
+        now: Instant,
+    ) {
+        while event.is_some() || report.is_some() {
+            // Handle the inputs first. One of them may report the new link to which this event or report belongs.
+            while let Ok(input) = self.inbox.inputs.try_recv() {
+                self.handle_input(input, changes, now);
+            }
+            if let Some(event) = event {
+                self.on_event(event, now);
+            }
+            if let Some(report) = report {
+                self.on_report(report, now);
+            }
+            if now.elapsed() >= MESSAGES_TIME {
+                return;
+            }
+            event = self.inbox.events.try_recv().ok();
+            report = self.inbox.reports.try_recv().ok();
+        }
+    }
+
+    fn wake_at(&self) -> Option<Instant> {
+        let router = self.router.poll_timeout().map(|(at, _)| at);
+        [router, self.status.due()].into_iter().flatten().min()
+    }
+
+    /// Handles an input. `changes` collects the callers that wait until their change is on the disk.
+    fn handle_input(&mut self, input: Input, changes: &mut Vec<Done>, now: Instant) {
+        match input {
+            Input::Peer(event) => self.on_event(event, now),
+            Input::Resolved(target, found) => self.router.handle_resolved(&target, found, now),
+            Input::Request(request, caller) => {
+                let id = self.next_request;
+                self.next_request += 1;
+                self.callers.insert(id, caller);
+                self.router.handle_request(RequestId(id), request, now);
+            }
+            Input::Connect { targets, replace, is_for_all_nodes, done } => {
+                // In a large mesh, the router dials only some targets, but always those on which the operator insists.
+                self.router.insist(if is_for_all_nodes { &[] } else { &targets });
+                self.router.connect(targets, replace, now);
+                changes.push(done);
+            }
+            Input::Forget { targets, done } => {
+                self.router.forget(&targets, now);
+                changes.push(done);
+            }
+            Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
+            Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
+            Input::Roster(stored, peers, caller) => {
+                drop(caller.send(self.router.sync_roster(stored.as_deref(), peers, now)));
+                self.status.mark_changed();
+            }
+            Input::Ask(question, caller) => {
+                self.asking.insert(question.id, caller);
+                self.router.ask(question, now);
+            }
+            Input::Answer { from, id, result } => self.router.answer(from, id, result, now),
+            // Sending fails only if the caller has gone.
+            Input::List(caller) => drop(caller.send(self.router.ipam().allocations().cloned().collect())),
+            Input::Ring(caller) => drop(caller.send(self.router.ipam().ring_snapshot())),
+            Input::Entries(entries) => self.router.set_entries(entries, now),
+            Input::Labels(labels) => self.router.set_labels(labels, now),
+            Input::Read(read) => read(&self.router),
+            Input::Change(change, done) => {
+                change(&mut self.router, now);
+                changes.push(done);
+            }
+            Input::Refresh => self.status.mark_changed(),
+        }
+    }
+
+    fn on_report(&mut self, report: DriverEvent, now: Instant) {
+        match report {
+            DriverEvent::Link(link, message) => self.router.send_on_link(link, message),
+            DriverEvent::VxlanSource(peer, addr) => self.router.handle_vxlan_source(peer, addr, now),
+            DriverEvent::Transport(event) => {
+                self.router.handle_transport(event, now);
+                self.status.mark_changed();
+            }
+            DriverEvent::ProbeReply(reply) => {
+                self.router.handle_probe_reply(reply, now);
+                self.status.mark_figures_changed();
+            }
+            DriverEvent::Traffic(peers) => self.router.handle_traffic(&peers, now),
+            DriverEvent::Contact(peer, method) => self.router.handle_contact(peer, method, now),
+            DriverEvent::UrgentProbe(peer) => self.router.handle_urgent_probe(peer, now),
+            DriverEvent::Relayed(peers) => self.router.handle_relay_traffic(&peers, now),
+            DriverEvent::Stats(stats) => self.status.set_stats(*stats),
+            DriverEvent::Handshake(to, message) => {
+                self.router.send_routed(to, RoutedBody::Handshake(message), now)
+            }
+        }
+    }
+
+    fn on_event(&mut self, event: PeerEvent, now: Instant) {
+        match event {
+            PeerEvent::LinkUp(up) => self.router.handle_link_up(*up, now),
+            PeerEvent::LinkDown { link, reason } => self.router.handle_link_down(link, reason, now),
+            PeerEvent::DialFailed { dial, reason } => self.router.handle_dial_failed(dial, reason, now),
+            PeerEvent::Refused { addr, reason } => self.router.handle_inbound_refused(addr, reason, now),
+            PeerEvent::Message { link, message } => self.router.handle_message(link, message, now),
+        }
+    }
+
+    /// Cancels the requests of callers that have gone.
+    fn drop_cancelled(&mut self, now: Instant) {
+        for (id, _) in self.callers.extract_if(.., |_, caller| caller.is_closed()) {
+            self.router.handle_cancel(RequestId(id), now);
+        }
+        for (id, _) in self.asking.extract_if(.., |_, caller| caller.is_closed()) {
+            self.router.cancel_query(id, now);
+        }
+    }
+
+    /// Passes the router's outputs to the executor, and then the confirmations of `changes`. Updates the status if it is due.
+    async fn send_effects(&mut self, changes: Vec<Done>) -> Result<(), ExecutorGone> {
+        let mut effects = Vec::new();
+        while let Some(output) = self.router.poll_output() {
+            if let Output::Members(view) = &output {
+                self.status.set_members(view);
+            }
+            effects.extend(self.effect(output));
+        }
+        effects.extend(changes.into_iter().map(Effect::Ack));
+        if effects.iter().any(|effect| matches!(effect, Effect::Output(Output::Persist(_)))) {
+            self.publish_allocations();
+        }
+        self.update_status(&effects);
+        if effects.is_empty() {
+            return Ok(());
+        }
+        self.effects.send(effects).await.map_err(|_| ExecutorGone)
+    }
+
+    /// Publishes the status if that is due, or if the effects confirm a change: a caller that then reads the status must see it.
+    fn update_status(&mut self, effects: &[Effect]) {
+        let has = |is_wanted: fn(&Effect) -> bool| effects.iter().any(is_wanted);
+        // Probes change only measurements ("figures"), such as round-trip times. These are published less often.
+        if has(|effect| !matches!(effect, Effect::Output(Output::Probe(_)))) {
+            self.status.mark_changed();
+        } else if !effects.is_empty() {
+            self.status.mark_figures_changed();
+        }
+        // A brief status need not show the change, because callers then request the complete one.
+        let must_show_change =
+            !self.status.is_brief() && has(|effect| matches!(effect, Effect::Output(Output::Persist(_))));
+        let confirms_targets = must_show_change && has(|effect| matches!(effect, Effect::Ack(_)));
+        let confirms_addresses = must_show_change && has(|effect| matches!(effect, Effect::Reply(..)));
+        // The admin node's command reports that this node knows a list, so the status must have it by then.
+        let has_new_list =
+            must_show_change && has(|effect| matches!(effect, Effect::Output(Output::Members(_))));
+        // Only a whole update shows new targets. For addresses, a partial update is enough, and is cheaper.
+        if confirms_targets || has_new_list {
+            return self.status.publish(&self.router, Instant::now());
+        }
+        let has_published = self.status.publish_if_due(&self.router, Instant::now());
+        if confirms_addresses && !has_published {
+            self.status.publish_addresses(&self.router, Instant::now());
+        }
+    }
+
+    /// Returns the effect of an output. `None` if the event loop itself has carried the output out.
+    fn effect(&mut self, output: Output) -> Option<Effect> {
+        match output {
+            Output::Reply { request, result } => {
+                Some(Effect::Reply(self.callers.remove(&request.0)?, Box::new(result)))
+            }
+            Output::PodAddresses(pods) => {
+                // Sending fails if nothing enforces policies, or too many pods are new.
+                pods.into_iter().for_each(|pod| drop(self.pods.try_send(pod)));
+                None
+            }
+            Output::Listed(peer, listed) => {
+                self.directory.send_modify(|directory| {
+                    directory.remove(&peer);
+                    directory.extend(listed.map(|listed| (peer, listed)));
+                });
+                None
+            }
+            Output::LabelsChanged => {
+                self.label_changes.send_replace(());
+                None
+            }
+            Output::QueryAnswered { id, result } => {
+                // Sending fails only if the caller has gone.
+                drop(self.asking.remove(&id)?.send(result));
+                None
+            }
+            Output::Lost(allocations) => {
+                log::lost(&allocations);
+                None
+            }
+            Output::Notify(notice) => {
+                log::notice(&notice);
+                // The status shows the same event.
+                self.status.mark_changed();
+                None
+            }
+            output @ (Output::Persist(_)
+            | Output::Hello(_)
+            | Output::Send { .. }
+            | Output::Dial { .. }
+            | Output::DialTcp { .. }
+            | Output::Punch(_)
+            | Output::Watch(..)
+            | Output::Resolve(_)
+            | Output::Close { .. }
+            | Output::Publish(_)
+            | Output::Members(_)
+            | Output::Probe(_)
+            | Output::Offer { .. }
+            | Output::UnlinkedPeers(_)
+            | Output::CloseSessions(_)
+            | Output::Handshake { .. }
+            | Output::Query { .. }
+            | Output::QueryEnded { .. }
+            | Output::Rejoin) => Some(Effect::Output(output)),
+        }
+    }
+}
+
+/// The executor has ended, so the event loop must end, too.
+struct ExecutorGone;
+
+async fn sleep_until(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at.into()).await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,386 @@
+//! Publishes the agent's state for `weave status`.
+//!
+//! The event loop calls the publisher after each turn. A caller whose request was answered sees its change in the status at
+//! once. All other changes are published at a limited rate. Changes of *figures*, such as round-trip times, have a lower rate.
+//! The list of peers is costly, so it is never updated for an address request. With very many links, each update reads only a
+//! portion of them.
+//!
+//! In a large mesh, the published status is *brief*: it lacks the peers and the targets. It is also updated rarely while pods
+//! can be attached. The *complete* status is computed only when a caller asks for it ([`weave_status::complete_status`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, watch};
+use weave_base::notes::ProblemKind;
+use weave_base::time::unix_time;
+use weave_dataplane::driver::DataplaneStats;
+use weave_members::MembersView;
+use weave_proto::local::status::{
+    AbsentPeer, EncryptionStatus, IpamStatus, MethodStatus, NodeStatus, ReceivedTraffic, RouterStatus, Status,
+};
+use weave_proto::peer::is_large_mesh;
+use weave_proto::{Names, PeerName};
+use weave_router::Router;
+use weave_status::last_seen::LastSeen;
+use weave_status::problems::{Problem, ProblemTracker, Problems};
+use weave_status::traffic::TrafficTotal;
+use weave_status::{AllocationNamer, StatusReceiver, StatusRequest, StatusSnapshot, encryption, membership};
+use weave_topology::LinkLists;
+
+/// Minimum time between two status updates, unless a caller waits for one.
+const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The pause after an update is this many times as long as the update, up to [`FIGURES_INTERVAL`]. Updates then use at most 5 % of
+/// the time.
+const STATUS_COST_FACTOR: u32 = 20;
+
+/// Minimum time between two status updates if only figures have changed, such as round-trip times.
+const FIGURES_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time between two brief updates for changes of the mesh. It is the precision of the times of problems.
+const BRIEF_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time between two brief updates while pods cannot be attached.
+const UNREADY_BRIEF_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time between two brief updates if only figures have changed. A caller that asks gets the newest.
+const BRIEF_FIGURES_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Capacity of the queue of requests for the complete status. Further callers wait.
+const MAX_REQUESTS: usize = 64;
+
+/// The part of the status that never changes while the agent runs.
+#[derive(Debug, Clone)]
+pub struct StaticStatus {
+    /// The ports that remedies name.
+    pub names: &'static Names,
+    /// The UDP port of the control plane.
+    pub port: u16,
+    /// The TCP port on which the agent accepts links.
+    pub tcp_port: Option<u16>,
+    pub discovery: bool,
+    pub conn_limit: Option<u32>,
+    /// What is encrypted, and who can join.
+    pub encryption: EncryptionStatus,
+    pub warnings: Vec<String>,
+}
+
+/// Collects the state of all modules and publishes it.
+pub struct StatusPublisher {
+    /// The first status. Each update takes the peer's name, the version, the start time and the member list from it.
+    base: Status,
+    fixed: StaticStatus,
+    node: watch::Receiver<NodeStatus>,
+    pub(super) notes: watch::Receiver<BTreeMap<ProblemKind, String>>,
+    status: watch::Sender<StatusSnapshot>,
+    /// Requests for the complete status. Pass each to [`Self::add_request`].
+    pub(super) requests: mpsc::Receiver<StatusRequest>,
+    request_sender: mpsc::Sender<StatusRequest>,
+    /// The callers that get the next complete status.
+    callers: Vec<StatusRequest>,
+    /// The earliest time for the next complete status. `None` before the first request.
+    next_answer: Option<Instant>,
+    is_brief: bool,
+    /// What has changed since the last update: a warning, anything but figures, and figures.
+    notes_changed: bool,
+    changed: bool,
+    figures_changed: bool,
+    last_update: Option<Instant>,
+    last_update_took: Duration,
+    stats: Option<DataplaneStats>,
+    links: LinkLists,
+    last_seen: LastSeen,
+    problems: ProblemTracker,
+    vxlan_total: TrafficTotal,
+    tunnel_total: TrafficTotal,
+    namer: Option<Arc<dyn AllocationNamer>>,
+}
+
+impl StatusPublisher {
+    /// Returns a publisher and the receiver of its status. `base` is the first status, and `notes` are the problems that tasks raise.
+    pub fn new(
+        base: Status,
+        fixed: StaticStatus,
+        node: watch::Receiver<NodeStatus>,
+        notes: watch::Receiver<BTreeMap<ProblemKind, String>>,
+    ) -> (Self, StatusReceiver) {
+        let (status, reader) = watch::channel(StatusSnapshot::starting(base.clone()));
+        let problems = ProblemTracker::new(fixed.names);
+        let (request_sender, requests) = mpsc::channel(MAX_REQUESTS);
+        let publisher = Self {
+            base,
+            fixed,
+            node,
+            notes,
+            status,
+            requests,
+            request_sender,
+            callers: Vec::new(),
+            next_answer: None,
+            is_brief: false,
+            notes_changed: false,
+            changed: true,
+            figures_changed: false,
+            last_update: None,
+            last_update_took: Duration::ZERO,
+            stats: None,
+            links: LinkLists::default(),
+            last_seen: LastSeen::default(),
+            problems,
+            vxlan_total: TrafficTotal::default(),
+            tunnel_total: TrafficTotal::default(),
+            namer: None,
+        };
+        (publisher, reader)
+    }
+
+    #[must_use]
+    pub fn with_names(self, namer: Arc<dyn AllocationNamer>) -> Self {
+        Self { namer: Some(namer), ..self }
+    }
+
+    #[must_use]
+    pub fn with_last_seen(self, last_seen: LastSeen) -> Self {
+        Self { last_seen, ..self }
+    }
+
+    pub(super) const fn mark_changed(&mut self) {
+        self.changed = true;
+    }
+
+    pub(super) const fn mark_notes_changed(&mut self) {
+        (self.changed, self.notes_changed) = (true, true);
+    }
+
+    pub(super) const fn mark_figures_changed(&mut self) {
+        self.figures_changed = true;
+    }
+
+    pub(super) fn set_stats(&mut self, stats: DataplaneStats) {
+        self.stats = Some(stats);
+        self.changed = true;
+    }
+
+    pub(super) fn set_members(&mut self, view: &MembersView) {
+        self.base.membership = membership::status(view).map(Arc::new);
+        self.changed = true;
+    }
+
+    pub(super) fn add_request(&mut self, request: StatusRequest) {
+        self.callers.push(request);
+    }
+
+    pub(super) const fn is_brief(&self) -> bool {
+        self.is_brief
+    }
+
+    /// Returns the time of the next update, if something has changed since the last one or a caller waits.
+    pub(super) fn due(&self) -> Option<Instant> {
+        let update = self.last_update.zip(self.interval()).map(|(last, interval)| last + interval);
+        [update, self.answer_due()].into_iter().flatten().min()
+    }
+
+    /// Returns the time from the last update to the next. `None` if nothing has changed.
+    fn interval(&self) -> Option<Duration> {
+        if self.is_brief {
+            self.brief_interval()
+        } else if self.changed || self.links.is_outdated() {
+            Some(STATUS_INTERVAL.max(pause_after(self.last_update_took)))
+        } else {
+            self.figures_changed.then_some(FIGURES_INTERVAL)
+        }
+    }
+
+    /// Returns [`Self::interval`] for a large mesh.
+    fn brief_interval(&self) -> Option<Duration> {
+        if !self.changed && !self.figures_changed {
+            return None;
+        }
+        // Other tasks wait for warnings and for the node's state.
+        let is_awaited = self.notes_changed || self.node.has_changed().unwrap_or(false);
+        Some(if self.changed && is_awaited {
+            STATUS_INTERVAL.max(pause_after(self.last_update_took))
+        } else if !self.status.borrow().is_ready() {
+            UNREADY_BRIEF_INTERVAL
+        } else if self.changed {
+            BRIEF_INTERVAL
+        } else {
+            BRIEF_FIGURES_INTERVAL
+        })
+    }
+
+    /// Returns when to answer the callers. `None` if no caller waits.
+    fn answer_due(&self) -> Option<Instant> {
+        if self.callers.is_empty() { None } else { self.next_answer.or(self.last_update) }
+    }
+
+    /// Publishes the status if an update is due, and answers the callers if that is due. Returns whether it has published.
+    pub(super) fn publish_if_due(&mut self, router: &Router, now: Instant) -> bool {
+        let is_due = self.last_update.is_none() || self.due().is_some_and(|at| at <= now);
+        if is_due {
+            self.publish(router, now);
+        }
+        if self.answer_due().is_some_and(|at| at <= now) {
+            self.answer(router, now);
+        }
+        is_due
+    }
+
+    pub(super) fn publish(&mut self, router: &Router, now: Instant) {
+        if self.changed || self.figures_changed {
+            self.links.mark_changed();
+        }
+        (self.changed, self.notes_changed) = (false, false);
+        self.last_update = Some(now);
+        let begun = Instant::now();
+        let other_peers = router.topology().peers().count() - 1;
+        self.is_brief = is_large_mesh(other_peers);
+        let mut document =
+            Status { router: self.router_status(router, now), ..self.without_mesh(router, now) };
+        if let Some(ipam) = &document.ipam {
+            self.last_seen.update(&ipam.shares, unix_time());
+            document.router.absent_peers = self.absent_peers(router, ipam);
+        }
+        let snapshot = if self.is_brief {
+            let raised = self.raised(router);
+            let found = self.problems.update_brief(&mut document, raised, unix_time());
+            StatusSnapshot::brief(document, found, self.request_sender.clone())
+        } else {
+            let found = self.complete(&mut document, router, now);
+            StatusSnapshot::complete(document, found)
+        };
+        // A problem about dropped packets ends only in a later update, so one must follow even without a change.
+        self.figures_changed = self.problems.awaits_end_of_drops();
+        self.status.send_replace(snapshot.with_names(self.namer.clone()));
+        self.last_update_took = begun.elapsed();
+    }
+
+    /// Completes the status that was just published, and sends it to all callers.
+    fn answer(&mut self, router: &Router, now: Instant) {
+        let begun = Instant::now();
+        let mut document = Status::clone(&self.status.borrow());
+        self.links.mark_changed();
+        self.complete(&mut document, router, now);
+        let document = Arc::new(document);
+        for caller in self.callers.drain(..) {
+            // Sending fails only if the caller has gone.
+            let _ = caller.send(Arc::clone(&document));
+        }
+        let took = self.last_update_took + begun.elapsed();
+        self.next_answer = Some(now + took + pause_after(took));
+    }
+
+    /// Publishes the current addresses, but keeps the last lists of peers and problems.
+    pub(super) fn publish_addresses(&mut self, router: &Router, now: Instant) {
+        let mut document = self.without_mesh(router, now);
+        let raised = self.raised(router);
+        self.status.send_modify(|snapshot| {
+            let last = snapshot.make_mut();
+            document.router = std::mem::take(&mut last.router);
+            document.problems = std::mem::take(&mut last.problems);
+            *last = document;
+            snapshot.found = self.problems.update_readiness(last, raised);
+        });
+    }
+
+    /// Returns the router's status without peers and targets.
+    fn router_status(&self, router: &Router, now: Instant) -> RouterStatus {
+        let mut connections = router.connections(self.node.borrow().mtu, now);
+        self.add_sessions(connections.iter_mut().filter_map(|it| Some((it.peer?, it.method.as_mut()?))));
+        RouterStatus {
+            port: self.fixed.port,
+            tcp_port: self.fixed.tcp_port,
+            nat: router.nat(),
+            discovery: self.fixed.discovery,
+            conn_limit: self.fixed.conn_limit,
+            encryption: self.fixed.encryption,
+            plaintext_peers: router.plaintext_peers(),
+            targets: Vec::new(),
+            peers: Vec::new(),
+            absent_peers: Vec::new(),
+            terminations: router.terminations(),
+            refused: router.refused(),
+            connections,
+        }
+    }
+
+    /// Adds the peers, the targets and the problems, and returns the problems.
+    fn complete(&mut self, document: &mut Status, router: &Router, now: Instant) -> Problems {
+        let mut peers = router.peers(document.node.mtu, now);
+        self.add_sessions(peers.iter_mut().filter_map(|it| Some((it.name, it.method.as_mut()?))));
+        let links_of = |peer| router.topology().links_of(peer);
+        self.links.update(&mut peers, links_of);
+        // One call reads only a portion of the links. In a large mesh no later update reads the rest, so read a second portion
+        // now. Two portions hold the links of the largest mesh.
+        if self.is_brief && self.links.is_outdated() {
+            self.links.update(&mut peers, links_of);
+        }
+        (document.router.peers, document.router.targets) = (peers, router.targets());
+        let raised = self.raised(router);
+        self.problems.update(document, raised, unix_time())
+    }
+
+    /// Returns the problems that other modules have found.
+    fn raised(&self, router: &Router) -> Vec<Problem> {
+        let mut raised =
+            Vec::from_iter(self.fixed.warnings.iter().map(|text| Problem::new(ProblemKind::Options, text)));
+        raised.extend(self.notes.borrow().iter().map(|(&kind, note)| Problem::new(kind, note)));
+        let is_locked = membership::is_locked(router.members());
+        let plaintext =
+            router.plaintext_peers().as_ref().and_then(|peers| encryption::warning(peers, is_locked));
+        raised.extend(plaintext.map(|text| Problem::new(ProblemKind::PlaintextPeers, text)));
+        raised
+            .extend(router.warnings().into_iter().map(|text| Problem::new(ProblemKind::MeshConflict, text)));
+        raised
+    }
+
+    fn absent_peers(&self, router: &Router, ipam: &IpamStatus) -> Vec<AbsentPeer> {
+        let describe = |name| {
+            let saved = router.topology().known_peer(name);
+            AbsentPeer {
+                name,
+                overlay: saved.and_then(|peer| peer.overlay),
+                underlay: saved.and_then(|peer| peer.underlay).map(|address| address.ip()),
+                last_seen: self.last_seen.of(name),
+            }
+        };
+        ipam.shares.iter().filter(|share| !share.reachable).map(|share| describe(share.peer)).collect()
+    }
+
+    fn add_sessions<'a>(&self, methods: impl Iterator<Item = (PeerName, &'a mut MethodStatus)>) {
+        let Some(stats) = &self.stats else { return };
+        for (peer, method) in methods {
+            method.session = stats.sessions.get(&peer).copied();
+        }
+    }
+
+    fn received(&mut self, node: &NodeStatus) -> BTreeMap<String, ReceivedTraffic> {
+        let mut totals = BTreeMap::from([("vxlan".to_owned(), self.vxlan_total.update(&node.vxlan_peers))]);
+        if let Some(stats) = &self.stats {
+            totals.insert("tunnel".to_owned(), self.tunnel_total.update(&stats.tunnels.peers));
+        }
+        totals
+    }
+
+    /// Returns the status without the router's part and the problems.
+    fn without_mesh(&mut self, router: &Router, now: Instant) -> Status {
+        let mut node = self.node.borrow_and_update().clone();
+        let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
+        node.pods =
+            attached.map(|allocation| &allocation.key.container).collect::<BTreeSet<_>>().len() as u64;
+        Status {
+            ipam: Some(router.ipam_status(now)),
+            received: self.received(&node),
+            node,
+            tunnels: self.stats.as_ref().map(|stats| stats.tunnels.clone()),
+            ..self.base.clone()
+        }
+    }
+}
+
+/// Returns the pause after an update that took this long. It leaves the event loop time for other work if updates are slow.
+fn pause_after(took: Duration) -> Duration {
+    took.saturating_mul(STATUS_COST_FACTOR).min(FIGURES_INTERVAL)
+}

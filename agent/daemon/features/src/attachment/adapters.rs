@@ -1,0 +1,221 @@
+//! Connects the server of the CNI plugin to the allocator in the event loop, and to the node's network.
+//!
+//! That server (`weave_cni_server`) knows neither part. It calls the traits `AddressAllocator` and `PortManager`, which this file
+//! implements. The *allocator* is `weave_ipam`, which gives out this peer's addresses.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_cni_server::{AddressError, BridgeInfo};
+use weave_event_loop::{EventLoopError, EventLoopHandle};
+use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
+use weave_node::net::{self, NodeNetwork};
+use weave_node::policy::PolicyHandle;
+use weave_proto::local::cni::{AttachmentKey, PodPort};
+use weave_proto::{Cidr, Names};
+use weave_status::StatusReceiver;
+use weave_status::applied::AppliedHandle;
+
+use crate::attachment::standing::Membership;
+use crate::flow_log::FlowLogHandle;
+use crate::identity::ContainerUpdates;
+
+/// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
+const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long an ADD waits until this peer may give out addresses. Connecting to the other peers takes a second or two.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone)]
+pub struct AllocatorAdapter {
+    pub event_loop: EventLoopHandle,
+    pub status: StatusReceiver,
+    pub membership: watch::Receiver<Membership>,
+}
+
+#[derive(Debug, Clone)]
+pub struct NodeAdapter {
+    pub names: &'static Names,
+    pub node: NodeNetwork,
+    pub policies: PolicyHandle,
+    pub flow_log: FlowLogHandle,
+    /// `None` in Kubernetes.
+    pub identity_updates: Option<ContainerUpdates>,
+    pub applied: AppliedHandle,
+    /// `None` unless the policy engine runs for containers.
+    pub policy_updates: Option<ContainerUpdates>,
+    pub range: Cidr,
+    pub is_ipv6_only: bool,
+    pub has_multicast: bool,
+    pub dns_domain: Option<String>,
+    pub is_hidden: watch::Receiver<bool>,
+    pub notes: Notes,
+}
+
+impl AllocatorAdapter {
+    /// Sends a request to the allocator. An error that may end by itself becomes `AddressError::Later`.
+    async fn request(&self, request: Request) -> Result<Answer, AddressError> {
+        self.event_loop.request(request).await.map_err(|error| match error {
+            EventLoopError::Refused(
+                RequestError::NotReady { .. }
+                | RequestError::NoSpace { .. }
+                | RequestError::TimedOut { .. }
+                | RequestError::DuplicateIdentity(_)
+                | RequestError::Removed { .. },
+            )
+            | EventLoopError::NotStored(_)
+            | EventLoopError::Stopping => AddressError::Later(error.to_string()),
+            EventLoopError::Refused(_) => AddressError::Failed(error.to_string()),
+        })
+    }
+}
+
+pub fn unexpected(answer: &Answer) -> AddressError {
+    AddressError::Failed(format!("the allocator returned an answer of the wrong kind: {answer:?}"))
+}
+
+impl weave_cni_server::AddressAllocator for AllocatorAdapter {
+    async fn allocate(
+        &self,
+        key: AttachmentKey,
+        address: Option<IpAddr>,
+        port: Option<PortPlan>,
+    ) -> Result<Allocation, AddressError> {
+        let mut membership = self.membership.clone();
+        let _ = timeout(MEMBERSHIP_TIMEOUT, membership.wait_for(Membership::is_confirmed)).await;
+        if let Some(reason) = self.membership.borrow().refusal() {
+            return Err(AddressError::Later(reason.to_owned()));
+        }
+        let request = match address {
+            Some(address) => Request::Claim { key, address, port },
+            None => Request::Allocate { key, port },
+        };
+        let answer = self.request(request).await?;
+        let Answer::Allocated { allocation, .. } = answer else { return Err(unexpected(&answer)) };
+        Ok(allocation)
+    }
+
+    async fn free(&self, key: AttachmentKey, generation: Option<u64>) -> Result<(), AddressError> {
+        self.request(Request::Free { key, generation }).await.map(drop)
+    }
+
+    async fn lookup(&self, key: AttachmentKey) -> Result<Option<Allocation>, AddressError> {
+        let answer = self.request(Request::Lookup { key }).await?;
+        if let Answer::Found(found) = answer { Ok(found) } else { Err(unexpected(&answer)) }
+    }
+
+    async fn list(&self) -> Result<Vec<Allocation>, AddressError> {
+        self.event_loop.allocations().await.map_err(|error| AddressError::Later(error.to_string()))
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        let status = self.status.borrow();
+        // Only a further pod can end that reason, so the runtime must go on trying.
+        let accepts_pods = status.found.blocking().all(|problem| problem.kind == ProblemKind::FailingPods);
+        if accepts_pods { Ok(()) } else { Err(status.waiting_for.join("; ")) }
+    }
+}
+
+impl weave_cni_server::PortManager for NodeAdapter {
+    fn bridge(&self) -> Result<BridgeInfo, String> {
+        let bridge = self.node.bridge().ok_or("the bridge is not up yet")?;
+        let is_dns_open = !*self.is_hidden.borrow() && !self.notes.has(ProblemKind::DnsSockets);
+        Ok(BridgeInfo {
+            name: self.names.bridge.to_owned(),
+            index: bridge.bridge_index,
+            mac: bridge.bridge_mac.0,
+            address: bridge.address,
+            mtu: bridge.mtu,
+            range: self.range,
+            ipv6: bridge.ipv6,
+            is_ipv6_only: self.is_ipv6_only,
+            has_multicast: self.has_multicast,
+            has_dns: self.dns_domain.is_some(),
+            dns_domain: self.dns_domain.clone().filter(|_| is_dns_open),
+        })
+    }
+
+    async fn wait_for_bridge(&self) -> Result<BridgeInfo, String> {
+        self.applied.wait_for_release().await?;
+        let mut bridge = self.node.watch_bridge();
+        let has_address =
+            |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|it| it.address.is_some());
+        // After a timeout, the next line returns an error if the bridge is missing, and otherwise a bridge without an address.
+        let _ = timeout(BRIDGE_TIMEOUT, bridge.wait_for(has_address)).await;
+        self.bridge_for_new_pods()
+    }
+
+    fn bridge_for_new_pods(&self) -> Result<BridgeInfo, String> {
+        let mut bridge = self.bridge()?;
+        // New pods get no IPv6 address while the status warns that their range contains Services.
+        if self.notes.has(ProblemKind::Ipv6Services) {
+            bridge.ipv6 = None;
+        }
+        Ok(bridge)
+    }
+
+    async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), String> {
+        self.flow_log.before_attach(port.address).await;
+        // The guard drops the pod's packets until the port is attached, so the pod is isolated from its first packet on.
+        if self.policy_updates.is_some() {
+            self.update_containers().await?;
+            self.policies.attach_container(port.clone(), None).await?;
+            return self.node.attach(port).await.map_err(|error| error.to_string());
+        }
+        self.policies.attach(port.clone(), pod_uid).await?;
+        // No rule depends on the container's identity here, so the port need not wait for it.
+        let (updated, attached) = tokio::join!(self.update_containers(), self.node.attach(port));
+        updated?;
+        attached.map_err(|error| error.to_string())
+    }
+
+    async fn detach(&self, port: PodPort) -> Result<(), String> {
+        let detached = self.node.detach(port.host_interface.clone()).await;
+        self.flow_log.before_detach(port.address).await;
+        self.policies.detach(port.host_interface).await;
+        detached.map_err(|error| error.to_string())
+    }
+
+    async fn check(&self, port: PodPort) -> Result<(), String> {
+        self.node.check(port).await.map_err(|error| error.to_string())
+    }
+
+    async fn update_containers(&self) -> Result<(), String> {
+        for task in self.identity_updates.iter().chain(&self.policy_updates) {
+            task.update().await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+    use weave_cni_server::AddressAllocator as _;
+    use weave_proto::local::status::Status;
+    use weave_proto::{Nickname, PeerName, PeerUid};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn pod_is_refused_with_the_reason_of_another_cluster() {
+        let status = Status::starting(PeerName::from_bits([2; 6]), Nickname::lossy("n1"), PeerUid(1));
+        let membership = watch::Sender::new(Membership::Unregistered);
+        let adapter = AllocatorAdapter {
+            event_loop: EventLoopHandle::new(mpsc::channel(1).0, mpsc::channel(1).0),
+            status: watch::channel(status.into()).1,
+            membership: membership.subscribe(),
+        };
+        let key = AttachmentKey { container: "pod".to_owned(), interface: "eth0".to_owned() };
+        // The agent reads the ConfigMap while the pod waits.
+        let learn = async { membership.send_replace(Membership::OtherCluster) };
+        let (answer, _) = tokio::join!(adapter.allocate(key, None, None), learn);
+        assert!(
+            matches!(&answer, Err(AddressError::Later(reason)) if reason.contains("another cluster")),
+            "{answer:?}"
+        );
+    }
+}

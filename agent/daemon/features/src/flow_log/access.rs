@@ -1,0 +1,146 @@
+//! Decides who may read what shows a node's connections. In a locked mesh, these *readers* are the admin node and the nodes of the
+//! setting `flow-readers`. They prove themselves by a [`signed_query`].
+
+use std::time::Duration;
+
+use weave_base::identity::Identity;
+use weave_event_loop::{EventLoopHandle, MembersReceiver, internal};
+use weave_peer::signed_query::{self, AnswerKey};
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::peer::Query;
+use weave_proto::peer::query::SignedQuery;
+use weave_proto::{PeerKey, PeerName};
+use weave_router::QueryResult;
+
+/// Returns true if the answer can show with whom a node or its containers communicate.
+pub const fn shows_connections(query: &Query) -> bool {
+    matches!(query, Query::Flows(_) | Query::Log {} | Query::Status {} | Query::Watch { .. })
+}
+
+/// Asks as a reader, and checks the queries of others. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct LogAccess {
+    identity: Identity,
+    members: MembersReceiver,
+}
+
+impl LogAccess {
+    pub const fn new(identity: Identity, members: MembersReceiver) -> Self {
+        Self { identity, members }
+    }
+
+    /// Like [`EventLoopHandle::ask`], but signs the query and opens its answer if it is only for readers.
+    pub async fn ask(
+        &self,
+        event_loop: &EventLoopHandle,
+        peer: PeerName,
+        query: &Query,
+        timeout: Duration,
+    ) -> QueryResult {
+        let Some(peer_key) = self.key_of_other_member(peer).filter(|_| shows_connections(query)) else {
+            return event_loop.ask(peer, query, timeout).await;
+        };
+        let key = AnswerKey::generate().ok_or_else(|| internal("cannot create a key for the answer"))?;
+        let signed = key.sign_query(&self.identity, peer, serde_json::to_string(query).map_err(internal)?);
+        let sealed = event_loop.ask(peer, &Query::Signed(signed.clone()), timeout).await?;
+        key.open(&self.identity, &signed, &peer_key, sealed.trim_matches('"'))
+            .ok_or_else(|| internal("its answer is not authentic: a node in between may have changed it"))
+    }
+
+    /// Returns `None` also if the mesh is not locked.
+    fn key_of_other_member(&self, peer: PeerName) -> Option<PeerKey> {
+        let view = self.members.borrow();
+        let list = view.list.as_ref().filter(|list| list.locked.value && peer != self.identity.name())?;
+        Some(list.member(peer)?.key)
+    }
+
+    /// Fails unless `from` may read. A query in this node's own name needs no signature, because its answer never leaves the node.
+    pub fn check(&self, from: PeerName, signed: Option<&SignedQuery>) -> Result<(), Failure> {
+        let list = self.members.borrow().list.clone();
+        let Some(list) = list.filter(|list| list.locked.value && from != self.identity.name()) else {
+            return Ok(());
+        };
+        let is_authentic = signed.is_some_and(|query| {
+            list.admits(from, &query.signature.key) && signed_query::verify(&self.identity, from, query)
+        });
+        if !is_authentic {
+            let message =
+                "the mesh is locked, and the query has no valid signature of a member: see `weave status`";
+            return Err(Failure::new(FailureCode::Denied, message));
+        }
+        let setting = list.settings.value.get("flow-readers").map_or("", String::as_str);
+        let mut readers: Vec<PeerName> = setting.split(',').filter_map(|name| name.parse().ok()).collect();
+        if setting == "all" || from == list.admin_node.value || readers.contains(&from) {
+            return Ok(());
+        }
+        // The advice keeps the present readers.
+        readers.push(from);
+        let host_name = |peer: &PeerName| Some(list.member(*peer)?.nickname.as_str());
+        let message = format!(
+            "in a locked mesh, only the admin node and the flow-readers see other nodes' connections. To allow it, run \
+             `weave set flow-readers={}` on {}",
+            Vec::from_iter(readers.iter().filter_map(host_name)).join(","),
+            host_name(&list.admin_node.value).unwrap_or("the admin node")
+        );
+        Err(Failure::new(FailureCode::Denied, message))
+    }
+
+    /// Returns the sealed answer as a text in JSON.
+    pub fn seal(&self, query: &SignedQuery, answer: String) -> QueryResult {
+        let sealed = signed_query::seal(&self.identity, query, answer)
+            .ok_or_else(|| Failure::new(FailureCode::Invalid, "the query's key for the answer is invalid"))?;
+        Ok(format!("\"{sealed}\""))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::sync::watch;
+    use weave_proto::peer::members::{Member, MemberList, SeenStamps, Stamp, Stamped};
+    use weave_proto::{Nickname, PeerUid};
+    use weave_router::MembersView;
+
+    use super::*;
+
+    #[test]
+    fn unsigned_query_in_the_name_of_a_reader_is_denied() {
+        let [own, admin, other] = [1, 2, 3].map(|seed| Identity::from_seed([seed; 32], PeerUid(1)).unwrap());
+        let stamp = Stamp::default();
+        let member = Member {
+            stamp,
+            generation: 0,
+            name: admin.name(),
+            key: admin.key(),
+            nickname: Nickname::lossy("admin"),
+            admitted_at: 0,
+            invitation: None,
+            predecessor: None,
+            has_admin_key: true,
+        };
+        let list = MemberList {
+            admin_key: PeerKey([0; 32]),
+            seen: SeenStamps::default(),
+            admin_node: Stamped { stamp, value: admin.name() },
+            locked: Stamped { stamp, value: true },
+            members: vec![member],
+            invitations: Vec::new(),
+            ended: Vec::new(),
+            revoked: Vec::new(),
+            settings: Stamped { stamp, value: [("flow-readers".to_owned(), "all".to_owned())].into() },
+            policies: Stamped::default(),
+        };
+        let view = MembersView { list: Some(Arc::new(list)), ..MembersView::default() };
+        let [of_admin, of_other] = [&admin, &other]
+            .map(|asker| AnswerKey::generate().unwrap().sign_query(asker, own.name(), String::new()));
+        let access = LogAccess::new(own, watch::channel(view).1);
+        assert_eq!(access.check(admin.name(), Some(&of_admin)), Ok(()));
+        let changed = SignedQuery { answer_key: of_other.answer_key, ..of_admin };
+        for (from, signed) in
+            [(&admin, None), (&admin, Some(&changed)), (&admin, Some(&of_other)), (&other, Some(&of_other))]
+        {
+            assert_eq!(access.check(from.name(), signed).unwrap_err().code, FailureCode::Denied);
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Follows who has the addresses of this node: its pods, its containers and the node itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use futures_util::future::OptionFuture;
+use tokio::sync::watch;
+use weave_base::sync::lock;
+use weave_cni_server::attachments::AttachmentFiles;
+use weave_dns::NameRegistry;
+use weave_flow_log::{End, Holders, HoldersAnswer, Naming, Occupant, Workload};
+use weave_ipam::Allocation;
+use weave_proto::local::cni::{AttachmentKey, PodPort};
+use weave_proto::local::status::AllocationStatus;
+use weave_status::containers::{is_endpoint, label, short_id};
+
+use super::clock::now_ms;
+use crate::identity::{Identities, to_pod};
+
+/// The holders of this node's addresses. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct LocalEnds {
+    node_name: String,
+    allocations: watch::Receiver<Vec<Allocation>>,
+    /// `None` in Kubernetes.
+    dns_names: Option<NameRegistry>,
+    identities: Identities,
+    /// Whether containers are ends of the type `workload`. The JSON of a node with `--policy-dir` has that form.
+    merges_replicas: bool,
+    data_dir: PathBuf,
+    known: Arc<Mutex<Known>>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    holders: Holders,
+    /// The pods whose addresses are from another IPAM plugin. The allocator does not know them.
+    external: Vec<AllocationStatus>,
+    /// The holders with provisional names, by address and ID. The proper name of a short job may be known only after its end.
+    unnamed: BTreeMap<(IpAddr, String), AllocationStatus>,
+}
+
+impl LocalEnds {
+    /// Creates the holders of a node. `dns_names` is `None` in Kubernetes.
+    pub fn new(
+        node_name: String,
+        allocations: watch::Receiver<Vec<Allocation>>,
+        dns_names: Option<NameRegistry>,
+        identities: Identities,
+        data_dir: PathBuf,
+    ) -> Self {
+        Self {
+            node_name,
+            allocations,
+            dns_names,
+            identities,
+            merges_replicas: false,
+            data_dir,
+            known: Arc::default(),
+        }
+    }
+
+    /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Ends with the event loop.
+    pub async fn follow(self) {
+        let (mut allocations, mut own_pods) =
+            (self.allocations.clone(), self.identities.own_pods().subscribe());
+        let mut containers = self.identities.local();
+        let mut departed = self.identities.departed();
+        let mut names = self.dns_names.as_ref().map(NameRegistry::subscribe);
+        loop {
+            self.update();
+            tokio::select! {
+                changed = allocations.changed() => if changed.is_err() { return },
+                _ = own_pods.changed() => {}
+                _ = containers.changed() => {}
+                _ = departed.changed() => {}
+                Some(_) = OptionFuture::from(names.as_mut().map(watch::Receiver::changed)) => {}
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn with_merged_replicas(self, merges_replicas: bool) -> Self {
+        Self { merges_replicas, ..self }
+    }
+
+    /// Reads the attachments of external pods from the disk, and updates all holders.
+    pub(super) fn update_with_external(&self) {
+        let attachments = AttachmentFiles::new(&self.data_dir).list().into_iter();
+        let external = attachments.filter_map(|attachment| {
+            let port = attachment.port?;
+            Some(to_status(&attachment.key, port.address, Some(&port)))
+        });
+        self.known().external = external.collect();
+        self.update();
+    }
+
+    /// Returns who had an address at `time_ms`.
+    pub(super) fn name(&self, address: IpAddr, time_ms: u64) -> Naming {
+        self.known().holders.name(address, time_ms, now_ms())
+    }
+
+    /// Returns the addresses that have a holder now.
+    pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {
+        self.known().holders.addresses().collect()
+    }
+
+    /// Notes the new holder of an address. Returns when the one before it has left.
+    pub(super) fn note_arrival(&self, address: IpAddr) -> Option<u64> {
+        let id = self
+            .allocations
+            .borrow()
+            .iter()
+            .find(|it| it.address == address)
+            .map(|it| it.key.container.clone());
+        // One update notes all pods that start together.
+        if !id.is_some_and(|id| self.known().holders.is_held_by(address, &id)) {
+            self.refresh(address);
+        }
+        self.known().holders.last_departure_ms(address)
+    }
+
+    /// Notes the present holder of an address, with its present name.
+    pub(super) fn refresh(&self, address: IpAddr) {
+        let is_allocated = self.allocations.borrow().iter().any(|it| it.address == address);
+        if is_allocated {
+            self.update();
+        } else {
+            self.update_with_external();
+        }
+    }
+
+    pub(super) fn answer(&self, addresses: &[IpAddr]) -> HoldersAnswer {
+        self.update();
+        self.known().holders.answer(addresses, now_ms())
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        lock(&self.known)
+    }
+
+    fn update(&self) {
+        // The lock comes first, so that no update overwrites a newer one.
+        let mut known = self.known();
+        let mut allocations = known.external.clone();
+        for Allocation { key, address, port, .. } in self.allocations.borrow().iter() {
+            allocations.push(to_status(key, *address, port.as_ref()));
+        }
+        if let Some(names) = &self.dns_names {
+            names.describe(&mut allocations);
+        }
+        let Known { holders, unnamed, .. } = &mut *known;
+        let held: BTreeSet<_> = holders.addresses().collect();
+        let (mut occupants, mut departed) = (BTreeMap::new(), std::mem::take(unnamed));
+        for allocation in allocations {
+            let occupant = self.occupant(&allocation, held.contains(&allocation.address));
+            let key = (allocation.address, occupant.id.clone());
+            // A container loses its DNS names before its address.
+            let allocation = departed.remove(&key).filter(|it| !it.names.is_empty()).unwrap_or(allocation);
+            let address = allocation.address;
+            if occupant.is_provisional {
+                unnamed.insert(key, allocation);
+            }
+            occupants.insert(address, occupant);
+        }
+        holders.update(occupants, now_ms());
+        departed.retain(|_, it| holders.rename_former(it.address, self.occupant(it, true)));
+        unnamed.append(&mut departed);
+    }
+
+    /// Returns what has an address. `was_held` is true if the address had a holder at the last update.
+    fn occupant(&self, allocation: &AllocationStatus, was_held: bool) -> Occupant {
+        let id = allocation.container.clone();
+        if id == AttachmentKey::expose().container {
+            let end = Arc::new(End::Node { name: self.node_name.clone(), address: Some(allocation.address) });
+            return Occupant { id, end, is_provisional: false };
+        }
+        let is_in_kubernetes = self.dns_names.is_none();
+        let Some(pod) = allocation.pod.as_ref().filter(|_| is_in_kubernetes) else {
+            let (end, is_provisional) = self.container_end(allocation, was_held);
+            return Occupant { id, end: Arc::new(end), is_provisional };
+        };
+        if let Some(workload) = self.identities.own_pods().borrow().get(pod) {
+            return Occupant { id, end: Arc::clone(workload), is_provisional: false };
+        }
+        let (namespace, name) = pod.split_once('/').unwrap_or(("", pod));
+        let (namespace, name, kind) = (namespace.to_owned(), name.to_owned(), "Pod".to_owned());
+        let unreported = Workload { namespace, name, kind, is_partial: true, ..Workload::default() };
+        Occupant { id, end: Arc::new(End::Workload(unreported)), is_provisional: true }
+    }
+
+    /// Returns the end for a container, and whether a better one is expected.
+    fn container_end(&self, allocation: &AllocationStatus, was_held: bool) -> (End, bool) {
+        let container =
+            self.identities.container_of(allocation).or_else(|| self.identities.departed_of(allocation));
+        let name = container_name(allocation);
+        if let Some(Ok(identity)) = container.as_ref().map(|it| &it.identity) {
+            let workload = Workload::from(&to_pod(identity));
+            if self.merges_replicas {
+                return (End::Workload(workload), false);
+            }
+            let name = name.unwrap_or_else(|| identity.name.clone());
+            return (End::Container { name, workload: Some(Box::new(workload)) }, false);
+        }
+        // Outside Kubernetes, each container with a port gets an identity, a moment after its address.
+        let expects_identity = self.dns_names.is_some() && allocation.host_interface.is_some();
+        let is_pending = container.map_or(expects_identity, |it| it.is_pending);
+        // A container that is being detached has lost its DNS names, which must not be replaced by its ID.
+        let is_provisional = is_pending || (name.is_none() && (is_endpoint(allocation) || was_held));
+        (
+            End::Container { name: name.unwrap_or_else(|| short_id(allocation)), workload: None },
+            is_provisional,
+        )
+    }
+}
+
+/// Returns an address in the form for which the status finds names.
+fn to_status(key: &AttachmentKey, address: IpAddr, port: Option<&PodPort>) -> AllocationStatus {
+    let AttachmentKey { container, interface } = key.clone();
+    AllocationStatus {
+        container,
+        interface,
+        address,
+        host_interface: port.map(|port| port.host_interface.clone()),
+        mac: None,
+        pod: port.and_then(|port| port.pod.clone()),
+        identity: None,
+        runtime_id: None,
+        names: Vec::new(),
+    }
+}
+
+/// Returns the field `name` of a container's end, without a namespace that only the runtime has made up.
+fn container_name(allocation: &AllocationStatus) -> Option<String> {
+    let label = label(allocation)?;
+    match label.split_once('/') {
+        // podman passes the name of a container as its namespace, too.
+        Some((namespace, name)) if namespace == name || is_endpoint(allocation) => Some(name.to_owned()),
+        Some(_) | None => Some(label),
+    }
+}

@@ -1,0 +1,54 @@
+//! Collects the flows of all nodes inside the agent, for the web page. The command line collects them itself.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use tokio::time::sleep;
+use weave_event_loop::EventLoopHandle;
+use weave_flow_log::FlowReport;
+use weave_proto::PeerName;
+use weave_proto::peer::Query;
+use weave_proto::peer::flows::FlowFilter;
+use weave_status::answers::flows::{FlowCollector, NODE_TIMEOUT};
+use weave_status::peers::host_names;
+use weave_status::{StatusReceiver, complete_status};
+
+use super::access::LogAccess;
+
+/// Limits the time for all nodes.
+const MESH_TIMEOUT: Duration = Duration::from_secs(20);
+/// Limits the nodes that are asked at the same time, and so the memory of their answers.
+const MAX_PARALLEL: usize = 32;
+/// Limits the memory of a report. This is room for about 5,000 flows.
+const MAX_REPORT_BYTES: usize = 4 << 20;
+
+/// Asks the nodes of the mesh for their flows. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct MeshFlows {
+    event_loop: EventLoopHandle,
+    status: StatusReceiver,
+    access: LogAccess,
+}
+
+impl MeshFlows {
+    pub const fn new(event_loop: EventLoopHandle, status: StatusReceiver, access: LogAccess) -> Self {
+        Self { event_loop, status, access }
+    }
+
+    /// Returns the flows of all nodes that the filter selects.
+    pub async fn gather(&self, filter: &FlowFilter) -> FlowReport {
+        let nodes = host_names(&*complete_status(&self.status).await);
+        let peers: Vec<PeerName> = nodes.keys().copied().collect();
+        let query = &Query::Flows(filter.clone());
+        let timeout = Duration::from_secs(NODE_TIMEOUT.into());
+        let ask = |peer| async move { (peer, self.access.ask(&self.event_loop, peer, query, timeout).await) };
+        let answers = stream::iter(peers).map(ask).buffer_unordered(MAX_PARALLEL);
+        let mut answers = pin!(answers.take_until(sleep(MESH_TIMEOUT)));
+        let mut collector = FlowCollector::new(nodes, MAX_REPORT_BYTES);
+        while let Some((peer, answer)) = answers.next().await {
+            collector.add(peer, answer.map(|text| serde_json::from_str(&text)));
+        }
+        collector.finish().by_workload()
+    }
+}

@@ -1,0 +1,325 @@
+//! Turns sightings into flows: names both ends, and the policy that denied a connection.
+//!
+//! An address of another node is named by that node's agent. Until it has answered, the sighting is *pending*.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::stream::{self, StreamExt};
+use tokio::time::sleep;
+use weave_event_loop::EventLoopHandle;
+use weave_flow_log::{End, FlowKey, Naming, Observation, RemoteHolders, Sighting, SightingKey, Workload};
+use weave_node::policy::{PolicyHandle, denied_by};
+use weave_policy::{Compiler, Connection, DomainName, Endpoint, Pod};
+use weave_proto::PeerName;
+use weave_proto::ipv6::to_ipv4;
+use weave_proto::peer::flows::MAX_ADDRESSES;
+use weave_router::NodeSnapshot;
+use weave_status::StatusReceiver;
+use weave_status::peers::host_names;
+
+use super::clock;
+use super::local::LocalEnds;
+use super::peers::{ASK_TIMEOUT, MAX_PARALLEL_QUERIES, NodeAddresses, ask_holders};
+
+/// How long a sighting may be pending. An agent that is being updated answers again within this time.
+const PENDING_TIMEOUT_MS: u64 = 60_000;
+/// Limits the pending sightings. Further ones get addresses instead of names.
+const MAX_PENDING: usize = 8192;
+/// Limits the queries for holders in one round.
+const MAX_QUERIES: usize = 512;
+/// How much older than its time the last packet of an open connection may be. The kernel reports whole seconds.
+const OPEN_PRECISION_MS: u64 = 2000;
+/// For at least this long, a node still names a pod that has left.
+const NAME_LIFETIME_MS: u64 = 120_000;
+/// For how long an answer also names later connections, per peer of the mesh. So even if all nodes connect to one, it gets about
+/// ten queries per second. Up to 600 peers, this is less than the minute for which a freed address stays unused.
+const TRUST_PER_PEER_MS: u64 = 100;
+/// In a mesh with up to this many peers, no answer names later connections.
+const SMALL_MESH: usize = 10;
+/// How many sightings are named in one step. The task that enforces policies explains their denials, and new pods wait meanwhile.
+const BATCH: usize = 256;
+
+/// Names sightings.
+#[derive(Debug)]
+pub struct Namer {
+    pub(super) local: LocalEnds,
+    pub(super) event_loop: EventLoopHandle,
+    pub(super) status: StatusReceiver,
+    pub(super) policies: PolicyHandle,
+    pub(super) remote: RemoteHolders,
+    node_addresses: NodeAddresses,
+    /// The node's addresses on all devices.
+    pub(super) own_addresses: Vec<IpAddr>,
+    /// The oldest first.
+    pending: Vec<Pending>,
+}
+
+#[derive(Debug, Clone)]
+struct Pending {
+    sighting: Sighting,
+    domains: Vec<DomainName>,
+    deadline_ms: u64,
+}
+
+/// What is needed to tell the kinds of addresses apart.
+struct Network<'a> {
+    snapshot: &'a NodeSnapshot,
+    /// The names of nodes by their addresses.
+    nodes: BTreeMap<IpAddr, String>,
+}
+
+impl Network<'_> {
+    fn node(&self, address: IpAddr) -> Option<End> {
+        Some(End::Node { name: self.nodes.get(&address)?.clone(), address: Some(address) })
+    }
+}
+
+impl Namer {
+    pub fn new(
+        local: LocalEnds,
+        event_loop: EventLoopHandle,
+        status: StatusReceiver,
+        policies: PolicyHandle,
+    ) -> Self {
+        let (remote, node_addresses) = Default::default();
+        Self {
+            local,
+            event_loop,
+            status,
+            policies,
+            remote,
+            node_addresses,
+            own_addresses: Vec::new(),
+            pending: Vec::new(),
+        }
+    }
+
+    /// Adds a sighting to the pending ones. Multicast and broadcast are no connections.
+    pub(super) fn push(&mut self, sighting: Sighting, domains: Vec<DomainName>) {
+        let is_group = |address: IpAddr| address.is_multicast() || address == IpAddr::from([255; 4]);
+        if !sighting.key.destination.is_some_and(is_group) {
+            self.pending.push(Pending {
+                sighting,
+                domains,
+                deadline_ms: clock::now_ms() + PENDING_TIMEOUT_MS,
+            });
+        }
+    }
+
+    pub(super) fn pending(&self) -> impl Iterator<Item = Sighting> {
+        self.pending.iter().map(|pending| pending.sighting)
+    }
+
+    /// Returns whether a pending sighting has an address outside the overlay, which may be that of a node.
+    pub(super) fn has_outside_address(&self, snapshot: &NodeSnapshot) -> bool {
+        let mut addresses = self.pending().flat_map(|it| it.key.source.into_iter().chain(it.key.destination));
+        addresses.any(|address| !snapshot.universe.contains(to_ipv4(snapshot.ipv6, address)))
+    }
+
+    /// Asks other agents for the names that pending sightings need. May be cancelled.
+    pub(super) async fn ask_other_nodes(&mut self, snapshot: &NodeSnapshot) {
+        self.remote.forget_outdated(clock::now_ms());
+        let trust_ms = snapshot.table.routes.len().saturating_sub(SMALL_MESH) as u64 * TRUST_PER_PEER_MS;
+        let mut queries = self.queries(snapshot);
+        if self.has_outside_address(snapshot) {
+            let due = self.node_addresses.take_due(snapshot, clock::now_ms());
+            queries.extend(due.into_iter().map(|peer| (peer, Vec::new())));
+        }
+        let event_loop = &self.event_loop;
+        let asks = queries.into_iter().map(|(peer, addresses)| async move {
+            let answer = ask_holders(event_loop, peer, &addresses).await;
+            (peer, addresses, answer)
+        });
+        let asks: Vec<_> = asks.collect();
+        let mut answers =
+            pin!(stream::iter(asks).buffer_unordered(MAX_PARALLEL_QUERIES).take_until(sleep(ASK_TIMEOUT)));
+        while !self.remote.is_full()
+            && let Some((peer, addresses, answer)) = answers.next().await
+        {
+            let Some(answer) = answer else { continue };
+            if addresses.is_empty() {
+                self.node_addresses.insert(peer, &answer.node_addresses, clock::now_ms());
+            }
+            self.remote.insert(&addresses, answer, trust_ms, clock::now_ms());
+        }
+    }
+
+    /// Returns the peers to ask, each with its addresses whose holders are not known.
+    fn queries(&self, snapshot: &NodeSnapshot) -> Vec<(PeerName, Vec<IpAddr>)> {
+        let mut wanted = BTreeSet::new();
+        for Sighting { key, observation } in self.pending() {
+            let addresses =
+                key.source.into_iter().chain(key.destination).map(|it| to_ipv4(snapshot.ipv6, it));
+            wanted
+                .extend(addresses.filter(|&it| self.remote.name(it, observation.time_ms) == Naming::Pending));
+        }
+        if wanted.is_empty() {
+            return Vec::new();
+        }
+        let mut queries = Vec::new();
+        for route in &snapshot.table.routes {
+            let in_ranges = route.ranges.iter().flat_map(|range| wanted.range(range.first()..=range.last()));
+            let addresses: Vec<_> = in_ranges.copied().collect();
+            queries.extend(addresses.chunks(MAX_ADDRESSES).map(|chunk| (route.peer, chunk.to_vec())));
+        }
+        queries.truncate(MAX_QUERIES);
+        queries
+    }
+
+    /// Calls `add` with each pending sighting whose names are known now, or that can wait no longer.
+    pub(super) async fn name_pending(
+        &mut self,
+        snapshot: &NodeSnapshot,
+        mut add: impl FnMut(&FlowKey, Observation),
+    ) {
+        if self.pending.is_empty() {
+            return;
+        }
+        let (network, now_ms) = (self.network(snapshot), clock::now_ms());
+        for batch in std::mem::take(&mut self.pending).chunks(BATCH) {
+            let mut named = Vec::new();
+            for pending in batch {
+                let may_wait = now_ms < pending.deadline_ms && self.pending.len() < MAX_PENDING;
+                match self.flow_key(&network, pending, may_wait) {
+                    Some(key)
+                        if is_between_nodes(&key) || self.may_be_left_over(&network, pending.sighting) => {}
+                    Some(key) if is_abandoned(&key, pending.sighting.observation, now_ms) => {}
+                    Some(key) => named.push((pending.sighting, key)),
+                    None => self.pending.push(pending.clone()),
+                }
+            }
+            self.explain_denials(&mut named).await;
+            named.iter().for_each(|(sighting, key)| add(key, sighting.observation));
+            // A scan brings thousands of sightings at once, and other tasks share this thread.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn network<'a>(&self, snapshot: &'a NodeSnapshot) -> Network<'a> {
+        let status = self.status.borrow().clone();
+        let names = host_names(&status);
+        let in_overlay = status.router.peers.iter().filter_map(|peer| Some((peer.overlay?, peer.name)));
+        let others =
+            self.node_addresses.owners(snapshot).into_iter().chain(in_overlay).map(|(address, peer)| {
+                (address, names.get(&peer).cloned().unwrap_or_else(|| peer.to_string()))
+            });
+        let own = self.own_addresses.iter().map(|&address| (address, status.nickname.to_string()));
+        Network { snapshot, nodes: others.chain(own).collect() }
+    }
+
+    /// Returns whether open connections may be those of a pod that has just left. Only its own node stops tracking them.
+    fn may_be_left_over(&self, network: &Network<'_>, Sighting { key, observation }: Sighting) -> bool {
+        let has_changed = |address| {
+            let name = |time_ms| self.name(network, to_ipv4(network.snapshot.ipv6, address), time_ms);
+            name(observation.time_ms) != name(observation.time_ms.saturating_sub(OPEN_PRECISION_MS))
+        };
+        !observation.is_new && key.source.into_iter().chain(key.destination).any(has_changed)
+    }
+
+    /// Returns the flow of a sighting, without the name of a policy. `None` if it should wait for a name.
+    fn flow_key(&self, network: &Network<'_>, pending: &Pending, may_wait: bool) -> Option<FlowKey> {
+        let Pending { sighting, domains, .. } = pending;
+        let SightingKey { source, destination, protocol, port, is_denied } = sighting.key;
+        let end = |address: Option<IpAddr>| {
+            let Some(address) = address else { return Some(Arc::new(End::Many)) };
+            let address = to_ipv4(network.snapshot.ipv6, address);
+            match self.name(network, address, sighting.observation.time_ms) {
+                Naming::Known(end) => Some(end),
+                Naming::Pending if may_wait => None,
+                Naming::Pending | Naming::Nobody => {
+                    Some(Arc::new(network.node(address).unwrap_or(End::Unnamed { address })))
+                }
+            }
+        };
+        let mut destination_end = end(destination)?;
+        if let End::Outside { address, .. } = *destination_end {
+            destination_end = Arc::new(End::outside(address, domains.iter().map(ToString::to_string)));
+        }
+        let source_end = self.with_gateway(end(source)?, destination, network.snapshot);
+        Some(FlowKey { protocol, port, ..FlowKey::between(source_end, destination_end, is_denied) })
+    }
+
+    /// Names this node as the gateway of an outside source, if the destination is on another node.
+    fn with_gateway(
+        &self,
+        source: Arc<End>,
+        destination: Option<IpAddr>,
+        snapshot: &NodeSnapshot,
+    ) -> Arc<End> {
+        if let End::Outside { address, .. } = *source
+            && let Some(pod) = destination.map(|it| to_ipv4(snapshot.ipv6, it))
+            && snapshot.universe.contains(pod)
+            && !snapshot.own_ranges.iter().any(|range| range.contains(pod))
+        {
+            let gateway = Some(self.status.borrow().nickname.to_string());
+            return Arc::new(End::Outside { address, domain: None, other_domains: Vec::new(), gateway });
+        }
+        source
+    }
+
+    /// Returns who had an address at `time_ms`. An address of the overlay must be that of IPv4.
+    fn name(&self, network: &Network<'_>, address: IpAddr, time_ms: u64) -> Naming {
+        let snapshot = network.snapshot;
+        let local = self.local.name(address, time_ms);
+        if local != Naming::Nobody || snapshot.own_ranges.iter().any(|range| range.contains(address)) {
+            return local;
+        }
+        if snapshot.universe.contains(address) {
+            return self.remote.name(address, time_ms);
+        }
+        Naming::Known(Arc::new(network.node(address).unwrap_or_else(|| End::outside(address, []))))
+    }
+
+    /// Sets the policies that have denied flows.
+    async fn explain_denials(&self, named: &mut [(Sighting, FlowKey)]) {
+        if named.iter().all(|(sighting, _)| !sighting.key.is_denied) {
+            return;
+        }
+        let flows = named.to_vec();
+        let explain = move |compiler: &Compiler| -> Vec<_> {
+            flows.iter().map(|(sighting, flow)| explain_denial(compiler, sighting.key, flow)).collect()
+        };
+        let reasons = self.policies.read(explain).await.unwrap_or_default();
+        for ((_, key), reason) in named.iter_mut().zip(reasons) {
+            if reason.is_some() {
+                key.denied_by = reason;
+            }
+        }
+    }
+}
+
+/// Returns whether idle open connections are those of a pod that has left long ago. Other nodes track them for days.
+fn is_abandoned(key: &FlowKey, observation: Observation, now_ms: u64) -> bool {
+    let has_unnamed_end =
+        [&*key.source, &*key.destination].iter().any(|end| matches!(end, End::Unnamed { .. }));
+    has_unnamed_end && !observation.is_new && now_ms.saturating_sub(observation.time_ms) > NAME_LIFETIME_MS
+}
+
+/// Returns whether neither end is a pod or a container, as in the tests of `weave check`.
+fn is_between_nodes(key: &FlowKey) -> bool {
+    matches!((&*key.source, &*key.destination), (End::Node { .. }, End::Node { .. }))
+}
+
+/// Returns what has denied a flow. `None` for an allowed one, and if an address is not known.
+fn explain_denial(compiler: &Compiler, key: SightingKey, flow: &FlowKey) -> Option<String> {
+    let (source, destination) = key.source.zip(key.destination).filter(|_| key.is_denied)?;
+    let (source, destination) = (compiler.endpoint(source), compiler.endpoint(destination));
+    let (sender, receiver) =
+        (departed_pod(&flow.source, source), departed_pod(&flow.destination, destination));
+    let connection = Connection {
+        source: Endpoint { pod: sender.as_ref().or(source.pod), ..source },
+        destination: Endpoint { pod: receiver.as_ref().or(destination.pod), ..destination },
+        protocol: key.protocol.for_policies(),
+        port: key.port,
+    };
+    Some(denied_by(compiler, &connection))
+}
+
+/// Returns a pod that stands for an end, if the policies have no pod or another one at its address now.
+fn departed_pod(end: &End, present: Endpoint<'_>) -> Option<Pod> {
+    let workload = end.workload().filter(|workload| !workload.is_partial)?;
+    present.pod.is_none_or(|pod| Workload::from(pod) != *workload).then(|| workload.to_pod())
+}

@@ -1,0 +1,116 @@
+//! Sends the flow log's queries to other agents, and keeps the addresses of their nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use tokio::time::{sleep, timeout};
+use weave_event_loop::EventLoopHandle;
+use weave_flow_log::HoldersAnswer;
+use weave_node::net::own;
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::peer::Query;
+use weave_router::NodeSnapshot;
+
+/// Limits the time for all queries of one round, because an operator's query or a new pod may wait for them.
+pub(super) const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(super) const MAX_PARALLEL_QUERIES: usize = 32;
+/// Time until a peer with too many queries is asked again.
+const BUSY_INTERVAL: Duration = Duration::from_millis(200);
+/// Limits the addresses of one node.
+const MAX_NODE_ADDRESSES: usize = 64;
+/// How long the addresses of a node count, per peer of the mesh. So an agent sends two such queries per minute, on average.
+const ADDRESS_LIFETIME_PER_PEER_MS: u64 = 30_000;
+/// Time until a node that has not answered is asked for them again.
+const RETRY_INTERVAL_MS: u64 = 30_000;
+
+/// The addresses of other nodes outside the overlay.
+#[derive(Debug, Default)]
+pub(super) struct NodeAddresses(BTreeMap<PeerName, ReportedAddresses>);
+
+#[derive(Debug, Default)]
+struct ReportedAddresses {
+    addresses: Vec<IpAddr>,
+    due_ms: u64,
+}
+
+impl NodeAddresses {
+    /// Returns the peers that should be asked now.
+    pub(super) fn take_due(&mut self, snapshot: &NodeSnapshot, now_ms: u64) -> Vec<PeerName> {
+        let (mut earlier, mut due) = (std::mem::take(&mut self.0), Vec::new());
+        for route in &snapshot.table.routes {
+            let mut reported = earlier.remove(&route.peer).unwrap_or_default();
+            if reported.due_ms <= now_ms && due.len() < MAX_PARALLEL_QUERIES {
+                reported.due_ms = now_ms + RETRY_INTERVAL_MS;
+                due.push(route.peer);
+            }
+            self.0.insert(route.peer, reported);
+        }
+        due
+    }
+
+    pub(super) fn insert(&mut self, peer: PeerName, addresses: &[IpAddr], now_ms: u64) {
+        let addresses = addresses.iter().copied().take(MAX_NODE_ADDRESSES).collect();
+        let due_ms = now_ms + self.0.len() as u64 * ADDRESS_LIFETIME_PER_PEER_MS;
+        self.0.insert(peer, ReportedAddresses { addresses, due_ms });
+    }
+
+    /// Returns the node of each address. An address that several report, such as that of Docker's bridge, has none.
+    pub(super) fn owners(&self, snapshot: &NodeSnapshot) -> BTreeMap<IpAddr, PeerName> {
+        let mut owners = BTreeMap::new();
+        for route in &snapshot.table.routes {
+            let Some(ReportedAddresses { addresses, .. }) = self.0.get(&route.peer) else { continue };
+            // Hosts of this site may have the same private addresses as a node behind NAT.
+            let is_direct = route.underlay.is_some_and(|it| addresses.contains(&it));
+            let is_private = |address: IpAddr| matches!(address, IpAddr::V4(it) if it.is_private());
+            for &address in addresses.iter().filter(|&&it| is_direct || !is_private(it)) {
+                owners.entry(address).and_modify(|owner| *owner = None).or_insert(Some(route.peer));
+            }
+        }
+        let reported = owners.into_iter().filter_map(|(address, peer)| Some((address, peer?)));
+        reported
+            .chain(snapshot.table.routes.iter().filter_map(|route| Some((route.underlay?, route.peer))))
+            .collect()
+    }
+}
+
+/// Returns the addresses that this node reports to others.
+pub(super) fn own_addresses(has_ipv6: bool) -> Result<Vec<IpAddr>, Failure> {
+    let all = own::all_addresses(has_ipv6)
+        .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
+    let is_routable = |address: &IpAddr| match address {
+        IpAddr::V4(it) => !it.is_loopback() && !it.is_link_local(),
+        IpAddr::V6(it) => !it.is_loopback() && !it.is_unicast_link_local(),
+    };
+    Ok(BTreeSet::from_iter(all).into_iter().filter(is_routable).take(MAX_NODE_ADDRESSES).collect())
+}
+
+/// Asks a peer for the holders of addresses. `None` if it should be asked again.
+pub(super) async fn ask_holders(
+    event_loop: &EventLoopHandle,
+    peer: PeerName,
+    addresses: &[IpAddr],
+) -> Option<HoldersAnswer> {
+    let query = Query::Holders { addresses: addresses.to_vec() };
+    match event_loop.ask(peer, &query, ASK_TIMEOUT).await {
+        Ok(text) => Some(serde_json::from_str(&text).unwrap_or_else(|_| HoldersAnswer::nobody(addresses))),
+        Err(failure) if failure.code == FailureCode::Unsupported => Some(HoldersAnswer::nobody(addresses)),
+        Err(failure) => {
+            tracing::debug!(%peer, %failure, "cannot ask for the holders of addresses");
+            None
+        }
+    }
+}
+
+/// Sends a query to the peers, and waits a limited time for their answers. Returns false if that time is over.
+pub(super) async fn notify_all(event_loop: &EventLoopHandle, peers: Vec<PeerName>, query: &Query) -> bool {
+    let notify = |peer| async move {
+        while event_loop.ask(peer, query, 2 * ASK_TIMEOUT).await.is_err_and(|it| it.code == FailureCode::Busy)
+        {
+            sleep(BUSY_INTERVAL).await;
+        }
+    };
+    timeout(ASK_TIMEOUT, stream::iter(peers).for_each_concurrent(MAX_PARALLEL_QUERIES, notify)).await.is_ok()
+}

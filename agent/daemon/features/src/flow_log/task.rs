@@ -1,0 +1,308 @@
+//! The task that owns the flow log. In each *round* it reads the kernel, adds what it can name, and answers the waiting queries.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::task::block_in_place;
+use tokio::time::{Instant, sleep_until, timeout};
+use weave_base::data_dir::FLOW_LOG;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_base::time::unix_time;
+use weave_flow_log::{Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, Protocol, Sighting};
+use weave_node::net::own;
+use weave_proto::ipv6::to_ipv4;
+use weave_proto::local::status::FlowLogStatus;
+use weave_proto::peer::flows::FlowFilter;
+use weave_router::NodeSnapshot;
+
+use super::clock;
+use super::counters::{CounterReader, Findings, SharedCounters, has_table};
+use super::file::{LogFile, State};
+use super::naming::Namer;
+use super::open::{OpenLister, OwnAddresses};
+
+/// Time between two rounds. A query starts one earlier, but not before [`MIN_ROUND_INTERVAL`].
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(400);
+/// Minimum time between two readings of the open connections.
+const OPEN_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after such a reading is at least this many times as long as the reading, because a node can have a million.
+const OPEN_COST_FACTOR: u32 = 200;
+/// The first such reading skips UDP connections that were idle for longer.
+const MAX_FIRST_IDLE: Duration = Duration::from_secs(120);
+/// Time between two writes, per started mebibyte of the file. The kernel's counters live longer, so a crash loses nothing.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the first round waits for the node's rules.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Capacity of the queue of queries. Further ones wait.
+const MAX_QUERIES: usize = 16;
+
+/// A query for this node's flows.
+pub(super) type Query = (FlowFilter, oneshot::Sender<NodeFlows>);
+
+/// Keeps the flow log.
+#[derive(Debug)]
+pub struct FlowLogger {
+    log: FlowLog,
+    pub(super) counters: SharedCounters,
+    open: OpenLister,
+    pub(super) namer: Namer,
+    totals: NamespaceTotals,
+    file: LogFile,
+    /// Whether the kernel still had the table with the counters when the agent started.
+    had_table: bool,
+    pub(super) snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    notes: Notes,
+    queries: mpsc::Receiver<Query>,
+    query_sender: mpsc::Sender<Query>,
+    status: watch::Sender<FlowLogStatus>,
+    /// When the open connections were last read. `None` before the first time.
+    last_open: Option<Instant>,
+    open_due: Instant,
+    /// Why that reading has failed.
+    open_error: Option<String>,
+    save_due: Instant,
+}
+
+impl FlowLogger {
+    /// Creates the task. It loads the log from `data_dir` when it runs, so that pods do not wait for that.
+    ///
+    /// Must be called before the agent writes its tables, to see whether those of the last run are gone.
+    pub fn new(
+        data_dir: &Path,
+        namer: Namer,
+        snapshots: watch::Receiver<Option<NodeSnapshot>>,
+        notes: Notes,
+    ) -> Self {
+        let (query_sender, queries) = mpsc::channel(MAX_QUERIES);
+        let now = Instant::now();
+        Self {
+            log: FlowLog::new(clock::now()),
+            counters: Arc::new(Mutex::new(CounterReader::new(namer.policies.clone(), snapshots.clone()))),
+            open: OpenLister::default(),
+            namer,
+            totals: NamespaceTotals::default(),
+            file: LogFile(FLOW_LOG.at(data_dir).reporting_to(&notes)),
+            had_table: has_table(),
+            snapshots,
+            notes,
+            queries,
+            query_sender,
+            status: watch::Sender::default(),
+            last_open: None,
+            open_due: now,
+            open_error: None,
+            save_due: now,
+        }
+    }
+
+    pub(super) fn queries(&self) -> mpsc::Sender<Query> {
+        self.query_sender.clone()
+    }
+
+    pub(super) fn status(&self) -> watch::Receiver<FlowLogStatus> {
+        self.status.subscribe()
+    }
+
+    /// Runs until `shutdown` is true, and then saves the log. The kernel counts on.
+    pub async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
+        block_in_place(|| self.load());
+        let mut status = self.namer.status.clone();
+        let set_up = async { drop(status.wait_for(|status| status.node.mtu.is_some()).await) };
+        tokio::select! {
+            _ = timeout(SETUP_TIMEOUT, set_up) => {}
+            () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {}
+        }
+        // After an early crash, the next run must know when the log began, and what it has lost.
+        block_in_place(|| self.save());
+        let mut last_round = Instant::now();
+        loop {
+            let (snapshot, queries) = tokio::select! {
+                begun = self.begin_round(&mut last_round) => begun,
+                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => return block_in_place(|| self.save()),
+            };
+            if let Some(snapshot) = snapshot {
+                self.add_named(&snapshot).await;
+            }
+            block_in_place(|| self.end_round(queries));
+        }
+    }
+
+    fn load(&mut self) {
+        let has_file = self.file.0.exists();
+        let mut counters = self.counters.blocking_lock();
+        counters.baseline = Some(Baseline::default());
+        if let Some(State { log, baseline, pending, has_rebooted }) = self.file.load(&clock::read_all()) {
+            self.log = log;
+            counters.extend(pending);
+            if self.had_table {
+                counters.baseline = Some(baseline);
+            } else if !has_rebooted {
+                self.log.note_loss(Loss::Counters, None, clock::now());
+            }
+        } else {
+            // A stop before the first round is measured from here.
+            self.log.note_reading(clock::now());
+            if has_file {
+                self.log.note_loss(Loss::File, None, clock::now());
+            }
+        }
+        self.publish();
+    }
+
+    /// Waits until a round is due, reads the kernel, and asks other nodes for names. Returns the node's state if it is known, and
+    /// the queries that wait for this round. May be cancelled.
+    async fn begin_round(&mut self, last_round: &mut Instant) -> (Option<NodeSnapshot>, Vec<Query>) {
+        let mut queries = Vec::new();
+        tokio::select! {
+            () = sleep_until(*last_round + ROUND_INTERVAL) => {}
+            Some(query) = self.queries.recv() => queries.push(query),
+        }
+        sleep_until(*last_round + MIN_ROUND_INTERVAL).await;
+        queries.extend(std::iter::from_fn(|| self.queries.try_recv().ok()));
+        *last_round = Instant::now();
+        let snapshot = self.snapshots.borrow().clone();
+        if let Some(snapshot) = &snapshot {
+            block_in_place(|| self.read_kernel(snapshot));
+            self.namer.ask_other_nodes(snapshot).await;
+        }
+        (snapshot, queries)
+    }
+
+    /// Passes the kernel's new and open connections to the namer.
+    fn read_kernel(&mut self, snapshot: &NodeSnapshot) {
+        self.namer.local.update_with_external();
+        // A connection that has just begun is both open and in a counter, and must count once. The log ignores an open connection
+        // whose flow it has. So the open ones are listed before the counters are read, but are passed on after them.
+        let is_open_due = self.open_due <= Instant::now();
+        let open = if is_open_due { self.read_open(snapshot) } else { Vec::new() };
+        let mut counters = self.counters.blocking_lock();
+        let counted = counters.read();
+        counters.extend(open);
+        let findings = std::mem::take(&mut counters.findings);
+        drop(counters);
+        self.handle_findings(findings);
+        // The node may have got an address a moment ago. The next listing of open connections reports an error.
+        if self.namer.has_outside_address(snapshot)
+            && let Ok(addresses) = own::all_addresses(snapshot.ipv6.is_some())
+        {
+            self.namer.own_addresses = addresses;
+        }
+        if counted.is_ok() {
+            self.log.note_reading(clock::now());
+        }
+        let error = counted.err().map(|error| error.to_string()).or_else(|| self.open_error.clone());
+        self.notes.set(
+            ProblemKind::FlowCounters,
+            error.map(|error| format!("the flow log misses connections: {error}")),
+        );
+    }
+
+    fn handle_findings(&mut self, Findings { sightings, losses, untracked, handovers }: Findings) {
+        for (sighting, domains) in sightings {
+            self.namer.push(sighting, domains);
+        }
+        for ((address, until_ms), read_ms) in handovers {
+            self.namer.remote.note_handover(address, until_ms, read_ms);
+        }
+        for loss in losses {
+            self.log.note_loss(loss, None, clock::now());
+        }
+        let ipv6 = self.snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6);
+        for (pod, time_ms) in untracked {
+            match self.namer.local.name(to_ipv4(ipv6, pod), time_ms) {
+                Naming::Known(end) => self.log.note_loss(Loss::Untracked, end.namespace(), clock::now()),
+                Naming::Pending => self.log.note_loss(Loss::Untracked, None, clock::now()),
+                // The test packets of the firewall come from an unused address.
+                Naming::Nobody => {}
+            }
+        }
+    }
+
+    /// Returns the open connections. Also does the other work that is needed once a minute.
+    fn read_open(&mut self, snapshot: &NodeSnapshot) -> Vec<Sighting> {
+        let begun = Instant::now();
+        self.log.expire(clock::now());
+        let read =
+            own::all_addresses(snapshot.ipv6.is_some()).map_err(std::io::Error::other).and_then(|own| {
+                self.namer.own_addresses = own;
+                let max_idle = self.last_open.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL);
+                let (in_overlay, of_devices) = (self.namer.local.addresses(), &self.namer.own_addresses);
+                self.open.list(&OwnAddresses { snapshot, in_overlay, of_devices }, max_idle)
+            });
+        self.open_due = begun + OPEN_INTERVAL.max(begun.elapsed() * OPEN_COST_FACTOR);
+        // The next listing makes up for a single failure.
+        if read.is_err() && self.open_error.is_some() {
+            self.log.note_loss(Loss::Counters, None, clock::now());
+        }
+        self.open_error = read.as_ref().err().map(|error| format!("cannot list the open ones: {error}"));
+        let Ok(open) = read else { return Vec::new() };
+        self.last_open = Some(begun);
+        open.into_sightings().collect()
+    }
+
+    async fn add_named(&mut self, snapshot: &NodeSnapshot) {
+        let (log, totals, now) = (&mut self.log, &mut self.totals, clock::now());
+        let naming = self.namer.name_pending(snapshot, |key, mut observation| {
+            // The time of its last packet names the ends of an open connection. But it is in use until it is closed.
+            if !observation.is_new && key.protocol != Protocol::Udp {
+                observation.time_ms = now * 1000;
+            }
+            log.add(key, observation, now);
+            if observation.is_new {
+                totals.add(key, observation.connections);
+            }
+        });
+        naming.await;
+    }
+
+    fn end_round(&mut self, queries: Vec<Query>) {
+        self.note_nodes();
+        let pending = self.namer.pending().map(|sighting| sighting.observation.connections).sum();
+        for (filter, reply) in queries {
+            let mut flows = self.log.select(&filter, clock::now()).on_clock(unix_time());
+            flows.pending = pending;
+            // The operator may no longer wait.
+            let _ = reply.send(flows);
+        }
+        self.publish();
+        if self.save_due <= Instant::now() {
+            self.save();
+        }
+    }
+
+    fn note_nodes(&mut self) {
+        let status = self.namer.status.borrow().clone();
+        let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+        let owners = shares.map(|share| (share.peer, share.nickname.as_ref().map(|name| name.as_str())));
+        self.log.note_nodes(&owners.collect(), clock::now());
+    }
+
+    fn publish(&self) {
+        let (flows, unlisted) = (self.log.flow_count(), self.log.unlisted());
+        self.status.send_replace(FlowLogStatus { flows, unlisted, connections: self.totals.list() });
+    }
+
+    /// Writes the file, even without new flows, because its time tells the next start how long the agent was stopped. After a
+    /// failure, each round tries again.
+    fn save(&mut self) {
+        // Nothing was counted yet. With a file, the next run would take the missing table for a loss.
+        if !self.file.0.exists() && !has_table() {
+            return;
+        }
+        // The baseline includes the readings since the last round, so the file must have their sightings.
+        let mut counters = self.counters.blocking_lock();
+        let (baseline, findings) =
+            (counters.baseline.clone().unwrap_or_default(), std::mem::take(&mut counters.findings));
+        drop(counters);
+        self.handle_findings(findings);
+        let pending: Vec<_> = self.namer.pending().collect();
+        let saved = self.file.save(&self.log, baseline, pending, &clock::read_all());
+        if let Ok(length) = saved {
+            let mebibytes = u32::try_from(length.div_ceil(1 << 20)).unwrap_or(u32::MAX);
+            self.save_due = Instant::now() + SAVE_INTERVAL * mebibytes;
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Asks Docker's API for the names and labels of new containers. Docker's calls to a network driver do not contain them.
+//!
+//! An *endpoint* is a container's interface in a network, and `Join` is the driver call that connects it. Docker describes a
+//! container only after its start, and the start waits for `Join`. So the agent asks afterwards, until each endpoint has a name.
+//! A short job ends before that, so the driver asks once more when an endpoint leaves.
+//! A driver does not learn of `docker rename`, so the agent also reads Docker's events while it has endpoints.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use http::StatusCode;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, Lines};
+use tokio::net::UnixStream;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_cni_server::descriptions::Runtime;
+use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_dns::ServiceRegistry;
+use weave_http_client::{API_TIMEOUT, BodyReader};
+use weave_proto::local::cni::ContainerDescription;
+
+use super::api::{NetworkSharer, description, labels};
+use super::compose;
+use super::registry::Identities;
+
+/// The shortest and the longest time between two attempts. It grows slowly, because most containers start within a second.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the end of a container waits for its description.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The path of the events `start`, `rename`, `die` and `disconnect`.
+const EVENTS: &str =
+    "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22,%22die%22,%22disconnect%22%5D%7D";
+
+/// Docker's answer for [`EVENTS`], with one event per line.
+type Events = Lines<BodyReader>;
+
+/// The task that asks Docker.
+pub struct DockerWatch<A, P> {
+    pub cni: Arc<Cni<A, P>>,
+    pub identities: Identities,
+    pub dns_services: Option<ServiceRegistry>,
+    /// `None` if the agent must not ask Docker.
+    pub socket: Option<PathBuf>,
+    /// Notified at each `Join`.
+    pub joined: Arc<Notify>,
+    /// `None` while the node has no source of policies.
+    pub policy_hash: watch::Receiver<Option<u64>>,
+    pub notes: Notes,
+}
+
+impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
+    /// Updates the names of the endpoints: now, at each `Join`, and after a container has started or was renamed. Never returns.
+    pub async fn run(self) {
+        let Some(engine) = &self.socket else {
+            self.identities.set_failing(Runtime::Docker, true);
+            return std::future::pending().await;
+        };
+        // This cannot fail, because `self` has the sender.
+        drop(self.identities.table().wait_for(|table| !table.is_starting).await);
+        let (mut interval, mut events) = (MIN_INTERVAL, None);
+        loop {
+            let named = self.name_endpoints(engine, &mut events).await;
+            self.identities.set_failing(Runtime::Docker, named.is_err());
+            let warning = named.as_ref().err().map(|error| {
+                format!(
+                    "containers of Docker get no DNS names: {error:#}; if Docker has another socket than {}, set --docker-api",
+                    engine.display()
+                )
+            });
+            self.notes.set(ProblemKind::DockerNames, warning);
+            let change = async {
+                tokio::select! {
+                    () = self.joined.notified() => {}
+                    () = self.wait_for_event(&mut events) => {}
+                }
+            };
+            if matches!(named, Ok(true)) {
+                change.await;
+                interval = MIN_INTERVAL;
+            } else if timeout(interval, change).await.is_ok() {
+                interval = MIN_INTERVAL;
+            } else {
+                interval = (interval + interval / 8).min(MAX_INTERVAL);
+            }
+        }
+    }
+
+    /// Returns when a container has started or was renamed. Closes the event stream when the last endpoint is gone, because an open stream
+    /// delays Docker's shutdown by 5 s.
+    ///
+    /// Only the next `Join` opens the stream again. If Docker was stopped, a connection to its socket would make systemd start it.
+    async fn wait_for_event(&self, events: &mut Option<Events>) {
+        while let Some(lines) = events {
+            let Ok(Some(line)) = lines.next_line().await else {
+                *events = None;
+                break;
+            };
+            let event: Value = serde_json::from_str(&line).unwrap_or_default();
+            let may_end_warning = event["Action"] == "die"
+                && (self.notes.has(ProblemKind::DockerSharedNetwork)
+                    || self.notes.has(ProblemKind::MixedProjects));
+            if event["Action"] == "start" || event["Action"] == "rename" || may_end_warning {
+                return;
+            }
+            if self.cni.endpoint_names().await.unwrap_or_default().is_empty() {
+                *events = None;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Names the endpoints whose name is missing or outdated. Returns whether all endpoints have their names now.
+    async fn name_endpoints(&self, engine: &Path, events: &mut Option<Events>) -> Result<bool> {
+        // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it is updated below.
+        let mut known = self.cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?;
+        let have_names = |endpoints: &BTreeMap<_, Option<_>>| endpoints.values().all(Option::is_some);
+        if known.is_empty() {
+            self.notes.set(ProblemKind::DockerSharedNetwork, None);
+            self.notes.set(ProblemKind::MixedProjects, None);
+            return Ok(true);
+        }
+        if events.is_none() {
+            *events = open_events(engine).await;
+        }
+        let list = match get(engine, "/containers/json").await {
+            // Without the list, only a rename could be missed. That is not worth a warning.
+            Err(_) if have_names(&known) => return Ok(true),
+            list => list?,
+        };
+        let list = list.as_array().map_or(&[][..], Vec::as_slice);
+        let endpoint_ids: Vec<_> = known.keys().cloned().collect();
+        self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
+        for listed in list {
+            let needs_update = |endpoint_id: &str| match known.get(endpoint_id) {
+                Some(Some(name)) => !is_listed_only_as(listed, name),
+                Some(None) => true,
+                None => false,
+            };
+            if !endpoints(listed).any(|(endpoint_id, _)| needs_update(endpoint_id)) {
+                continue;
+            }
+            let Some(id) = listed["Id"].as_str() else { continue };
+            self.add_services_of_project(engine, listed).await?;
+            // Ask for the container's details, because the list has no aliases.
+            let container = get(engine, &format!("/containers/{id}/json")).await?;
+            for (endpoint_id, endpoint) in endpoints(&container) {
+                if known.remove(endpoint_id).is_some() {
+                    let address = |field| endpoint[field].as_str()?.parse::<IpAddr>().ok();
+                    let addresses: Vec<_> =
+                        ["IPAddress", "GlobalIPv6Address"].into_iter().filter_map(address).collect();
+                    let names = names(&container, endpoint);
+                    // The labels come first, because network policies isolate the container until then.
+                    let described = self.cni.describe_endpoint(endpoint_id, description(&container)).await;
+                    let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
+                    described.and(named).map_err(|error| anyhow!("{error}"))?;
+                }
+            }
+        }
+        if self.policy_hash.borrow().is_some() {
+            self.read_dns_options(engine, list, &endpoint_ids).await?;
+            self.notes.set(
+                ProblemKind::DockerSharedNetwork,
+                list.iter().find_map(|it| self.sharing_warning(it, list)),
+            );
+        }
+        Ok(have_names(&known))
+    }
+
+    /// Finds out, once per endpoint, whether its container was started with `--dns`.
+    async fn read_dns_options(&self, engine: &Path, list: &[Value], endpoint_ids: &[String]) -> Result<()> {
+        let mut has_own_dns = self.identities.has_own_dns.borrow().clone();
+        has_own_dns.retain(|id, _| endpoint_ids.contains(id));
+        for listed in list {
+            let own = endpoints(listed).map(|(id, _)| id.to_owned()).find(|id| endpoint_ids.contains(id));
+            if let Some(endpoint_id) = own.filter(|id| !has_own_dns.contains_key(id))
+                && let Some(id) = listed["Id"].as_str()
+            {
+                let container = get(engine, &format!("/containers/{id}/json")).await?;
+                has_own_dns.insert(endpoint_id, container["HostConfig"]["Dns"][0].is_string());
+            }
+        }
+        self.identities.has_own_dns.send_replace(has_own_dns);
+        Ok(())
+    }
+
+    /// Reports the services of a new container's project to DNS. Compose creates all containers before it starts the first.
+    async fn add_services_of_project(&self, engine: &Path, listed: &Value) -> Result<()> {
+        if let (Some(services), Some(path)) = (&self.dns_services, compose::project_path(listed)) {
+            let members = get(engine, &path).await?;
+            for (name, namespace) in members.as_array().into_iter().flatten().filter_map(compose::service) {
+                services.add(name, &namespace);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a warning if a listed container uses the network of an attached one in another namespace.
+    fn sharing_warning(&self, listed: &Value, list: &[Value]) -> Option<String> {
+        let sharer = NetworkSharer::new(listed, &listed["HostConfig"])?;
+        let owner =
+            list.iter().find(|it| it["Id"] == *sharer.owner || is_listed_only_as(it, &sharer.owner))?;
+        let local = self.identities.local.borrow();
+        let attached =
+            local.values().find(|it| endpoints(owner).any(|(id, _)| id == it.attached.port.netns))?;
+        let identity = attached.identity.as_ref().ok()?;
+        sharer.warning(&identity.namespace, &identity.name)
+    }
+}
+
+/// Describes the container of an endpoint that is leaving, unless that is done. Docker has locked the container, so it does not
+/// answer a request for its details. But it still lists the container with its endpoint.
+pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
+    cni: &Cni<A, P>,
+    engine: &Path,
+    endpoint_id: &str,
+) -> Result<()> {
+    if cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?.get(endpoint_id) != Some(&None) {
+        return Ok(());
+    }
+    let list = timeout(LEAVE_TIMEOUT, get(engine, "/containers/json")).await??;
+    let mut list = list.as_array().into_iter().flatten();
+    let listed =
+        list.find(|it| endpoints(it).any(|(id, _)| id == endpoint_id)).context("Docker does not list it")?;
+    let name = own_names(listed).next().map(str::to_owned);
+    let description = ContainerDescription { name, labels: labels(&listed["Labels"]) };
+    cni.describe_endpoint(endpoint_id, description).await.map_err(|error| anyhow!("{error}"))
+}
+
+/// Returns whether a container of Docker's list has this name and no other. Docker reports a rename before it releases the old
+/// name, so the list can still have both.
+fn is_listed_only_as(listed: &Value, name: &str) -> bool {
+    own_names(listed).eq([name])
+}
+
+fn own_names(listed: &Value) -> impl Iterator<Item = &str> {
+    let names = listed["Names"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    // A name such as `/web/db` comes from `--link`, and is not the container's own.
+    names.map(|name| name.trim_start_matches('/')).filter(|name| !name.contains('/'))
+}
+
+/// Returns the ID and the description of each endpoint of a container.
+fn endpoints(container: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    let endpoints = container["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+    endpoints.filter_map(|(_, endpoint)| Some((endpoint["EndpointID"].as_str()?, endpoint)))
+}
+
+/// Returns the container's name, the aliases of the endpoint, and the host name. The host name ends with a dot, so it counts
+/// only if it is in the agent's domain.
+fn names(container: &Value, endpoint: &Value) -> Vec<String> {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let (id, config) = (text(&container["Id"]), &container["Config"]);
+    let aliases = endpoint["Aliases"].as_array().into_iter().flatten().map(text);
+    // Some versions of Docker list the short ID, its first 12 digits, as an alias.
+    let aliases = aliases.filter(|alias| id.get(..12) != Some(alias));
+    let host = format!("{}.{}", text(&config["Hostname"]), text(&config["Domainname"]));
+    let name = text(&container["Name"]).trim_start_matches('/').to_owned();
+    [name].into_iter().chain(aliases).chain([format!("{}.", host.trim_end_matches('.'))]).collect()
+}
+
+/// Subscribes to Docker's events. Returns `None` if that fails: then only renamed containers keep their old names.
+async fn open_events(engine: &Path) -> Option<Events> {
+    let request = async { weave_http_client::get(UnixStream::connect(engine).await?, EVENTS).await };
+    let (status, body) = timeout(API_TIMEOUT, request).await.ok()?.ok()?;
+    (status == StatusCode::OK).then(|| body.lines())
+}
+
+/// Returns the JSON at a path of the API. `Null` if the object is gone.
+async fn get(engine: &Path, path: &str) -> Result<Value> {
+    weave_http_client::get_json(engine, path).await.context("cannot ask Docker for them")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::is_listed_only_as;
+
+    #[test]
+    fn old_name_is_outdated_while_docker_lists_both() {
+        assert!(is_listed_only_as(&json!({"Names": ["/old", "/web/db"]}), "old"));
+        assert!(!is_listed_only_as(&json!({"Names": ["/old", "/new"]}), "old"));
+        assert!(!is_listed_only_as(&json!({"Names": ["/new"]}), "old"));
+    }
+}

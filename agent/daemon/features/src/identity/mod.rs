@@ -1,0 +1,30 @@
+//! Gives each container one identity: its namespace, workload, name and labels.
+//!
+//! ```text
+//!   CNI arguments, `weave attach` ──┐                                     ┌─▶ DNS, the flow log, the status
+//!   docker, podman (their APIs) ────┴─▶ description ─▶ rules ─▶ tracker ──┼─▶ network policies
+//!                                       (in a file)               ▲       └─▶ the other nodes
+//!                                                          the other nodes
+//! ```
+//!
+//! A *description* is what a runtime has reported about a container. Only [`rules`] interprets it. In Kubernetes the tracker does
+//! not run: the client of the API server reports the workloads of this node's pods.
+
+mod api;
+mod compose;
+pub mod docker;
+pub mod podman;
+mod registry;
+mod rules;
+mod saved;
+#[cfg(test)]
+pub(crate) mod tests;
+mod tracker;
+mod updates;
+
+pub(crate) use registry::LocalContainers;
+pub use registry::{Identities, OwnPods};
+pub(crate) use rules::{LocalContainer, to_pod};
+pub use saved::keep_listings;
+pub use tracker::IdentityTracker;
+pub use updates::{ContainerUpdates, UpdateRequests};

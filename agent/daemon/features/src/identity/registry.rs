@@ -1,0 +1,103 @@
+//! Holds the present identities for all parts of the agent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use weave_cni_server::descriptions::Runtime;
+use weave_flow_log::End;
+use weave_proto::identity::{ContainerIdentity, IdentityTable};
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::local::status::AllocationStatus;
+
+use super::rules::LocalContainer;
+
+/// The workload of each pod that Kubernetes has put on this node, by `namespace/name`.
+pub type OwnPods = BTreeMap<String, Arc<End>>;
+
+/// The containers of this node. Empty in Kubernetes.
+pub(crate) type LocalContainers = BTreeMap<AttachmentKey, LocalContainer>;
+
+/// Access to the identities. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Identities {
+    is_in_kubernetes: bool,
+    pub(super) table: watch::Sender<IdentityTable>,
+    pub(super) local: watch::Sender<LocalContainers>,
+    /// The containers that have ended before podman has reported them, the oldest first. The flow log still needs their names.
+    pub(super) departed: watch::Sender<Vec<LocalContainer>>,
+    /// The runtimes whose API has failed at the last attempt. Nothing waits for their containers.
+    pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
+    /// Whether the container of each endpoint of Docker was started with `--dns`. Only known with `--policy-dir`.
+    pub(super) has_own_dns: watch::Sender<BTreeMap<String, bool>>,
+    own_pods: watch::Sender<OwnPods>,
+}
+
+impl Identities {
+    pub fn new(is_in_kubernetes: bool) -> Self {
+        let mut table = IdentityTable::default();
+        table.is_starting = !is_in_kubernetes;
+        Self {
+            is_in_kubernetes,
+            table: watch::Sender::new(table),
+            local: watch::Sender::default(),
+            departed: watch::Sender::default(),
+            failing: watch::Sender::default(),
+            has_own_dns: watch::Sender::default(),
+            own_pods: watch::Sender::default(),
+        }
+    }
+
+    /// Returns a watch of all containers of the mesh.
+    pub fn table(&self) -> watch::Receiver<IdentityTable> {
+        self.table.subscribe()
+    }
+
+    /// Returns a watch of this node's containers. It is empty while [`IdentityTable::is_starting`] is true.
+    pub fn local(&self) -> watch::Receiver<LocalContainers> {
+        self.local.subscribe()
+    }
+
+    pub(crate) fn departed(&self) -> watch::Receiver<Vec<LocalContainer>> {
+        self.departed.subscribe()
+    }
+
+    /// Returns the container that had an allocation, if it has ended before podman has reported it.
+    pub(crate) fn departed_of(&self, allocation: &AllocationStatus) -> Option<LocalContainer> {
+        self.departed.borrow().iter().rfind(|it| it.attached.key.container == allocation.container).cloned()
+    }
+
+    /// Returns where the client of Kubernetes reports this node's pods.
+    pub const fn own_pods(&self) -> &watch::Sender<OwnPods> {
+        &self.own_pods
+    }
+
+    /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for servers of the host: recent
+    /// versions for all of them, and older ones for those on the loopback device.
+    pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
+        self.has_own_dns.borrow().get(&container.attached.port.netns) == Some(&false)
+    }
+
+    pub(super) fn set_failing(&self, runtime: Runtime, is_failing: bool) {
+        self.failing
+            .send_if_modified(|all| if is_failing { all.insert(runtime) } else { all.remove(&runtime) });
+    }
+
+    /// Returns the container that has an allocation of this node.
+    pub(crate) fn container_of(&self, allocation: &AllocationStatus) -> Option<LocalContainer> {
+        let (container, interface) = (allocation.container.clone(), allocation.interface.clone());
+        self.local.borrow().get(&AttachmentKey { container, interface }).cloned()
+    }
+
+    /// Returns the identity of the container or pod that has an allocation of this node.
+    pub fn of(&self, allocation: &AllocationStatus) -> Option<ContainerIdentity> {
+        if !self.is_in_kubernetes {
+            return Some(ContainerIdentity::from(&self.container_of(allocation)?.identity.ok()?));
+        }
+        let pod = allocation.pod.as_ref()?;
+        let (namespace, name) = pod.split_once('/')?;
+        let pods = self.own_pods.borrow();
+        let workload = pods.get(pod).and_then(|end| end.workload()).map_or(name, |it| &it.name);
+        Some(ContainerIdentity { namespace: namespace.into(), workload: workload.into(), name: name.into() })
+    }
+}

@@ -1,0 +1,175 @@
+//! Derives the identity of a container from what its runtime has reported. It has no I/O.
+
+use std::collections::BTreeMap;
+
+use weave_cni_server::descriptions::{AttachedContainer, Runtime};
+use weave_flow_log::CONTAINER_NAME_LABEL;
+use weave_policy::{Pod, ipv4};
+use weave_proto::identity::{COMPOSE_SERVICE, DEFAULT_NAMESPACE, NOMAD_NAMESPACE};
+use weave_proto::peer::directory::MAX_NAME_LEN;
+use weave_proto::peer::labels::{
+    ContainerLabels, LabelledContainer, MAX_LABEL_BYTES, MAX_LABELS, NAMESPACE_LABEL, are_valid_labels,
+    is_name_character, is_valid_label, is_valid_namespace,
+};
+
+/// How the keys of Compose's own labels begin.
+const COMPOSE_PREFIX: &str = "com.docker.compose.";
+pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+/// How many characters of its ID name a container that has no name. Runtimes show as many.
+const SHORT_ID_LEN: usize = 12;
+
+/// Why a container has no identity. Network policies isolate it then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unidentified {
+    #[error("Docker or podman has not reported its labels")]
+    Unreported,
+    #[error("its namespace must have 1 to 63 small letters, digits and hyphens")]
+    InvalidNamespace,
+    #[error("it has more than {MAX_LABELS} labels, or more than {MAX_LABEL_BYTES} bytes in them")]
+    TooManyLabels,
+    #[error("it has no IPv4 address")]
+    NoIpv4,
+}
+
+/// One interface of a container of this node, with its identity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalContainer {
+    pub(crate) attached: AttachedContainer,
+    pub identity: Result<LabelledContainer, Unidentified>,
+    /// Whether its runtime is expected to report it in a moment.
+    pub(crate) is_pending: bool,
+}
+
+impl LocalContainer {
+    pub(super) fn new(attached: AttachedContainer) -> Self {
+        Self { identity: identify(&attached), attached, is_pending: false }
+    }
+
+    /// Returns the container's name, even if it has no identity.
+    pub fn name(&self) -> String {
+        name(&self.attached)
+    }
+
+    /// Returns the namespace of the project that has built the image, if the container itself names no namespace.
+    pub(crate) fn ignored_project(&self) -> Option<String> {
+        let labels = &self.attached.description.as_ref()?.labels;
+        project_namespace(labels).filter(|it| it != DEFAULT_NAMESPACE && named_namespace(labels).is_none())
+    }
+
+    /// Returns whether this is an allocation of Nomad whose namespace was not passed. Its ID is a UUID. Nomad names the network
+    /// namespace by that ID, or lets Docker create it.
+    pub(crate) fn lacks_nomad_namespace(&self) -> bool {
+        let AttachedContainer { key, port, description } = &self.attached;
+        key.container.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+            && (port.netns.ends_with(&key.container) || port.netns.contains("/docker/netns/"))
+            && port.pod.is_none()
+            && description.as_ref().is_none_or(|it| named_namespace(&it.labels).is_none())
+    }
+}
+
+fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidentified> {
+    let mut labels = match &container.description {
+        Some(description) => description.labels.clone(),
+        None if container.runtime() == Runtime::Other => ContainerLabels::new(),
+        None => return Err(Unidentified::Unreported),
+    };
+    let address = ipv4(container.port.address).ok_or(Unidentified::NoIpv4)?;
+    if let Some((namespace, _)) = pod(container) {
+        labels.entry(NAMESPACE_LABEL.to_owned()).or_insert_with(|| namespace.to_owned());
+    }
+    let namespace = named_namespace(&labels).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    if !is_valid_namespace(&namespace) {
+        return Err(Unidentified::InvalidNamespace);
+    }
+    if is_only_built_by_compose(&labels) {
+        labels.retain(|key, _| !key.starts_with(COMPOSE_PREFIX));
+    }
+    labels.retain(|key, value| is_selectable(key, value));
+    if !are_valid_labels(&labels) {
+        return Err(Unidentified::TooManyLabels);
+    }
+    Ok(LabelledContainer { address, namespace, name: name(container), labels })
+}
+
+/// Returns the namespace and the name that a runtime has passed as those of a pod.
+fn pod(container: &AttachedContainer) -> Option<(&str, &str)> {
+    container.port.pod.as_deref().filter(|_| container.runtime() == Runtime::Other)?.split_once('/')
+}
+
+/// Returns the container's name, or else the beginning of its ID.
+fn name(container: &AttachedContainer) -> String {
+    let described = container.description.as_ref().and_then(|description| description.name.as_deref());
+    let (text, max_len) = match pod(container).map(|(_, name)| name).or(described) {
+        Some(name) if !name.is_empty() => (name, MAX_NAME_LEN),
+        Some(_) | None => (container.key.container.as_str(), SHORT_ID_LEN),
+    };
+    text.chars().take(max_len).map(|it| if is_name_character(it) { it } else { '-' }).collect()
+}
+
+/// Returns the namespace that a container's labels name, if any.
+pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
+    // Nomad allows capital letters, and Compose allows underscores. A manifest cannot name such a namespace.
+    if let Some(namespace) = labels.get(NAMESPACE_LABEL) {
+        Some(namespace.clone())
+    } else if let Some(namespace) = labels.get(NOMAD_NAMESPACE) {
+        Some(namespace.to_ascii_lowercase())
+    } else if is_only_built_by_compose(labels) {
+        None
+    } else {
+        project_namespace(labels)
+    }
+}
+
+fn project_namespace(labels: &ContainerLabels) -> Option<String> {
+    Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
+}
+
+/// Returns a warning if two projects of Compose are one namespace, because their names differ only in `_` and `-`.
+pub(super) fn merged_projects_warning<'a>(
+    mut containers: impl Iterator<Item = &'a LabelledContainer>,
+) -> Option<String> {
+    let mut first_projects = BTreeMap::new();
+    containers.find_map(|LabelledContainer { namespace, labels, .. }| {
+        let project = labels.get(COMPOSE_PROJECT).filter(|_| project_namespace(labels).as_ref() == Some(namespace))?;
+        let other = *first_projects.entry(namespace).or_insert(project);
+        (other != project).then(|| {
+            format!(
+                "the projects {} and {} of Compose are both the namespace {namespace}, so they share their services and \
+                 network policies; rename one of them",
+                other.min(project), other.max(project)
+            )
+        })
+    })
+}
+
+/// Returns whether a container has the labels of Compose only from its image. Compose writes its version, the project and the
+/// service into each image that it builds. It gives further labels to the containers that it starts, as podman-compose does.
+fn is_only_built_by_compose(labels: &ContainerLabels) -> bool {
+    let has = |name: &str| labels.contains_key(&format!("{COMPOSE_PREFIX}{name}"));
+    has("version") && !has("config-hash") && !has("container-number")
+}
+
+/// Returns whether selectors see a label. Most labels of Compose have paths, or hashes that change with each start.
+fn is_selectable(key: &str, value: &str) -> bool {
+    let is_internal = key.starts_with(COMPOSE_PREFIX) && ![COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&key);
+    is_valid_label(key, value) && key != NAMESPACE_LABEL && !is_internal
+}
+
+/// Returns the pod that stands for a container in policies and flows. It has no address and no node.
+pub(crate) fn to_pod(container: &LabelledContainer) -> Pod {
+    let (workload, kind) = container.workload();
+    // An image must not choose the name by which policies select its container.
+    let labels = container
+        .labels
+        .iter()
+        .map(|(key, value)| (key.as_str(), value))
+        .filter(|(key, _)| *key != CONTAINER_NAME_LABEL);
+    let name_label = (kind == "Container").then_some((CONTAINER_NAME_LABEL, &container.name));
+    Pod {
+        namespace: container.namespace.as_str().into(),
+        name: container.name.as_str().into(),
+        workload: format!("{workload}[{kind}]").into(),
+        labels: labels.chain(name_label).collect(),
+        ..Pod::default()
+    }
+}

@@ -1,0 +1,187 @@
+//! The task that keeps the identities up to date, and shares those of this node with all peers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use futures_util::future::OptionFuture;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use weave_base::notes::{Notes, ProblemKind};
+use weave_cni_server::descriptions::{AttachedContainer, Runtime};
+use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_dns::{NameRegistry, ServiceRegistry};
+use weave_event_loop::EventLoopHandle;
+use weave_policy::ipv4;
+use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
+use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
+use weave_router::{NodeSnapshot, Router};
+
+use super::compose;
+use super::registry::{Identities, LocalContainers};
+use super::rules::{LocalContainer, Unidentified, merged_projects_warning};
+use super::updates::UpdateRequests;
+
+/// How long an identity is pending at most. The time includes the start of the container, which is slow on a busy node.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Limits the ended containers whose descriptions are kept. The flow log takes each at once.
+const MAX_DEPARTED: usize = 64;
+
+/// When each unreported container stops being pending.
+type Deadlines = BTreeMap<AttachmentKey, Instant>;
+
+pub struct IdentityTracker<A, P> {
+    pub identities: Identities,
+    pub cni: Arc<Cni<A, P>>,
+    pub dns_names: Option<NameRegistry>,
+    pub dns_services: Option<ServiceRegistry>,
+    pub event_loop: EventLoopHandle,
+    pub requests: UpdateRequests,
+    pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    pub label_changes: watch::Receiver<()>,
+    /// The hash of this node's policies, which is in the same listing as its containers. `None` without `--policy-dir`.
+    pub policy_hash: watch::Receiver<Option<u64>>,
+    /// The TCP port for links, which is also in that listing.
+    pub tcp_port: Option<u16>,
+    pub notes: Notes,
+}
+
+impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
+    /// Runs until the agent stops.
+    pub async fn run(mut self) -> Result<()> {
+        let (mut deadlines, mut failing) = (Deadlines::new(), self.identities.failing.subscribe());
+        let (mut has_local_change, mut next_deadline, mut listed) = (true, None, None);
+        loop {
+            if has_local_change {
+                let mut local = self.read_containers().await?;
+                local.values().for_each(|container| self.add_dependencies(container));
+                next_deadline = self.mark_pending(&mut local, &mut deadlines);
+                let listing = self.listing(&local);
+                if listed.as_ref() != Some(&listing) {
+                    self.event_loop.set_labels(listing.clone()).await?;
+                    listed = Some(listing);
+                }
+                self.note_departed(&local);
+                replace_if_changed(&self.identities.local, local);
+            }
+            self.publish_table().await?;
+            self.requests.answer(&Ok(()));
+
+            // In a busy mesh, the last two are always ready. A waiting container comes first. Each round reads the peers' labels.
+            has_local_change = tokio::select! {
+                biased;
+                Some(()) = self.requests.accept() => true,
+                Some(()) = OptionFuture::from(next_deadline.map(sleep_until)) => true,
+                Ok(()) = failing.changed() => true,
+                Ok(()) = self.policy_hash.changed() => true,
+                // A container loses its address if another peer takes over the ranges of this one.
+                changed = self.snapshots.changed() => changed.map(|()| true)?,
+                changed = self.label_changes.changed() => changed.map(|()| false)?,
+            };
+        }
+    }
+
+    async fn read_containers(&self) -> Result<LocalContainers> {
+        let mut containers = LocalContainers::new();
+        for mut attached in self.cni.containers().await.map_err(|error| anyhow!("{error}"))? {
+            if attached.description.is_none() {
+                attached.description = self.description_without_file(&attached);
+            }
+            containers.insert(attached.key.clone(), LocalContainer::new(attached));
+        }
+        Ok(containers)
+    }
+
+    fn description_without_file(&self, container: &AttachedContainer) -> Option<ContainerDescription> {
+        // A DEL removes the file before the address. The container keeps its identity until then.
+        if let Some(known) = self.identities.local.borrow().get(&container.key)
+            && known.attached.port == container.port
+        {
+            return known.attached.description.clone();
+        }
+        if container.runtime() != Runtime::Other || container.port.pod.is_some() {
+            return None;
+        }
+        // Without --policy-dir, version 0.2.0 has stored the name of a container without labels only for DNS.
+        let mut entries = self.dns_names.as_ref()?.entries().into_iter();
+        let entry = entries.find(|entry| entry.address == container.port.address)?;
+        Some(ContainerDescription { name: Some(entry.name), ..ContainerDescription::default() })
+    }
+
+    fn note_departed(&self, local: &LocalContainers) {
+        let mut gone = Vec::new();
+        for (key, container) in self.identities.local.borrow().iter() {
+            if container.is_pending
+                && container.attached.runtime() == Runtime::Podman
+                && !local.contains_key(key)
+            {
+                gone.push(container.clone());
+            }
+        }
+        if !gone.is_empty() {
+            self.identities.departed.send_modify(|departed| {
+                departed.append(&mut gone);
+                departed.drain(..departed.len().saturating_sub(MAX_DEPARTED));
+            });
+        }
+    }
+
+    /// Reports the services on which a container depends to DNS, before its identity releases its first query.
+    fn add_dependencies(&self, container: &LocalContainer) {
+        if let Some(services) = &self.dns_services
+            && let Some(description) = &container.attached.description
+            && let Ok(identity) = &container.identity
+        {
+            compose::dependencies(&description.labels)
+                .for_each(|name| services.add(name, &identity.namespace));
+        }
+    }
+
+    /// Marks the containers whose descriptions are still expected. Returns when the first of them stops being pending.
+    fn mark_pending(&self, local: &mut LocalContainers, deadlines: &mut Deadlines) -> Option<Instant> {
+        let (now, failing) = (Instant::now(), self.identities.failing.borrow());
+        let earlier = std::mem::take(deadlines);
+        for (key, container) in local {
+            if container.identity == Err(Unidentified::Unreported) {
+                let deadline = earlier.get(key).copied().unwrap_or(now + PENDING_TIMEOUT);
+                container.is_pending = now < deadline && !failing.contains(&container.attached.runtime());
+                deadlines.insert(key.clone(), deadline);
+            }
+        }
+        deadlines.values().copied().filter(|&deadline| now < deadline).min()
+    }
+
+    /// Returns what this node lists for its peers.
+    fn listing(&self, local: &LocalContainers) -> NodeLabels {
+        let containers = local.values().filter_map(|container| container.identity.clone().ok());
+        let snapshot = self.snapshots.borrow();
+        let extra_addresses = snapshot.iter().flat_map(|it| it.extra_addresses.iter().copied());
+        NodeLabels {
+            policies: *self.policy_hash.borrow(),
+            containers: containers.take(MAX_CONTAINERS).collect(),
+            extra_addresses: extra_addresses.filter_map(ipv4).take(MAX_EXTRA_ADDRESSES).collect(),
+            tcp_port: self.tcp_port,
+        }
+    }
+
+    async fn publish_table(&mut self) -> Result<()> {
+        self.label_changes.mark_unchanged();
+        let mut table = self.event_loop.read(Router::remote_identities).await?;
+        table.ipv6 = self.snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6);
+        for LocalContainer { attached, identity, is_pending } in self.identities.local.borrow().values() {
+            if identity.is_ok() || *is_pending {
+                table.local.insert(attached.port.address, identity.clone().ok());
+            }
+        }
+        let containers = table.local.values().flatten().chain(table.remote().map(|(_, container)| container));
+        self.notes.set(ProblemKind::MergedProjects, merged_projects_warning(containers));
+        replace_if_changed(&self.identities.table, table);
+        Ok(())
+    }
+}
+
+fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
+    sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
+}

@@ -1,0 +1,203 @@
+//! Creates the command with which another node joins this mesh. `weave token` and `weave invite` print it, and so does the
+//! founder of a mesh that is not locked.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail};
+use weave_node::net::own;
+use weave_peer::{InvitationKeys, JoinToken, Secrets};
+use weave_proto::Names;
+use weave_proto::local::status::{ConnectionState, ConnectionStatus, Obstacle, Status};
+use weave_status::{StatusReceiver, StatusSnapshot};
+use weave_topology::Target;
+
+/// Maximum number of addresses in a token. Some of the nodes may be down when it is used.
+const MAX_ADDRESSES: usize = 4;
+
+#[derive(Debug, Clone)]
+pub struct Inviter {
+    pub names: &'static Names,
+    pub host: Option<IpAddr>,
+    pub port: u16,
+    /// Whether the mesh is that of a Kubernetes cluster.
+    pub is_cluster: bool,
+    /// Whether this node encrypts, or did so until a start without the option.
+    pub encrypts: bool,
+    /// The other options on which the nodes must agree.
+    pub options: Vec<String>,
+    /// The secrets at the start. If there is a `secret_file`, that has the present ones.
+    pub secrets: Secrets,
+    pub secret_file: Option<PathBuf>,
+    pub status: StatusReceiver,
+}
+
+impl Inviter {
+    /// Returns the command. `named` are addresses of this node from the operator. If empty, the routing table decides.
+    pub fn command(&self, named: Vec<Target>, invitation: Option<InvitationKeys>) -> Result<String> {
+        let status = self.status.borrow().clone();
+        let universe = status.ipam.as_ref().and_then(|ipam| ipam.universe);
+        let universe = universe.context(
+            "this node is not in a mesh yet: see `weave status` for the reason, or run `weave token` on another node",
+        )?;
+        let own = if named.is_empty() { self.own_addresses()? } else { named };
+        let peers = addresses(own, &status);
+        if peers.is_empty() {
+            let command = if invitation.is_some() { "invite" } else { "token" };
+            bail!(
+                "no address of this node is known: give one that other nodes can reach, as in `weave {command} 10.0.0.1`"
+            );
+        }
+        let secrets = match &self.secret_file {
+            Some(path) => Secrets::from_file(path)?,
+            None => self.secrets.clone(),
+        };
+        // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted pair.
+        let encrypts = !secrets.is_public() && (self.encrypts || status.router.plaintext_peers.is_some());
+        let mut options = Vec::from_iter(encrypts.then(|| "--encrypt".to_owned()));
+        options.extend(self.options.iter().cloned());
+
+        let mut words = vec!["weave launch".to_owned()];
+        words.extend(self.is_cluster.then(|| "--outside-cluster".to_owned()));
+        // The command repeats the token's options, so that the operator sees them, and an agent of 0.2.0 gets them.
+        // In a locked mesh, they would stay in the node's start script after `weave set` has changed them.
+        if invitation.is_none() {
+            words.extend(options.iter().cloned());
+        }
+        if secrets.is_public() {
+            words.push("--open-to-anyone".to_owned());
+            words.extend(peers.iter().map(ToString::to_string));
+        } else {
+            let token = JoinToken {
+                universe,
+                peers,
+                secrets,
+                is_outside: self.is_cluster,
+                options: options.join(" "),
+                invitation,
+            };
+            words.push(format!("--token {token}"));
+        }
+        Ok(words.join(" "))
+    }
+
+    /// Returns the addresses at which others reach this node: the one to listen on, else those of its default routes, else all.
+    fn own_addresses(&self) -> Result<Vec<Target>> {
+        let mut addresses = match self.host {
+            Some(host) if !host.is_unspecified() => vec![host],
+            Some(_) | None => default_route_sources(),
+        };
+        if addresses.is_empty() {
+            addresses = own::addresses(self.names)?;
+        }
+        let to_target = |ip| SocketAddr::new(ip, self.port).to_string().parse().ok();
+        Ok(addresses.into_iter().filter_map(to_target).collect())
+    }
+
+    /// Prints the command to standard output once the mesh exists. The command holds a secret, so it must not get into
+    /// the log. The systemd unit discards standard output.
+    pub async fn announce(mut self) -> Result<()> {
+        let is_founded =
+            |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
+        if self.status.wait_for(is_founded).await?.membership.as_ref().is_some_and(|it| it.locked) {
+            tracing::info!(
+                "Founded a locked mesh; `weave invite` prints the command that adds a node, and `weave admin backup FILE` saves \
+                 the admin key"
+            );
+            return Ok(());
+        }
+        tracing::info!("Founded a mesh; `weave token` prints the command that adds a node");
+        let text = match self.command(Vec::new(), None) {
+            Ok(command) => format!(
+                "To add a node, run this command there. It contains a secret: keep it like a password.\n\n  \
+                 {command}\n\n`weave token` prints it again.\n\
+                 This is a new mesh. To join another one instead, run `weave reset --force`, and start with its token.\n"
+            ),
+            Err(error) => format!("To add a node: {error:#}\n"),
+        };
+        // Ignore errors: standard output may be closed.
+        let _ = std::io::stdout().write_all(text.as_bytes());
+        Ok(())
+    }
+}
+
+/// Returns this node's addresses and those of connected peers, and then the TCP targets of this node and of those that it knows.
+fn addresses(own: Vec<Target>, status: &Status) -> Vec<Target> {
+    let router = &status.router;
+    let (named_tcp, own): (Vec<_>, Vec<_>) = own.into_iter().partition(Target::is_tcp);
+    let own_tcp = own.iter().filter_map(|target| Some(target.with_tcp_port(router.tcp_port?)));
+    let known = router.targets.iter().filter_map(|it| it.target.parse().ok());
+    let tcp = first_few(named_tcp.into_iter().chain(own_tcp).chain(known.filter(Target::is_tcp)));
+    let connected = router.connections.iter().filter(|connection| can_be_dialled(connection));
+    let others = connected.filter_map(|connection| connection.address.to_string().parse().ok());
+    [first_few(own.into_iter().chain(others)), tcp].concat()
+}
+
+/// Returns whether a new node can dial the address of a connection. A peer that has dialled this one through a NAT does not answer.
+fn can_be_dialled(connection: &ConnectionStatus) -> bool {
+    let obstacle = connection.method.as_ref().and_then(|method| method.obstacle);
+    let is_direct = obstacle.is_none() || (connection.outbound && obstacle == Some(Obstacle::Nat));
+    connection.state == ConnectionState::Established && !connection.tcp && is_direct
+}
+
+/// Returns at most [`MAX_ADDRESSES`] targets, without duplicates.
+fn first_few(targets: impl Iterator<Item = Target>) -> Vec<Target> {
+    let mut seen = BTreeSet::new();
+    targets.filter(|target| seen.insert(target.clone())).take(MAX_ADDRESSES).collect()
+}
+
+/// Returns the source addresses of the default routes of IPv4 and IPv6.
+fn default_route_sources() -> Vec<IpAddr> {
+    // Connecting a UDP socket sends nothing, but selects the route's source address (targets from RFC 5737, RFC 3849).
+    let source = |(from, to): (&str, &str)| {
+        let socket = UdpSocket::bind(from).ok()?;
+        socket.connect(to).ok()?;
+        socket.local_addr().ok().map(|address| address.ip())
+    };
+    [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")].into_iter().filter_map(source).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_proto::local::status::TargetStatus;
+    use weave_proto::{Nickname, PeerName, PeerUid};
+
+    use super::*;
+
+    #[test]
+    fn token_names_this_node_and_a_few_connected_peers() {
+        let connection = |number: u8, state| ConnectionStatus {
+            address: SocketAddr::from(([10, 0, 0, number], 6783)),
+            outbound: true,
+            tcp: number == 9,
+            state,
+            peer: None,
+            nickname: None,
+            info: String::new(),
+            other_secret: false,
+            unanswered: false,
+            retry_in_seconds: None,
+            method: None,
+        };
+        let nickname = Nickname::lossy("node");
+        let mut status = Status::starting(PeerName::from_bits([2; 6]), nickname, PeerUid(1));
+        status.router.connections = vec![connection(2, ConnectionState::Retrying)];
+        status
+            .router
+            .connections
+            .extend((3..9).map(|number| connection(number, ConnectionState::Established)));
+        let named: Vec<_> = addresses(vec!["10.0.0.3:6783".parse().unwrap()], &status);
+        let named: Vec<_> = named.iter().map(ToString::to_string).collect();
+        assert_eq!(named, ["10.0.0.3:6783", "10.0.0.4:6783", "10.0.0.5:6783", "10.0.0.6:6783"]);
+
+        status.router.connections = vec![connection(9, ConnectionState::Established)];
+        status.router.tcp_port = Some(443);
+        let target = |text: &str| TargetStatus { target: text.to_owned(), problem: None };
+        status.router.targets = vec![target("other"), target("tcp://other:8443")];
+        let named: Vec<_> =
+            addresses(vec!["hub".parse().unwrap()], &status).iter().map(ToString::to_string).collect();
+        assert_eq!(named, ["hub", "tcp://hub:443", "tcp://other:8443"]);
+    }
+}

@@ -1,0 +1,151 @@
+//! Connects the member list of a locked mesh to the agent's start, its files and the operator.
+//!
+//! The router exchanges and enforces the list. This file decides with which list the agent starts. The first row that fits applies:
+//!
+//! | the store has | the start has | action |
+//! |---|---|---|
+//! | a list | anything | keep the list and its admin key: a token or `--locked` in a unit may be older than they are |
+//! | no list | an invitation | trust its admin key, and ask to be admitted |
+//! | no list, but the node has had one | anything | refuse, because the node would accept revoked peers |
+//! | nothing | `--locked` | create an admin key and the first list |
+
+mod admin_key;
+mod commands;
+mod monitor;
+
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use weave_base::data_dir::{ADMIN_KEY, LOCKED};
+use weave_base::identity::Identity;
+use weave_base::random::random_bytes;
+use weave_base::time::unix_time;
+use weave_members::{Admin, Lists, MembersConfig, sign_request};
+use weave_peer::InvitationKeys;
+use weave_proto::PeerUid;
+use weave_proto::peer::members::{Change, MemberAction};
+use weave_settings::Settings;
+use weave_store::{Loaded, SavedRequest, Store, StoreOp};
+
+pub use self::admin_key::AdminKeyFile;
+pub use self::commands::MemberCommands;
+pub use self::monitor::MembershipMonitor;
+use super::trust;
+
+const FOUNDS_ALONE: &str = "--locked (or WEAVE_LOCKED) starts a new mesh on one node, but this node is set up to join others: to \
+                            join a locked mesh, use the command that `weave invite` prints on its admin node; to lock another \
+                            mesh, start without the option, and run `weave lock`";
+
+/// What this start does about the member list.
+pub struct MembershipPlan {
+    /// Whether it founds a locked mesh.
+    pub founds: bool,
+    /// Whether the node only starts in order to join. If it is refused, the agent ends.
+    pub must_join: bool,
+    has_token: bool,
+    invitation: Option<InvitationKeys>,
+}
+
+/// Applies the table above. Changes nothing.
+pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
+    let token = settings.identity.join.as_ref();
+    let invitation = token.and_then(|token| token.invitation.clone());
+    let has_list = !loaded.members.lists.lists.is_empty();
+    let awaits_list =
+        !has_list && (invitation.is_some() || (token.is_none() && loaded.members.lists.admin_key.is_some()));
+    let mark = LOCKED.at(&settings.paths.data_dir);
+    if !has_list && !awaits_list && mark.exists() {
+        let take_over = ADMIN_KEY.at(&settings.paths.data_dir).exists().then_some(
+            " (if this was the admin node, first run `weave admin take-over` on a member, with this node's file admin-key)",
+        );
+        bail!(
+            "this node was in a locked mesh, but has no member list (was its store deleted, or its disk copied?): start it with \
+             the command that `weave invite` prints on the admin node{}; if the mesh is no longer locked, delete {}; to start \
+             a new mesh, run `weave reset` first",
+            take_over.unwrap_or_default(),
+            mark.path().display()
+        );
+    }
+    if let Some(option) = settings.option_against_lock()
+        && (awaits_list || (has_list && loaded.members.is_locked()))
+    {
+        bail!("this node belongs to a locked mesh: remove {option}, or leave that mesh with `weave reset`");
+    }
+    let is_new = loaded.founding().is_none();
+    let founds = settings.identity.locked && is_new && !has_list && !awaits_list;
+    if founds && (token.is_some() || !trust::founds_alone(settings) || trust::has_saved_peers(loaded)) {
+        bail!(FOUNDS_ALONE);
+    }
+    if settings.identity.locked && has_list && !loaded.members.is_locked() {
+        tracing::warn!(
+            "--locked has no effect after `weave unlock`: run `weave lock` to lock the mesh again"
+        );
+    }
+    let must_join = awaits_list || (is_new && !has_list && !founds);
+    Ok(MembershipPlan { founds, must_join, has_token: token.is_some(), invitation })
+}
+
+impl MembershipPlan {
+    /// Stores the first list, or the admin key of the token and the request to join.
+    pub fn save(&self, settings: &Settings, store: &Store, loaded: &mut Loaded) -> Result<()> {
+        let Loaded { identity, members, .. } = loaded;
+        if self.founds {
+            members.lists = first_list(settings, identity)?.stored().clone();
+            return Ok(store.commit(vec![StoreOp::Members(members.lists.clone())])?);
+        }
+        if let Some(keys) = &self.invitation {
+            let signer = Identity::from_seed(keys.seed, PeerUid(1))?;
+            let invitation = Some(signer.key());
+            // The invitation of an earlier start must not replace the request of a successor.
+            if members.request.as_ref().is_none_or(|saved| saved.invitation != invitation) {
+                let action = MemberAction::Join { key: identity.key(), nickname: settings.nickname() };
+                let saved = SavedRequest { invitation, request: sign_request(action, &signer) };
+                store.save_request(&saved)?;
+                members.request = Some(saved);
+            }
+        }
+        let admin_key = self.invitation.as_ref().map(|keys| keys.admin_key);
+        if self.has_token && members.lists.lists.is_empty() && members.lists.admin_key != admin_key {
+            members.lists.admin_key = admin_key;
+            store.commit(vec![StoreOp::Members(members.lists.clone())])?;
+        }
+        Ok(())
+    }
+}
+
+/// Creates and saves an admin key, and returns a list with this node as the only member.
+fn first_list(settings: &Settings, identity: &Identity) -> Result<Lists> {
+    let key = Identity::generate(PeerUid(1))?;
+    AdminKeyFile::at(&settings.paths.data_dir).write(Some(&key))?;
+    let admin = Admin {
+        key: key.key(),
+        signer: Arc::new(key),
+        writer: u64::from_ne_bytes(random_bytes()),
+        node: identity.key(),
+        nickname: settings.nickname(),
+    };
+    let mut lists = Lists::new(Arc::new(identity.clone()), Default::default());
+    let lock = Change::Lock { peers: Vec::new(), settings: settings.first_shared_values(true) };
+    lists.change(&admin, lock, unix_time())?;
+    Ok(lists)
+}
+
+/// Returns what the router needs to enforce the list.
+pub fn router_config(settings: &Settings, loaded: &Loaded) -> MembersConfig {
+    if settings.option_against_lock().is_some() {
+        return MembersConfig::default();
+    }
+    let members = loaded.members.clone();
+    // The monitor reports an unreadable key. Packets and containers do not need it.
+    let key = AdminKeyFile::at(&settings.paths.data_dir).read().ok().flatten();
+    MembersConfig {
+        is_enabled: true,
+        request: members.lists.admin_key.and(members.request).map(|saved| saved.request),
+        saved: members.lists,
+        policies: members.policies,
+        admin: key.map(admin_key::signer),
+    }
+}
+
+#[cfg(test)]
+mod tests;

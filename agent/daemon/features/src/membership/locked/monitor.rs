@@ -1,0 +1,166 @@
+//! Follows the member list: reports its problems, keeps its files up to date, and ends an agent whose attempt to join is refused.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use tokio::sync::Mutex;
+use weave_base::data_dir::DataFile;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_event_loop::{EventLoopHandle, MembersReceiver};
+use weave_members::MembersView;
+use weave_proto::local::status::ConnectionState;
+use weave_proto::peer::RefusalCode;
+use weave_proto::peer::members::MemberList;
+use weave_proto::text::abridged;
+use weave_status::StatusReceiver;
+use weave_status::membership::label;
+use weave_status::render::clean_lines;
+
+use super::admin_key::AdminKeyFile;
+
+/// Time from the first refusal to the end of the agent. Another member may have a newer list, and admit the node.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between two checks while there is a problem, which can end without a change of the list.
+const PROBLEM_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two checks of the admin key's file.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// The most peers that a warning names.
+const MAX_NAMED: usize = 5;
+
+const WAITING: &str = "waiting for the admin node to admit this node";
+const NOT_LOCKED: &str =
+    "the mesh is not locked, because --locked (or WEAVE_LOCKED) only applies to a new mesh: run `weave lock`";
+
+pub struct MembershipMonitor {
+    pub event_loop: EventLoopHandle,
+    pub members: MembersReceiver,
+    pub status: StatusReceiver,
+    pub notes: Notes,
+    pub key_file: Arc<Mutex<AdminKeyFile>>,
+    /// Exists while the mesh is locked. It shows the next start that a list is missing.
+    pub mark: DataFile,
+    /// Whether the agent has the option `--locked`.
+    pub expects_lock: bool,
+    /// See [`MembershipPlan::must_join`](super::MembershipPlan::must_join).
+    pub must_join: bool,
+}
+
+impl MembershipMonitor {
+    /// Runs until the agent ends. Returns an error if the mesh refuses a node that has started in order to join it.
+    pub async fn run(mut self) -> Result<()> {
+        let (mut was_admin_node, mut refused_since) = (false, None);
+        loop {
+            let file = self.key_file.lock().await;
+            let view = self.members.borrow_and_update().clone();
+            if let Some(list) = &view.list {
+                let is_admin_node = list.admin_node.value == self.status.borrow().name;
+                if std::mem::replace(&mut was_admin_node, is_admin_node) && !is_admin_node {
+                    self.delete_key(&file).await;
+                }
+                self.notes.set(ProblemKind::AdminKey, key_problem(&file, list, is_admin_node));
+                self.notes.set(ProblemKind::OtherAdminKey, trust_problem(&view, list));
+                self.update_mark(list.locked.value);
+            }
+            drop(file);
+            let is_ignored = self.expects_lock && view.admin_key.is_none();
+            self.notes.set(ProblemKind::NotLocked, is_ignored.then(|| NOT_LOCKED.to_owned()));
+            self.check_admission(&view, &mut refused_since)?;
+
+            let has_problem = view.refusal.is_some() || self.notes.has(ProblemKind::AdminKey);
+            tokio::select! {
+                Ok(()) = self.members.changed() => {}
+                () = tokio::time::sleep(if has_problem { PROBLEM_INTERVAL } else { IDLE_INTERVAL }) => {}
+            }
+        }
+    }
+
+    /// Shows why no peer accepts this node. Returns an error if that is final for a node that has never joined.
+    fn check_admission(&self, view: &MembersView, refused_since: &mut Option<Instant>) -> Result<()> {
+        let status = self.status.borrow().clone();
+        // A node with a link is admitted. The line on failed connections names the peers that disagree.
+        let has_link = status.router.connections.iter().any(|it| it.state == ConnectionState::Established);
+        let refusal = view.refusal.as_ref().filter(|_| !has_link);
+        let is_waiting = view.list.is_none() && view.admin_key.is_some();
+        if let Some(refusal) = refusal {
+            self.notes.set(ProblemKind::NotAdmitted, Some(clean_lines(&refusal.text)));
+        } else if self.notes.show(ProblemKind::NotAdmitted, is_waiting.then(|| WAITING.to_owned()))
+            && is_waiting
+        {
+            tracing::info!("{WAITING}");
+        }
+
+        let has_ring = status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
+        let has_joined = view.list.is_some() || (view.admin_key.is_none() && has_ring);
+        if let Some(refusal) = refusal.filter(|_| self.must_join && !has_joined)
+            && refusal.code == RefusalCode::NotMember
+            && refused_since.get_or_insert_with(Instant::now).elapsed() >= REFUSAL_TIMEOUT
+        {
+            bail!("{}", clean_lines(&refusal.text));
+        }
+        Ok(())
+    }
+
+    /// Deletes the key after another node has become the admin node. With it, this node could undo its own revocation.
+    async fn delete_key(&self, file: &AdminKeyFile) {
+        // The router forgets the key even if the disk cannot be written. `key_problem` then reports the file.
+        drop(self.event_loop.change(|router, now| router.set_admin_signer(None, now)).await);
+        if file.write(None).is_ok() {
+            tracing::info!("another node is the admin node now; deleted this node's admin key");
+        }
+    }
+
+    fn update_mark(&self, is_locked: bool) {
+        if self.mark.exists() != is_locked {
+            // The status shows a failed write. A mark that stays does no harm next to a list.
+            drop(if is_locked { self.mark.write("") } else { self.mark.remove() });
+        }
+    }
+}
+
+/// Returns a warning if the admin node lacks the admin key, or another node has it.
+fn key_problem(file: &AdminKeyFile, list: &MemberList, is_admin_node: bool) -> Option<String> {
+    if list.locked.value && list.is_revoked(list.admin_node.value) {
+        return Some(format!(
+            "the revoked node {} has used the admin key, and controls the mesh: follow \"The key is lost or stolen\" in \
+             docs/tasks/locked-mesh.md",
+            label(list, list.admin_node.value)
+        ));
+    }
+    let (found, path) = (file.read(), file.path().display());
+    let has_key = found.as_ref().is_ok_and(|key| key.as_ref().is_some_and(|key| key.key() == list.admin_key));
+    if has_key == is_admin_node || !list.locked.value {
+        return None;
+    }
+    if has_key {
+        return Some(format!(
+            "two nodes can control the mesh: {} is the admin node, but this node also has the admin key; move {path} off this \
+             node, or run `weave admin take-over {path}`",
+            label(list, list.admin_node.value)
+        ));
+    }
+    let reason = match found {
+        Ok(Some(_)) => format!("{path} has another key"),
+        Ok(None) => format!("{path} is missing"),
+        Err(error) => error.to_string(),
+    };
+    Some(format!(
+        "this is the admin node, but it lacks the admin key, which joins and changes need ({reason}): run \
+         `weave admin take-over` with a backup, or else `weave admin new-key`"
+    ))
+}
+
+/// Returns a warning while a change of the admin key has not reached all nodes.
+fn trust_problem(view: &MembersView, list: &MemberList) -> Option<String> {
+    let problem = if view.admin_key != Some(list.admin_key) {
+        "no peer has sent a member list with the admin key that this node trusts".to_owned()
+    } else if view.other_admin.is_empty() {
+        return None;
+    } else {
+        let peers = abridged(view.other_admin.iter().map(|&peer| label(list, peer)), MAX_NAMED);
+        format!("some peers trust another admin key, so changes do not reach all nodes ({peers})")
+    };
+    Some(format!(
+        "{problem}: `weave admin` on the admin node shows the right key; run `weave admin trust` with it on each node that differs"
+    ))
+}

@@ -1,0 +1,110 @@
+//! Lets the agent run next to the network from which its cluster migrates.
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Result, ensure};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_diagnose::weave_net;
+use weave_node::net::{overlap, own};
+use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
+use weave_proto::names::{self, Names};
+
+/// Time between two checks. The old network creates its devices again after a reboot.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks of the old network's routes and encryption. Each lists all routes of the node.
+const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+/// The default address of Weave Net's HTTP API.
+const WEAVE_NET_API: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 6784);
+/// How many bytes of Weave Net's status are read. The encryption is in its first lines.
+const MAX_STATUS: u64 = 4096;
+
+/// Checks that the agent may use the `chosen` names of devices and ports. The *usual* names are also those of Weave Net, and the
+/// *second* names let both run on one node. The usual ones are refused while Weave Net runs, or the second bridge exists.
+pub fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
+    if chosen.are_second() {
+        return Ok(());
+    }
+    ensure!(
+        !weave_net::has_second_bridge(),
+        "the pods of this node are on the bridge {}: add --second-names (or WEAVE_SECOND_NAMES, in the chart secondNames)",
+        names::SECOND.bridge
+    );
+    Ok(weave_net::ensure_stopped(data_dir)?)
+}
+
+/// Warns while the migration would cut pods off or end their encryption. `encrypts` is true if this agent does. Never returns.
+pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes: Notes) {
+    loop {
+        if old.kind == OldNetworkKind::Flannel {
+            notes.set(
+                ProblemKind::OldNetworkRoutes,
+                tokio::task::block_in_place(|| route_warning(old, names)),
+            );
+        }
+        // This warning stays when the old network is removed, until the agent restarts.
+        if !encrypts && is_encrypted(old.kind).await {
+            let warning = format!(
+                "{old} encrypts the packets of pods, but weave does not: set the chart's encryption.enabled, or --encrypt"
+            );
+            notes.set(ProblemKind::OldNetworkEncryption, Some(warning));
+        }
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+}
+
+/// Names a route to Flannel's pods by an unknown device. Nodes drop packets of weave's pods that arrive by such a device.
+fn route_warning(old: OldNetwork, names: &Names) -> Option<String> {
+    // The reconciler reports it if routes cannot be listed.
+    let routes = overlap::find_all(names, old.range).ok()?;
+    routes.into_iter().filter(|route| route.destination.prefix() >= old.range.prefix()).find_map(|route| {
+        let device = route.device.filter(|device| !old.devices().contains(&device.as_str()))?;
+        Some(format!(
+            "Flannel routes {} by {device}, so its pods and those of weave cannot reach each other: give Flannel the backend \
+             vxlan with the device flannel.1 and without DirectRouting",
+            route.destination
+        ))
+    })
+}
+
+/// Returns whether the old network is known to encrypt.
+async fn is_encrypted(kind: OldNetworkKind) -> bool {
+    let ask_weave_net = async {
+        let (_, body) = weave_http_client::get(TcpStream::connect(WEAVE_NET_API).await?, "/status").await?;
+        let mut status = String::new();
+        body.take(MAX_STATUS).read_to_string(&mut status).await?;
+        anyhow::Ok(status.contains("Encryption: enabled"))
+    };
+    match kind {
+        OldNetworkKind::Flannel => own::has_device("flannel-wg"),
+        OldNetworkKind::WeaveNet => {
+            matches!(tokio::time::timeout(WATCH_INTERVAL, ask_weave_net).await, Ok(Ok(true)))
+        }
+    }
+}
+
+/// Lets packets of weave's pods arrive by the devices of the old network, although the route back uses another one. Never returns.
+pub async fn keep_reverse_path_loose(old: OldNetwork, proc_sys: PathBuf, notes: Notes) {
+    loop {
+        let warning = old.devices().iter().find_map(|device| {
+            // A device that does not exist yet is no fault.
+            let error =
+                loosen(&proc_sys, device).err().filter(|error| error.kind() != io::ErrorKind::NotFound)?;
+            Some(format!("pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"))
+        });
+        notes.set(ProblemKind::OldNetworkFilter, warning);
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Changes a device's reverse path filter from strict (1) to loose (2). The kernel uses the higher of the device's value and
+/// that of `all`.
+fn loosen(proc_sys: &Path, device: &str) -> io::Result<()> {
+    let file = |device| proc_sys.join("net/ipv4/conf").join(device).join("rp_filter");
+    let value = fs::read_to_string(file(device))?.max(fs::read_to_string(file("all"))?);
+    if value.trim() == "1" { fs::write(file(device), "2") } else { Ok(()) }
+}

@@ -1,0 +1,96 @@
+//! Remembers the IPv6 ranges that any node of the mesh has, or has recently had.
+//!
+//! A node carries only its own range. Packets to a pod with another prefix would take the node's default route, unencrypted. So
+//! the node blocks all other ranges of this history. It is saved, because pods send before the agent has a link after its start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufRead as _};
+use std::time::{Duration, Instant};
+
+use weave_base::data_dir::DataFile;
+use weave_proto::{Cidr, Ipv6Range};
+
+/// How long a range is kept after the last node has given it up. Pods that were not recreated still have such addresses.
+const RANGE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// The most ranges. A change of the prefix needs two, and the limit keeps a faulty member from filling the routing table.
+const MAX_RANGES: usize = 16;
+
+pub(crate) struct Ipv6History {
+    /// Has one range per line.
+    file: DataFile,
+    /// When each range expires. `None` while a node has it.
+    expiries: BTreeMap<Cidr, Option<Instant>>,
+    /// `None` while the file is damaged, or after a failed write.
+    saved: Option<BTreeSet<Cidr>>,
+}
+
+impl Ipv6History {
+    /// Reads the saved ranges, up to the first damaged line. The peers list the present ones again.
+    pub(crate) fn load(file: DataFile) -> Self {
+        let mut expiries = BTreeMap::new();
+        let read = file.read(|reader| {
+            for line in reader.lines().take(MAX_RANGES) {
+                let range = line?.parse::<Cidr>().ok().filter(|&range| Ipv6Range::try_from(range).is_ok());
+                expiries.insert(range.ok_or_else(|| io::Error::other("a line is no IPv6 range"))?, None);
+            }
+            Ok(())
+        });
+        let is_intact = read.inspect_err(|error| file.handle_damage(error)).is_ok();
+        Self { file, saved: is_intact.then(|| expiries.keys().copied().collect()), expiries }
+    }
+
+    pub(crate) fn ranges(&self) -> BTreeSet<Cidr> {
+        self.expiries.keys().copied().collect()
+    }
+
+    /// Sets the ranges that nodes have now, and forgets expired ones.
+    pub(crate) fn update(&mut self, present: impl Iterator<Item = Cidr>, now: Instant) {
+        let earlier =
+            std::mem::replace(&mut self.expiries, present.take(MAX_RANGES).map(|it| (it, None)).collect());
+        for (range, expiry) in earlier {
+            let expiry = expiry.unwrap_or(now + RANGE_LIFETIME);
+            if expiry > now && self.expiries.len() < MAX_RANGES {
+                self.expiries.entry(range).or_insert(Some(expiry));
+            }
+        }
+    }
+
+    /// Returns whether a range has expired, or a change is not saved.
+    pub(crate) fn is_outdated(&self, now: Instant) -> bool {
+        self.expiries.values().flatten().any(|&expiry| expiry <= now) || self.saved != Some(self.ranges())
+    }
+
+    /// Writes the file if the ranges have changed.
+    pub(crate) fn save(&mut self) {
+        if self.saved != Some(self.ranges()) {
+            let text: String = self.expiries.keys().map(|range| format!("{range}\n")).collect();
+            self.saved = self.file.write(text).is_ok().then(|| self.ranges());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_base::data_dir::IPV6_RANGES;
+
+    use super::*;
+
+    #[test]
+    fn earlier_range_outlasts_a_restart_and_expires_after_a_day() {
+        let [old, new] = ["fd00:1::a20:0/108", "fd00:2::a20:0/108"].map(|it| it.parse::<Cidr>().unwrap());
+        let (folder, start) = (tempfile::tempdir().unwrap(), Instant::now());
+        let mut history = Ipv6History::load(IPV6_RANGES.at(folder.path()));
+        history.update([old].into_iter(), start);
+        history.save();
+
+        let mut history = Ipv6History::load(IPV6_RANGES.at(folder.path()));
+        for now in [start, start + RANGE_LIFETIME / 2] {
+            history.update([new].into_iter(), now);
+            history.save();
+            assert_eq!((history.ranges(), history.is_outdated(now)), ([old, new].into(), false));
+        }
+        assert!(history.is_outdated(start + RANGE_LIFETIME));
+        history.update([new].into_iter(), start + RANGE_LIFETIME);
+        assert_eq!(history.ranges(), [new].into());
+    }
+}

@@ -1,0 +1,7 @@
+//! Keeps the node's network in the state that the router and the operator want.
+
+pub mod hidden;
+pub mod ipv6;
+pub(crate) mod ipv6_history;
+pub mod node_sync;
+pub mod shared_limits;

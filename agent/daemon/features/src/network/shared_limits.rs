@@ -1,0 +1,139 @@
+//! Warns while a limit of the kernel that all pods share is nearly used up, and names the pod that uses it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use weave_base::notes::{Notes, ProblemKind};
+use weave_node::net::NodeNetwork;
+use weave_node::net::shared_limits::{ReassemblyTimeouts, Shortage, shortages};
+
+use super::node_sync::pod_label;
+
+/// The time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between two checks during a warning. It is longer, because each check then reads all tracked connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// A warning begins at this percentage of a limit.
+const WARNING_PERCENT: u64 = 90;
+/// A warning ends below this percentage, so that it does not come and go with each check.
+const RESOLVED_PERCENT: u64 = 80;
+/// A warning names at most this many pods.
+const MAX_NAMED_PODS: usize = 5;
+
+const KINDS: [ProblemKind; 5] = [
+    ProblemKind::TrackedConnections,
+    ProblemKind::MasqueradePorts,
+    ProblemKind::Neighbours,
+    ProblemKind::Fragments,
+    ProblemKind::Ipv6Fragments,
+];
+
+pub struct LimitWatch {
+    /// The directory of the kernel's settings.
+    pub sysctl_root: PathBuf,
+    pub node: NodeNetwork,
+    pub notes: Notes,
+}
+
+impl LimitWatch {
+    pub async fn run(self) {
+        let mut is_warning = false;
+        let mut timeouts = ReassemblyTimeouts::default();
+        // Timeouts before the agent's start do not count.
+        timeouts.check(Instant::now());
+        loop {
+            tokio::time::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
+            let percent = if is_warning { RESOLVED_PERCENT } else { WARNING_PERCENT };
+            let mut warnings = self.warnings(percent).await;
+            if let Some(shortage) = timeouts.check(Instant::now()) {
+                warnings.extend([warning(&shortage, &self.users(shortage.clone()).await)]);
+            }
+            is_warning = !warnings.is_empty();
+            for problem_kind in KINDS {
+                self.notes.set(problem_kind, warnings.remove(&problem_kind));
+            }
+        }
+    }
+
+    /// Returns a warning for each limit of which at least `percent` per cent are used.
+    async fn warnings(&self, percent: u64) -> BTreeMap<ProblemKind, String> {
+        let root = self.sysctl_root.clone();
+        let found = tokio::task::spawn_blocking(move || shortages(&root, percent)).await;
+        let mut warnings = BTreeMap::new();
+        for result in found.unwrap_or_else(|error| vec![Err(error.into())]) {
+            let (problem_kind, warning) = match result {
+                Ok(shortage) => warning(&shortage, &self.users(shortage.clone()).await),
+                Err(error) => (
+                    ProblemKind::TrackedConnections,
+                    format!("cannot check a limit that pods share: {error}"),
+                ),
+            };
+            // A full table of connections is listed first, and matters more than a failed check.
+            warnings.entry(problem_kind).or_insert(warning);
+        }
+        warnings
+    }
+
+    /// Returns the part of a warning that says which pods use the limit.
+    async fn users(&self, shortage: Shortage) -> String {
+        let introduction = match shortage {
+            Shortage::Fragments | Shortage::Ipv6Fragments => "these pods send fragments:",
+            Shortage::Connections { .. } | Shortage::MasqueradePorts(_) | Shortage::Neighbours(_) => {
+                "the pod with the most entries is"
+            }
+        };
+        let pods = self.node.pods().await.unwrap_or_default();
+        let ipv6 = self.node.bridge().and_then(|bridge| bridge.ipv6);
+        let users = tokio::task::spawn_blocking(move || shortage.users(&pods, ipv6)).await;
+        match users.unwrap_or_else(|error| Err(error.into())) {
+            Ok(users) if users.is_empty() => "no single pod of this node is the cause".to_owned(),
+            Ok(users) => {
+                let labels: Vec<_> = users.iter().take(MAX_NAMED_PODS).map(pod_label).collect();
+                format!("{introduction} {}", labels.join(", "))
+            }
+            Err(error) => format!("the cause cannot be found ({error})"),
+        }
+    }
+}
+
+/// Returns the kind and the text of a warning. The text has no changing count, because each new text is logged.
+fn warning(shortage: &Shortage, users: &str) -> (ProblemKind, String) {
+    match shortage {
+        Shortage::Connections { max } => (
+            ProblemKind::TrackedConnections,
+            format!(
+                "the table of {max} tracked connections is nearly full, so the kernel may drop new connections; {users}: \
+                 let programs open fewer connections, or raise net.netfilter.nf_conntrack_max"
+            ),
+        ),
+        Shortage::MasqueradePorts(destination) => (
+            ProblemKind::MasqueradePorts,
+            format!(
+                "the node's source ports for {destination} are nearly used up, so new connections of pods to it may fail; \
+                 {users}: let programs reuse their connections"
+            ),
+        ),
+        Shortage::Neighbours(_) => (
+            ProblemKind::Neighbours,
+            format!(
+                "addresses that do not answer fill the table of neighbours, so the node may lose contact with hosts of its \
+                 network; {users}: stop the scan, or raise gc_thresh3 in net.ipv4.neigh.default and net.ipv6.neigh.default"
+            ),
+        ),
+        Shortage::Fragments => (
+            ProblemKind::Fragments,
+            format!(
+                "incomplete packets fill the memory for fragments, so the kernel may drop large datagrams; {users}: \
+                 find out why fragments are lost, or raise net.ipv4.ipfrag_high_thresh"
+            ),
+        ),
+        Shortage::Ipv6Fragments => (
+            ProblemKind::Ipv6Fragments,
+            format!(
+                "incomplete packets may fill the memory for IPv6 fragments, and the kernel then drops large datagrams; {users}: \
+                 find out why fragments are lost, or raise net.netfilter.nf_conntrack_frag6_high_thresh"
+            ),
+        ),
+    }
+}

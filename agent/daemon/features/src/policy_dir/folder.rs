@@ -1,0 +1,205 @@
+//! Reads the folder of policies, and reads it again when a file changes.
+//!
+//! While any manifest has an error, the *last good* policies of the whole folder stay in force. They are saved, so that this also
+//! holds after a restart.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Result, ensure};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use weave_base::data_dir::{DataFile, FOLDER_POLICIES, json};
+use weave_base::notes::{Notes, ProblemKind};
+
+use super::content::{Content, FiledPolicies, FolderPolicies};
+use super::stamp::{Stamp, stamp};
+use super::summary::first_of;
+use super::writers::Writers;
+
+/// The time between two stamps. A change is read when two stamps in a row are equal, so that files that are copied together
+/// apply together.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the content must stay the same before an absent policy is removed. Editors and scripts remove a file before they write
+/// the new one, or write it in several steps.
+const REMOVAL_DELAY: Duration = Duration::from_secs(5);
+
+/// The device, the inode and the time of creation. A new folder can get the inode of a deleted one.
+type FolderId = (u64, u64, Option<SystemTime>);
+
+/// The folder, and its last good policies.
+pub struct Folder {
+    path: PathBuf,
+    saved_file: DataFile,
+    /// Why that file could not be read, until the status shows it.
+    read_error: Option<io::Error>,
+    writers: Writers,
+    last_stamp: Result<Stamp, String>,
+    /// Whether `content` belongs to `last_stamp`.
+    is_read: bool,
+    content: Result<Content, Vec<String>>,
+    /// When the objects that `content` lacks are removed. `None` if that is done.
+    removal_due: Option<Instant>,
+    in_force: FiledPolicies,
+    /// The last folder at `path` in which this run has seen a file.
+    last_filled: Option<FolderId>,
+    /// Whether the folder is empty and another one than `last_filled`, such as a mount point. Its files are still to come.
+    awaits_files: bool,
+    is_saved: bool,
+    policies: watch::Sender<FolderPolicies>,
+}
+
+impl Folder {
+    /// Reads the folder. The policies that the last run has saved stand in for what cannot be read.
+    ///
+    /// # Errors
+    /// Returns the folder's errors if there are no saved policies. A missing folder is no error if the node never had policies.
+    pub fn open(path: &Path, data_dir: &Path) -> Result<Self> {
+        let (saved_file, mut writers) = (FOLDER_POLICIES.at(data_dir), Writers::default());
+        let last_stamp = stamp(path, &mut writers);
+        let content = read(path, &last_stamp);
+        let (saved, read_error) = match saved_file.read(json::<FiledPolicies>) {
+            Ok(saved) => (saved, None),
+            Err(error) => (None, Some(error)),
+        };
+        if saved.is_none() {
+            let is_first_start = read_error.is_none();
+            let errors =
+                content.as_ref().map_or_else(Vec::clone, |content| content.unreadable(is_first_start));
+            ensure!(
+                errors.is_empty(),
+                "cannot read the network policies of --policy-dir: {}",
+                errors.join("\n")
+            );
+        }
+        let saved = saved.unwrap_or_default();
+        let in_force = match &content {
+            Ok(content) => content.merge(&saved, true),
+            Err(_) => saved,
+        };
+        let mut folder = Self {
+            path: path.to_owned(),
+            saved_file,
+            read_error,
+            writers,
+            last_stamp,
+            is_read: true,
+            content,
+            removal_due: Some(Instant::now() + REMOVAL_DELAY),
+            policies: watch::Sender::new(in_force.objects.clone()),
+            in_force,
+            last_filled: None,
+            awaits_files: false,
+            is_saved: false,
+        };
+        folder.check_for_files();
+        Ok(folder)
+    }
+
+    fn check_for_files(&mut self) {
+        let id = self.path.metadata().ok().map(|it| (it.dev(), it.ino(), it.created().ok()));
+        // A new volume has `lost+found`, and a clone begins with `.git`.
+        let is_ignored = |name: &[u8]| name.starts_with(b".") || name == b"lost+found";
+        let is_empty = self
+            .path
+            .read_dir()
+            .is_ok_and(|all| all.flatten().all(|it| is_ignored(it.file_name().as_encoded_bytes())));
+        self.awaits_files = is_empty && id != self.last_filled;
+        if !is_empty {
+            self.last_filled = id;
+        }
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<FolderPolicies> {
+        self.policies.subscribe()
+    }
+
+    /// Saves and publishes the policies after each change, and reports the folder's errors. Runs until the agent stops.
+    pub(super) async fn watch(mut self, notes: &Notes) -> Result<()> {
+        self.saved_file = self.saved_file.reporting_to(notes);
+        if let Some(error) = self.read_error.take() {
+            self.saved_file.handle_damage(&error);
+        }
+        loop {
+            if !self.is_saved {
+                self.is_saved = self.saved_file.write_json_async(&self.in_force).await.is_ok();
+                let objects = &self.in_force.objects;
+                if *objects != *self.policies.borrow() {
+                    tracing::info!(policies = objects.policies.len(), "read changed network policies");
+                    self.policies.send_replace(objects.clone());
+                }
+            }
+            notes.set(ProblemKind::PolicyFiles, self.warning());
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self = spawn_blocking(move || {
+                self.poll(Instant::now());
+                self
+            })
+            .await?;
+        }
+    }
+
+    /// Updates the policies in force if the folder has changed, or if a removal is due.
+    fn poll(&mut self, now: Instant) {
+        if self.renew_stamp() {
+            return;
+        }
+        if !self.is_read {
+            let content = read(&self.path, &self.last_stamp);
+            // A file has changed while the folder was read.
+            if self.renew_stamp() {
+                return;
+            }
+            if content != self.content {
+                self.removal_due = Some(now + REMOVAL_DELAY);
+            }
+            (self.content, self.is_read) = (content, true);
+        } else if self.removal_due.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        self.check_for_files();
+        if let Ok(content) = &self.content {
+            let merged = content.merge(&self.in_force, self.removal_due.is_some() || self.awaits_files);
+            self.is_saved &= merged == self.in_force;
+            self.in_force = merged;
+        }
+    }
+
+    /// Takes a new stamp. Returns true if it has changed.
+    fn renew_stamp(&mut self) -> bool {
+        let stamp = stamp(&self.path, &mut self.writers);
+        let has_changed = stamp != self.last_stamp;
+        self.is_read &= !has_changed;
+        self.last_stamp = stamp;
+        has_changed
+    }
+
+    fn warning(&self) -> Option<String> {
+        let of_content = match &self.content {
+            Ok(_) if self.awaits_files && !self.in_force.objects.policies.is_empty() => Some(format!(
+                "the folder {} of --policy-dir is empty, so the last good network policies stay in force: copy your policies \
+                 into it, or replace that option with --no-policies (or WEAVE_NO_POLICIES=true)",
+                self.path.display()
+            )),
+            Ok(content) => content.warning(&self.in_force),
+            Err(errors) => first_of(errors).map(|errors| {
+                format!(
+                    "--policy-dir has an error, so the last good network policies stay in force: {errors}"
+                )
+            }),
+        };
+        let unwatched = self.writers.error.as_ref().map(|error| {
+            format!("cannot watch --policy-dir, so a half-written file may apply: {error}; raise the limits in /proc/sys/fs/inotify")
+        });
+        first_of(&Vec::from_iter(of_content.into_iter().chain(unwatched)))
+    }
+}
+
+fn read(path: &Path, stamp: &Result<Stamp, String>) -> Result<Content, Vec<String>> {
+    Content::read(path, &stamp.as_ref().map_err(|error| vec![error.clone()])?.being_written)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,71 @@
+//! Reads the policies of a locked mesh. They replace those of the node's own folder.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use weave_base::data_dir::{DataFile, json};
+use weave_manifests::Manifests;
+use weave_proto::peer::members::PolicyBundle;
+
+use super::content::FolderPolicies;
+use super::summary::first_of;
+
+/// The last good policies of the mesh.
+pub struct MeshPolicies {
+    /// The bundle from which they were read.
+    bundle: Option<Arc<PolicyBundle>>,
+    /// `None` while the mesh has none for this node.
+    policies: watch::Sender<Option<FolderPolicies>>,
+    /// The file of a folder's last good policies, unless the node has a folder. By it, a later start without policies knows that it
+    /// must remove their rules, also that of an older release.
+    saved_file: Option<DataFile>,
+}
+
+impl MeshPolicies {
+    /// Begins with the stored bundle. If that is unreadable, the saved policies stand in.
+    pub fn open(saved_file: Option<DataFile>, bundle: Option<Arc<PolicyBundle>>) -> Self {
+        let saved = saved_file.as_ref().filter(|_| bundle.is_some()).and_then(|file| file.load(json));
+        let mut opened = Self { bundle: None, policies: watch::Sender::new(saved), saved_file };
+        if bundle.is_some() {
+            // The next call returns the same error.
+            let _ = opened.set(bundle);
+        }
+        opened
+    }
+
+    pub(crate) fn is_missing(&self) -> bool {
+        self.policies.borrow().is_none()
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Option<FolderPolicies>> {
+        self.policies.subscribe()
+    }
+
+    /// Replaces the policies.
+    ///
+    /// # Errors
+    /// Returns an error, and changes nothing, if the bundle is unreadable for this release.
+    pub fn set(&mut self, bundle: Option<Arc<PolicyBundle>>) -> Result<(), String> {
+        if bundle.is_some() && bundle == self.bundle {
+            return Ok(());
+        }
+        let policies = bundle.as_deref().map(read).transpose()?;
+        if let Some(file) = &self.saved_file {
+            // The status shows a failed write.
+            let _ = policies.as_ref().map_or_else(|| file.remove(), |it| file.write_json(it).map(drop));
+        }
+        self.bundle = bundle;
+        self.policies.send_replace(policies);
+        Ok(())
+    }
+}
+
+fn read(bundle: &PolicyBundle) -> Result<FolderPolicies, String> {
+    let Manifests { cluster, errors, .. } = Manifests::parse_all(&bundle.files);
+    match first_of(&errors) {
+        Some(errors) => {
+            Err(format!("the last good policies stay in force until this agent is updated: {errors}"))
+        }
+        None => Ok(FolderPolicies { policies: cluster.policies, namespaces: cluster.namespaces }),
+    }
+}

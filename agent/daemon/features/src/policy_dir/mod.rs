@@ -1,0 +1,187 @@
+//! Enforces network policies without Kubernetes (`--policy-dir`, `weave policy apply`).
+//!
+//! The policy engine decides by the objects of a cluster. This module makes these objects from three sources:
+//!
+//! ```text
+//!   folder or mesh ── policies, namespaces ───┐
+//!   identity ──────── this node's containers ─┼─> cluster ─> policy engine ─> kernel
+//!   event loop ────── other nodes' containers ┘
+//! ```
+//!
+//! Each container becomes a pod. The engine isolates a container until it gets the pod for it. Its packets wait meanwhile.
+
+mod cluster;
+mod content;
+mod folder;
+mod mesh;
+mod other_networks;
+mod resolvers;
+mod stamp;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod warnings;
+mod writers;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::OptionFuture;
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_event_loop::EventLoopHandle;
+use weave_node::policy::{PacketHold, PolicyHandle};
+use weave_proto::PeerName;
+use weave_router::{NodeSnapshot, Router};
+
+use self::cluster::Objects;
+use self::content::FolderPolicies;
+pub use self::folder::Folder;
+pub use self::mesh::MeshPolicies;
+use crate::identity::{Identities, UpdateRequests};
+
+/// How long the first packets of a container wait for its labels to reach the policies of other nodes. The router sends this
+/// node's listing at most every 100 ms.
+const GOSSIP_DELAY: Duration = Duration::from_millis(120);
+
+/// The task that keeps the engine's objects up to date.
+pub struct PolicyDir<A, P> {
+    pub me: PeerName,
+    pub cni: Arc<Cni<A, P>>,
+    pub identities: Identities,
+    pub event_loop: EventLoopHandle,
+    pub engine: PolicyHandle,
+    pub requests: UpdateRequests,
+    /// Gets the hash of the policies, which peers compare with their own.
+    pub policy_hash: watch::Sender<Option<u64>>,
+    pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    pub label_changes: watch::Receiver<()>,
+    pub resolv_conf: PathBuf,
+    pub notes: Notes,
+}
+
+/// The two sources of policies.
+#[derive(Clone)]
+struct PolicySources {
+    mesh: watch::Receiver<Option<FolderPolicies>>,
+    folder: Option<watch::Receiver<FolderPolicies>>,
+}
+
+impl PolicySources {
+    /// Returns the policies in force. `None` if the mesh has none, and the node has no folder.
+    fn current(&mut self) -> Option<FolderPolicies> {
+        let own = self.folder.as_mut().map(|folder| folder.borrow_and_update().clone());
+        self.mesh.borrow_and_update().clone().or(own)
+    }
+
+    async fn changed(&mut self) -> Result<()> {
+        tokio::select! {
+            Ok(()) = self.mesh.changed() => Ok(()),
+            Some(changed) = OptionFuture::from(self.folder.as_mut().map(watch::Receiver::changed)) => Ok(changed?),
+            // The task with the mesh's policies has ended, and its error stops the agent.
+            else => std::future::pending().await,
+        }
+    }
+}
+
+impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
+    /// Publishes the hash of the policies at once, and returns the work that runs until the agent stops.
+    pub fn start(
+        self,
+        folder: Option<Folder>,
+        mesh: &MeshPolicies,
+    ) -> impl Future<Output = Result<()>> + use<A, P> {
+        let mut sources =
+            PolicySources { mesh: mesh.subscribe(), folder: folder.as_ref().map(Folder::subscribe) };
+        self.publish_hash(sources.current().as_ref());
+        self.run(folder, sources)
+    }
+
+    fn publish_hash(&self, policies: Option<&FolderPolicies>) {
+        let hash = policies.map(FolderPolicies::hash);
+        self.policy_hash.send_if_modified(|published| std::mem::replace(published, hash) != hash);
+    }
+
+    async fn run(self, folder: Option<Folder>, mut policies: PolicySources) -> Result<()> {
+        let (cni, notes) = (Arc::clone(&self.cni), self.notes.clone());
+        let local = self.identities.local();
+        let (resolv_conf, engine) = (self.resolv_conf.clone(), self.engine.clone());
+        let identities = self.identities.clone();
+        let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
+        tokio::select! {
+            result = self.update_engine(policies.clone(), host_resolvers.subscribe()) => result,
+            () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
+            Some(result) = OptionFuture::from(folder.map(|folder| folder.watch(&notes))) => result,
+            () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),
+            () = warnings::watch(local, || policies.current(), &notes) => Ok(()),
+        }
+    }
+
+    /// Passes the objects to the engine whenever one of their sources changes.
+    async fn update_engine(
+        mut self,
+        mut policies: PolicySources,
+        mut host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
+    ) -> Result<()> {
+        // Rules without this node's containers would isolate them all.
+        self.identities.table().wait_for(|table| !table.is_starting).await?;
+        let (mut local, hold) = (self.identities.local(), PacketHold::default());
+        loop {
+            let folder = policies.current();
+            self.publish_hash(folder.as_ref());
+            let snapshot = self.snapshots.borrow_and_update().clone();
+            self.label_changes.mark_unchanged();
+            // Both are of the same moment. Otherwise, the containers of a new peer could count as ones without labels.
+            let read = |router: &Router| (router.labelling_peers(), router.remote_identities());
+            let (peers, identities) = self.event_loop.read(read).await?;
+            let mut objects = Objects::new(folder.unwrap_or_default(), self.me, snapshot.as_ref());
+            if let Some(snapshot) = &snapshot {
+                objects.add_labelling_peers(&peers, snapshot);
+            }
+            objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
+            local.borrow_and_update().values().for_each(|container| objects.add_local(container));
+            identities.remote().for_each(|(peer, container)| drop(objects.add_pod(peer, container)));
+            if objects.cluster.policies.is_empty() {
+                objects.pending.clear();
+            }
+            // The engine itself reports an error in the status.
+            let result = self.engine.set_containers(objects.cluster, objects.names).await;
+            self.hold_packets(
+                &hold,
+                &objects.pending,
+                if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY },
+            );
+            self.requests.answer(&result);
+
+            tokio::select! {
+                biased;
+                Some(()) = self.requests.accept() => {}
+                changed = local.changed() => changed?,
+                changed = self.snapshots.changed() => changed?,
+                changed = host_resolvers.changed() => changed?,
+                changed = policies.changed() => changed?,
+                changed = self.label_changes.changed() => changed?,
+            }
+        }
+    }
+
+    /// Holds the packets from the `pending` addresses, and releases all others after `delay`.
+    fn hold_packets(&self, hold: &PacketHold, pending: &BTreeSet<IpAddr>, delay: Duration) {
+        let warning = block_in_place(|| hold.set(pending, delay, &self.notes)).err().map(|error| {
+            format!(
+                "new containers of Docker and podman can lose their first packets, because the kernel cannot delay them: \
+                 {error}; it needs the modules nft_compat, xt_NFQUEUE and nfnetlink_queue"
+            )
+        });
+        // The warning stays until the packets of a later container are held.
+        if !pending.is_empty() {
+            self.notes.set(ProblemKind::FirstPackets, warning);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Takes a *stamp* of the folder of policies, which changes with any manifest in it.
+//!
+//! Unlike inotify alone, polling also follows symbolic links and replaced folders, with which tools deploy files.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use weave_manifests::{has_manifest_extension, is_hidden};
+
+use super::writers::Writers;
+
+/// The most files and folders below the folder. Each costs up to three system calls per stamp.
+const MAX_ENTRIES: usize = 2000;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Stamp {
+    /// A hash of all names, and of the sizes and times of manifests.
+    hash: u64,
+    pub(super) being_written: BTreeSet<PathBuf>,
+}
+
+/// Returns the stamp of a folder, or why it must not be read.
+pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, String> {
+    let (mut hasher, mut visited, mut being_written) =
+        (DefaultHasher::new(), BTreeSet::new(), BTreeSet::new());
+    let mut waiting = vec![folder.to_owned()];
+    writers.update();
+    while let Some(path) = waiting.pop() {
+        path.hash(&mut hasher);
+        let is_top = path == folder;
+        if !is_top && is_hidden(&path) {
+            continue;
+        }
+        // The reader of manifests reports what is missing or unreadable.
+        let Ok(file) = fs::metadata(&path) else { continue };
+        (file.ino(), file.mode(), file.uid()).hash(&mut hasher);
+        // Links can form a cycle.
+        let is_new = visited.insert((file.dev(), file.ino()));
+        if file.is_dir() && is_new {
+            writers.watch(&path);
+            let entries = fs::read_dir(&path).into_iter().flatten().map_while(Result::ok);
+            waiting.extend(BTreeSet::from_iter(entries.map(|entry| entry.path())));
+        } else if file.is_file() && (is_top || has_manifest_extension(&path)) {
+            if writers.is_writing(&path, &file) {
+                being_written.insert(path);
+            } else {
+                (file.len(), file.ctime(), file.ctime_nsec()).hash(&mut hasher);
+            }
+        } else if is_top {
+            return Err(format!("{}: it is neither a file nor a folder", folder.display()));
+        }
+        if visited.len() + waiting.len() > MAX_ENTRIES {
+            return Err(format!("{}: it has more than {MAX_ENTRIES} files and folders", folder.display()));
+        }
+    }
+    Ok(Stamp { hash: hasher.finish(), being_written })
+}

@@ -1,0 +1,39 @@
+//! The parts of a running agent that the tasks for its cluster use.
+
+use std::path::PathBuf;
+
+use tokio::sync::{mpsc, watch};
+use weave_base::notes::Notes;
+use weave_cni_server::conflist::KubeletConflist;
+use weave_event_loop::EventLoopHandle;
+use weave_features::attachment::standing::Membership;
+use weave_features::identity::OwnPods;
+use weave_node::policy::PolicyHandle;
+use weave_policy::Change;
+use weave_proto::peer::ipam::Founding;
+use weave_settings::Target;
+use weave_status::StatusReceiver;
+
+pub struct AgentContext {
+    pub event_loop: EventLoopHandle,
+    pub status: StatusReceiver,
+    pub configured_peers: Vec<Target>,
+    /// The network configuration for the container runtime.
+    pub conflist: KubeletConflist,
+    /// The directory from which the container runtime reads network configurations.
+    pub cni_conf_dir: PathBuf,
+    /// Whether the cluster migrates from another network. Then only a Node with a label gets the configuration.
+    pub is_migrating: bool,
+    /// The first split of the range, if this agent knows it.
+    pub founding: Option<Founding>,
+    /// The peer that this node was before it lost its store, if pods still have addresses of it.
+    pub former_peer: Option<weave_proto::PeerName>,
+    pub notes: Notes,
+    pub membership: watch::Sender<Membership>,
+    /// The queue of the task that enforces network policies. `None` if they are not enforced.
+    pub policy_changes: Option<mpsc::Sender<Change>>,
+    /// Reads the state of the task that enforces network policies.
+    pub policies: PolicyHandle,
+    /// Receives the workloads of this node's pods. `None` if the flow log is off.
+    pub own_pods: Option<watch::Sender<OwnPods>>,
+}

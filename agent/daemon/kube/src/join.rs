@@ -1,0 +1,274 @@
+//! The first contact with the cluster, before the agent takes part in the mesh.
+//!
+//! ```text
+//!   Nodes are known ──> this peer is registered ──> the range contains no Service ──> secret ──> first split
+//! ```
+//!
+//! A peer is *registered* when an annotation of its Node has its name. After each failure or wait, the steps begin again from the
+//! start. Steps that are complete have no effect then.
+//!
+//! An agent that has a ring and a copy of the secret skips these steps, because its pods must not depend on the API
+//! server. It only reads its own Node, for at most [`REMOVAL_CHECK_TIMEOUT`]. [`super::tasks`] does the rest while the
+//! agent runs.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::Api;
+use kube::api::ListParams;
+use tokio::time::{sleep, timeout};
+use weave_base::data_dir::DataFile;
+use weave_base::random::random_bytes;
+use weave_features::membership::secret_copy;
+use weave_manifests::mesh_secret;
+use weave_policy::v1;
+use weave_proto::Ipv6Prefix;
+use weave_proto::peer::ipam::Founding;
+use weave_settings::{IpallocInit, Target};
+
+use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
+use super::nodes::{self, Node, Nodes};
+use super::object_sync::missing;
+use super::universe::{self, Decision, DecisionError, FoundingStep};
+use super::{Cluster, secret};
+
+/// Mean delay before the steps begin again after a wait for other agents.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// A longer wait is reported at the Node. Agents of a new cluster wait for each other for less time.
+const REPORT_AFTER: Duration = Duration::from_secs(15);
+/// Maximum time that an agent with a ring waits for its own Node. Its pods keep their network meanwhile.
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What an agent learns from the cluster before it starts.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct JoinResult {
+    /// The first split. `None` if this agent has a ring, or `--ipalloc-init` decides.
+    pub founding: Option<Founding>,
+    /// Addresses of the other agents.
+    pub targets: Vec<Target>,
+    /// The file with the cluster's secret. `None` if the operator configured another.
+    pub secret_file: Option<PathBuf>,
+    /// True if no Node names this peer. The others may have removed it while it was away.
+    pub is_unregistered: bool,
+}
+
+enum JoinError {
+    /// The operator or another agent must act first.
+    Wait(String),
+    Api(ApiError),
+}
+
+impl From<ApiError> for JoinError {
+    fn from(error: ApiError) -> Self {
+        Self::Api(error)
+    }
+}
+
+impl From<DecisionError> for JoinError {
+    fn from(error: DecisionError) -> Self {
+        Self::Wait(error.to_string())
+    }
+}
+
+impl Cluster {
+    /// Completes all steps, however long that takes. Calls `on_wait` with the reason of each wait. May be cancelled at
+    /// any time.
+    pub async fn join(&self, on_wait: impl FnMut(String)) -> JoinResult {
+        let joiner = Joiner {
+            cluster: self,
+            secret_empty_since: None,
+            universe_empty_since: None,
+            waiting_since: None,
+            last_report: None,
+        };
+        joiner.join(on_wait).await
+    }
+}
+
+struct Joiner<'a> {
+    cluster: &'a Cluster,
+    /// When this agent first found the Secret empty. It gives other agents some time to fill it.
+    secret_empty_since: Option<Instant>,
+    /// When this agent first found the ConfigMap empty. It gives other agents some time to register as founders.
+    universe_empty_since: Option<Instant>,
+    waiting_since: Option<Instant>,
+    /// The reason that the Node shows.
+    last_report: Option<String>,
+}
+
+impl Joiner<'_> {
+    async fn join(mut self, mut on_wait: impl FnMut(String)) -> JoinResult {
+        let mut backoff = ApiBackoff::default();
+        let mut nodes = self.cluster.nodes.clone();
+        loop {
+            let delay = match self.try_join().await {
+                Ok(result) => return result,
+                Err(JoinError::Wait(reason)) => {
+                    self.report_waiting(&reason).await;
+                    on_wait(reason);
+                    RETRY_INTERVAL / 2 + random_delay(RETRY_INTERVAL)
+                }
+                // Another agent has just filled the object. Read it again at once.
+                Err(JoinError::Api(error)) if error.kind == ApiErrorKind::Conflict => RETRY_INTERVAL / 10,
+                Err(JoinError::Api(error)) => {
+                    on_wait(format!("waiting for the Kubernetes API: {error}"));
+                    error.retry_delay(&mut backoff)
+                }
+            };
+            tokio::select! {
+                () = sleep(delay) => {}
+                Ok(()) = nodes.changed() => {}
+            }
+        }
+    }
+
+    /// Reports a long wait at the Node. After a failure, waits for [`REPORT_AFTER`] again.
+    async fn report_waiting(&mut self, reason: &str) {
+        let since = *self.waiting_since.get_or_insert_with(Instant::now);
+        let is_reachable = self.cluster.nodes.borrow().current().is_some();
+        if !is_reachable || since.elapsed() < REPORT_AFTER || self.last_report.as_deref() == Some(reason) {
+            return;
+        }
+        match self.cluster.report_waiting(reason).await {
+            Ok(()) => self.last_report = Some(reason.to_owned()),
+            Err(error) => {
+                tracing::debug!(%error, "cannot report at the Node what the agent waits for");
+                self.waiting_since = None;
+            }
+        }
+    }
+
+    async fn try_join(&mut self) -> Result<JoinResult, JoinError> {
+        let Cluster { has_ring, init, .. } = self.cluster;
+        let secret_file = self.cluster.secret_copy.as_ref().map(|copy| copy.path().to_owned());
+        // Without a path for the copy, the operator has configured a secret.
+        let has_secret = secret_file.as_ref().is_none_or(|copy| copy.is_file());
+        if *has_ring && has_secret {
+            let is_unregistered = self.is_unregistered().await;
+            if is_unregistered {
+                self.cluster.needs_nodes.notify_one();
+            }
+            return Ok(JoinResult { secret_file, is_unregistered, ..JoinResult::default() });
+        }
+        // End the delay of the first list of Nodes.
+        self.cluster.needs_nodes.notify_one();
+        let nodes = self.nodes()?;
+        self.register(&nodes).await?;
+        self.check_services(None).await?;
+        if let Some(copy) = self.cluster.secret_copy.clone() {
+            self.fetch_secret(&nodes, &copy).await?;
+        }
+        let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
+        let founding = if needs_founding { Some(self.fetch_founding(&nodes).await?) } else { None };
+        if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
+            self.check_services(founding.as_ref()).await?;
+        }
+        let targets = self.cluster.targets(&nodes).into_iter().collect();
+        Ok(JoinResult { founding, targets, secret_file, is_unregistered: false })
+    }
+
+    /// Returns true if the API server reports that the own Node is missing or does not name this peer as a member.
+    async fn is_unregistered(&self) -> bool {
+        let Cluster { client, node, name, .. } = self.cluster;
+        let api: Api<v1::Node> = Api::all(client.clone());
+        let own = ListParams::default().fields(&format!("metadata.name={node}"));
+        match timeout(REMOVAL_CHECK_TIMEOUT, api.list(&own)).await {
+            Ok(Ok(list)) => list.items.into_iter().all(|node| !Node::from(node).names_member(*name)),
+            Ok(Err(_)) | Err(_) => false,
+        }
+    }
+
+    /// Returns the current Nodes, which include the own one.
+    fn nodes(&self) -> Result<Nodes, JoinError> {
+        let cache = self.cluster.nodes.borrow();
+        let Some(nodes) = cache.current() else {
+            let reason = cache.last_error.as_ref().map_or_else(String::new, |error| format!(": {error}"));
+            return Err(JoinError::Wait(format!("waiting for the Kubernetes API{reason}")));
+        };
+        let own = &self.cluster.node;
+        if !nodes.contains_key(own) {
+            return Err(JoinError::Wait(format!(
+                "waiting for the Node {own}, which does not exist: set NODE_NAME (or --node-name) to the name of the Node"
+            )));
+        }
+        Ok(nodes.clone())
+    }
+
+    async fn register(&self, nodes: &Nodes) -> Result<(), JoinError> {
+        let Cluster { node: own, name, key, has_ring, .. } = self.cluster;
+        let found = nodes.get(own).cloned().unwrap_or_default();
+        // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer removes it.
+        let universe = found.universe.as_deref().filter(|_| *has_ring);
+        let Some(patch) = nodes::registration_patch(&found, *key, universe, None) else { return Ok(()) };
+        self.cluster.patch_node(&patch).await?;
+        tracing::info!(node = own, peer = %name, "registered this peer at its Node");
+        Ok(())
+    }
+
+    /// Checks that the ranges of pods contain no Service. An automatic IPv6 prefix is derived from the first split, so its range
+    /// is checked only if `founding` is given.
+    async fn check_services(&self, founding: Option<&Founding>) -> Result<(), JoinError> {
+        let Cluster { range, ipv6_prefix, .. } = *self.cluster;
+        let mesh = founding.map(|founding| weave_ipam::universe_id(range, founding));
+        let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, mesh));
+        let ranges: Vec<_> = [range].into_iter().chain(ipv6.map(Into::into)).collect();
+        match self.cluster.find_service_overlap(&ranges).await? {
+            Some(refusal) => Err(JoinError::Wait(refusal)),
+            None => Ok(()),
+        }
+    }
+
+    /// Copies the Secret to this node. Fills it first if it is empty.
+    async fn fetch_secret(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<(), JoinError> {
+        let api: Api<Secret> = self.cluster.objects();
+        let found = api::request("read the Secret", api.get_opt(mesh_secret::NAME)).await?;
+        let found = found.ok_or_else(|| JoinError::Wait(missing(mesh_secret::NAME)))?;
+        let text = match mesh_secret::read(&found).map_err(JoinError::Wait)? {
+            Some(text) => text,
+            None => {
+                let text = self.secret_for_empty_object(nodes, copy)?;
+                // If another agent is faster, this fails, and the next attempt reads what that agent wrote.
+                api::fill(&api, &found, mesh_secret::content(&text)).await?;
+                tracing::info!(name = mesh_secret::NAME, "wrote the cluster secret to the Secret");
+                text
+            }
+        };
+        secret_copy::write(copy, &text).map_err(|error| JoinError::Wait(error.to_string()))
+    }
+
+    /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has a copy to offer.
+    fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<String, JoinError> {
+        let now = Instant::now();
+        let empty_since = *self.secret_empty_since.get_or_insert(now);
+        if let Ok(text) = secret_copy::read(copy) {
+            return Ok(text);
+        }
+        match secret::reason_to_wait(nodes, &self.cluster.node, empty_since, now) {
+            Some(reason) => Err(JoinError::Wait(reason)),
+            None => Ok(weave_peer::random_secret()),
+        }
+    }
+
+    /// Reads the first split from the ConfigMap. Decides it if the ConfigMap is empty.
+    async fn fetch_founding(&mut self, nodes: &Nodes) -> Result<Founding, JoinError> {
+        let Cluster { node: own, name, range, .. } = self.cluster;
+        let api: Api<ConfigMap> = self.cluster.objects();
+        let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
+        let found = found.ok_or_else(|| JoinError::Wait(missing(universe::NAME)))?;
+        if let Some(decision) = Decision::read(&found, *range)? {
+            decision.check(nodes, own)?;
+            return Ok(decision.founding());
+        }
+        let now = Instant::now();
+        let since = *self.universe_empty_since.get_or_insert(now);
+        let founders = match universe::next_step(nodes, own, *name, since, now) {
+            FoundingStep::Wait(reason) => return Err(JoinError::Wait(reason)),
+            FoundingStep::Found(founders) => founders,
+        };
+        let founding = Founding { founders, nonce: u64::from_ne_bytes(random_bytes()) };
+        api::fill(&api, &found, Decision::new(*range, founding.clone()).content()).await?;
+        tracing::info!(name = universe::NAME, "wrote the first split of the range to the ConfigMap");
+        Ok(founding)
+    }
+}

@@ -1,0 +1,203 @@
+//! Switches a Node from another network to weave when it has the label, and reports where the cluster stands.
+//!
+//! The operator sets the label `weave-net/migrated=true`. Once all Nodes have a ready agent, this agent writes a CNI
+//! configuration whose file name sorts before that of the old network. New pods then get weave. Without the label, the agent
+//! removes the file, unless the node has no other network.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use kube::api::ListParams;
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_cni_server::conflist::{self, EARLY_FILE};
+use weave_policy::v1;
+use weave_proto::Cidr;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetwork};
+use weave_settings::{KubernetesSettings, SKIP_MIGRATION};
+
+use super::api;
+use super::context::AgentContext;
+use super::nodes::{Node, Nodes};
+
+/// The number of objects per answer of the API server. It limits the agent's memory.
+const PAGE_SIZE: u32 = 500;
+
+const LABEL_KEY: &str = LABEL.0;
+/// The value of the label for a Node that is to use weave.
+const MIGRATED: &str = LABEL.1;
+
+fn is_skipped(node: &Node) -> bool {
+    node.selectable.labels.get(LABEL_KEY) == Some(SKIP_MIGRATION)
+}
+
+fn is_labelled(node: &Node) -> bool {
+    node.selectable.labels.get(LABEL_KEY) == Some(MIGRATED)
+}
+
+/// Returns whether the Node has an agent that can attach pods.
+fn is_ready(node: &Node) -> bool {
+    // The condition outlasts the removal of weave from a Node, and the annotation does not.
+    node.peer.is_some() && node.weave_ready.as_ref().is_some_and(|(is_ready, _)| *is_ready)
+}
+
+/// Writes the network configuration if the own Node has the label, and removes it if not. Without current `nodes`, nothing changes.
+pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -> io::Result<()> {
+    let Some(nodes) = nodes else { return Ok(()) };
+    let Some(node) = nodes.get(own) else { return Ok(()) };
+    let path = context.cni_conf_dir.join(EARLY_FILE);
+    let (uses_weave, warning) = decide(nodes, node, &conflist::networks(&context.cni_conf_dir), &path);
+    context.notes.set(ProblemKind::Migration, warning);
+    if uses_weave {
+        context.conflist.install(&path)
+    } else if path.exists() {
+        fs::remove_file(&path)
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether new pods of `node` get weave, and a warning. `networks` are the node's CNI configurations, and `own` is
+/// weave's.
+fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], own: &Path) -> (bool, Option<String>) {
+    let has_switched = networks.iter().any(|path| path == own);
+    if is_labelled(node) {
+        if has_switched {
+            return (true, None);
+        }
+        // The pods of a node without an agent could not reach the new ones.
+        let missing = nodes.iter().find(|(_, node)| !is_ready(node) && !is_skipped(node));
+        let warning = missing.map(|(name, _)| {
+            format!("this node keeps the old network until all Nodes have a ready agent, and {name} has none: `weave migrate` lists them")
+        });
+        return (warning.is_none(), warning);
+    }
+    // Without the label, the node returns to the old network, if it has one.
+    match networks {
+        [] => {
+            let warning = "the folder of networks has no file of the old network, so the container runtime may use another \
+                           folder and ignore the switch: check cni.confDir and cni.binDir of the chart";
+            (false, Some(warning.to_owned()))
+        }
+        [_] if has_switched => {
+            let warning = format!(
+                "this node keeps weave without the label {LABEL_KEY}, because it has no other network"
+            );
+            (true, Some(warning))
+        }
+        _ => (false, None),
+    }
+}
+
+/// Asks the API server for the Nodes, and counts their pods. `range` is that of weave.
+pub async fn status(
+    settings: &KubernetesSettings,
+    from: Option<OldNetwork>,
+    range: Cidr,
+    notes: &Notes,
+) -> Result<MigrationStatus, Failure> {
+    let (true, Some(server), Some(from)) = (settings.kubernetes, settings.api_server(), from) else {
+        let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
+        return Err(Failure::new(FailureCode::Refused, message));
+    };
+    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
+    let mut nodes = BTreeMap::new();
+    for_each(&client, "list the Nodes", |node: v1::Node| {
+        let node = Node::from(node);
+        if !is_skipped(&node) {
+            let (name, is_ready, is_labelled) =
+                (node.selectable.name.clone(), is_ready(&node), is_labelled(&node));
+            nodes.insert(
+                name.clone(),
+                MigratingNode { name, is_ready, is_labelled, ..MigratingNode::default() },
+            );
+        }
+    })
+    .await?;
+    for_each(&client, "list the Pods", |pod: v1::Pod| {
+        let Some((name, address)) = node_and_address(pod) else { return };
+        match nodes.get_mut(&name) {
+            Some(node) if from.range.contains(address) => node.old_pods += 1,
+            Some(node) if range.contains(address) => node.new_pods += 1,
+            Some(node) => node.other_pods += 1,
+            None => {}
+        }
+    })
+    .await?;
+    let [obstacle, warning] = [ProblemKind::OldNetworkRoutes, ProblemKind::OldNetworkEncryption]
+        .map(|problem_kind| notes.subscribe().borrow().get(&problem_kind).cloned());
+    Ok(MigrationStatus { from, nodes: nodes.into_values().collect(), obstacle, warning })
+}
+
+/// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of its own now.
+fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
+    let (spec, status) = (pod.spec?, pod.status?);
+    if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        return None;
+    }
+    let address = status.pod_ips?.iter().filter_map(|it| it.ip.parse().ok()).min()?;
+    Some((spec.node_name?, address))
+}
+
+/// Lists all objects of a kind, page by page. `action` completes the sentence "cannot …" in the error.
+async fn for_each<K>(client: &Client, action: &str, mut found: impl FnMut(K)) -> Result<(), Failure>
+where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
+{
+    let (objects, mut page) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE_SIZE));
+    loop {
+        let list = api::request(action, objects.list(&page)).await.map_err(|error| failed(&error))?;
+        list.items.into_iter().for_each(&mut found);
+        page.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
+        if page.continue_token.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+fn failed(error: &dyn std::error::Error) -> Failure {
+    Failure::new(FailureCode::Internal, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: &str = EARLY_FILE;
+    const OLD: &str = "10-flannel.conflist";
+
+    fn node(label: &str, has_agent: bool) -> Node {
+        let mut node = Node::default();
+        node.selectable.labels = [(LABEL.0.to_owned(), label.to_owned())].into();
+        node.peer = has_agent.then(|| "7a:3f:00:00:00:01".parse().unwrap());
+        node.weave_ready = Some((true, String::new()));
+        node
+    }
+
+    #[test]
+    fn label_files_and_other_nodes_decide_the_network() {
+        for (label, other, files, uses_weave, warning) in [
+            ("true", node("", true), &[OLD][..], true, ""),
+            ("true", node("", false), &[OLD], false, "other has none"),
+            ("true", node("", false), &[OWN, OLD], true, ""),
+            ("true", node(SKIP_MIGRATION, false), &[OLD], true, ""),
+            ("", node("", true), &[OWN, OLD], false, ""),
+            ("", node("", true), &[OLD], false, ""),
+            ("", node("", true), &[OWN], true, "no other network"),
+            ("", node("", true), &[], false, "no file of the old network"),
+        ] {
+            let nodes = Nodes::from([("own".to_owned(), node(label, true)), ("other".to_owned(), other)]);
+            let networks: Vec<_> = files.iter().map(PathBuf::from).collect();
+            let (found, text) = decide(&nodes, &nodes["own"], &networks, Path::new(OWN));
+            let is_expected = text
+                .as_ref()
+                .map_or(warning.is_empty(), |text| !warning.is_empty() && text.contains(warning));
+            assert!(found == uses_weave && is_expected, "{label:?} {files:?}: {found} {text:?}");
+        }
+    }
+}

@@ -1,0 +1,506 @@
+//! Sends the objects on which network policies depend to the task that enforces them.
+//!
+//! Pods and namespaces are watched, and Nodes are sent, only while there are policies. The first policies are sent after the lists
+//! of these objects. Otherwise, a rule that allows some pods would match none at first, and deny running connections.
+//!
+//! An object is sent only if its needed parts have changed. This module shares its pods with the receiver, so each is in memory once.
+//!
+//! All agents see the first policy at the same time, and they may restart or lose their watches together. So in a large cluster,
+//! each agent delays its lists of pods and namespaces. A new pod on its node ends the delay, and waits for the policies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::time::Duration;
+
+use cluster_policy::{Availability, ClusterPolicyObject};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::runtime::watcher::Config;
+use kube::{Api, Client, Resource, ResourceExt};
+use resolvers::{RESOLVERS_INTERVAL, find_resolvers};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use weave_base::notes::{Notes, ProblemKind};
+use weave_manifests::ignored_annotations;
+use weave_node::policy::PolicyHandle;
+use weave_policy::v1::{Namespace, Pod};
+use weave_policy::{Change, Compiler, Labels, ObjectName, PodPool, Pods, Policy, Problem, Update};
+use weave_proto::text::abridged_with;
+
+use super::Cluster;
+use super::api::{ApiBackoff, ApiError, ApiErrorKind, random_delay};
+use super::context::AgentContext;
+use super::list_delay::{LARGE_CLUSTER, scale_delay};
+use super::nodes::Node;
+use super::tasks::OUTAGE_GRACE;
+use super::watcher::{ObjectCache, ObjectSink, run_delayed_watcher, run_watcher};
+
+mod cluster_policy;
+pub(super) mod resolvers;
+
+/// Each agent checks after a time between this and twice this which kinds of policies the cluster has.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(15);
+/// The key of these checks in [`PolicyFeed::errors`].
+const DISCOVERY_KEY: &str = "discovery";
+/// The key of the search for the DNS servers in [`PolicyFeed::errors`].
+const RESOLVERS_KEY: &str = "resolvers";
+/// How long pods are watched after the last policy was deleted. A list of all pods is expensive, and a policy may be replaced.
+const UNUSED_PODS_TTL: Duration = Duration::from_secs(300);
+/// The kinds of policies.
+const NETWORK_POLICIES: &str = "NetworkPolicies";
+const CLUSTER_NETWORK_POLICIES: &str = "ClusterNetworkPolicies";
+/// The kinds of objects that policies select.
+const SELECTED_KINDS: [&str; 3] = [NAMESPACE_KIND, NODE_KIND, POD_KIND];
+const NAMESPACE_KIND: &str = "Namespaces";
+const NODE_KIND: &str = "Nodes";
+const POD_KIND: &str = "Pods";
+/// Longest delay of a list. In the largest cluster, 17 agents per second then begin to list 150,000 pods.
+const MAX_LIST_DELAY: Duration = Duration::from_secs(300);
+/// Maximum number of problems of policies in the status. The log has all.
+const MAX_SHOWN_PROBLEMS: usize = 3;
+
+impl Cluster {
+    /// Sends the objects on which network policies depend, if the agent enforces policies.
+    pub(super) async fn watch_policies(&self, context: &AgentContext) {
+        if let Some(changes) = &context.policy_changes {
+            let (client, nodes) = (self.client.clone(), self.nodes.clone());
+            let feed = PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes);
+            PolicyFeed { saved_peers: self.saved_peers, ..feed }.run().await;
+        }
+    }
+}
+
+/// The state that the watchers share.
+struct PolicyFeed<'a> {
+    client: Client,
+    nodes: watch::Receiver<ObjectCache<Node>>,
+    changes: &'a mpsc::Sender<Change>,
+    /// The task that enforces the policies, and receives `changes`.
+    engine: &'a PolicyHandle,
+    notes: &'a Notes,
+    /// The kinds of policies that exist.
+    policies: watch::Sender<BTreeSet<&'static str>>,
+    /// Whether a policy has had domain names since the agent started.
+    has_seen_domains: watch::Sender<bool>,
+    /// Those of `SELECTED_KINDS` whose first list was sent.
+    listed: watch::Sender<BTreeSet<&'static str>>,
+    /// The last error of each watcher that fails.
+    errors: watch::Sender<BTreeMap<&'static str, ApiError>>,
+    outage_grace: Duration,
+    discovery_interval: Duration,
+    unused_pods_ttl: Duration,
+    /// The delay of this agent's lists in the largest cluster.
+    list_delay: Duration,
+    /// The number of peers in the store. It shows that the cluster is large before its Nodes are listed.
+    saved_peers: usize,
+}
+
+impl<'a> PolicyFeed<'a> {
+    fn new(
+        client: Client,
+        nodes: watch::Receiver<ObjectCache<Node>>,
+        changes: &'a mpsc::Sender<Change>,
+        engine: &'a PolicyHandle,
+        notes: &'a Notes,
+    ) -> Self {
+        Self {
+            client,
+            nodes,
+            changes,
+            engine,
+            notes,
+            policies: watch::Sender::default(),
+            has_seen_domains: watch::Sender::default(),
+            listed: watch::Sender::default(),
+            errors: watch::Sender::default(),
+            outage_grace: OUTAGE_GRACE,
+            discovery_interval: DISCOVERY_INTERVAL,
+            unused_pods_ttl: UNUSED_PODS_TTL,
+            list_delay: random_delay(MAX_LIST_DELAY),
+            saved_peers: 0,
+        }
+    }
+
+    /// Runs all watchers. Never returns.
+    async fn run(&self) {
+        let policies = PolicySink {
+            feed: self,
+            kind: NETWORK_POLICIES,
+            problem_kind: ProblemKind::NetworkPolicies,
+            trim: |policy: NetworkPolicy| Policy::from_network_policy(&policy),
+            to_change: Change::NetworkPolicies,
+            problems: BTreeMap::new(),
+        };
+        tokio::join!(
+            run_watcher(self.api(), Config::default(), policies),
+            self.watch_cluster_policies(),
+            self.watch_selected_objects(),
+            self.send_resolvers(),
+            self.report_errors()
+        );
+    }
+
+    fn api<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
+        Api::all(self.client.clone())
+    }
+
+    /// Watches ClusterNetworkPolicies while the cluster has this kind of objects.
+    async fn watch_cluster_policies(&self) {
+        let sink = || PolicySink {
+            feed: self,
+            kind: CLUSTER_NETWORK_POLICIES,
+            problem_kind: ProblemKind::ClusterNetworkPolicies,
+            trim: |object: ClusterPolicyObject| object.into_policy(),
+            to_change: Change::ClusterNetworkPolicies,
+            problems: BTreeMap::new(),
+        };
+        let mut availability = self.wait_for_discovery(None).await;
+        loop {
+            match availability {
+                Availability::Served(_) => {}
+                Availability::Absent => sink().apply(Update::All(BTreeMap::new())).await,
+                Availability::Unreadable => {
+                    // The last known policies still select pods.
+                    self.policies.send_if_modified(|kinds| kinds.insert(CLUSTER_NETWORK_POLICIES));
+                    self.send_policies(Change::UnreadableClusterNetworkPolicies).await;
+                }
+            }
+            let watcher = async move {
+                let Availability::Served(version) = availability else { return pending().await };
+                run_watcher(Api::all_with(self.client.clone(), &version), Config::default(), sink()).await;
+            };
+            availability = tokio::select! {
+                () = watcher => return,
+                answer = self.wait_for_discovery(Some(availability)) => answer,
+            };
+            self.set_error(CLUSTER_NETWORK_POLICIES, None);
+        }
+    }
+
+    /// Returns whether the cluster has ClusterNetworkPolicies, as soon as this differs from `last`.
+    ///
+    /// An API server that starts may omit the kind for a moment. So known policies are dropped only after two such answers in
+    /// a row.
+    async fn wait_for_discovery(&self, last: Option<Availability>) -> Availability {
+        let (mut backoff, mut was_absent) = (ApiBackoff::default(), false);
+        loop {
+            let discovered = cluster_policy::discover(&self.client).await;
+            self.set_error(DISCOVERY_KEY, discovered.as_ref().err());
+            match discovered {
+                Ok((answer, warning)) => {
+                    self.notes.set(ProblemKind::UnsupportedPolicies, warning);
+                    let is_absent = answer == Availability::Absent;
+                    if Some(answer) != last {
+                        let needs_second_answer =
+                            is_absent && !was_absent && self.knows_cluster_policies().await;
+                        if !needs_second_answer {
+                            return answer;
+                        }
+                    }
+                    was_absent = is_absent;
+                    backoff.reset();
+                    sleep(self.discovery_interval + random_delay(self.discovery_interval)).await;
+                }
+                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
+            }
+        }
+    }
+
+    /// Returns whether ClusterNetworkPolicies are in force, also those that the last run has saved.
+    async fn knows_cluster_policies(&self) -> bool {
+        let is_listed = self.policies.borrow().contains(CLUSTER_NETWORK_POLICIES);
+        let has_any =
+            |compiler: &Compiler| compiler.cluster().policies.keys().any(|name| name.namespace.is_empty());
+        is_listed || self.engine.read(has_any).await == Some(true)
+    }
+
+    /// Sends the addresses of the cluster's DNS servers, from the first policy with domain names on.
+    async fn send_resolvers(&self) {
+        let _ = self.has_seen_domains.subscribe().wait_for(|has_seen| *has_seen).await;
+        let mut backoff = ApiBackoff::default();
+        loop {
+            let found = find_resolvers(&self.client).await;
+            self.set_error(RESOLVERS_KEY, found.as_ref().err());
+            match found {
+                Ok(resolvers) => {
+                    // A new cluster may get its DNS server at any moment.
+                    let interval =
+                        if resolvers.is_empty() { self.discovery_interval } else { RESOLVERS_INTERVAL };
+                    self.send(Change::Resolvers(resolvers)).await;
+                    backoff.reset();
+                    sleep(interval + random_delay(interval)).await;
+                }
+                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
+            }
+        }
+    }
+
+    /// Watches the objects that policies select while there are policies.
+    async fn watch_selected_objects(&self) {
+        let mut policies = self.policies.subscribe();
+        while policies.wait_for(|kinds| !kinds.is_empty()).await.is_ok() {
+            let watchers =
+                async { tokio::join!(self.watch_namespaces(), self.forward_nodes(), self.watch_pods()) };
+            tokio::select! {
+                _ = watchers => return,
+                () = self.wait_until_unused() => {}
+            }
+            self.listed.send_replace(BTreeSet::new());
+            self.errors.send_modify(|errors| errors.retain(|kind, _| !SELECTED_KINDS.contains(kind)));
+            self.send(Change::Pods(Update::All(BTreeMap::new()))).await;
+            self.send(Change::Nodes(Update::All(BTreeMap::new()))).await;
+            self.send(Change::Namespaces(Update::All(BTreeMap::new()))).await;
+        }
+    }
+
+    async fn watch_namespaces(&self) {
+        let trim = |object: &Namespace, _: &BTreeMap<String, Labels>| {
+            (object.name_any(), object.labels().iter().collect::<Labels>())
+        };
+        let (to_change, known) = (Change::Namespaces, BTreeMap::new());
+        let sink = SelectedSink { feed: self, kind: NAMESPACE_KIND, trim, to_change, known };
+        run_delayed_watcher(self.api::<Namespace>(), Config::default(), sink, |added| self.delay_list(added))
+            .await;
+    }
+
+    async fn watch_pods(&self) {
+        // After a restart, the list shares the pods that were read from the disk.
+        let known = self.engine.read(|compiler| compiler.cluster().pods.clone()).await.unwrap_or_default();
+        let mut pool = PodPool::default();
+        let trim = |object: &Pod, known: &Pods| {
+            let pod = weave_policy::Pod::from(object);
+            let known = known.get(&pod.object_name());
+            let pod = pool.share(pod, known);
+            (pod.object_name(), pod)
+        };
+        let sink = SelectedSink { feed: self, kind: POD_KIND, trim, to_change: Change::Pods, known };
+        run_delayed_watcher(self.api::<Pod>(), Config::default(), sink, |added| self.delay_list(added)).await;
+    }
+
+    /// Sends the Nodes that the agent watches anyway, whenever their labels or addresses change.
+    async fn forward_nodes(&self) {
+        let (mut cache, mut last_sent) = (self.nodes.clone(), None);
+        loop {
+            let nodes: Option<BTreeMap<_, _>> = {
+                let cache = cache.borrow_and_update();
+                self.set_error(NODE_KIND, cache.last_error.as_ref());
+                let nodes = cache.objects.as_ref();
+                nodes.map(|all| {
+                    all.iter().map(|(name, node)| (name.clone(), node.selectable.clone())).collect()
+                })
+            };
+            if let Some(nodes) = nodes.filter(|nodes| last_sent.as_ref() != Some(nodes)) {
+                last_sent = Some(nodes.clone());
+                self.send(Change::Nodes(Update::All(nodes))).await;
+                self.listed.send_if_modified(|kinds| kinds.insert(NODE_KIND));
+            }
+            if cache.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Waits before a list: for this agent's delay plus `added`, the extra delay after slow lists. A new pod ends the wait.
+    async fn delay_list(&self, added: Duration) {
+        tokio::select! {
+            () = async { sleep(added + scale_delay(self.list_delay, self.count_nodes().await)).await } => {}
+            () = self.engine.gate().wait_for_new_pod() => {}
+        }
+    }
+
+    /// Returns the number of Nodes as soon as they are listed.
+    async fn count_nodes(&self) -> usize {
+        let mut cache = self.nodes.clone();
+        let listed = cache.wait_for(|cache| cache.objects.is_some()).await;
+        listed.ok().and_then(|cache| cache.objects.as_ref().map(BTreeMap::len)).unwrap_or_default()
+    }
+
+    /// Returns when there has been no policy for [`Self::unused_pods_ttl`].
+    async fn wait_until_unused(&self) {
+        let mut policies = self.policies.subscribe();
+        while policies.wait_for(BTreeSet::is_empty).await.is_ok() {
+            let next_policy = policies.wait_for(|kinds| !kinds.is_empty());
+            if timeout(self.unused_pods_ttl, next_policy).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn send(&self, change: Change) {
+        // The receiver ends only with the agent.
+        let _ = self.changes.send(change).await;
+    }
+
+    /// Sends policies after the lists of the objects that they select. If these lists are delayed, new pods wait meanwhile.
+    async fn send_policies(&self, change: Change) {
+        let is_large = self.saved_peers >= LARGE_CLUSTER || self.count_nodes().await >= LARGE_CLUSTER;
+        let _hold = is_large.then(|| self.engine.gate().hold());
+        let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;
+        self.send(change).await;
+    }
+
+    fn set_error(&self, kind: &'static str, error: Option<&ApiError>) {
+        self.errors.send_if_modified(|errors| match error {
+            Some(error) => errors.insert(kind, error.clone()).as_ref() != Some(error),
+            None => errors.remove(kind).is_some(),
+        });
+    }
+
+    /// Warns while a watcher fails: at once if it lacks a permission, otherwise if it keeps failing.
+    async fn report_errors(&self) {
+        let mut errors = self.errors.subscribe();
+        let mut failing_since = None;
+        loop {
+            let (forbidden, other): (Vec<_>, Vec<_>) = errors
+                .borrow_and_update()
+                .values()
+                .cloned()
+                .partition(|error| error.kind == ApiErrorKind::Forbidden);
+            let now = Instant::now();
+            failing_since = (!other.is_empty()).then(|| failing_since.unwrap_or(now));
+            // The end of the grace period, while that lies ahead.
+            let due = failing_since.map(|since| since + self.outage_grace).filter(|due| now < *due);
+            let warning = |error: &ApiError| format!("network policies are not up to date: {error}");
+            self.notes.set(ProblemKind::PolicyAccess, forbidden.first().map(warning));
+            self.notes.set(ProblemKind::StalePolicies, other.first().filter(|_| due.is_none()).map(warning));
+            tokio::select! {
+                _ = errors.changed() => {}
+                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
+            }
+        }
+    }
+}
+
+/// Sends the policies of one kind.
+struct PolicySink<'a, K> {
+    feed: &'a PolicyFeed<'a>,
+    kind: &'static str,
+    /// The kind of warnings about the contents of these policies.
+    problem_kind: ProblemKind,
+    trim: fn(K) -> (Policy, Vec<Problem>),
+    to_change: fn(Update<ObjectName, Policy>) -> Change,
+    /// All policies and their problems.
+    problems: BTreeMap<ObjectName, Vec<Problem>>,
+}
+
+impl<K> PolicySink<'_, K> {
+    /// Notes a policy. Logs its problems if they are new.
+    fn note(&mut self, name: ObjectName, problems: Vec<Problem>) {
+        if self.problems.get(&name) != Some(&problems) {
+            for Problem { object, field, reason } in &problems {
+                tracing::warn!(object, field, reason, "a network policy has an unusable field");
+            }
+        }
+        self.problems.insert(name, problems);
+    }
+
+    /// Shows the problems in the status, and starts the other watchers if there are policies now.
+    fn publish(&self) {
+        let problems = Vec::from_iter(self.problems.values().flatten());
+        let hint = if problems.len() > MAX_SHOWN_PROBLEMS { ", see the log" } else { "" };
+        let text = abridged_with("; ", problems, MAX_SHOWN_PROBLEMS) + hint;
+        self.feed.notes.show(self.problem_kind, (!text.is_empty()).then_some(text));
+        self.feed.policies.send_if_modified(|kinds| {
+            if self.problems.is_empty() { kinds.remove(self.kind) } else { kinds.insert(self.kind) }
+        });
+    }
+}
+
+impl<K: Resource> ObjectSink<K> for PolicySink<'_, K> {
+    type Name = ObjectName;
+    type Object = (Policy, Vec<Problem>);
+
+    fn trim(&mut self, object: K) -> (ObjectName, Self::Object) {
+        let keys = Vec::from_iter(object.annotations().keys().cloned());
+        let (policy, mut problems) = (self.trim)(object);
+        let kind = if self.kind == NETWORK_POLICIES { "NetworkPolicy" } else { "ClusterNetworkPolicy" };
+        problems.extend(ignored_annotations(kind, &policy.to_string(), &keys));
+        if policy.domains().next().is_some() {
+            self.feed.has_seen_domains.send_replace(true);
+        }
+        (policy.object_name(), (policy, problems))
+    }
+
+    async fn apply(&mut self, update: Update<ObjectName, Self::Object>) {
+        let update = match update {
+            Update::All(listed) => {
+                self.problems.retain(|name, _| listed.contains_key(name));
+                let mut policies = BTreeMap::new();
+                for (name, (policy, problems)) in listed {
+                    self.note(name.clone(), problems);
+                    policies.insert(name, policy);
+                }
+                Update::All(policies)
+            }
+            Update::One(name, Some((policy, problems))) => {
+                self.note(name.clone(), problems);
+                Update::One(name, Some(policy))
+            }
+            Update::One(name, None) => {
+                self.problems.remove(&name);
+                Update::One(name, None)
+            }
+        };
+        self.publish();
+        let change = (self.to_change)(update);
+        // The map has an entry for every policy. Without policies, no other objects must be listed first.
+        if self.problems.is_empty() {
+            self.feed.send(change).await;
+        } else {
+            self.feed.send_policies(change).await;
+        }
+    }
+
+    fn set_error(&mut self, error: Option<&ApiError>) {
+        self.feed.set_error(self.kind, error);
+    }
+}
+
+/// Sends the objects of one kind that policies select, unless their needed parts are unchanged.
+struct SelectedSink<'a, N, T, F> {
+    feed: &'a PolicyFeed<'a>,
+    kind: &'static str,
+    /// Returns the name and the needed parts of an object. It also receives [`Self::known`], to share their memory.
+    trim: F,
+    to_change: fn(Update<N, T>) -> Change,
+    /// The objects that the receiver of the changes has.
+    known: BTreeMap<N, T>,
+}
+
+impl<K, N, T, F> ObjectSink<K> for SelectedSink<'_, N, T, F>
+where
+    N: Ord + Clone + Send,
+    T: PartialEq + Clone + Send,
+    F: FnMut(&K, &BTreeMap<N, T>) -> (N, T) + Send,
+{
+    type Name = N;
+    type Object = T;
+
+    fn trim(&mut self, object: K) -> (N, T) {
+        (self.trim)(&object, &self.known)
+    }
+
+    async fn apply(&mut self, update: Update<N, T>) {
+        match &update {
+            Update::One(name, object) if self.known.get(name) == object.as_ref() => return,
+            Update::One(name, Some(object)) => drop(self.known.insert(name.clone(), object.clone())),
+            Update::One(name, None) => drop(self.known.remove(name)),
+            Update::All(listed) => {
+                // The copy can use the memory of the old map.
+                self.known.clear();
+                self.known.clone_from(listed);
+            }
+        }
+        let is_list = matches!(update, Update::All(_));
+        self.feed.send((self.to_change)(update)).await;
+        if is_list {
+            self.feed.listed.send_if_modified(|kinds| kinds.insert(self.kind));
+        }
+    }
+
+    fn set_error(&mut self, error: Option<&ApiError>) {
+        self.feed.set_error(self.kind, error);
+    }
+}
+
+#[cfg(test)]
+mod tests;

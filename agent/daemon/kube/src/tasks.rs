@@ -1,0 +1,207 @@
+//! Runs all tasks that an agent has in a cluster, and implements the small ones. The others have a module each.
+//!
+//! Each task waits for a change, acts on it, and tries again later if the API server refuses. No task waits for another,
+//! and each may be cancelled at any `await`: the agent completes the work after its next start.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{interval, sleep};
+use weave_base::notes::ProblemKind;
+use weave_cni_server::conflist;
+use weave_proto::local::control::Failure;
+use weave_settings::Target;
+use weave_status::StatusReceiver;
+
+use super::api::ApiBackoff;
+use super::condition::{Condition, NETWORK_UNAVAILABLE};
+use super::context::AgentContext;
+use super::nodes::{self, Node, Nodes};
+use super::watcher::ObjectCache;
+use super::{Cluster, PATCH_INTERVAL, migration};
+
+/// Interval between checks of the conflist. A node without it starts no pods.
+const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
+/// A shorter outage of the API server, such as a restart, causes no warning.
+pub(super) const OUTAGE_GRACE: Duration = Duration::from_secs(15);
+
+/// The other peers have removed this one, or it belongs to another cluster. So the agent must join again as a new peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the other peers have removed this one from the mesh while it was away")]
+pub struct RemovedForGood;
+
+impl Cluster {
+    /// Runs all tasks. Returns when the agent must start again as a new peer.
+    pub async fn run(self, context: AgentContext) -> RemovedForGood {
+        let tasks = async {
+            tokio::join!(
+                self.end_list_delay_for_new_pod(&context),
+                self.sync_targets(&context),
+                self.sync_keys(&context),
+                self.sync_registration(&context),
+                self.sync_conflist(&context),
+                self.clear_network_unavailable(context.status.clone()),
+                self.watch_api_server(&context),
+                self.sync_secret(&context),
+                self.sync_universe(&context),
+                self.check_ipv6_range(&context),
+                Box::pin(self.sync_roster(&context)),
+                self.reclaim_gone_peers(&context),
+                self.report(&context),
+                self.watch_policies(&context),
+                self.watch_own_pods(&context),
+                self.report_missing_plugins(&context),
+            );
+            // The tasks return only when the agent stops, which also ends this future.
+            std::future::pending::<()>().await;
+        };
+        // Each of the last two returns when it finds that this peer cannot stay.
+        tokio::select! {
+            () = tasks => {}
+            () = self.wait_for_own_removal(&context) => {}
+            () = Box::pin(self.check_membership(&context)) => {}
+        }
+        RemovedForGood
+    }
+
+    /// Returns the addresses of the other Nodes' agents, unless the operator configured a list of peers.
+    pub(super) fn targets(&self, nodes: &Nodes) -> BTreeSet<Target> {
+        if self.uses_node_targets { nodes::targets(nodes, &self.node) } else { BTreeSet::new() }
+    }
+
+    /// Ends the delay of the first list of Nodes when a pod arrives, because its policies wait for that list.
+    async fn end_list_delay_for_new_pod(&self, context: &AgentContext) {
+        context.policies.gate().wait_for_new_pod().await;
+        self.needs_nodes.notify_one();
+    }
+
+    /// Keeps the targets of the mesh equal to the Nodes.
+    async fn sync_targets(&self, context: &AgentContext) {
+        let mut cache = self.nodes.clone();
+        let mut last_sent: Option<BTreeSet<Target>> = None;
+        loop {
+            let desired = cache.borrow_and_update().objects.as_ref().map(|nodes| self.targets(nodes));
+            if let Some(desired) = desired {
+                match send_targets(context, last_sent.as_ref(), &desired).await {
+                    Ok(()) => last_sent = Some(desired),
+                    Err(failure) => tracing::debug!(%failure.message, "cannot update the targets"),
+                }
+            }
+            if cache.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Passes the keys that the Nodes list to the mesh, which refuses other keys with the same names.
+    async fn sync_keys(&self, context: &AgentContext) {
+        let mut cache = self.nodes.clone();
+        let mut last_sent = None;
+        loop {
+            let listed = cache.borrow_and_update().objects.as_ref().map(nodes::keys);
+            if let Some(keys) = listed
+                && last_sent.as_ref() != Some(&keys)
+            {
+                context.event_loop.set_node_keys(keys.clone()).await;
+                last_sent = Some(keys);
+            }
+            if cache.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Writes the conflist, the container runtime's network configuration, once pods can be attached. Restores weave's
+    /// own entries if another program changes them.
+    async fn sync_conflist(&self, context: &AgentContext) {
+        let dir = &context.cni_conf_dir;
+        if context.status.clone().wait_for(|status| status.is_ready()).await.is_err() {
+            return;
+        }
+        let mut nodes = self.nodes.clone();
+        let mut interval = interval(CONFLIST_INTERVAL);
+        loop {
+            tokio::select! {
+                _ = interval.tick() => {}
+                Ok(()) = nodes.changed(), if context.is_migrating => {}
+            }
+            let written = if context.is_migrating {
+                migration::switch(context, nodes.borrow_and_update().current(), &self.node)
+            } else {
+                context.conflist.install(&conflist::path(context.conflist.paths.names, dir))
+            };
+            let problem = written.err().map(|error| {
+                format!(
+                    "cannot write the network configuration into {}: {error}; check the folder's owner, its mount and \
+                     the free space",
+                    dir.display()
+                )
+            });
+            context.notes.set(ProblemKind::UnwrittenConflist, problem);
+        }
+    }
+
+    /// Clears the condition NetworkUnavailable while pods can be attached. A cloud provider may set it after the agent's start.
+    async fn clear_network_unavailable(&self, mut status: StatusReceiver) {
+        // The reason and the message are Weave Net's.
+        let message = "Weave pod has set this".to_owned();
+        let condition = Condition { is_true: false, reason: "WeaveIsUp", message };
+        let (mut cache, mut backoff) = (self.nodes.clone(), ApiBackoff::default());
+        let is_unavailable =
+            |cache: &ObjectCache<Node>| self.own_node(cache).is_some_and(|node| !node.is_network_available);
+        while cache.wait_for(is_unavailable).await.is_ok()
+            && status.wait_for(|it| it.is_ready()).await.is_ok()
+        {
+            match self.patch_node(&condition.patch(NETWORK_UNAVAILABLE, None)).await {
+                Ok(()) => sleep(PATCH_INTERVAL).await,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot clear the condition NetworkUnavailable");
+                    sleep(error.retry_delay(&mut backoff)).await;
+                }
+            }
+        }
+    }
+
+    /// Warns while the API server is unreachable.
+    async fn watch_api_server(&self, context: &AgentContext) {
+        let mut cache = self.nodes.clone();
+        loop {
+            if cache.borrow_and_update().last_error.is_some() {
+                sleep(OUTAGE_GRACE).await;
+            }
+            let note = cache.borrow().last_error.as_ref().map(|error| {
+                format!(
+                    "the Kubernetes API is unreachable, so the agent does not see changes of Nodes; pods keep their \
+                     network: {error}"
+                )
+            });
+            context.notes.set(ProblemKind::ApiServer, note);
+            if cache.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Sends the difference to the event loop. Without `last_sent`, replaces all targets, because those from the start of
+/// the agent may be outdated.
+async fn send_targets(
+    context: &AgentContext,
+    last_sent: Option<&BTreeSet<Target>>,
+    desired: &BTreeSet<Target>,
+) -> Result<(), Failure> {
+    let Some(last_sent) = last_sent else {
+        let all = desired.iter().chain(&context.configured_peers).cloned().collect();
+        return context.event_loop.connect_nodes(all, true).await;
+    };
+    let new: Vec<_> = desired.difference(last_sent).cloned().collect();
+    let mut gone: Vec<_> = last_sent.difference(desired).cloned().collect();
+    gone.retain(|target| !context.configured_peers.contains(target));
+    if !new.is_empty() {
+        context.event_loop.connect_nodes(new, false).await?;
+    }
+    if !gone.is_empty() {
+        context.event_loop.forget(gone).await?;
+    }
+    Ok(())
+}

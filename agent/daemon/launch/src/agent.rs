@@ -1,0 +1,94 @@
+//! A running agent: its tasks, what stops it, and how it ends.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use weave_base::task::TaskGroup;
+use weave_kube::RemovedForGood;
+
+/// The name of the task that writes the store, and closes the links when the agent ends.
+pub(super) const EXECUTOR: &str = "the store";
+
+/// Time limit for closing the links. A single link gives up after a second.
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    pub(super) fn new() -> Result<Self> {
+        let terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
+        let interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
+        Ok(Self { terminate, interrupt })
+    }
+
+    pub(super) async fn any(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => tracing::info!("stopping after SIGTERM; pods keep their network"),
+            _ = self.interrupt.recv() => tracing::info!("stopping after SIGINT; pods keep their network"),
+        }
+    }
+}
+
+pub(super) struct Agent {
+    pub(super) tasks: TaskGroup<TaskExit>,
+    /// The names of the tasks that have something to do when the agent ends. [`Self::end`] waits for them.
+    pub(super) closing: BTreeSet<&'static str>,
+    stop: mpsc::Receiver<()>,
+    /// Receives the request to restart as a new peer, after the mesh has removed this one.
+    pub(super) rejoin: mpsc::Receiver<()>,
+    /// Becomes true when the agent ends.
+    pub(super) shutdown: watch::Sender<bool>,
+}
+
+pub(super) struct TaskExit {
+    pub(super) task: &'static str,
+    pub(super) result: Result<()>,
+}
+
+impl Agent {
+    pub(super) fn new(stop: mpsc::Receiver<()>, rejoin: mpsc::Receiver<()>) -> Self {
+        let shutdown = watch::Sender::new(false);
+        Self { tasks: TaskGroup::new("agent"), closing: BTreeSet::new(), stop, rejoin, shutdown }
+    }
+
+    /// Waits for a signal, a request to stop, or the failure of a task.
+    pub(super) async fn run(&mut self, signals: &mut Signals) -> Result<()> {
+        tokio::select! {
+            () = signals.any() => {}
+            _ = self.stop.recv() => tracing::info!("stopping for `weave stop` or `weave reset`"),
+            Some(()) = self.rejoin.recv() => bail!(RemovedForGood),
+            ended = self.tasks.next() => {
+                let Some(TaskExit { task, result }) = ended else { bail!("a task failed: see the log above") };
+                return result.with_context(|| format!("{task} failed"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the links, so that the peers need not wait for a timeout, and leaves the pods' packets to the kernel.
+    ///
+    /// Returns an error if the store has failed. That error is the cause, even if `run` has seen another task end first.
+    pub(super) async fn end(mut self) -> Result<()> {
+        self.shutdown.send_replace(true);
+        let mut stored = Ok(());
+        let end = async {
+            while !self.closing.is_empty()
+                && let Some(ended) = self.tasks.next().await
+            {
+                self.closing.remove(ended.task);
+                if ended.task == EXECUTOR {
+                    stored = ended.result.with_context(|| format!("{EXECUTOR} failed"));
+                }
+            }
+        };
+        // Peers that do not respond in time notice by their own timeout.
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, end).await;
+        stored
+    }
+}

@@ -1,0 +1,194 @@
+//! Derives the settings of the agent's parts from those of the whole agent. No part sees more than its own.
+
+use std::collections::BTreeSet;
+use std::num::{NonZeroU16, NonZeroU32, NonZeroUsize};
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::Result;
+use weave_base::identity::{self, Identity};
+use weave_base::random::random_bytes;
+use weave_base::time::unix_time;
+use weave_dataplane::driver::DriverSettings;
+use weave_event_loop::status_publisher::StaticStatus;
+use weave_features::membership::locked;
+use weave_ipam::Mode;
+use weave_node::spec::HostOptions;
+use weave_overlay::Method;
+use weave_peer::Secrets;
+use weave_policy::PodNetwork;
+use weave_proto::PeerName;
+use weave_proto::local::status::{ControlTrust, DataEncryption, EncryptionStatus, Status};
+use weave_proto::peer::ipam::Founding;
+use weave_proto::peer::settings::DEFAULT_DOMAIN;
+use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
+use weave_router::Router;
+use weave_settings::{Accelerate, IpallocInit, IpamSettings, Mtu, Settings};
+use weave_store::Loaded;
+
+/// Creates the router from the stored state. `founding` is the first split of a Kubernetes cluster. `has_tun` is true if the node
+/// has the TUN device that encrypted tunnels need.
+pub(super) fn router(
+    settings: &Settings,
+    loaded: Loaded,
+    founding: Option<Founding>,
+    has_tun: bool,
+) -> Result<Router> {
+    let me = loaded.identity.name();
+    let members = locked::router_config(settings, &loaded);
+    let given = settings.mesh.peers.concat();
+    // In a cluster, the saved peers are used until the API server sends the Nodes.
+    let from_store = settings.mesh.resume || (settings.kubernetes.kubernetes && given.is_empty());
+    let targets = if from_store { loaded.targets.unwrap_or(given) } else { given };
+    let mode = founding.map_or_else(|| first_split_mode(&settings.ipam), Mode::Decided);
+    let founders =
+        if let Mode::Consensus { founders } = &mode { founders.map(NonZeroU16::get) } else { None };
+    let alone = targets.is_empty();
+    let signer = Arc::new(loaded.identity.clone());
+    let config = weave_router::Config {
+        topology: weave_topology::Config {
+            name: me,
+            key: loaded.identity.key(),
+            name_of: identity::name_of,
+            signer: signer.clone(),
+            uid: loaded.identity.uid(),
+            nickname: settings.nickname(),
+            features: features(settings, has_tun),
+            wire: SUPPORTED_VERSIONS,
+            targets,
+            discovery: !settings.mesh.no_discovery,
+            conn_limit: settings.mesh.conn_limit.0.map(NonZeroUsize::try_from).transpose()?,
+            port: settings.mesh.port.get(),
+            range: Some(settings.ipam.range),
+            founders,
+            known: loaded.peers,
+        },
+        ipam: weave_ipam::Config { me, signer, range: settings.ipam.range, mode, alone },
+        restored: loaded.ipam,
+        encryption: weave_overlay::EncryptionPolicy {
+            required: settings.tunnels.wants_encryption(),
+            trusted: settings.tunnels.trusted_subnets.concat(),
+        },
+        paths: loaded.paths,
+        outside: loaded.outside,
+        trust: loaded.trust,
+        members,
+    };
+    let mut router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
+    router.set_wall_clock(unix_time(), Instant::now());
+    Ok(router
+        .with_ipv6(settings.ipam.ipv6_prefix)
+        .with_dns_domain(dns_domain(settings))
+        .with_names(settings.names))
+}
+
+fn first_split_mode(ipam: &IpamSettings) -> Mode {
+    match &ipam.init {
+        IpallocInit::Consensus(founders) => Mode::Consensus { founders: *founders },
+        IpallocInit::Seed(names) => Mode::Seed(names.clone()),
+        IpallocInit::Observer => ipam.joins.map_or(Mode::Observer, Mode::Join),
+    }
+}
+
+/// Returns what this node's data plane supports.
+fn features(settings: &Settings, has_tun: bool) -> Features {
+    let tunnels = &settings.tunnels;
+    let mut features = Features::REQUIRED.with(Features::QUIET);
+    for (has, feature) in [
+        (tunnels.allows(Method::FastDp), Features::FASTDP),
+        (has_tun && tunnels.allows(Method::Sleeve), Features::SLEEVE),
+        (has_tun && tunnels.allows(Method::Quic), Features::QUIC),
+        (has_tun && tunnels.allows_user_space(), Features::RELAY),
+        (tunnels.wants_encryption(), Features::ENCRYPT),
+        (settings.ipam.ipv6_prefix.is_some(), Features::IPV6),
+        (dns_domain(settings).as_deref() == Some(DEFAULT_DOMAIN), Features::DEFAULT_DOMAIN),
+        (settings.kubernetes.is_outside(), Features::OUTSIDE),
+    ] {
+        if has {
+            features = features.with(feature);
+        }
+    }
+    features
+}
+
+/// Returns the domain of the agent's DNS server. `None` if it has no server.
+pub(super) fn dns_domain(settings: &Settings) -> Option<String> {
+    settings.serves_dns().then(|| settings.dns.dns_domain.to_string())
+}
+
+pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSettings {
+    DriverSettings {
+        name,
+        host: settings.mesh.host,
+        old_range: settings.migration.migrate_from.map(|old| old.range),
+        accepts_udp: settings.tunnels.allows(Method::Sleeve),
+        vxlan_port: settings.names.vxlan_port,
+        has_express_queue: settings.node.accelerate == Accelerate::Auto && weave_flow_cache::is_permitted(),
+    }
+}
+
+/// Returns the options of the node's network. Those that change while the agent runs are not set yet.
+pub(super) fn host_options(settings: &Settings) -> HostOptions {
+    HostOptions {
+        names: settings.names,
+        no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
+        masqueraded_peers: BTreeSet::new(),
+        keep_client_addresses: settings.keeps_client_addresses(),
+        is_gateway: !settings.node.no_gateway,
+        forward_accept: settings.node.forward_accept,
+        serves_dns: settings.serves_dns(),
+        control_port: settings.mesh.port.get(),
+        tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
+        tcp_listeners: BTreeSet::new(),
+        http_ports: settings.watch.ports(),
+        is_hidden: false,
+        ipv6: None,
+        unreachable_ipv6: BTreeSet::new(),
+        multicast_rate: settings.multicast.rate(),
+        old_network: settings.migration.migrate_from,
+        has_flow_log: settings.node.flow_log,
+    }
+}
+
+pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
+    Status {
+        version: weave_base::VERSION.to_owned(),
+        started_at: unix_time(),
+        ..Status::starting(identity.name(), settings.nickname(), identity.uid())
+    }
+}
+
+/// Returns the part of the status that never changes. `tunnel_error` says why the node has no tunnels in user space.
+pub(super) fn static_status(
+    settings: &Settings,
+    secrets: &Secrets,
+    tunnel_error: Option<&String>,
+) -> StaticStatus {
+    let mut warnings = secrets.warnings();
+    warnings.extend(settings.notes.iter().cloned());
+    if settings.node.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
+        warnings.push(format!("--mtu is too large for jumbo frames: set at most {}", Mtu::MAX_JUMBO));
+    }
+    if settings.tunnels.allows_user_space()
+        && let Some(reason) = tunnel_error
+    {
+        warnings.push(format!("encrypted tunnels (sleeve and quic) are not available: {reason}"));
+    }
+    let data =
+        if settings.tunnels.wants_encryption() { DataEncryption::Enabled } else { DataEncryption::Disabled };
+    let control = if secrets.is_public() { ControlTrust::PublicSecret } else { ControlTrust::ClusterSecret };
+    StaticStatus {
+        names: settings.names,
+        port: settings.mesh.port.get(),
+        tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
+        discovery: !settings.mesh.no_discovery,
+        conn_limit: settings.mesh.conn_limit.0.map(NonZeroU32::get),
+        encryption: EncryptionStatus { data, control },
+        warnings,
+    }
+}
+
+/// Returns the range of the pods, and the domain of their names.
+pub(super) fn pod_network(settings: &Settings) -> PodNetwork {
+    PodNetwork { range: settings.ipam.range, domain: settings.dns.dns_domain.to_string() }
+}

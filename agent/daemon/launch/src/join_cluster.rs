@@ -1,0 +1,184 @@
+//! Joins a Kubernetes cluster. Until then, status, metrics and the command line say what the agent waits for.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use tokio::sync::watch;
+use weave_api::control::{Control, ControlSocket};
+use weave_api::http::{HttpServer, MapSource};
+use weave_base::data_dir::SECRET;
+use weave_base::notes::ProblemKind;
+use weave_base::task;
+use weave_kernel::KernelError;
+use weave_kube::{Cluster, JoinResult, RemovedForGood, has_pods};
+use weave_policy::ClusterState;
+use weave_policy_advice::ProbePorts;
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::migration::MigrationStatus;
+use weave_proto::peer::Query;
+use weave_proto::peer::ipam::Founding;
+use weave_settings::Settings;
+use weave_status::StatusSnapshot;
+use weave_status::problems::Problem;
+use weave_store::Loaded;
+use weave_topology::Target;
+
+use super::derived::first_status;
+
+/// The cluster that the agent has joined.
+pub(super) struct ClusterMembership {
+    pub(super) cluster: Cluster,
+    /// The first split, from the store or the API server.
+    pub(super) founding: Option<Founding>,
+    /// The own Node lacks the annotations that show this peer as a member. So the others may have removed the peer.
+    pub(super) is_unregistered: bool,
+    /// The peers that the operator named.
+    pub(super) given: Vec<Target>,
+    /// The status that the servers show.
+    pub(super) served_status: watch::Sender<StatusSnapshot>,
+    /// The servers for status and metrics.
+    pub(super) servers: task::TaskGroup<()>,
+}
+
+/// Joins the cluster, and adds its peers and secret to the settings.
+pub(super) async fn join(
+    settings: &mut Settings,
+    loaded: &Loaded,
+    control: &ControlSocket,
+    map_source: &MapSource,
+) -> Result<ClusterMembership> {
+    let has_own_secret = settings.identity.secret_file.is_some();
+    let secret_copy = (!has_own_secret).then(|| SECRET.at(&settings.paths.data_dir));
+    let cluster = Cluster::open(&settings.kubernetes, &settings.ipam, secret_copy, loaded)?;
+    let (served_status, status) =
+        watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
+    let mut servers = task::TaskGroup::new("servers");
+    for server in HttpServer::bind_all(&settings.watch)? {
+        servers.spawn(server.serve(status.clone(), map_source.clone()));
+    }
+    let show_waiting = |reason: String| {
+        served_status.send_if_modified(|status| {
+            if status.waiting_for == [reason.as_str()] {
+                return false;
+            }
+            tracing::info!(reason, "waiting to join the cluster");
+            let problem = Problem::new(ProblemKind::NotInCluster, reason);
+            *status = StatusSnapshot::waiting(status.make_mut().clone(), problem);
+            true
+        });
+    };
+    let result = tokio::select! {
+        result = cluster.join(show_waiting) => result,
+        () = control.serve(status, NotJoined) => bail!("the operators' socket has ended"),
+    };
+    let JoinResult { founding, targets, secret_file, is_unregistered } = result;
+    // The store may be from a former cluster with another range, and the agent cannot start with it. A new peer has a new store.
+    let has_other_range =
+        loaded.ipam.state.as_ref().is_some_and(|state| state.universe != settings.ipam.range);
+    if has_other_range && is_unregistered {
+        restart_unless_pods_run(has_pods())?;
+    }
+    settings.mesh.peers.push(settings.kubernetes.kube_peers.0.clone());
+    let given = settings.mesh.peers.concat();
+    settings.mesh.peers.push(Vec::from_iter(targets));
+    settings.identity.secret_file = secret_file.or_else(|| settings.identity.secret_file.take());
+    let founding = loaded.founding().cloned().or(founding);
+    Ok(ClusterMembership { cluster, founding, is_unregistered, given, served_status, servers })
+}
+
+/// Returns [`RemovedForGood`], which restarts the agent as a new peer, if no pod uses an address of the former cluster.
+fn restart_unless_pods_run(has_pods: Result<bool, KernelError>) -> Result<()> {
+    if !has_pods.context("cannot find out whether pods still use the range of a former cluster")? {
+        bail!(RemovedForGood);
+    }
+    Ok(())
+}
+
+/// Answers the command line until the agent has joined.
+struct NotJoined;
+
+impl NotJoined {
+    fn failure() -> Failure {
+        let message = "the agent has not joined its cluster yet: `weave status` says what it waits for";
+        Failure::new(FailureCode::NotReady, message)
+    }
+}
+
+impl Control for NotJoined {
+    async fn connect(&self, _: Vec<Target>, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn forget(&self, _: Vec<Target>) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn remove_peer(&self, _: PeerName) -> Result<u64, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn token(&self, _: Vec<Target>) -> Result<String, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn set_hidden(&self, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn set_extra_address(&self, _: IpAddr, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn policies(&self) -> Result<ClusterState, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn workloads(&self, _: &[String]) -> Result<(ClusterState, ProbePorts), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn dns(&self, _: DnsRequest) -> Result<DnsStatus, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn migration(&self) -> Result<MigrationStatus, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn ask(&self, _: PeerName, _: &Query, _: Duration) -> Result<serde_json::Value, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn shutdown(&self) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_search_for_pods_is_reported_and_keeps_the_store() {
+        assert!(restart_unless_pods_run(Ok(true)).is_ok());
+        assert!(restart_unless_pods_run(Ok(false)).unwrap_err().is::<RemovedForGood>());
+        let failure = KernelError::Socket { what: "netlink", error: std::io::ErrorKind::OutOfMemory.into() };
+        let error = restart_unless_pods_run(Err(failure)).unwrap_err();
+        assert!(!error.is::<RemovedForGood>() && format!("{error:#}").contains("netlink"), "{error:#}");
+    }
+}

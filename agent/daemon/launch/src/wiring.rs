@@ -1,0 +1,573 @@
+//! Creates the channels between the agent's parts, and starts their tasks. [`start`] has the order.
+//!
+//! This file hands out the settings. Its submodules, and the parts themselves, get only those that they use.
+
+mod flow_log;
+mod host_dns;
+mod identity;
+mod kubernetes;
+mod membership;
+mod mesh;
+mod policy_dir;
+mod services;
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail};
+use futures_util::FutureExt as _;
+use tokio::sync::{mpsc, watch};
+use weave_api::control::ControlSocket;
+use weave_api::control::adapter::ControlAdapter;
+use weave_api::http::{HttpServer, MapSource};
+use weave_api::queries::Responder;
+use weave_base::data_dir::expire_damage_warnings;
+use weave_base::identity::Identity;
+use weave_base::notes::Notes;
+use weave_cni_server::server::Server;
+use weave_cni_server::{Cni, Paths, pending_dels};
+use weave_dataplane::driver::DriverCommand;
+use weave_diagnose::check::{AskPeer, Checker};
+use weave_diagnose::trace::Tracer;
+use weave_diagnose::weave_net;
+use weave_dns::{NameRegistry, ServiceRegistry};
+use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
+use weave_event_loop::{
+    Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, MembersReceiver, run_executor,
+};
+use weave_features::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_features::attachment::lost_pods;
+use weave_features::attachment::standing::Membership;
+use weave_features::flow_log::{FlowLogHandle, LogAccess, MeshFlows};
+use weave_features::identity::{ContainerUpdates, Identities};
+use weave_features::membership::invitation::Inviter;
+use weave_features::membership::locked::MemberCommands;
+use weave_features::mesh_settings::{differences, forgotten_options};
+use weave_features::migration::{old_network, weave_net_pods};
+use weave_features::network::hidden::HiddenSetting;
+use weave_features::network::ipv6::Ipv6Gate;
+use weave_features::network::node_sync::NodeSync;
+use weave_features::network::shared_limits::LimitWatch;
+use weave_flow_cache::FlowCache;
+use weave_kernel::tun::Steering;
+use weave_members::MembersView;
+use weave_node::net::{NodeNetwork, own};
+use weave_node::policy::PolicyHandle;
+use weave_overlay::Method;
+use weave_peer::{PeerNet, Secrets};
+use weave_policy::Change;
+use weave_proto::PeerName;
+use weave_proto::local::status::NodeStatus;
+use weave_proto::peer::Hello;
+use weave_proto::peer::directory::Directory;
+use weave_router::{NodeSnapshot, Router};
+use weave_settings::{Accelerate, PathSettings, Settings};
+use weave_status::StatusReceiver;
+use weave_status::applied::AppliedHandle;
+use weave_status::last_seen::LastSeen;
+use weave_status::processor;
+use weave_store::{Loaded, Presence, Store};
+
+use self::kubernetes::PodChannels;
+use self::mesh::{Credentials, MeshChannels, Tunnels};
+pub(super) use self::policy_dir::RuleSources;
+use super::agent::{Agent, EXECUTOR, TaskExit};
+use super::derived;
+use super::join_cluster::ClusterMembership;
+
+/// The task that passes on the desired state of the node's network. At the end, it leaves the pods' packets to the kernel.
+const NODE_SYNC: &str = "the node's network";
+/// The task that serves container runtimes. At the end, it finishes their requests, because a refused ADD must remove its device.
+const CNI_SOCKET: &str = "the CNI socket";
+
+/// Capacity of the event loop's queue. It holds a burst of a few hundred requests. Further senders wait.
+const INPUTS: usize = 1024;
+
+/// Capacity of the executor's queue, in batches. If it is full, the event loop waits.
+const EFFECTS: usize = 256;
+
+/// Capacity of the queue of link events, and of the queue from there to the event loop. A message can have several
+/// megabytes. If a queue is full, the sender waits.
+const PEER_EVENTS: usize = 32;
+
+/// Capacity of the queue of other nodes' new pods. It holds those that the router accepts within a second.
+const POD_ADDRESSES: usize = 1024;
+
+/// What the agent has opened and found out before its tasks start.
+pub(super) struct Prepared {
+    pub(super) store: Store,
+    pub(super) loaded: Loaded,
+    pub(super) secrets: Secrets,
+    pub(super) control: ControlSocket,
+    /// Empty in Kubernetes, where the servers run since the agent began to wait for its cluster.
+    pub(super) http_servers: Vec<HttpServer>,
+    /// `None` without `--tcp-port`.
+    pub(super) tcp_listener: Option<tokio::net::TcpListener>,
+    pub(super) node: NodeNetwork,
+    /// `None` outside Kubernetes.
+    pub(super) cluster: Option<ClusterMembership>,
+    /// The peer that this node was before it lost its state, if pods still have addresses of that peer.
+    pub(super) former_peer: Option<PeerName>,
+    pub(super) founds_mesh: bool,
+    /// Whether the agent ends if a locked mesh refuses it.
+    pub(super) must_join: bool,
+    pub(super) rules: RuleSources,
+}
+
+/// Starts all tasks.
+pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: MapSource) -> Result<Agent> {
+    let Prepared { store, loaded, secrets, cluster, former_peer, mut rules, .. } = prepared;
+    let identity = loaded.identity.clone();
+    let name = identity.name();
+    tracing::info!(%name, nickname = %settings.nickname(), uid = %identity.uid(), "starting this peer");
+
+    let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
+    let has_tun = tunnels.opened.is_ok();
+    rules.shared.tunnel_error = tunnels.opened.as_ref().err().cloned();
+    let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
+    let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
+    let router = derived::router(settings, loaded, founding, has_tun)?;
+    router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
+    let static_status = derived::static_status(settings, &secrets, tunnels.opened.as_ref().err());
+    let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, prepared.node);
+    if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
+        wiring.membership.send_replace(Membership::Unregistered);
+    }
+
+    let inviter = wiring.inviter(settings, secrets.clone());
+    let members = wiring.spawn_membership(settings, &identity, &inviter, prepared.must_join);
+    let credentials = Credentials { identity, secrets, secret_file: settings.identity.secret_file.clone() };
+    let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
+    peers.use_tcp(prepared.tcp_listener, settings.tcp.proxy());
+    if !settings.names.are_second()
+        && weave_net::remove_bridge().context("cannot remove the bridge of Weave Net")?
+    {
+        tracing::info!("removed the bridge of Weave Net");
+    }
+    wiring.spawn_policy_engine(settings, channels.pods)?;
+    wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations());
+    let node_parts =
+        NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
+    wiring.spawn_event_loop(store, peers, settings.mesh.port.get(), channels.core);
+    wiring.spawn_node_sync(settings, node_parts)?;
+    wiring.spawn_sockets(settings, prepared.control, members, rules)?;
+
+    wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
+    wiring.watch_differences(settings);
+    wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
+    wiring.watch_old_network(settings);
+    wiring.spawn_http(prepared.http_servers, &map_source);
+    if let Some(cluster) = cluster {
+        // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the cluster's tasks
+        // decide when the former peer can be removed.
+        let is_migrating = settings.migration.migrate_from.is_some();
+        wiring.spawn_cluster(&settings.kubernetes, is_migrating, cluster, former_peer);
+        wiring.watch_kube_proxy(settings.ipam.range);
+    } else if let Some(former_peer) = former_peer {
+        let takeover =
+            lost_pods::take_over_addresses(former_peer, wiring.event_loop.clone(), wiring.status.clone());
+        wiring.spawn_once("the removal of the former peer", takeover);
+    }
+    if prepared.founds_mesh {
+        inviter.announce().await?;
+    }
+    Ok(wiring.agent)
+}
+
+/// The agent while its tasks are started, and the handles that several of them share.
+struct Wiring {
+    agent: Agent,
+    paths: Paths,
+    node: NodeNetwork,
+    notes: Notes,
+    inputs: mpsc::Sender<Input>,
+    event_loop: EventLoopHandle,
+    status: StatusReceiver,
+    members: MembersReceiver,
+    /// The receiver is created together with the sender, so that it misses no snapshot.
+    snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    directory: watch::Receiver<Directory>,
+    label_changes: watch::Receiver<()>,
+    shutdown: watch::Receiver<bool>,
+    hidden: HiddenSetting,
+    applied: AppliedHandle,
+    /// `None` in Kubernetes, which has its own DNS.
+    dns_names: Option<NameRegistry>,
+    /// `None` unless the DNS server has been started.
+    dns_services: Option<ServiceRegistry>,
+    identities: Identities,
+    log_access: LogAccess,
+    policies: PolicyHandle,
+    /// `None` unless the agent enforces network policies.
+    policy_changes: Option<mpsc::Sender<Change>>,
+    flow_log: FlowLogHandle,
+    membership: watch::Sender<Membership>,
+}
+
+/// The senders and receivers that only one task has, grouped by the function that starts that task.
+struct Channels {
+    core: Core,
+    mesh: MeshChannels,
+    pods: PodChannels,
+    node_status: watch::Sender<NodeStatus>,
+}
+
+/// The event loop, and the channels of its executor.
+struct Core {
+    event_loop: EventLoop,
+    effects: mpsc::Receiver<Vec<Effect>>,
+    hello: watch::Sender<Hello>,
+    members: watch::Sender<MembersView>,
+    snapshots: watch::Sender<Option<NodeSnapshot>>,
+    commands: mpsc::UnboundedSender<DriverCommand>,
+    rejoin: mpsc::Sender<()>,
+}
+
+/// What [`NodeSync`] needs from the parts that have started before it.
+struct NodeParts {
+    name: PeerName,
+    has_tun: bool,
+    steering: Option<Steering>,
+    presence: Presence,
+    status: watch::Sender<NodeStatus>,
+}
+
+impl Wiring {
+    /// Creates all channels, and the event loop around the router.
+    fn new(
+        settings: &Settings,
+        mut router: Router,
+        identity: &Identity,
+        static_status: StaticStatus,
+        node: NodeNetwork,
+    ) -> (Self, Channels) {
+        let PathSettings { run_dir, data_dir, .. } = settings.paths.clone();
+        let notes = Notes::default();
+        identity::prepare_router(&mut router, settings, &notes);
+        let open_names = || NameRegistry::open(&data_dir, settings.dns.dns_domain.clone(), notes.clone());
+        let dns_names = (!settings.kubernetes.kubernetes).then(open_names);
+        let identities = Identities::new(settings.kubernetes.kubernetes);
+        let (node_status, node_reader) = watch::channel(NodeStatus::default());
+        let first_status = derived::first_status(settings, identity);
+        let (publisher, status) =
+            StatusPublisher::new(first_status, static_status, node_reader, notes.subscribe());
+
+        let (inputs, input_queue) = mpsc::channel(INPUTS);
+        let (events, event_queue) = mpsc::channel(PEER_EVENTS);
+        // These two are unbounded, because the driver and the event loop must never wait for each other. Both send little.
+        let (reports, report_queue) = mpsc::unbounded_channel();
+        let (commands, command_queue) = mpsc::unbounded_channel();
+        let (new_pods, pod_queue) = mpsc::channel(INPUTS);
+        let (announce, announced) = mpsc::channel(POD_ADDRESSES);
+        let (effect_sender, effects) = mpsc::channel(EFFECTS);
+        let (hello, hello_reader) = watch::channel(router.topology().hello().clone());
+        let members = watch::Sender::new(router.members().clone());
+        let (snapshots, snapshot_reader) = watch::channel(None);
+        let (stop, stop_requests) = mpsc::channel(1);
+        let (rejoin, rejoin_requests) = mpsc::channel(1);
+        let inbox =
+            Inbox { inputs: input_queue, events: event_queue, reports: report_queue, new_pods: pod_queue };
+        let publisher = publisher.with_names(identity::namer(dns_names.clone(), identities.clone()));
+        let publisher = publisher.with_last_seen(LastSeen::open(&data_dir, &notes));
+        let event_loop = EventLoop::new(router, inbox, effect_sender, announce, publisher);
+
+        let agent = Agent::new(stop_requests, rejoin_requests);
+        let wiring = Self {
+            shutdown: agent.shutdown.subscribe(),
+            agent,
+            hidden: HiddenSetting::load(&data_dir),
+            applied: AppliedHandle::new(notes.clone()),
+            paths: Paths { run_dir, data_dir, names: settings.names },
+            node,
+            notes,
+            event_loop: EventLoopHandle::new(inputs.clone(), stop),
+            inputs,
+            status,
+            members: members.subscribe(),
+            snapshots: snapshot_reader,
+            directory: event_loop.directory(),
+            label_changes: event_loop.label_changes(),
+            dns_names,
+            dns_services: None,
+            log_access: LogAccess::new(identity.clone(), members.subscribe()),
+            identities,
+            policies: PolicyHandle::default(),
+            policy_changes: None,
+            flow_log: FlowLogHandle::default(),
+            membership: watch::Sender::new(Membership::Confirmed),
+        };
+        let channels = Channels {
+            core: Core { event_loop, effects, hello, members, snapshots, commands: commands.clone(), rejoin },
+            mesh: MeshChannels { hello: hello_reader, events, reports, commands, command_queue },
+            pods: PodChannels { announced, new_pods },
+            node_status,
+        };
+        (wiring, channels)
+    }
+
+    /// Starts a task whose end stops the agent.
+    fn spawn(&mut self, task: &'static str, work: impl Future<Output = Result<()>> + Send + 'static) {
+        self.agent.tasks.spawn(async move { TaskExit { task, result: work.await } });
+    }
+
+    /// Starts a task that should run until the agent ends. `reason` is the error if it ends earlier.
+    fn spawn_endless(
+        &mut self,
+        task: &'static str,
+        reason: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn(task, work.map(move |()| bail!(reason)));
+    }
+
+    /// Starts a task that may end while the agent runs on.
+    fn spawn_once(&mut self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(task, work.then(|()| std::future::pending()));
+    }
+
+    /// Starts the task that enforces the policies of a cluster or of a folder. Without either, removes those of an earlier run.
+    fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
+        let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
+        let domains = settings.domains.options(derived::pod_network(settings));
+        if settings.kubernetes.kubernetes {
+            self.spawn_policies(settings.kubernetes.expect_npc, multicast_range, domains, pods)
+        } else if settings.has_container_policies() {
+            // The directory of labels has all containers, so the engine neither sends nor receives announcements of pods.
+            let unused = PodChannels { announced: mpsc::channel(1).1, new_pods: mpsc::channel(1).0 };
+            self.spawn_policies(true, multicast_range, domains, unused)
+        } else {
+            policy_dir::remove_earlier_policies(&self.paths.data_dir)
+        }
+    }
+
+    /// Starts the event loop, the executor, and the task that answers the queries of other peers.
+    fn spawn_event_loop(&mut self, store: Store, peers: PeerNet, port: u16, core: Core) {
+        self.spawn_endless("the event loop", "the executor has ended", core.event_loop.run());
+        // The router limits the number of queries.
+        let (queries, asked) = mpsc::unbounded_channel();
+        let (status, event_loop) = (self.status.clone(), self.event_loop.clone());
+        let mesh = self.event_loop.clone();
+        let ask: AskPeer = Box::new(move |peer, query, timeout| {
+            let mesh = mesh.clone();
+            async move { mesh.ask(peer, &query, timeout).await }.boxed()
+        });
+        let checker = Arc::new(Checker::new(self.paths.names, status.clone(), ask, self.node.clone()));
+        let tracer = Tracer::new(status.clone(), self.node.clone());
+        let responder = Responder {
+            status,
+            applied: self.applied.clone(),
+            members: self.members.clone(),
+            event_loop,
+            checker,
+            trust: peers.mesh_trust(),
+            access: self.log_access.clone(),
+            tracer,
+            flow_log: self.flow_log.clone(),
+            traced: watch::Sender::default(),
+        };
+        self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
+        let executor = Executor {
+            store: Arc::new(store),
+            peers,
+            hello: core.hello,
+            members: core.members,
+            snapshots: core.snapshots,
+            tunnel: core.commands,
+            queries,
+            port,
+            rejoin: core.rejoin,
+            inputs: self.inputs.clone(),
+            notes: self.notes.clone(),
+        };
+        let work = run_executor(core.effects, executor, self.shutdown.clone());
+        self.spawn(EXECUTOR, async move { work.await.context("cannot save the state") });
+        self.agent.closing.insert(EXECUTOR);
+    }
+
+    /// Starts the task that applies the router's snapshots to the node's network.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's present state cannot be read.
+    fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
+        let flow_cache = match settings.node.accelerate {
+            Accelerate::Auto => {
+                FlowCache::start(settings.names, parts.steering).context("cannot start the flow cache")?
+            }
+            Accelerate::Never => FlowCache::off(),
+        };
+        let sysctl_root = settings.paths.proc_sys.clone();
+        let limits = LimitWatch { sysctl_root, node: self.node.clone(), notes: self.notes.clone() };
+        self.spawn_endless("limit watch", "it has stopped", limits.run());
+        let processor_watch = processor::watch(self.notes.clone(), settings.kubernetes.kubernetes);
+        self.spawn_endless("processor watch", "it has stopped", processor_watch);
+        let node_sync = NodeSync {
+            name: parts.name,
+            bridge_mac: own::bridge_mac(settings.names)?,
+            node: self.node.clone(),
+            flow_cache,
+            flow_log: self.flow_log.clone(),
+            policies: self.policies.clone(),
+            data_dir: settings.paths.data_dir.clone(),
+            presence: parts.presence,
+            mtu: settings.node.mtu.0.map(|mtu| u32::from(mtu.get())),
+            encrypts: settings.tunnels.wants_encryption() || !settings.tunnels.allows(Method::FastDp),
+            has_tun: parts.has_tun,
+            ends_multicast: settings.multicast.rate().is_none()
+                && weave_kernel::sys::device_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),
+            options: derived::host_options(settings),
+            ipv6: Ipv6Gate::new(
+                settings.paths.proc_sys.clone(),
+                &settings.paths.data_dir,
+                self.notes.clone(),
+            ),
+            is_ipv6_only: settings.ipam.ipv6_only,
+            hidden: self.hidden.subscribe(),
+            snapshots: self.snapshots.clone(),
+            status: parts.status,
+            notes: self.notes.clone(),
+            inputs: self.inputs.clone(),
+            shutdown: self.shutdown.clone(),
+        };
+        self.spawn_endless(NODE_SYNC, "the event loop or the reconciler has ended", node_sync.run());
+        self.agent.closing.insert(NODE_SYNC);
+        Ok(())
+    }
+
+    fn inviter(&self, settings: &Settings, secrets: Secrets) -> Inviter {
+        Inviter {
+            names: settings.names,
+            host: settings.mesh.host,
+            port: settings.mesh.port.get(),
+            is_cluster: settings.kubernetes.kubernetes || settings.kubernetes.is_outside(),
+            encrypts: settings.tunnels.wants_encryption() || forgotten_options::expects_encryption(settings),
+            options: settings.mesh_options(),
+            secrets,
+            secret_file: settings.identity.secret_file.clone(),
+            status: self.status.clone(),
+        }
+    }
+
+    /// Gives the map of workloads its flows, and starts the HTTP servers that do not run yet.
+    fn spawn_http(&mut self, servers: Vec<HttpServer>, map_source: &MapSource) {
+        map_source.connect(MeshFlows::new(
+            self.event_loop.clone(),
+            self.status.clone(),
+            self.log_access.clone(),
+        ));
+        for server in servers {
+            let serving = server.serve(self.status.clone(), map_source.clone());
+            self.spawn_endless("an HTTP server", "it has ended", serving);
+        }
+    }
+
+    /// Starts DNS and multicast, and the sockets for the command line, for Docker and for the CNI plugin.
+    fn spawn_sockets(
+        &mut self,
+        settings: &Settings,
+        control: ControlSocket,
+        members: MemberCommands,
+        rules: RuleSources,
+    ) -> Result<()> {
+        let has_multicast = settings.multicast.rate().is_some();
+        let addresses = AllocatorAdapter {
+            event_loop: self.event_loop.clone(),
+            status: self.status.clone(),
+            membership: self.membership.subscribe(),
+        };
+        let adapter = ControlAdapter {
+            directory: self.spawn_directory(settings.serves_dns().then_some(&settings.dns), has_multicast)?,
+            range: settings.ipam.range,
+            access: self.log_access.clone(),
+            old_network: settings.migration.migrate_from,
+            notes: self.notes.clone(),
+            addresses: addresses.clone(),
+            event_loop: self.event_loop.clone(),
+            policies: self.policies.clone(),
+            inviter: members.inviter.clone(),
+            members,
+            kubernetes: settings.kubernetes.clone(),
+            hidden: self.hidden.clone(),
+            status: self.status.clone(),
+        };
+        self.spawn_host_dns(settings, &adapter.directory);
+        let status = self.status.clone();
+        self.spawn_endless("the operators' socket", "it has ended", async move {
+            control.serve(status, adapter).await
+        });
+
+        self.spawn_runtime_sockets(settings, addresses, rules)
+    }
+
+    /// Starts the sockets for Docker and for the CNI plugin, and the tasks that follow the containers of both.
+    fn spawn_runtime_sockets(
+        &mut self,
+        settings: &Settings,
+        addresses: AllocatorAdapter,
+        rules: RuleSources,
+    ) -> Result<()> {
+        let (identity_updates, identity_requests) =
+            ContainerUpdates::new("the agent cannot list its containers");
+        let engine = settings
+            .has_container_policies()
+            .then(|| ContainerUpdates::new("the network policies are not in force yet"));
+        let ports = NodeAdapter {
+            identity_updates: (!settings.kubernetes.kubernetes).then_some(identity_updates),
+            applied: self.applied.clone(),
+            policy_updates: engine.as_ref().map(|(updates, _)| updates.clone()),
+            flow_log: self.flow_log.clone(),
+            names: settings.names,
+            node: self.node.clone(),
+            policies: self.policies.clone(),
+            range: settings.ipam.range,
+            is_ipv6_only: settings.ipam.ipv6_only,
+            has_multicast: settings.multicast.rate().is_some(),
+            dns_domain: derived::dns_domain(settings),
+            is_hidden: self.hidden.subscribe(),
+            notes: self.notes.clone(),
+        };
+        let cni = Cni::new(addresses, ports, self.paths.clone());
+        let cni = Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()));
+        if !settings.kubernetes.kubernetes {
+            let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), engine);
+            self.spawn_identities(settings, Arc::clone(&cni), identity_requests, policy_hash.clone());
+            self.spawn_runtimes(settings, &cni, policy_hash)?;
+        }
+        self.spawn_cni(cni)
+    }
+
+    fn spawn_cni(&mut self, cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>) -> Result<()> {
+        let server = Server::bind(Arc::clone(&cni))
+            .with_context(|| format!("cannot create the CNI socket in {}", self.paths.run_dir.display()))?;
+        let mut shutdown = self.shutdown.clone();
+        let stopping = async move { drop(shutdown.wait_for(|stops| *stops).await) };
+        self.spawn_endless(CNI_SOCKET, "it has ended", server.run(stopping));
+        self.agent.closing.insert(CNI_SOCKET);
+        self.spawn("the watch for pending DELs", async move {
+            pending_dels::watch(cni).await.context("cannot watch their directory")?;
+            bail!("it has ended")
+        });
+        Ok(())
+    }
+
+    /// Starts the task that warns of peers with other settings.
+    fn watch_differences(&mut self, settings: &Settings) {
+        let own = differences::OwnSettings {
+            has_multicast: settings.multicast.rate().is_some(),
+            has_policies: settings.policies.policy_dir.is_some() || settings.shared.has_policies,
+            dns_domain: settings.dns.dns_domain.to_string(),
+        };
+        let task = differences::watch(own, self.event_loop.clone(), self.status.clone(), self.notes.clone());
+        self.spawn("the comparison of settings", task);
+    }
+
+    /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has left.
+    fn watch_old_network(&mut self, settings: &Settings) {
+        if let Some(old) = settings.migration.migrate_from {
+            let (proc_sys, encrypts) = (settings.paths.proc_sys.clone(), settings.tunnels.wants_encryption());
+            let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
+            self.spawn_endless("the watch of the old network", "it has ended", task);
+            let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
+            self.spawn_endless("the settings of the old network", "it has ended", task);
+        }
+        self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));
+    }
+}

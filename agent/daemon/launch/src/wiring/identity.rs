@@ -1,0 +1,126 @@
+//! Starts the tasks that give containers their identities without Kubernetes, and the drivers for Docker.
+
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result};
+use tokio::sync::{Notify, watch};
+use weave_api::docker::DockerPlugin;
+use weave_base::data_dir::{PEER_LABELS, json};
+use weave_base::notes::Notes;
+use weave_cni_server::Cni;
+use weave_dns::NameRegistry;
+use weave_features::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_features::identity::docker::DockerWatch;
+use weave_features::identity::podman::PodmanWatch;
+use weave_features::identity::{Identities, IdentityTracker, UpdateRequests, keep_listings};
+use weave_proto::local::status::AllocationStatus;
+use weave_proto::peer::labels::NodeLabels;
+use weave_router::Router;
+use weave_settings::Settings;
+use weave_status::AllocationNamer;
+
+use super::Wiring;
+
+/// Gives the router the listings that an agent starts with.
+pub(super) fn prepare_router(router: &mut Router, settings: &Settings, notes: &Notes) {
+    if settings.kubernetes.kubernetes {
+        let tcp_port = settings.tcp.tcp_port.map(NonZeroU16::get);
+        router.set_labels(NodeLabels { tcp_port, ..NodeLabels::default() }, Instant::now());
+    } else {
+        let file = PEER_LABELS.at(&settings.paths.data_dir).reporting_to(notes);
+        router.restore_labels(file.load(json::<Vec<_>>).unwrap_or_default(), Instant::now());
+    }
+}
+
+/// Returns the adapter by which the status gets the names and identities of containers.
+pub(super) fn namer(dns_names: Option<NameRegistry>, identities: Identities) -> Arc<dyn AllocationNamer> {
+    Arc::new(NamerAdapter { dns_names, identities })
+}
+
+#[derive(Debug)]
+struct NamerAdapter {
+    dns_names: Option<NameRegistry>,
+    identities: Identities,
+}
+
+impl AllocationNamer for NamerAdapter {
+    fn describe(&self, allocations: &mut [AllocationStatus]) {
+        if let Some(names) = &self.dns_names {
+            names.describe(allocations);
+        }
+        for allocation in allocations {
+            allocation.identity = self.identities.of(allocation);
+        }
+    }
+}
+
+impl Wiring {
+    /// Starts the tasks that derive, share and save the identities.
+    pub(super) fn spawn_identities(
+        &mut self,
+        settings: &Settings,
+        cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
+        requests: UpdateRequests,
+        policy_hash: watch::Receiver<Option<u64>>,
+    ) {
+        let tracker = IdentityTracker {
+            identities: self.identities.clone(),
+            cni,
+            dns_names: self.dns_names.clone(),
+            dns_services: self.dns_services.clone(),
+            event_loop: self.event_loop.clone(),
+            requests,
+            snapshots: self.snapshots.clone(),
+            label_changes: self.label_changes.clone(),
+            policy_hash,
+            notes: self.notes.clone(),
+            tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
+        };
+        self.spawn("the identities of containers", tracker.run());
+        let (data_dir, event_loop) = (self.paths.data_dir.clone(), self.event_loop.clone());
+        let (changes, notes) = (self.label_changes.clone(), self.notes.clone());
+        self.spawn("the saved identities", async move {
+            keep_listings(&data_dir, &event_loop, changes, &notes).await
+        });
+    }
+
+    /// Starts the drivers for Docker, and the tasks that ask Docker and podman for their containers.
+    pub(super) fn spawn_runtimes(
+        &mut self,
+        settings: &Settings,
+        cni: &Arc<Cni<AllocatorAdapter, NodeAdapter>>,
+        policy_hash: watch::Receiver<Option<u64>>,
+    ) -> Result<()> {
+        let (run_dir, joined) = (&settings.paths.run_dir, Arc::new(Notify::new()));
+        let plugin = DockerPlugin::bind(
+            Arc::clone(cni),
+            run_dir,
+            Arc::clone(&joined),
+            settings.dns.docker_api.0.clone(),
+        )
+        .with_context(|| format!("cannot create Docker's socket in {}", run_dir.display()))?;
+        self.spawn_endless("the drivers for Docker", "they have ended", plugin);
+        let docker = DockerWatch {
+            cni: Arc::clone(cni),
+            identities: self.identities.clone(),
+            dns_services: self.dns_services.clone(),
+            socket: settings.dns.docker_api.0.clone(),
+            joined,
+            policy_hash: policy_hash.clone(),
+            notes: self.notes.clone(),
+        };
+        self.spawn_endless("the watch of Docker", "it has ended", docker.run());
+        let podman = PodmanWatch {
+            cni: Arc::clone(cni),
+            identities: self.identities.clone(),
+            socket: settings.policies.podman_api.0.clone(),
+            directory: self.directory.clone(),
+            policy_hash,
+            notes: self.notes.clone(),
+        };
+        self.spawn_endless("the watch of podman", "it has ended", podman.run());
+        Ok(())
+    }
+}

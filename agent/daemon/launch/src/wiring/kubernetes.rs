@@ -1,0 +1,127 @@
+//! Starts the tasks for Kubernetes: network policies, the client of the API server, and the check for other CNI networks.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use tokio::sync::mpsc;
+use weave_base::notes::ProblemKind;
+use weave_cni_server::conflist::{self, KubeletConflist};
+use weave_diagnose::doctor;
+use weave_kube::AgentContext;
+use weave_node::policy::table::PolicyTable;
+use weave_node::policy::{self, PolicyEngine};
+use weave_proto::peer::PodAddress;
+use weave_proto::{Cidr, PeerName};
+use weave_settings::KubernetesSettings;
+
+use super::Wiring;
+use crate::join_cluster::ClusterMembership;
+
+/// The name of the task that saves the last known policies when the agent ends.
+const POLICIES: &str = "the enforcement of network policies";
+/// Capacity of the queue of changes that affect network policies. If it is full, the watches of the API server wait.
+const POLICY_CHANGES: usize = 1024;
+/// How often the agent checks whether the runtime prefers another CNI network. If it does, new pods join that network.
+const NETWORKS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The channels by which network policies learn of new pods before the API server reports them.
+pub(super) struct PodChannels {
+    /// The new pods of other nodes.
+    pub(super) announced: mpsc::Receiver<PodAddress>,
+    /// The new pods of this node, for the other nodes.
+    pub(super) new_pods: mpsc::Sender<Vec<PodAddress>>,
+}
+
+impl Wiring {
+    /// Starts the task that enforces network policies, or else removes the rules of an earlier run.
+    pub(super) fn spawn_policies(
+        &mut self,
+        enforces: bool,
+        multicast_range: Option<Cidr>,
+        domains: policy::DomainOptions,
+        pods: PodChannels,
+    ) -> Result<()> {
+        let failed = "cannot access the kernel's rules for network policies";
+        if !enforces {
+            tracing::info!("network policies are not enforced (EXPECT_NPC)");
+            return PolicyTable::open().and_then(|mut table| table.remove()).context(failed);
+        }
+        let (sender, changes) = mpsc::channel(POLICY_CHANGES);
+        let PodChannels { announced, new_pods } = pods;
+        let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
+        let (mut engine, handle) =
+            PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(failed)?;
+        engine.configure_domains(domains);
+        if let Some(range) = multicast_range {
+            engine.cover_multicast(range).context(failed)?;
+        }
+        (self.policies, self.policy_changes) = (handle, Some(sender));
+        self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));
+        self.agent.closing.insert(POLICIES);
+        Ok(())
+    }
+
+    /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster` started earlier.
+    ///
+    /// `former_peer` is the peer that this node was before it lost its store, if pods still have addresses of that peer.
+    pub(super) fn spawn_cluster(
+        &mut self,
+        settings: &KubernetesSettings,
+        is_migrating: bool,
+        joined: ClusterMembership,
+        former_peer: Option<PeerName>,
+    ) {
+        // If this peer is removed, `kube` reports it to the cluster first, and ends the agent itself.
+        // So the event loop's request for a restart must have no effect: replace its receiver with one that has no sender.
+        self.agent.rejoin = mpsc::channel(1).1;
+        let ClusterMembership { cluster, founding, given, served_status, mut servers, .. } = joined;
+        let mut status = self.status.clone();
+        self.spawn("the status servers", async move {
+            loop {
+                tokio::select! {
+                    changed = status.changed() => match changed {
+                        Ok(()) => drop(served_status.send_replace(status.borrow_and_update().clone())),
+                        Err(_) => bail!("the event loop has ended"),
+                    },
+                    _ = servers.next() => bail!("one of them has ended"),
+                }
+            }
+        });
+        let context = AgentContext {
+            event_loop: self.event_loop.clone(),
+            status: self.status.clone(),
+            configured_peers: given,
+            conflist: KubeletConflist { paths: self.paths.clone(), bin_dir: settings.cni_bin_dir.clone() },
+            cni_conf_dir: settings.cni_conf_dir.clone(),
+            is_migrating,
+            founding,
+            former_peer,
+            notes: self.notes.clone(),
+            membership: self.membership.clone(),
+            policy_changes: self.policy_changes.clone(),
+            policies: self.policies.clone(),
+            own_pods: self.flow_log.is_on().then(|| self.identities.own_pods().clone()),
+        };
+        self.spawn("the Kubernetes client", async move { Err(cluster.run(context).await.into()) });
+    }
+
+    /// Starts the task that warns of settings of kube-proxy which break network policies.
+    pub(super) fn watch_kube_proxy(&mut self, range: Cidr) {
+        let task = doctor::watch_kube_proxy(self.policies.clone(), range, self.notes.clone());
+        self.spawn_endless("the watch of kube-proxy", "it has ended", task);
+    }
+
+    /// Starts the task that warns of networks which the container runtime uses instead of ours.
+    pub(super) fn watch_networks(&mut self, dir: PathBuf) {
+        let (names, notes) = (self.paths.names, self.notes.clone());
+        self.spawn("the watch for other networks", async move {
+            let mut interval = tokio::time::interval(NETWORKS_INTERVAL);
+            loop {
+                interval.tick().await;
+                let warning = conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string());
+                notes.set(ProblemKind::OtherNetwork, warning);
+            }
+        });
+    }
+}

@@ -1,0 +1,204 @@
+//! Starts what talks to other nodes: the links, and the driver of the encrypted tunnels.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use anyhow::{Result, anyhow, bail};
+use tokio::sync::{mpsc, watch};
+use weave_base::identity::Identity;
+use weave_dataplane::driver::{
+    Driver, DriverCommand, DriverEvent, DriverSettings, PeerServices, QuicDialer, Tunnel,
+};
+use weave_dataplane::sleeve;
+use weave_event_loop::{Input, MembersReceiver};
+use weave_overlay::Method;
+use weave_peer::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet, Secrets};
+use weave_proto::peer::{Hello, RefusalCode};
+use weave_settings::TunnelSettings;
+use weave_topology::Direction;
+
+use super::{PEER_EVENTS, Wiring};
+
+/// How this peer proves itself to others.
+pub(super) struct Credentials {
+    pub(super) identity: Identity,
+    pub(super) secrets: Secrets,
+    /// The file that `secrets` come from. The agent follows its changes.
+    pub(super) secret_file: Option<PathBuf>,
+}
+
+/// The channels that connect links and tunnels to the event loop and to its executor, which carries out the router's outputs.
+pub(super) struct MeshChannels {
+    /// What this peer sends first on each new link.
+    pub(super) hello: watch::Receiver<Hello>,
+    /// Takes the events of links to the event loop, except `LinkUp`.
+    pub(super) events: mpsc::Sender<PeerEvent>,
+    pub(super) reports: mpsc::UnboundedSender<DriverEvent>,
+    /// Takes commands to the tunnel driver, which reads them from `command_queue`.
+    pub(super) commands: mpsc::UnboundedSender<DriverCommand>,
+    pub(super) command_queue: mpsc::UnboundedReceiver<DriverCommand>,
+}
+
+/// The tunnels in user space, before their driver runs.
+pub(super) struct Tunnels {
+    /// The device and the sockets, or the reason why there are none.
+    pub(super) opened: Result<Tunnel, String>,
+    driver_settings: DriverSettings,
+    uses_quic: bool,
+}
+
+impl Tunnels {
+    /// Opens the device and the sockets. If that fails, the agent runs without them.
+    pub(super) fn open(settings: &TunnelSettings, driver_settings: DriverSettings) -> Self {
+        let opened = if settings.allows_user_space() {
+            Tunnel::start(&driver_settings)
+                .inspect_err(|reason| tracing::warn!(reason, "encrypted tunnels are not available"))
+        } else {
+            Err("not among --methods".to_owned())
+        };
+        Self { uses_quic: opened.is_ok() && settings.allows(Method::Quic), opened, driver_settings }
+    }
+}
+
+impl Wiring {
+    /// Opens the socket for links on one of the addresses, and starts the tunnel driver.
+    pub(super) async fn spawn_mesh(
+        &mut self,
+        addresses: Vec<SocketAddr>,
+        credentials: Credentials,
+        tunnels: Tunnels,
+        channels: MeshChannels,
+    ) -> Result<PeerNet> {
+        let MeshChannels { hello, events, reports, commands, command_queue } = channels;
+        let (peer_events, received) = mpsc::channel(PEER_EVENTS);
+        self.spawn(
+            "the queue of peers' events",
+            distribute_events(received, self.inputs.clone(), events, commands),
+        );
+
+        let (quic_events, quic_event_queue) = mpsc::unbounded_channel();
+        let data = tunnels.uses_quic.then_some(DataConfig {
+            tune: sleeve::configure_transport,
+            max_udp_payload: sleeve::MAX_UDP_PAYLOAD,
+            events: quic_events,
+        });
+        let peers = bind(addresses, data, &credentials, hello, peer_events).await?;
+        if let Some(path) = credentials.secret_file {
+            let watch = peers.watch_secrets(path, credentials.secrets);
+            self.spawn_endless("the watch of the secret file", "it has ended", watch.finished());
+        }
+        let report = report_secrets(peers.mesh_trust(), self.inputs.clone());
+        self.spawn_endless("the reports of secrets", "the event loop has ended", report);
+
+        let quic = tunnels.uses_quic.then(|| {
+            let (admitted, events) = mpsc::unbounded_channel();
+            let filter = admit_data_connections(quic_event_queue, self.members.clone(), admitted);
+            self.spawn_endless("the admission of data connections", "its queue has ended", filter);
+            QuicDialer { dialer: peers.data_dialer(), events }
+        });
+        let link_address = peers.local_addr()?;
+        let services = PeerServices { link_address, keys: peers.keys(), trust: peers.mesh_trust(), quic };
+        let driver = Driver::new(tunnels.driver_settings, tunnels.opened, services, command_queue, reports);
+        self.spawn_endless("the tunnel driver", "the event loop has ended", driver.run(self.notes.clone()));
+        Ok(peers)
+    }
+}
+
+/// Listens on the first address that works. `data` are the settings of the QUIC connections that carry packets.
+async fn bind(
+    addresses: Vec<SocketAddr>,
+    data: Option<DataConfig>,
+    Credentials { identity, secrets, .. }: &Credentials,
+    hello: watch::Receiver<Hello>,
+    events: mpsc::Sender<PeerEvent>,
+) -> Result<PeerNet> {
+    let mut last_error = anyhow!("there is no address to listen on");
+    for listen in addresses {
+        let settings = weave_peer::Settings { listen, data: data.clone() };
+        match PeerNet::bind(settings, identity.clone(), secrets.clone(), hello.clone(), events.clone()).await
+        {
+            Ok(peers) => {
+                tracing::info!("Listening for peers on UDP {}", peers.local_addr().unwrap_or(listen));
+                return Ok(peers);
+            }
+            Err(error) => last_error = error.into(),
+        }
+    }
+    Err(last_error)
+}
+
+/// Reports the accepted secrets to the event loop, at once and after each change.
+async fn report_secrets(mut trust: MeshTrust, inputs: mpsc::Sender<Input>) {
+    while inputs.send(Input::Secrets(trust.fingerprints())).await.is_ok() {
+        trust.changed().await;
+    }
+}
+
+/// Passes the QUIC connections for packets to the tunnel driver. In a locked mesh, closes those that a non-member has dialled.
+async fn admit_data_connections(
+    mut received: mpsc::UnboundedReceiver<DataConnectionEvent>,
+    members: MembersReceiver,
+    admitted: mpsc::UnboundedSender<DataConnectionEvent>,
+) {
+    while let Some(event) = received.recv().await {
+        let list = members.borrow().list.clone();
+        if let DataConnectionEvent::Up { peer, dialled: false, connection, .. } = &event
+            && list.is_some_and(|list| list.locked.value && list.member(*peer).is_none())
+        {
+            tracing::debug!(%peer, "closing a data connection of a peer that is no member");
+            connection.close(
+                u32::from(RefusalCode::NotMember).into(),
+                b"this node is not a member of the locked mesh",
+            );
+        } else if admitted.send(event).is_err() {
+            break;
+        }
+    }
+}
+
+/// Passes the events of links to the event loop. Also notifies the tunnel driver when a link comes up or goes down.
+async fn distribute_events(
+    mut received: mpsc::Receiver<PeerEvent>,
+    inputs: mpsc::Sender<Input>,
+    events: mpsc::Sender<PeerEvent>,
+    commands: mpsc::UnboundedSender<DriverCommand>,
+) -> Result<()> {
+    while let Some(event) = received.recv().await {
+        let command = driver_command(&event);
+        // The event loop reads `inputs` before `events`, and must learn of a new link first.
+        let is_queued = if matches!(event, PeerEvent::LinkUp(_)) {
+            inputs.send(Input::Peer(event)).await.is_ok()
+        } else {
+            events.send(event).await.is_ok()
+        };
+        if !is_queued {
+            break;
+        }
+        // The driver comes second, because the router must know a link before the driver sends on it.
+        if let Some(command) = command
+            && commands.send(command).is_err()
+        {
+            break;
+        }
+    }
+    bail!("the event loop has ended")
+}
+
+/// Returns the command that reports a change of links to the driver.
+fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
+    match event {
+        PeerEvent::LinkUp(up) => Some(DriverCommand::LinkUp {
+            link: up.link,
+            dialled: up.direction == Direction::Outbound,
+            addr: up.addr,
+            is_tcp: up.is_tcp,
+            peer: up.hello.name,
+            key: up.key,
+        }),
+        PeerEvent::LinkDown { link, reason } => {
+            let withdrawn = reason.refused == Some(RefusalCode::SecretWithdrawn);
+            Some(DriverCommand::LinkDown { link: *link, withdrawn })
+        }
+        PeerEvent::DialFailed { .. } | PeerEvent::Refused { .. } | PeerEvent::Message { .. } => None,
+    }
+}

@@ -1,0 +1,75 @@
+//! Starts the tasks for network policies without Kubernetes, and for the settings of a locked mesh.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use tokio::sync::watch;
+use weave_base::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
+use weave_cni_server::Cni;
+use weave_features::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_features::identity::{ContainerUpdates, UpdateRequests};
+use weave_features::mesh_settings::shared_settings::{ListFollower, SharedStart};
+use weave_features::policy_dir::{Folder, MeshPolicies, PolicyDir};
+use weave_node::policy::table::PolicyTable;
+use weave_settings::Settings;
+
+use super::Wiring;
+
+/// From where a node without Kubernetes has its policies and settings.
+pub(crate) struct RuleSources {
+    /// `None` without `--policy-dir`.
+    pub(crate) folder: Option<Folder>,
+    pub(crate) shared: SharedStart,
+}
+
+/// Removes the rules and the files of an earlier run that had the policy engine.
+pub(super) fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
+    if FOLDER_POLICIES.at(data_dir).exists() || ENFORCED_POLICIES.at(data_dir).exists() {
+        tracing::info!("network policies are no longer enforced, because --policy-dir is not set");
+        let failed = "cannot remove the network policies of the last run";
+        PolicyTable::open().and_then(|mut table| table.remove()).context(failed)?;
+        for file in [ENFORCED_POLICIES, RESOLUTIONS, FOLDER_POLICIES] {
+            file.at(data_dir).remove()?;
+        }
+    }
+    Ok(())
+}
+
+impl Wiring {
+    /// Starts the tasks that follow the member list, and that pass policies and labels to the engine. Returns the policies' hash.
+    pub(super) fn spawn_policy_dir(
+        &mut self,
+        settings: &Settings,
+        sources: RuleSources,
+        cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
+        engine: Option<(ContainerUpdates, UpdateRequests)>,
+    ) -> watch::Receiver<Option<u64>> {
+        let RuleSources { folder, mut shared } = sources;
+        let saved_file =
+            folder.is_none().then(|| FOLDER_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes));
+        let policies = MeshPolicies::open(saved_file, shared.policies.take());
+        let (policy_hash, published_hash) = watch::channel(None);
+        let (engine, requests) = engine.unzip();
+        if let Some(requests) = requests {
+            let task = PolicyDir {
+                me: self.status.borrow().name,
+                identities: self.identities.clone(),
+                policy_hash,
+                cni,
+                event_loop: self.event_loop.clone(),
+                engine: self.policies.clone(),
+                requests,
+                snapshots: self.snapshots.clone(),
+                label_changes: self.label_changes.clone(),
+                resolv_conf: settings.dns.resolv_conf.clone(),
+                notes: self.notes.clone(),
+            };
+            self.spawn("the folder of policies", task.start(folder, &policies));
+        }
+        let (members, applied, notes) = (self.members.clone(), self.applied.clone(), self.notes.clone());
+        let follower = ListFollower { start: shared, members, policies, engine, applied, notes };
+        self.spawn("the settings of the mesh", follower.start());
+        published_hash
+    }
+}

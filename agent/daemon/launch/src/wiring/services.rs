@@ -1,0 +1,89 @@
+//! Starts the tasks for DNS names and for multicast.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use tokio::sync::watch;
+use weave_dns::{NameRegistry, NodeNames, Server, ServerInputs, ServiceRegistry, Zone};
+use weave_features::directory::{
+    DirectoryAdapter, DnsParts, dns_network, follow, follow_node_names, multicast_remotes, ping_lost_nodes,
+};
+use weave_node::multicast::{self, Members, Multicast};
+use weave_settings::DnsSettings;
+
+use super::Wiring;
+
+/// The name of the task that saves the names when the agent ends.
+const NAMES: &str = "the file of DNS names";
+
+impl Wiring {
+    /// Starts the tasks for DNS names and multicast groups. Returns the adapter that connects them to the mesh's directory.
+    ///
+    /// Without `dns_settings`, the names are still saved, but no DNS server runs.
+    pub(super) fn spawn_directory(
+        &mut self,
+        dns_settings: Option<&DnsSettings>,
+        has_multicast: bool,
+    ) -> Result<DirectoryAdapter> {
+        let mut adapter = DirectoryAdapter { directory: self.directory.clone(), dns: None, members: None };
+        if let Some(names) = self.dns_names.clone() {
+            self.spawn_endless(NAMES, "it has ended", names.clone().keep_saved(self.shutdown.clone()));
+            self.agent.closing.insert(NAMES);
+            adapter.dns = dns_settings.map(|settings| self.spawn_dns(settings, names));
+        }
+        if has_multicast {
+            adapter.members = Some(self.spawn_multicast());
+        } else {
+            multicast::remove_device().context("cannot switch multicast off")?;
+        }
+        let publishing = adapter.clone().publish(self.inputs.clone());
+        self.spawn_endless("this node's listing", "the event loop has ended", publishing);
+        Ok(adapter)
+    }
+
+    fn spawn_dns(&mut self, settings: &DnsSettings, names: NameRegistry) -> DnsParts {
+        let (sender, network) = watch::channel(weave_dns::Network::default());
+        let following = follow(self.snapshots.clone(), dns_network, sender);
+        self.spawn_endless("the addresses for DNS", "the event loop has ended", following);
+        let (sender, nodes) = watch::channel(NodeNames::new());
+        let following = follow_node_names(self.event_loop.clone(), self.snapshots.clone(), sender);
+        self.spawn_endless("the names of nodes", "the event loop has ended", following);
+        let services = ServiceRegistry::open(&self.paths.data_dir, &self.notes);
+        self.dns_services = Some(services.clone());
+        let inputs = ServerInputs {
+            directory: self.directory.clone(),
+            identities: self.identities.table(),
+            services: services.clone(),
+            nodes,
+            network,
+        };
+        let zone = Zone { domain: settings.dns_domain.clone(), ttl: settings.dns_ttl };
+        let resolv_conf = settings.resolv_conf.clone();
+        let server = Arc::new(Server::new(zone, resolv_conf, inputs, self.notes.clone()));
+        self.spawn_endless("the DNS server", "the event loop has ended", Arc::clone(&server).run());
+        let pings = ping_lost_nodes(Arc::clone(&server), self.directory.clone(), self.snapshots.clone());
+        self.spawn_endless("the pings for DNS names", "the event loop has ended", pings);
+        DnsParts { domain: settings.dns_domain.clone(), names, services, server }
+    }
+
+    /// Starts multicast. Returns the members of groups on this node.
+    fn spawn_multicast(&mut self) -> watch::Receiver<Option<Members>> {
+        let (sender, remotes) = watch::channel(None);
+        let following = follow(self.snapshots.clone(), multicast_remotes, sender);
+        self.spawn_endless("the paths for multicast", "the event loop has ended", following);
+        let (members, member_reader) = watch::channel(None);
+        let task = Multicast {
+            names: self.paths.names,
+            directory: self.directory.clone(),
+            remotes,
+            members,
+            node: self.node.clone(),
+            notes: self.notes.clone(),
+        };
+        self.spawn("multicast", async move {
+            task.run().await?;
+            bail!("the event loop has ended")
+        });
+        member_reader
+    }
+}

@@ -1,0 +1,210 @@
+//! Creates, locks, checks and opens the store's file.
+//!
+//! A new store is created under a temporary name and then renamed. So `weave.redb` is always complete, also after a power
+//! failure. A lock on the directory prevents that two agents create a store at once.
+//!
+//! redb's pages have checksums, but redb checks them only after a crash, and then silently rolls a damaged commit back. The store
+//! must never lose a successful commit without an error. So it first checks a copy of the file in memory ([`check`]), which
+//! detects damage and leaves the file unchanged. After that check, redb can only roll back a commit that a crash interrupted. The
+//! agent has sent no answer that depends on such a commit.
+
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use redb::backends::InMemoryBackend;
+use redb::{Builder, Database, DatabaseError, StorageBackend, StorageError};
+
+use super::{FILE_NAME, Store, StoreError, migrations, table};
+
+/// Maximum size of redb's cache. The agent reads the file only at the start, and a commit needs a few dozen pages.
+const CACHE_BYTES: usize = 1024 * 1024;
+/// The file format that redb writes.
+pub(super) const REDB_VERSION: u8 = 3;
+/// Where the two commit slots in redb's header have the file format, in bytes.
+pub(super) const REDB_VERSION_OFFSETS: [usize; 2] = [64, 192];
+/// Only root may read the identity.
+const FILE_MODE: u32 = 0o600;
+const DIR_MODE: u32 = 0o700;
+/// Time to wait for another process to release the lock. The kernel frees a killed agent's memory within milliseconds, or
+/// a second or two on a machine that is short of memory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two attempts to get the lock.
+const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) fn builder() -> Builder {
+    let mut builder = Builder::new();
+    builder.set_cache_size(CACHE_BYTES);
+    builder
+}
+
+/// Calls `open` until the store is no longer in use, for at most [`LOCK_TIMEOUT`]. A killed agent keeps its lock until the
+/// kernel has freed its memory.
+pub(super) fn open_with_retry(
+    data_dir: &Path,
+    open: impl Fn() -> Result<Store, StoreError>,
+) -> Result<Store, StoreError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let mut logged = false;
+    loop {
+        match open() {
+            Err(StoreError::InUse { .. }) if Instant::now() < deadline => {
+                if !logged {
+                    tracing::info!(dir = %data_dir.display(), "waiting for another process to release the store");
+                    logged = true;
+                }
+                std::thread::sleep(LOCK_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Identifies the store's file, to detect that it was deleted or replaced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Presence {
+    path: PathBuf,
+    device: u64,
+    inode: u64,
+}
+
+impl Presence {
+    pub(super) fn new(path: &Path) -> Result<Self, StoreError> {
+        let found = std::fs::metadata(path).map_err(|error| StoreError::unusable(path, error))?;
+        Ok(Self { path: path.to_owned(), device: found.dev(), inode: found.ino() })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns [`StoreError::Gone`] if the file was deleted or replaced. Ignores other errors of the file system.
+    pub fn check(&self) -> Result<(), StoreError> {
+        let gone = match std::fs::metadata(&self.path) {
+            Ok(found) => (found.dev(), found.ino()) != (self.device, self.inode),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        if gone { Err(StoreError::Gone { path: self.path.clone() }) } else { Ok(()) }
+    }
+}
+
+/// Locks the data directory for this process. Creates it if it does not exist.
+pub(super) fn lock(data_dir: &Path) -> Result<File, StoreError> {
+    let unusable = |error| StoreError::unusable(data_dir, error);
+    DirBuilder::new().recursive(true).mode(DIR_MODE).create(data_dir).map_err(unusable)?;
+    let lock = File::open(data_dir).map_err(unusable)?;
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(StoreError::InUse { path: data_dir.join(FILE_NAME) }),
+        Err(TryLockError::Error(error)) => Err(unusable(error)),
+    }
+}
+
+/// Returns all files of stores in `data_dir`, for `weave reset`: the one in use, archived ones and incomplete ones.
+pub fn files(data_dir: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(data_dir) else { return Vec::new() };
+    let is_store = |name: &str| {
+        name.strip_prefix(FILE_NAME).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
+    let mut files: Vec<PathBuf> = entries
+        .flatten()
+        .filter(|entry| entry.file_name().to_str().is_some_and(is_store))
+        .map(|entry| entry.path())
+        .collect();
+    files.sort();
+    files
+}
+
+/// Returns a checked copy in memory of the file at `path`. Creates the file first if it does not exist.
+pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
+    match std::fs::metadata(path) {
+        // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content was lost.
+        Ok(found) if found.len() == 0 => return Err(StoreError::damaged(path, "it is empty")),
+        Ok(_) => {}
+        // Create the store only if nothing is at the path. A dangling symbolic link is an error for the operator to correct.
+        Err(error) if error.kind() == io::ErrorKind::NotFound && path.symlink_metadata().is_err() => {
+            create(path)?;
+        }
+        Err(error) => return Err(StoreError::unusable(path, error)),
+    }
+    check(path)
+}
+
+/// Opens the file at `path` for writing. The inner error says why the file can only be read. This happens if an error made the
+/// file system read-only.
+pub(super) fn open(path: &Path) -> Result<io::Result<Database>, StoreError> {
+    match builder().open(path) {
+        Ok(database) => Ok(Ok(database)),
+        Err(DatabaseError::Storage(StorageError::Io(error))) => Ok(Err(error)),
+        Err(DatabaseError::DatabaseAlreadyOpen) => Err(StoreError::InUse { path: path.to_owned() }),
+        Err(error) => Err(StoreError::damaged(path, error)),
+    }
+}
+
+/// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes of a node.
+fn check(path: &Path) -> Result<Database, StoreError> {
+    let damaged = |error: &dyn std::fmt::Display| StoreError::damaged(path, error);
+    let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
+    if let Some(version) = later_format(&bytes) {
+        let (found, supported) = (version.into(), REDB_VERSION.into());
+        return Err(StoreError::TooNew { path: path.to_owned(), layer: "file format", found, supported });
+    }
+    let copy = InMemoryBackend::new();
+    copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, &bytes)).map_err(|error| damaged(&error))?;
+    drop(bytes);
+
+    // redb calls the repair callback if the file was not closed properly. In that case it verifies the checksums itself.
+    let crashed = Arc::new(AtomicBool::new(false));
+    let repaired = Arc::clone(&crashed);
+    let mut database = builder()
+        .set_repair_callback(move |_| repaired.store(true, Ordering::Relaxed))
+        .create_with_backend(copy)
+        .map_err(|error| damaged(&error))?;
+    if crashed.load(Ordering::Relaxed) {
+        tracing::info!(store = %path.display(), "store was not closed properly; no saved change is lost");
+        return Ok(database);
+    }
+    match database.check_integrity() {
+        Ok(true) => Ok(database),
+        Ok(false) => Err(damaged(&"a checksum is wrong")),
+        Err(error) => Err(damaged(&error)),
+    }
+}
+
+/// Returns the file format if it is later than [`REDB_VERSION`]. redb itself reports such a file as damaged. But damage would not
+/// raise the version in both commit slots alike.
+fn later_format(bytes: &[u8]) -> Option<u8> {
+    let [first, second] = REDB_VERSION_OFFSETS.map(|at| bytes.get(at).copied());
+    let version = first?;
+    (bytes.starts_with(b"redb") && second == Some(version) && version > REDB_VERSION).then_some(version)
+}
+
+/// Renames the store's file, with `suffix` in the new name. Returns the new path.
+pub(super) fn archive(data_dir: &Path, suffix: &str) -> Result<PathBuf, StoreError> {
+    let path = data_dir.join(FILE_NAME);
+    let name = format!("{FILE_NAME}.{}", suffix.replace(':', ""));
+    let mut archived = data_dir.join(&name);
+    let mut number = 1;
+    while archived.symlink_metadata().is_ok() {
+        number += 1;
+        archived = data_dir.join(format!("{name}.{number}"));
+    }
+    weave_files::rename(&path, &archived).map_err(|error| StoreError::unusable(&archived, error))?;
+    Ok(archived)
+}
+
+fn create(path: &Path) -> Result<(), StoreError> {
+    let new = path.with_file_name(format!("{FILE_NAME}.new"));
+    let unusable = |error| StoreError::unusable(&new, error);
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(true).mode(FILE_MODE);
+    let file = options.open(&new).map_err(unusable)?;
+    let database = builder().create_file(file).map_err(|error| StoreError::commit(&new, error))?;
+    table::write(&database, &migrations::initial_rows()).map_err(|error| StoreError::commit(&new, error))?;
+    drop(database);
+    weave_files::rename(&new, path).map_err(unusable)
+}

@@ -1,0 +1,271 @@
+//! Stores the state that must survive a restart, in one redb file. Each batch of changes is one transaction.
+//!
+//! ```text
+//!   event loop --commit(ops)--> one transaction --fdatasync--> returns: answers that depend on the ops may be sent
+//! ```
+//!
+//! No address may be given out twice. So [`Store::commit`] returns only when the changes are on the disk. A batch is
+//! saved as a whole or not at all. A damaged file is an error. The store never drops unreadable rows, and never
+//! replaces a damaged file by an empty one.
+//!
+//! | table | key | value (JSON) | holds |
+//! |---|---|---|---|
+//! | `meta` | `schema` | number | the layout, see [`migrations`] |
+//! | `identity` | `self` | seed, uid, machine | this peer's key, and how often it has started |
+//! | `identity` | `trust` | | fingerprints of the accepted secrets, and the peers that may have none of them. 0.2.0 ignores this row |
+//! | `ipam` | `state`, `generation`, `removed` | | the ring as this peer knows it, and whether the peer was removed |
+//! | `ipam` | `outside` | host names by peer | the owners that are machines outside the cluster |
+//! | `ipam` | `unsaved` | list of ranges | the addresses of such a machine that the cluster has not saved yet |
+//! | `allocations` | container, NUL, interface | | allocated addresses with their ports |
+//! | `lost` | as `allocations` | | addresses that now belong to another peer, but that containers still use |
+//! | `freed` | the address | | addresses in quarantine |
+//! | `targets` | `all` | list of texts | the addresses that the operator told this peer to connect to |
+//! | `peers` | the name | | the last known addresses and features of other peers |
+//! | `ways` | the name | | the last path to each of them |
+//! | `members` | `lists`, `policies`, `request` | | of a locked mesh: the trusted admin key and its lists, the policies, and this peer's request to be admitted |
+//!
+//! Values are JSON, so that a new field needs no migration: it has a default, and older versions ignore it. Speed does not
+//! matter, because the disk takes most of a commit's time.
+//!
+//! **One process.** [`Store::open`] locks the data directory (`flock`) until the store is dropped.
+//!
+//! **A deleted file** would still accept writes, but a restart would not find them. So each commit checks that the open
+//! file is still the one in the directory, and fails if it is not.
+//!
+//! **A failed commit** (a full disk, or a file system that became read-only) leaves the file unchanged. The store keeps
+//! the changes in memory and writes them with the next successful commit. Until then the agent must not send answers
+//! that depend on them. After a failed write redb refuses all others, so the store opens the file again first. If the file
+//! can be read but not written at the start, the store reads from a copy in memory and goes on in the same way.
+
+#![expect(missing_docs, reason = "only the program `weave` uses this crate")]
+
+mod error;
+mod file;
+mod members;
+mod migrations;
+mod rows;
+mod table;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+pub use error::StoreError;
+pub use file::{Presence, files};
+pub use members::SavedMembership;
+pub use members::SavedRequest;
+use redb::Database;
+pub use rows::Loaded;
+use table::{Changes, Table};
+use weave_base::identity::Machine;
+use weave_base::sync::lock;
+use weave_proto::peer::ipam::IpamPhase;
+pub use weave_router::StoreOp;
+
+/// The name of the store's file in the data directory.
+pub(crate) const FILE_NAME: &str = "weave.redb";
+
+/// Minimum time between a failed write and the next attempt. Each attempt opens the file again, which takes
+/// milliseconds.
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct Store {
+    presence: Presence,
+    writer: Mutex<Writer>,
+    /// The lock on the data directory.
+    lock: File,
+}
+
+/// The open file, and the changes that are not in it.
+struct Writer {
+    /// `None` after a failed write. A copy in memory if the file could not be written at the start.
+    database: Option<Database>,
+    unsaved: Changes,
+    /// When the last write failed, and why.
+    failure: Option<(Instant, String)>,
+    /// Whether the mesh is locked, which decides the schema.
+    is_locked: bool,
+}
+
+impl Store {
+    /// Opens the store in `data_dir`, or creates it. Reads all rows, and saves the number of this start. If the store was
+    /// made on another machine, archives it and creates a new one with a new identity. If another process uses the store,
+    /// waits for some seconds.
+    ///
+    /// # Errors
+    /// Returns an error if the store is in use, damaged, unusable or of another format. The file is then unchanged.
+    pub fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
+        let store =
+            file::open_with_retry(data_dir, || Self::open_or_create(data_dir, file::lock(data_dir)?))?;
+        let found = rows::load(&store)?;
+        if let Some(identity) = found.identity.as_ref().filter(|known| !known.machine.may_be(machine)) {
+            let old = identity.name()?;
+            let lock = store.close();
+            file::archive(data_dir, &old.to_string())?;
+            let store = Self::open_or_create(data_dir, lock)?;
+            let found = rows::load(&store)?;
+            return rows::save_start(store, found, machine, Some(old));
+        }
+        rows::save_start(store, found, machine, None)
+    }
+
+    /// Makes this node start as a new peer next time: renames the store's file and returns its new path.
+    ///
+    /// If the mesh has removed the peer, returns `None` and keeps the file. The next start creates a new identity anyway, and
+    /// needs the stored ring.
+    pub fn archive(data_dir: &Path) -> Result<Option<PathBuf>, StoreError> {
+        let store = Self::open_or_create(data_dir, file::lock(data_dir)?)?;
+        let found = rows::load(&store)?;
+        let name = found.identity.as_ref().map(rows::IdentityRow::name).transpose()?;
+        if name.is_some_and(|name| found.ipam.heir_of(name).is_some()) {
+            return Ok(None);
+        }
+        let _lock = store.close();
+        let suffix = name.map_or_else(|| "nobody".to_owned(), |name| name.to_string());
+        file::archive(data_dir, &suffix).map(Some)
+    }
+
+    /// Returns the stored peer if it shares a range with other peers. `None` also if the store is missing or unreadable.
+    pub fn mesh_member(data_dir: &Path) -> Option<weave_proto::PeerName> {
+        let found = Self::peek(data_dir)?;
+        let name = found.identity?.name().ok()?;
+        let has_ring = found.ipam.state.as_ref()?.founded().is_some();
+        (has_ring && !found.peers.is_empty() && found.ipam.heir_of(name).is_none()).then_some(name)
+    }
+
+    /// Returns the number of members in the stored list. `None` if the store has no list, or is missing or unreadable.
+    pub fn member_count(data_dir: &Path) -> Option<usize> {
+        Self::peek(data_dir)?.members.lists.lists.iter().map(|signed| signed.list.members.len()).max()
+    }
+
+    /// Reads an existing store, without counting a start.
+    fn peek(data_dir: &Path) -> Option<rows::StoredRows> {
+        if !data_dir.join(FILE_NAME).is_file() {
+            return None;
+        }
+        rows::load(&Self::open_or_create(data_dir, file::lock(data_dir).ok()?).ok()?).ok()
+    }
+
+    fn open_or_create(data_dir: &Path, lock: File) -> Result<Self, StoreError> {
+        let path = data_dir.join(FILE_NAME);
+        let copy = file::read_or_create(&path)?;
+        // redb writes to each file that it opens, so a store of another format must be refused before that.
+        migrations::check_schema(&copy, &path)?;
+        let (database, failure) = match file::open(&path)? {
+            Ok(database) => (database, None),
+            Err(read_only) => (copy, Some((Instant::now(), read_only.to_string()))),
+        };
+        let writer = Writer { database: Some(database), unsaved: Changes::new(), failure, is_locked: false };
+        Ok(Self { presence: Presence::new(&path)?, writer: Mutex::new(writer), lock })
+    }
+
+    /// Closes the file. Returns the lock on its directory.
+    fn close(self) -> File {
+        self.lock
+    }
+
+    /// Saves all of `ops` in one transaction, together with those that failed before. They are on the disk when it returns.
+    /// Does nothing if there are none. Blocks while the disk writes, typically 0.1 to 10 ms.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Commit`] if the changes could not be written. The next commit tries again. Changes that
+    /// only describe other peers cause no error, because no answer depends on them.
+    pub fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
+        let mut changes = Changes::new();
+        // Encode only the last state of the allocator: it replaces the earlier ones, and encoding is slow.
+        let last_state = ops.iter().rposition(StoreOp::is_ipam_state);
+        for (index, op) in ops.into_iter().enumerate() {
+            if !op.is_ipam_state() || Some(index) == last_state {
+                changes.extend(self.writer().schema_after(&op).into_iter().flat_map(migrations::schema_row));
+                rows::add_changes(&mut changes, op)?;
+            }
+        }
+        self.apply(changes)
+    }
+
+    /// Like [`Self::commit`], for this peer's request to join a locked mesh.
+    pub fn save_request(&self, request: &SavedRequest) -> Result<(), StoreError> {
+        let mut changes = Changes::new();
+        rows::put_request(&mut changes, request)?;
+        self.apply(changes)
+    }
+
+    fn apply(&self, changes: Changes) -> Result<(), StoreError> {
+        let mut writer = self.writer();
+        writer.unsaved.extend(changes);
+        if writer.unsaved.is_empty() {
+            return Ok(());
+        }
+        self.presence.check()?;
+        let Err(reason) = writer.write(self.path()) else { return Ok(()) };
+        // No answer depends on the saved peers and paths, so they can wait for the next commit.
+        if writer.unsaved.keys().all(|(table, _)| matches!(table, Table::Peers | Table::Paths)) {
+            return Ok(());
+        }
+        Err(StoreError::commit(self.path(), reason))
+    }
+
+    fn writer(&self) -> MutexGuard<'_, Writer> {
+        lock(&self.writer)
+    }
+
+    fn path(&self) -> &Path {
+        self.presence.path()
+    }
+
+    /// Returns a check whether the file still exists.
+    pub fn presence(&self) -> Presence {
+        self.presence.clone()
+    }
+
+    /// Returns the rows of a table, in the order of keys.
+    fn read(&self, table: Table) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
+        let writer = self.writer();
+        let database = writer.database.as_ref();
+        let database = database.ok_or_else(|| StoreError::damaged(self.path(), "it could not be written"))?;
+        table::read(database, table).map_err(|error| StoreError::damaged(self.path(), error))
+    }
+}
+
+impl Writer {
+    /// Returns the schema that the store needs after a change. `None` if the present one is enough.
+    fn schema_after(&mut self, op: &StoreOp) -> Option<u32> {
+        if let StoreOp::Members(lists) = op {
+            self.is_locked = members::is_locked(lists);
+            return Some(if self.is_locked { migrations::SCHEMA } else { migrations::UNLOCKED_SCHEMA });
+        }
+        let StoreOp::Ipam(weave_ipam::StoreOp::PutState(state)) = op else { return None };
+        (matches!(state.phase, IpamPhase::Checkpointed(_)) && !self.is_locked)
+            .then_some(migrations::UNLOCKED_SCHEMA)
+    }
+
+    /// Writes all unsaved changes, or returns the reason why this failed.
+    fn write(&mut self, path: &Path) -> Result<(), String> {
+        if let Some((failed, reason)) = &self.failure {
+            if failed.elapsed() < RETRY_INTERVAL {
+                return Err(reason.clone());
+            }
+            // The database may be the copy in memory. The changes must go to the file.
+            self.database = None;
+        }
+        let result = self.try_write(path);
+        self.failure = result.clone().err().map(|reason| (Instant::now(), reason));
+        result
+    }
+
+    /// Opens the file if it is closed, and writes. After an error it stays closed.
+    fn try_write(&mut self, path: &Path) -> Result<(), String> {
+        let database = match self.database.take() {
+            Some(database) => database,
+            None => file::builder().open(path).map_err(|error| error.to_string())?,
+        };
+        table::write(&database, &self.unsaved).map_err(|error| error.to_string())?;
+        self.unsaved.clear();
+        self.database = Some(database);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

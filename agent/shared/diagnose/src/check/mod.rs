@@ -1,0 +1,317 @@
+//! Tests the paths from this node to others, for `weave check`.
+//!
+//! The packets go from this node's overlay address to the other node's, so they take the same tunnels as those of pods:
+//!
+//! ```text
+//!   weave check ── Query::Check ──> this module, for each peer:
+//!                                     ping ──────────────> small and full-size packets; the peer's kernel replies
+//!                                     Query::Probe ──────> the peer opens a port for one connection (listener)
+//!                                     connection ────────> sends data, which the peer returns
+//!                                     wire <────────────── looks for readable test packets on the node's network devices
+//! ```
+//!
+//! If pods of this node have IPv6, the pings are sent in both families. [`firewall`] tests the rest of the way of pods' packets.
+//!
+//! [`schedule`] spreads the tests over time. [`outcome`] says what their results mean. An agent runs one check at a time, opens at
+//! most [`listener::MAX_PORTS`] ports, and leaves nothing behind: sockets close when the query ends.
+
+mod firewall;
+mod listener;
+pub(crate) mod outcome;
+pub mod ping;
+pub mod schedule;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::stream::{FuturesOrdered, StreamExt};
+use tokio::time::Instant;
+use weave_base::sync::lock;
+use weave_node::firewall::arrival_probe;
+use weave_node::net::NodeNetwork;
+use weave_proto::ipv6::IPV6_MIN_MTU;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::status::{MethodStatus, Status};
+use weave_proto::peer::Query;
+use weave_proto::peer::check::{CheckReport, PathProblem, ProbePort};
+use weave_proto::{Ipv6Range, Names, PeerName};
+use weave_status::{StatusReceiver, complete_status};
+
+use self::firewall::FirewallTest;
+use self::listener::ProbePorts;
+use self::outcome::{Connection, Outcome, Pings};
+use self::ping::{Pinger, TestPacket};
+use self::wire::WireWatch;
+
+/// Sends a query with a time limit to a peer, and returns its answer in JSON.
+pub type AskPeer =
+    Box<dyn Fn(PeerName, Query, Duration) -> BoxFuture<'static, Result<String, Failure>> + Send + Sync>;
+
+/// Tests paths, and helps other nodes to test theirs.
+pub struct Checker {
+    names: &'static Names,
+    status: StatusReceiver,
+    ask: AskPeer,
+    node: NodeNetwork,
+    ports: ProbePorts,
+    /// Locked while a check runs.
+    running: tokio::sync::Mutex<()>,
+    /// The earliest start of the next test. It also holds for the next check, so that many short checks cannot flood a peer.
+    next_test: Mutex<Instant>,
+}
+
+#[derive(Debug, Clone)]
+struct Target {
+    peer: PeerName,
+    /// Its address in the overlay. `None` if this node does not know it, so it tests nothing.
+    address: Option<Ipv4Addr>,
+    path: Option<MethodStatus>,
+}
+
+impl Target {
+    fn must_encrypt(&self) -> bool {
+        self.address.is_some() && self.path.as_ref().is_some_and(|path| path.encryption_required)
+    }
+}
+
+impl Checker {
+    pub fn new(names: &'static Names, status: StatusReceiver, ask: AskPeer, node: NodeNetwork) -> Self {
+        Self {
+            names,
+            status,
+            ask,
+            node,
+            ports: ProbePorts::default(),
+            running: tokio::sync::Mutex::default(),
+            next_test: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Opens a port for a peer's test connection. Sends test packets to `send_to`, if the peer owns that address.
+    pub async fn answer_probe(
+        &self,
+        peer: PeerName,
+        send_to: Option<Ipv4Addr>,
+    ) -> Result<ProbePort, Failure> {
+        let status = complete_status(&self.status).await;
+        let address = own_address(&status)?;
+        let unknown =
+            "its agent does not know the other node's address in the overlay: try again in a minute";
+        let client =
+            peer_address(&status, peer).ok_or_else(|| Failure::new(FailureCode::NotReady, unknown))?;
+        let (port, token) = self.ports.open(address, client)?;
+        if let Some(to) = send_to.and_then(|to| owned_by(&status, peer, to.into()))
+            && let Err(error) = arrival_probe::send(address, to, ipv6_range(&status))
+        {
+            // The peer's pings show a missing path.
+            tracing::debug!(%error, %to, "cannot send a test packet");
+        }
+        Ok(ProbePort { port, token, mtu: status.node.mtu })
+    }
+
+    fn next_test(&self) -> MutexGuard<'_, Instant> {
+        lock(&self.next_test)
+    }
+
+    /// Tests the paths to `peers`. If `only` is not empty, a path is tested only if this node or the peer is in it.
+    pub async fn check(
+        &self,
+        peers: BTreeSet<PeerName>,
+        only: &BTreeSet<PeerName>,
+    ) -> Result<CheckReport, Failure> {
+        let Ok(_guard) = self.running.try_lock() else {
+            let message = "its agent is testing for another `weave check`: try again when that has ended";
+            return Err(Failure::new(FailureCode::Refused, message));
+        };
+        let status = complete_status(&self.status).await;
+        let tests = schedule::tests(status.name, &peers, only);
+        let (targets, delays): (Vec<_>, Vec<_>) =
+            tests.map(|(peer, delay)| (target(&status, peer), delay)).unzip();
+        let firewall = FirewallTest::start(&self.node, ipv6_range(&status)).await;
+        let source = Source {
+            address: own_address(&status)?,
+            mtu: status.node.mtu.unwrap_or(ping::SMALL),
+            packet: TestPacket::random(),
+            ipv6: ipv6_range(&status),
+            unused_address: firewall.as_ref().and_then(FirewallTest::address),
+        };
+        // The status of a large mesh takes much memory, and the tests take long.
+        drop(status);
+        let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
+        let watch = (encrypted > 0).then(|| WireWatch::open(self.names, source.packet)).transpose();
+        let watch = watch.map_err(|error| {
+            Failure::new(
+                FailureCode::Internal,
+                format!("its agent cannot watch the network devices: {error}"),
+            )
+        })?;
+        let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
+        let mut findings = Vec::new();
+        for (number, (target, outcome)) in targets.iter().zip(outcomes).enumerate() {
+            if target.must_encrypt() && readable.contains(&number) {
+                let reason = "a test packet was readable on a network device";
+                findings.push(outcome::finding(target, PathProblem::Readable, reason));
+            }
+            findings.extend(outcome::evaluate(self.names, target, source.mtu, &outcome));
+        }
+        let tested = targets.iter().filter(|target| target.address.is_some()).count();
+        let is_sound = |target: &&Target| findings.iter().all(|finding| finding.peer != target.peer);
+        let limited = targets.iter().filter(is_sound).filter_map(outcome::limited_path).collect();
+        Ok(CheckReport {
+            tested,
+            encrypted,
+            ipv6: if source.ipv6.is_some() { tested } else { 0 },
+            findings,
+            limited,
+            firewall: OptionFuture::from(firewall.map(FirewallTest::finish)).await.flatten(),
+        })
+    }
+
+    /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose packets were readable.
+    async fn test_all(
+        &self,
+        source: &Source,
+        targets: &[Target],
+        delays: Vec<Duration>,
+        watch: Option<&WireWatch>,
+    ) -> (Vec<Outcome>, BTreeSet<usize>) {
+        let begun = Instant::now().max(*self.next_test());
+        let tests = targets.iter().zip(delays).enumerate().map(|(number, (target, delay))| async move {
+            tokio::time::sleep_until(begun + delay).await;
+            *self.next_test() = Instant::now() + schedule::INTERVAL;
+            self.test(source, target, number).await
+        });
+        let mut tests: FuturesOrdered<_> = tests.collect();
+        let (mut outcomes, mut readable) = (Vec::new(), BTreeSet::new());
+        loop {
+            tokio::select! {
+                outcome = tests.next() => match outcome {
+                    Some(outcome) => outcomes.push(outcome),
+                    None => return (outcomes, readable),
+                },
+                number = wire::next(watch) => {
+                    readable.insert(number);
+                }
+            }
+        }
+    }
+
+    /// Tests the path to one peer. The packets carry `number`, so that a readable one can be traced back to its test.
+    async fn test(&self, from: &Source, target: &Target, number: usize) -> Outcome {
+        let Some(address) = target.address else { return Outcome::Unknown };
+        let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
+        let (pings, ipv6_loss, connection) = tokio::join!(
+            from.ping(from.address.into(), address.into(), number, size),
+            from.ipv6_loss(address, number, size),
+            self.connect(from, target.peer, address)
+        );
+        match pings {
+            Ok(pings) => {
+                // A loss of IPv6 packets is a fault of its own only if IPv4 works.
+                let ipv6_loss = ipv6_loss.filter(|_| pings == Pings::AllAnswered);
+                Outcome::Tested { pings, size, connection, ipv6_loss }
+            }
+            Err(error) => Outcome::Failed(error.to_string()),
+        }
+    }
+
+    /// Tests a TCP connection with data.
+    async fn connect(&self, from: &Source, peer: PeerName, address: Ipv4Addr) -> Connection {
+        let query = Query::Probe { send_to: from.unused_address };
+        let answer = (self.ask)(peer, query, schedule::PROBE_TIMEOUT).await;
+        let parsed = answer.and_then(|text| {
+            serde_json::from_str::<ProbePort>(&text)
+                .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+        });
+        match parsed {
+            Ok(ProbePort { token, .. }) if !listener::is_token(&token) => {
+                Connection::NotTried("its agent sent an invalid token: see its version".to_owned())
+            }
+            Ok(ProbePort { port, token, mtu }) => {
+                let result = listener::connect(from.address, (address, port).into(), &token).await;
+                Connection::Tried { mtu, result }
+            }
+            Err(failure) => Connection::NotTried(failure.message),
+        }
+    }
+}
+
+/// What all tests of a check have in common.
+#[derive(Debug)]
+struct Source {
+    address: Ipv4Addr,
+    /// The largest packet that a pod of this node can send, in bytes.
+    mtu: u32,
+    packet: TestPacket,
+    ipv6: Option<Ipv6Range>,
+    /// Where peers send the packets that test this node's firewall.
+    unused_address: Option<Ipv4Addr>,
+}
+
+impl Source {
+    /// Sends a small packet, and then one of `size` bytes.
+    async fn ping(&self, from: IpAddr, to: IpAddr, number: usize, size: u32) -> std::io::Result<Pings> {
+        let pinger = Pinger::open(from, to)?;
+        if !pinger.ping(&self.packet, number, ping::SMALL).await {
+            return Ok(Pings::AllLost);
+        }
+        Ok(if pinger.ping(&self.packet, number, size).await { Pings::AllAnswered } else { Pings::LargeLost })
+    }
+
+    /// Pings with IPv6, if pods have it. Returns which packets are lost.
+    async fn ipv6_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
+        let range = self.ipv6?;
+        let size = size.max(IPV6_MIN_MTU);
+        match self.ping(range.address(self.address)?.into(), range.address(to)?.into(), number, size).await {
+            Ok(Pings::AllAnswered) => None,
+            Ok(Pings::LargeLost) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
+            Ok(Pings::AllLost) => Some(format!("no reply in {range}, although IPv4 works")),
+            Err(error) => Some(format!("cannot send: {error}")),
+        }
+    }
+}
+
+pub fn own_address(status: &Status) -> Result<Ipv4Addr, Failure> {
+    if let Some(IpAddr::V4(address)) = status.node.address {
+        return Ok(address);
+    }
+    let message = "its node has no address in the overlay yet: `weave status` on it says what it waits for";
+    Err(Failure::new(FailureCode::NotReady, message))
+}
+
+fn ipv6_range(status: &Status) -> Option<Ipv6Range> {
+    status.node.ipv6_range?.try_into().ok()
+}
+
+fn target(status: &Status, peer: PeerName) -> Target {
+    let known = status.router.peers.iter().find(|known| known.name == peer);
+    Target { peer, address: peer_address(status, peer), path: known.and_then(|known| known.method.clone()) }
+}
+
+/// Returns another peer's address in the overlay.
+///
+/// A member can write any address into its advertisement, also that of a service on this node. So the address counts only if
+/// the ring says that the peer owns it.
+fn peer_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
+    let known = status.router.peers.iter().find(|known| known.name == peer)?;
+    owned_by(status, peer, known.overlay?)
+}
+
+/// Returns the address if it belongs to that other peer.
+fn owned_by(status: &Status, peer: PeerName, address: IpAddr) -> Option<Ipv4Addr> {
+    let ipam = status.ipam.as_ref()?;
+    let belongs_to_peer = ipam.range.contains(address)
+        && ipam.entries.iter().any(|entry| entry.owner == peer && entry.span.contains(address));
+    let is_on_this_node = peer == status.name
+        || address.is_loopback()
+        || status.node.address == Some(address)
+        || ipam.allocations.iter().chain(&ipam.lost).any(|own| own.address == address);
+    let IpAddr::V4(ipv4) = address else { return None };
+    (belongs_to_peer && !is_on_this_node).then_some(ipv4)
+}

@@ -1,0 +1,154 @@
+//! Turns the results of the pings and the TCP connection to one peer into the findings that `weave check` shows.
+
+use weave_proto::Names;
+use weave_proto::local::status::{MethodName, MethodStatus};
+use weave_proto::peer::check::{Finding, LimitedPath, PathProblem};
+use weave_status::problems::methods;
+
+use super::Target;
+
+/// A path may carry this many bytes less than the MTU without a finding. The largest packets of `fastdp` and `sleeve` differ,
+/// and the search for the largest packet is inexact.
+pub(crate) const MTU_TOLERANCE: u32 = 20;
+
+/// The longest reason in characters. It may contain a text of the other node, and a thousand reasons must fit into a report.
+const MAX_REASON: usize = 150;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// This node does not know the peer's address.
+    Unknown,
+    /// The test cannot run on this node.
+    Failed(String),
+    Tested {
+        pings: Pings,
+        /// The size of the large ping: the largest packet that the path should carry.
+        size: u32,
+        connection: Connection,
+        /// Which IPv6 packets were lost, although those of IPv4 were answered.
+        ipv6_loss: Option<String>,
+    },
+}
+
+/// The result of a small ping, and of the large one that follows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pings {
+    AllLost,
+    LargeLost,
+    AllAnswered,
+}
+
+/// The result of the TCP connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Connection {
+    /// The peer's agent opened no port, for this reason.
+    NotTried(String),
+    /// The peer opened a port.
+    Tried {
+        /// The largest packet that the pods of the peer's node can send, in bytes.
+        mtu: Option<u32>,
+        /// Whether the data came back.
+        result: Result<(), ConnectionError>,
+    },
+}
+
+impl Connection {
+    /// Returns whether it was established, so the path carries packets in both directions.
+    const fn was_open(&self) -> bool {
+        matches!(self, Self::Tried { result: Ok(()) | Err(ConnectionError::NoData(_)), .. })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ConnectionError {
+    NotConnected(String),
+    /// The connection carried no data, or not all.
+    NoData(String),
+}
+
+pub(super) fn finding(target: &Target, problem: PathProblem, reason: impl Into<String>) -> Finding {
+    Finding { peer: target.peer, problem, reason: reason.into().chars().take(MAX_REASON).collect() }
+}
+
+/// Returns the problems on the path to a peer. `mtu` is the largest packet of this node's pods, in bytes.
+pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outcome) -> Vec<Finding> {
+    let found = |problem, reason: &str| vec![finding(target, problem, reason)];
+    let (pings, size, connection, ipv6_loss) = match outcome {
+        // This is no failure, because the other node's pods may well be connected.
+        Outcome::Unknown => {
+            let reason = "one node does not know the other's address in the overlay";
+            return found(PathProblem::NotTested, reason);
+        }
+        Outcome::Failed(error) => return found(PathProblem::NotTested, &format!("cannot send: {error}")),
+        Outcome::Tested { pings, size, connection, ipv6_loss } => (*pings, *size, connection, ipv6_loss),
+    };
+    if pings == Pings::AllLost && !connection.was_open() {
+        return found(PathProblem::NoReply, &path_reason(target));
+    }
+    // If all pings are lost although TCP works, the node only ignores pings. Then assume that large packets arrive.
+    let carries_large = pings != Pings::LargeLost;
+    let mut findings: Vec<_> =
+        ipv6_loss.iter().map(|reason| finding(target, PathProblem::Ipv6Lost, reason)).collect();
+    if !carries_large {
+        let reason = format!("packets of {size} bytes are lost, smaller ones arrive");
+        findings.push(finding(target, PathProblem::LargePacketsLost, reason));
+    }
+    match connection {
+        Connection::NotTried(reason) => findings.push(finding(target, PathProblem::NotTested, reason)),
+        // If large packets are lost, that explains a failed connection, so it gets no finding of its own.
+        Connection::Tried { result: Err(error), .. } if carries_large => findings.push(match error {
+            // The path carries packets, so the other node drops those of the connection.
+            ConnectionError::NotConnected(error) => finding(target, PathProblem::NodeFirewall, error),
+            ConnectionError::NoData(error) => finding(target, PathProblem::NoData, error),
+        }),
+        Connection::Tried { .. } => {}
+    }
+    findings.extend(slow_method(names, target));
+    if findings.is_empty()
+        && let Connection::Tried { mtu: Some(peer_mtu), .. } = connection
+    {
+        findings.extend(small_packets(target, size, mtu.min(*peer_mtu)));
+    }
+    findings
+}
+
+/// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the `expected` size.
+fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
+    let should_carry_all = target.path.as_ref()?.name.has_full_mtu();
+    let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");
+    (should_carry_all && size + MTU_TOLERANCE < expected)
+        .then(|| finding(target, PathProblem::SmallPackets, reason))
+}
+
+/// Describes the path to a peer if NAT or a network without UDP keeps it from the fastest method.
+pub(super) fn limited_path(target: &Target) -> Option<LimitedPath> {
+    let path = target.path.as_ref().filter(|path| path.obstacle.is_some())?;
+    let reason = path.reason.chars().take(MAX_REASON).collect();
+    Some(LimitedPath { peer: target.peer, method: path.name.to_string(), via: path.via, reason })
+}
+
+/// Returns what the agent knows about the path.
+fn path_reason(target: &Target) -> String {
+    match &target.path {
+        Some(path) if path.reason.is_empty() => format!("by {}", path.name),
+        Some(path) => format!("by {} ({})", path.name, path.reason),
+        None => "there is no path".to_owned(),
+    }
+}
+
+/// Returns a warning if a better method than the selected one gets no reply.
+fn slow_method(names: &Names, target: &Target) -> Option<Finding> {
+    let path = target.path.as_ref()?;
+    let better = methods(names).into_iter().take_while(|(name, _)| *name != path.name);
+    let silent: Vec<String> = better
+        .filter(|(name, _)| is_silent(path, *name))
+        .map(|(name, port)| format!("{name} (UDP {port})"))
+        .collect();
+    let reason = format!("packets take {}; no reply by {}", path.name, silent.join(" and "));
+    (!silent.is_empty()).then(|| finding(target, PathProblem::SlowMethod, reason))
+}
+
+fn is_silent(path: &MethodStatus, method: MethodName) -> bool {
+    path.rejected.iter().any(|rejected| rejected.name == method.as_str() && rejected.is_silent)
+        && !path.is_silence_expected(method)
+}

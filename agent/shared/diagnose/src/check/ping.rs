@@ -1,0 +1,176 @@
+//! Pings the overlay address of another node with packets that can be recognised on the wire.
+//!
+//! ```text
+//!    0         20       28                     40            44                                        size
+//!    +---------+--------+----------------------+-------------+------------------------------------------+
+//!    | IPv4    | ICMP   | run, 12 random bytes | test number | filler: 4 random bytes, again and again  |
+//!    +---------+--------+----------------------+-------------+------------------------------------------+
+//! ```
+//!
+//! The *run* identifies one `weave check`, and the test number one peer in it. Each packet ends with the 4 bytes of the
+//! filler. So an unencrypted copy ends with them too, whatever headers a tunnel has added. [`super::wire`] looks for them.
+//!
+//! The kernel of the other node replies, so this works without an agent there. With IPv6, the headers are 20 bytes longer.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Instant;
+
+use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, Ipv4Header};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::timeout_at;
+use weave_base::random::random_bytes;
+use weave_kernel::sys;
+
+use super::schedule::REPLY_TIMEOUT;
+
+/// Size of a small test packet in bytes.
+pub const SMALL: u32 = 92;
+
+/// How often a packet is sent until it counts as lost.
+const ATTEMPTS: u16 = 3;
+
+/// Length of the headers of IPv4 and ICMP in bytes, and of those of IPv6 and ICMPv6.
+const HEADERS: usize = 28;
+const HEADERS6: usize = 48;
+
+/// The length of the *run*: the random bytes that identify all packets of one check.
+const RUN_LEN: usize = 12;
+
+/// The content of all test packets of one check.
+#[derive(Debug, Clone, Copy)]
+pub struct TestPacket {
+    run: [u8; RUN_LEN],
+    filler: [u8; 4],
+}
+
+impl TestPacket {
+    pub fn random() -> Self {
+        Self { run: random_bytes(), filler: random_bytes() }
+    }
+
+    /// Returns the last four bytes of each packet, as the number that a socket filter reads there.
+    pub(super) const fn last_word(&self) -> u32 {
+        u32::from_be_bytes(self.filler)
+    }
+
+    const fn id(&self) -> u16 {
+        u16::from_be_bytes([self.run[0], self.run[1]])
+    }
+
+    /// Returns the payload behind the ICMP header. The whole packet has `size` bytes, and `headers` of them are headers.
+    fn payload(&self, number: usize, size: u32, headers: usize) -> Vec<u8> {
+        let len = usize::try_from(size).unwrap_or(usize::MAX).saturating_sub(headers);
+        let number = u32::try_from(number).unwrap_or(u32::MAX);
+        let head = [&self.run[..], &number.to_be_bytes()].concat();
+        // The filler begins so that its last repetition is whole.
+        let skipped = (4 - len % 4) % 4;
+        let filler = self.filler.iter().copied().cycle().skip(skipped).take(len);
+        head.iter().copied().chain(filler.skip(head.len())).collect()
+    }
+
+    /// Returns the number of the test if `frame` contains the beginning of a test packet of this check.
+    pub(super) fn find_number(&self, frame: &[u8]) -> Option<usize> {
+        let at = frame.windows(RUN_LEN).position(|bytes| bytes == self.run)?;
+        let number = frame.get(at + RUN_LEN..)?.first_chunk()?;
+        usize::try_from(u32::from_be_bytes(*number)).ok()
+    }
+}
+
+/// A socket for pings to one address.
+pub struct Pinger {
+    socket: AsyncFd<OwnedFd>,
+    is_ipv6: bool,
+}
+
+impl Pinger {
+    /// Opens the socket. Needs a tokio runtime.
+    pub fn open(from: impl Into<IpAddr>, to: impl Into<IpAddr>) -> io::Result<Self> {
+        let (from, to) = (SocketAddr::new(from.into(), 0), SocketAddr::new(to.into(), 0));
+        let (family, protocol, level, option) = if to.is_ipv6() {
+            (AddressFamily::INET6, ipproto::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
+        } else {
+            (AddressFamily::INET, ipproto::ICMP, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER)
+        };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
+        rustix::net::bind(&socket, &from)?;
+        // The socket then receives only packets from there.
+        rustix::net::connect(&socket, &to)?;
+        // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the same value.
+        sys::set_option(socket.as_fd(), level, option, libc::IP_PMTUDISC_PROBE)?;
+        Ok(Self { socket: sys::register_for_reading(socket)?, is_ipv6: to.is_ipv6() })
+    }
+
+    /// Sends a packet of `size` bytes up to three times. Returns whether it was answered.
+    pub async fn ping(&self, packet: &TestPacket, number: usize, size: u32) -> bool {
+        let payload = packet.payload(number, size, if self.is_ipv6 { HEADERS6 } else { HEADERS });
+        let begun = Instant::now();
+        for attempt in 1..=ATTEMPTS {
+            let echo = IcmpEchoHeader { id: packet.id(), seq: attempt };
+            let header = if self.is_ipv6 {
+                // The kernel computes the checksum.
+                Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec()
+            } else {
+                Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &payload).to_bytes().to_vec()
+            };
+            let request = [&header[..], &payload].concat();
+            // If the kernel refuses the packet, no reply comes.
+            let _ = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT);
+            let deadline = begun + REPLY_TIMEOUT / u32::from(ATTEMPTS) * u32::from(attempt);
+            if timeout_at(deadline.into(), self.reply(packet.id(), &payload)).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn reply(&self, id: u16, payload: &[u8]) {
+        let is_reply = if self.is_ipv6 { is_reply6 } else { is_reply };
+        // The buffer also has room for options in the IP header.
+        let mut packet = vec![0; payload.len() + 2 * HEADERS];
+        loop {
+            let read = self.socket.async_io(Interest::READABLE, |socket| {
+                Ok(rustix::net::recv(socket, packet.as_mut_slice(), RecvFlags::DONTWAIT)?.0)
+            });
+            // An error is an ICMP error about an earlier packet.
+            if let Ok(len) = read.await
+                && is_reply(packet.get(..len).unwrap_or_default(), id, payload)
+            {
+                return;
+            }
+        }
+    }
+}
+
+fn is_reply(packet: &[u8], id: u16, payload: &[u8]) -> bool {
+    let Ok((_, message)) = Ipv4Header::from_slice(packet) else { return false };
+    let Ok((header, content)) = Icmpv4Header::from_slice(message) else { return false };
+    matches!(header.icmp_type, Icmpv4Type::EchoReply(echo) if echo.id == id) && content == payload
+}
+
+/// Reads the ICMPv6 message directly, because a raw socket for IPv6 receives no IP header.
+fn is_reply6(message: &[u8], id: u16, payload: &[u8]) -> bool {
+    let Ok((header, content)) = Icmpv6Header::from_slice(message) else { return false };
+    matches!(header.icmp_type, Icmpv6Type::EchoReply(echo) if echo.id == id) && content == payload
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn packets_of_any_size_end_with_the_filler_and_contain_the_number() {
+        let packet = TestPacket { run: *b"random bytes", filler: *b"abcd" };
+        for size in [SMALL, 1449, 1450, 1451, 8950] {
+            let payload = packet.payload(7, size, HEADERS);
+            assert_eq!(payload.len() + HEADERS, usize::try_from(size).unwrap());
+            assert!(payload.ends_with(b"abcdabcdabcdabcd"), "{size}");
+            assert_eq!(packet.find_number(&[b"headers", &payload[..]].concat()), Some(7));
+            assert_eq!(packet.find_number(&payload[1..]), None);
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The check of `weave doctor` for settings of kube-proxy that do not suit weave. kube-proxy serves them as JSON (`/configz`).
+//!
+//! While there are network policies, the agent also warns of the settings that break them.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
+use weave_proto::Cidr;
+
+use super::{Finding, Node, Severity, or_ok};
+
+const CHECK: &str = "kube-proxy";
+/// The default port of kube-proxy's metrics and configuration.
+const PORT: u16 = 10249;
+/// Time limit for the answer, which kube-proxy has in memory.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest answer in bytes: some hundred times the usual length.
+const MAX_ANSWER: u64 = 1 << 20;
+/// How often the agent reads the configuration. kube-proxy restarts with another one without notice.
+const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+
+pub(super) fn check(node: &Node) -> Vec<Finding> {
+    let mut ranges = node.ranges();
+    if node.status.as_ref().is_some_and(|status| status.node.ipv6_only) {
+        ranges.retain(|range| range.first().is_ipv6());
+    }
+    match configuration((Ipv4Addr::LOCALHOST, PORT).into()) {
+        Ok(configuration) => judge(&configuration, &ranges),
+        Err(error) => {
+            let text = format!("its configuration cannot be read on 127.0.0.1:{PORT} ({error})");
+            vec![Finding::skipped(CHECK, text)]
+        }
+    }
+}
+
+/// Keeps the warning about settings that break network policies correct. `range` has the IPv4 addresses of pods. Never returns.
+pub async fn watch(policies: PolicyHandle, range: Cidr, notes: Notes) {
+    loop {
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        let has_policies = policies.status().is_some_and(|status| status.policies > 0);
+        // A cluster may have no kube-proxy.
+        let found = if has_policies { request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok() } else { None };
+        notes.set(
+            ProblemKind::KubeProxy,
+            found.and_then(|configuration| policy_warning(&configuration, range)),
+        );
+    }
+}
+
+/// Returns a warning if kube-proxy masquerades connections of pods to Services.
+fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
+    let problem = judge(configuration, &[range]).into_iter().find(|it| it.severity == Severity::Problem);
+    // A wider clusterCIDR, as during a migration, or none at all keeps the addresses.
+    let misses_pods =
+        |cidr: Cidr| cidr.first().is_ipv4() && !(cidr.contains(range.first()) && cidr.contains(range.last()));
+    let remedy = problem.and_then(|problem| problem.remedy).or_else(|| {
+        let wrong =
+            cluster_cidrs(configuration).into_iter().find(|text| text.parse().is_ok_and(misses_pods))?;
+        uses_cluster_cidr(configuration).then(|| format!("let its clusterCIDR {wrong} contain {range}"))
+    })?;
+    Some(format!(
+        "network policies deny allowed connections to Services, because kube-proxy hides the addresses of pods: {remedy}"
+    ))
+}
+
+/// Like [`request`], for a caller without a runtime.
+fn configuration(address: SocketAddr) -> Result<Value> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request(address))
+}
+
+/// Requests the configuration from the kube-proxy at this address.
+async fn request(address: SocketAddr) -> Result<Value> {
+    let exchange = async {
+        let (status, body) = weave_http_client::get(TcpStream::connect(address).await?, "/configz").await?;
+        ensure!(status.is_success(), "it answers with the status {status}");
+        let mut answer = Vec::new();
+        body.take(MAX_ANSWER).read_to_end(&mut answer).await?;
+        Ok(serde_json::from_slice(&answer)?)
+    };
+    tokio::time::timeout(TIMEOUT, exchange).await?
+}
+
+/// Judges kube-proxy's configuration. The names of its fields and their nesting differ between versions.
+pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
+    let range = ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",");
+    let mut found = Vec::new();
+    if find(configuration, &["masqueradeall"]).contains(&&Value::Bool(true)) {
+        let text =
+            "masqueradeAll hides the addresses of pods from each other, so network policies deny too much";
+        found.push(Finding::problem(CHECK, text, "remove masqueradeAll from kube-proxy's configuration"));
+    }
+    if find(configuration, &["mode"]).contains(&&Value::from("ipvs")) {
+        let text = format!("{IPVS_PROBLEM} of network policies");
+        found.push(Finding::warning(CHECK, text, "set its mode to nftables or iptables"));
+    }
+    if detect_local_mode(configuration) == "NodeCIDR" {
+        let text = "detectLocalMode is NodeCIDR, but the pods of a node do not have one block of addresses";
+        let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {range}");
+        found.push(Finding::problem(CHECK, text, remedy));
+    }
+    let cidrs = cluster_cidrs(configuration);
+    let is_listed =
+        |range: &Cidr| cidrs.iter().any(|text| text.parse().is_ok_and(|cidr| suits(cidr, *range)));
+    if uses_cluster_cidr(configuration) && !ranges.iter().all(is_listed) {
+        let shown = if cidrs.is_empty() { "not set".to_owned() } else { cidrs.join(",") };
+        let text = format!("clusterCIDR is {shown}, but pods have addresses of {range}");
+        found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));
+    }
+    or_ok(found, CHECK, "its settings suit the range of pods")
+}
+
+fn detect_local_mode(configuration: &Value) -> &str {
+    find(configuration, &["detectlocalmode"]).first().and_then(|mode| mode.as_str()).unwrap_or_default()
+}
+
+/// Returns whether kube-proxy recognises pods by clusterCIDR, which is the default.
+fn uses_cluster_cidr(configuration: &Value) -> bool {
+    ["", "ClusterCIDR"].contains(&detect_local_mode(configuration))
+}
+
+/// Returns the entries of clusterCIDR. Depending on the version, it is a list or a text with commas.
+fn cluster_cidrs(configuration: &Value) -> Vec<&str> {
+    let texts = find(configuration, &["clustercidr", "clustercidrs"]).into_iter().flat_map(|value| {
+        let list = value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
+        list.iter().filter_map(Value::as_str)
+    });
+    texts.flat_map(|text| text.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect()
+}
+
+/// Returns whether a clusterCIDR is right for a range. For IPv6, a larger one is right too, because kubeadm refuses one as small
+/// as the range.
+fn suits(cidr: Cidr, range: Cidr) -> bool {
+    cidr == range || (range.first().is_ipv6() && cidr.contains(range.first()) && cidr.contains(range.last()))
+}
+
+/// Returns the values of all fields with one of these names, at any depth. Ignores the case of names.
+fn find<'a>(value: &'a Value, names: &[&str]) -> Vec<&'a Value> {
+    let Value::Object(fields) = value else { return Vec::new() };
+    let found = |(name, value): (&'a String, &'a Value)| {
+        if names.contains(&name.to_lowercase().as_str()) { vec![value] } else { find(value, names) }
+    };
+    fields.iter().flat_map(found).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn only_settings_that_hide_pods_cause_a_warning() {
+        for (configuration, remedy) in [
+            (r#"{"iptables": {"masqueradeAll": true}}"#, Some("remove masqueradeAll")),
+            (r#"{"detectLocalMode": "NodeCIDR"}"#, Some("set detectLocalMode")),
+            (r#"{"clusterCIDR": "10.244.0.0/16"}"#, Some("contain 10.32.0.0/12")),
+            (r#"{"clusterCIDR": "10.244.0.0/16", "detectLocalMode": "BridgeInterface"}"#, None),
+            (r#"{"clusterCIDR": "10.32.0.0/11,fd00::/64"}"#, None),
+            ("{}", None),
+        ] {
+            let found = policy_warning(
+                &serde_json::from_str(configuration).unwrap(),
+                "10.32.0.0/12".parse().unwrap(),
+            );
+            assert_eq!(found.is_some(), remedy.is_some(), "{configuration}");
+            assert!(found.unwrap_or_default().contains(remedy.unwrap_or_default()), "{configuration}");
+        }
+    }
+
+    #[test]
+    fn json_of_an_error_is_no_configuration() {
+        let with_status = |status: &str| {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    let (mut stream, _) = listener.accept().unwrap();
+                    BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
+                    write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 2\r\n\r\n{{}}").unwrap();
+                });
+                configuration(listener.local_addr().unwrap())
+            })
+        };
+        assert_eq!(with_status("200 OK").unwrap(), serde_json::json!({}));
+        let error = with_status("403 Forbidden").unwrap_err().to_string();
+        assert!(error.contains("403"), "{error}");
+    }
+}

@@ -1,0 +1,253 @@
+//! Examines a node and says what helps, for `weave doctor`.
+//!
+//! The checks also work without a running agent: before the installation, and when the agent does not start. Each check
+//! looks for one kind of fault that has stopped pod networks before:
+//!
+//! | check | finds |
+//! |---|---|
+//! | `agent` | what the running agent reports itself |
+//! | `kernel`, `tun` | an old kernel, and missing modules |
+//! | `ports`, `range` | another program's UDP port, and a route that overlaps the range of pods |
+//! | `firewall` | firewalls that keep other nodes away from the agent's ports |
+//! | `nat` | the NAT that the node is behind, and the peers that are relayed because of NAT or a network without UDP |
+//! | `iptables` | rules in both variants of iptables |
+//! | `mtu` | large packets that the network between the nodes loses |
+//! | `kernel settings` | settings of the operator that stop packets of pods, or the agent's start |
+//! | `clock` | a clock that differs from those of other nodes |
+//! | `cni` | a missing plugin, and another network's file that the container runtime uses instead |
+//! | `leftovers` | devices and rules of networks that ran here before |
+//! | `kube-proxy` | settings that hide pods' addresses |
+//! | `network managers`, `udev` | programs that may change the agent's devices |
+//! | `connections`, `disk` | a full connection table, and a full disk |
+//!
+//! A check changes nothing. Some findings have a [`Fix`], which is safe while pods are connected.
+
+mod clock;
+mod files;
+mod firewall;
+mod kernel;
+mod kube_proxy;
+mod managers;
+mod network;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, Write as _};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use serde::Serialize;
+use weave_proto::local::status::{self, Status};
+use weave_proto::ports::SLEEVE_PORT;
+use weave_proto::{Cidr, Names};
+
+pub use self::clock::PeerClock;
+pub use self::files::has_only_docker;
+pub use self::kube_proxy::watch as watch_kube_proxy;
+use crate::weave_net::WeaveNetPaths;
+
+/// The node to examine.
+#[derive(Debug)]
+pub struct Node {
+    /// The directory with `etc`, `proc` and `run`: `/`, except in tests.
+    pub root: PathBuf,
+    /// The directory of the kernel's network settings, which can be written there.
+    pub proc_sys: PathBuf,
+    /// The directories of the agent's state, the CNI plugins and the CNI configurations.
+    pub paths: WeaveNetPaths,
+    /// The range of pods.
+    pub range: Cidr,
+    /// The names of the agent's devices and plugin.
+    pub names: &'static Names,
+    /// The UDP port for links between agents.
+    pub control_port: u16,
+    /// The agent's status. `None` if it is not running or does not answer.
+    pub status: Option<Status>,
+    /// Why a running agent has sent no status.
+    pub agent_error: Option<String>,
+    /// The clocks of the peers that have answered.
+    pub clocks: Vec<PeerClock>,
+}
+
+impl Node {
+    /// Returns whether this program runs in the agent's image, which sees only a few directories of the host.
+    fn is_container(&self) -> bool {
+        !self.root.join("etc/os-release").exists()
+    }
+
+    /// Returns the range of pods, and their IPv6 range if the running agent has one.
+    fn ranges(&self) -> Vec<Cidr> {
+        let ipv6 = self.status.as_ref().and_then(|status| status.node.ipv6_range);
+        [self.range].into_iter().chain(ipv6).collect()
+    }
+
+    /// Returns the agent's UDP ports: control, VXLAN and encrypted packets.
+    fn ports(&self) -> Vec<RangeInclusive<u16>> {
+        // The ports of VXLAN and `sleeve` are consecutive. A control port directly before them joins their range.
+        let (first, last) = (self.names.vxlan_port.min(SLEEVE_PORT), self.names.vxlan_port.max(SLEEVE_PORT));
+        match self.control_port {
+            port if port == first - 1 => vec![port..=last],
+            other => vec![other..=other, first..=last],
+        }
+    }
+
+    /// Returns [`Self::ports`] in the kernel's notation, such as `7000,6784-6785`.
+    fn port_list(&self) -> String {
+        let text = |(first, last)| if first == last { format!("{first}") } else { format!("{first}-{last}") };
+        self.ports().into_iter().map(RangeInclusive::into_inner).map(text).collect::<Vec<_>>().join(",")
+    }
+}
+
+/// How bad a finding is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The check cannot run here or now.
+    Skipped,
+    /// The check found no fault.
+    Ok,
+    /// It may disturb pods, or a feature is missing.
+    Warning,
+    /// Pods or nodes cannot communicate.
+    Problem,
+}
+
+/// What a check has found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// The name of the check.
+    pub check: &'static str,
+    /// How bad it is.
+    pub severity: Severity,
+    /// What was found, and its effect.
+    pub text: String,
+    /// What the operator can do. Commands are in backticks.
+    pub remedy: Option<String>,
+    /// A change that repairs it.
+    #[serde(skip)]
+    pub fix: Option<Fix>,
+}
+
+/// Writes a file that makes another program leave the agent's devices alone, or a kernel setting.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fix {
+    /// The file.
+    pub path: PathBuf,
+    /// Its new content.
+    pub content: String,
+    /// The command by which the other program reads the file. `None` for a kernel setting, which exists and changes at once.
+    pub reload: Option<&'static str>,
+}
+
+impl Fix {
+    /// Writes the file.
+    ///
+    /// # Errors
+    /// Returns an error if the file or its directory cannot be written. A configuration file that exists is not replaced.
+    pub fn apply(&self) -> io::Result<()> {
+        if self.reload.is_none() {
+            return std::fs::write(&self.path, &self.content);
+        }
+        if let Some(directory) = self.path.parent() {
+            std::fs::create_dir_all(directory)?;
+        }
+        std::fs::File::create_new(&self.path)?.write_all(self.content.as_bytes())
+    }
+}
+
+impl Finding {
+    fn ok(check: &'static str, text: impl Into<String>) -> Self {
+        Self { check, severity: Severity::Ok, text: text.into(), remedy: None, fix: None }
+    }
+
+    fn skipped(check: &'static str, reason: impl Into<String>) -> Self {
+        Self { severity: Severity::Skipped, ..Self::ok(check, reason) }
+    }
+
+    /// Creates a warning. An empty `remedy` means that there is none.
+    fn warning(check: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
+        let remedy = Some(remedy.into()).filter(|remedy| !remedy.is_empty());
+        Self { severity: Severity::Warning, remedy, ..Self::ok(check, text) }
+    }
+
+    fn problem(check: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { severity: Severity::Problem, ..Self::warning(check, text, remedy) }
+    }
+
+    /// Creates the finding of a check that failed with an error.
+    fn from_error(check: &'static str, error: String) -> Self {
+        let is_root = rustix::process::geteuid().is_root();
+        Self::warning(check, error, if is_root { "" } else { "run this command as root" })
+    }
+
+    fn fixed_by(self, fix: Fix) -> Self {
+        Self { fix: Some(fix), ..self }
+    }
+}
+
+/// Returns the faults that a check has found, or else one finding that says `text`.
+fn or_ok(faults: Vec<Finding>, check: &'static str, text: impl Into<String>) -> Vec<Finding> {
+    if faults.is_empty() { vec![Finding::ok(check, text)] } else { faults }
+}
+
+/// Returns whether a name matches a pattern. A star at the pattern's end stands for any rest of the name.
+fn matches_pattern(name: &str, pattern: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
+}
+
+/// Runs all checks. A fault that two of them find is listed once.
+pub fn examine(node: &Node) -> Vec<Finding> {
+    let checks = [
+        kernel::features,
+        files::tun,
+        network::ports,
+        network::range,
+        firewall::check,
+        network::nat,
+        network::iptables,
+        network::mtu,
+        settings::check,
+        clock::check,
+        files::cni,
+        network::leftovers,
+        kube_proxy::check,
+        managers::network_managers,
+        managers::udev,
+        files::connections,
+        files::disk,
+    ];
+    let of_node: Vec<_> = checks.iter().flat_map(|check| check(node)).collect();
+    // The agent warns of some faults, too, but without the command that repairs them.
+    let mut of_agent = agent(node);
+    of_agent.retain(|reported| of_node.iter().all(|found| found.text != reported.text));
+    [of_agent, of_node].concat()
+}
+
+fn agent(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "agent";
+    if let Some(error) = &node.agent_error {
+        return vec![Finding::problem(CHECK, error, "read its log, and restart it. Pods keep their network")];
+    }
+    let Some(status) = &node.status else {
+        let text = "the agent is not running, so nothing is known about other nodes";
+        return vec![Finding::warning(
+            CHECK,
+            text,
+            format!("start it with `{}`", weave_settings::advice::start_command()),
+        )];
+    };
+    let finding = |problem: &status::ProblemStatus| {
+        let text = match &problem.detail {
+            Some(detail) => format!("{}: {detail}", problem.summary),
+            None => problem.summary.clone(),
+        };
+        let remedy = problem.remedy.clone().unwrap_or_default();
+        match problem.severity {
+            status::Severity::Error => Finding::problem(CHECK, text, remedy),
+            status::Severity::Warning => Finding::warning(CHECK, text, remedy),
+        }
+    };
+    let found = status.problems.iter().map(finding).collect();
+    or_ok(found, CHECK, format!("it is ready and reports no problem ({})", status.version))
+}

@@ -1,0 +1,196 @@
+//! The checks of `weave doctor` for the node's network: ports, routes, iptables, the MTU, and what other networks have left.
+
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, UdpSocket};
+
+use weave_kernel::{Netlink, names};
+use weave_nftables::IpFamily;
+use weave_node::firewall::foreign::{self, ForeignChain};
+use weave_node::net;
+use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
+use weave_proto::local::status::NatStatus;
+use weave_settings::advice::MTU;
+use weave_status::peers::locked_membership;
+
+use super::{Finding, Node, matches_pattern, or_ok};
+use crate::check::outcome::MTU_TOLERANCE;
+use crate::weave_net;
+
+/// The most relayed peers that the check `nat` lists. `weave status connections` has all.
+const MAX_RELAYED: usize = 5;
+
+pub(super) fn ports(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "ports";
+    if node.status.is_some() || node.agent_error.is_some() {
+        return vec![Finding::ok(CHECK, "the agent uses them")];
+    }
+    let devices = match net::device_names() {
+        Ok(devices) => devices,
+        Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
+    };
+    let is_taken = |port: u16| {
+        let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
+        bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    };
+    // The agent's own VXLAN device stays when the agent stops, and keeps its port.
+    let is_own = |port: u16| port == node.names.vxlan_port && devices.iter().any(|it| it == names::VXLAN);
+    let taken = node.ports().into_iter().flatten().filter(|&port| !is_own(port) && is_taken(port));
+    let found: Vec<_> = taken
+        .map(|port| {
+            let text = format!("another program uses UDP port {port}, which the agent needs");
+            let other_port = if port == node.control_port { ", or choose another port with --port" } else { "" };
+            let remedy = format!(
+                "`ss --udp --listening --processes 'sport = :{port}'` shows the program, and `ip -d link show type vxlan` a \
+                 device of the kernel. Stop it{other_port}"
+            );
+            Finding::problem(CHECK, text, remedy)
+        })
+        .collect();
+    or_ok(found, CHECK, format!("UDP {} are free", node.port_list()))
+}
+
+pub(super) fn range(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "range";
+    let judge = |route: &OverlappingRoute| {
+        let Overlap { destination, device, table, .. } = &route.overlap;
+        let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
+        let remedy = format!(
+            "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
+        );
+        // Without a running agent, any overlap is a problem, because a new agent refuses to start with it.
+        match (&node.status, route.diverts_pods) {
+            (None, _) => Finding::problem(CHECK, route.overlap.to_string(), remedy),
+            (Some(_), true) => Finding::problem(CHECK, route.to_string(), remedy),
+            (Some(_), false) => Finding::warning(CHECK, route.to_string(), remedy),
+        }
+    };
+    let examine = |range| match overlap::overlapping_routes(node.names, range) {
+        Ok(routes) if routes.is_empty() => {
+            vec![Finding::ok(CHECK, format!("no route overlaps {range}, the range of pods"))]
+        }
+        Ok(routes) => routes.iter().map(judge).collect(),
+        Err(error) => vec![Finding::from_error(CHECK, error.to_string())],
+    };
+    node.ranges().into_iter().flat_map(examine).collect()
+}
+
+/// Says which NAT the node is behind, and why peers are relayed. Neither is a fault.
+pub(super) fn nat(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "nat";
+    let Some(status) = &node.status else {
+        return vec![Finding::skipped(CHECK, "only other nodes can see whether this one is behind NAT")];
+    };
+    let own = match status.router.nat {
+        Some(NatStatus { kind, address }) => {
+            format!("this node is behind {kind}, and others see it at {address}")
+        }
+        None => "no other node sees this one at a translated address".to_owned(),
+    };
+    let relayed = status.router.peers.iter().filter_map(|peer| {
+        let path = peer.method.as_ref().filter(|path| path.via.is_some() && path.obstacle.is_some())?;
+        Some(format!("packets to {} take a relay: {}", peer.nickname, path.reason))
+    });
+    [own].into_iter().chain(relayed.take(MAX_RELAYED)).map(|text| Finding::ok(CHECK, text)).collect()
+}
+
+pub(super) fn iptables(node: &Node) -> Vec<Finding> {
+    node.ranges().into_iter().map(|range| iptables_variants(IpFamily::of(range.first()))).collect()
+}
+
+fn iptables_variants(family: IpFamily) -> Finding {
+    const CHECK: &str = "iptables";
+    let chains = match Netlink::open_netfilter().and_then(|it| foreign::forward_chains(&it, family)) {
+        Ok(chains) => chains,
+        Err(error) => return Finding::from_error(CHECK, error.to_string()),
+    };
+    let (of_legacy, of_nft): (Vec<_>, Vec<_>) =
+        chains.into_iter().filter(ForeignChain::is_iptables).partition(ForeignChain::is_legacy);
+    let can_drop = |chains: &[ForeignChain]| chains.iter().any(ForeignChain::can_drop);
+    let (legacy, nft) = (foreign::legacy_program(family), foreign::nft_program(family));
+    if can_drop(&of_legacy) && can_drop(&of_nft) && !foreign::legacy_accepts_all(family) {
+        let text =
+            format!("both {legacy} and {nft} have rules for forwarded packets, and a packet must pass both");
+        let remedy = format!(
+            "select {nft} with `update-alternatives --config {}`, and restart the programs that write rules. When {nft} has \
+             all rules that you need, remove the old ones: `{legacy} -P FORWARD ACCEPT`, `{legacy} -F FORWARD`",
+            nft.trim_end_matches("-nft")
+        );
+        return Finding::warning(CHECK, text, remedy);
+    }
+    Finding::ok(CHECK, format!("at most one of {legacy} and {nft} has rules for forwarded packets"))
+}
+
+/// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a delay.
+pub(super) fn mtu(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "mtu";
+    let mtu = node.status.as_ref().and_then(|status| status.node.mtu);
+    let (Some(status), Some(mtu)) = (&node.status, mtu) else {
+        return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
+    };
+    let paths =
+        || status.router.peers.iter().filter_map(|peer| Some((&peer.nickname, peer.method.as_ref()?)));
+    if paths().all(|(_, path)| path.round_trip_us.is_none()) {
+        return vec![Finding::skipped(CHECK, "no other node has answered a probe")];
+    }
+    let small = paths()
+        .filter(|(_, path)| path.name.has_full_mtu())
+        .filter_map(|(name, path)| Some((path.mtu?, name)))
+        .filter(|(path_mtu, _)| path_mtu + MTU_TOLERANCE < mtu);
+    let Some((smallest, name)) = small.min() else {
+        return vec![Finding::ok(CHECK, format!("the network carries the pods' packets of {mtu} bytes"))];
+    };
+    let text = format!(
+        "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
+    );
+    let set_mtu = if locked_membership(status).is_some() {
+        MTU.how_to_share(&smallest.to_string())
+    } else {
+        format!("start all agents with `--mtu {smallest}`{}", MTU.unit_hint())
+    };
+    let remedy = format!("raise the MTU of the network between the nodes, or {set_mtu}");
+    vec![Finding::warning(CHECK, text, remedy)]
+}
+
+/// Other networks, with the patterns of the devices by which they are recognized.
+const OTHER_NETWORKS: [(&str, &[&str]); 6] = [
+    ("flannel", &["flannel.1", "flannel-v6.1", "flannel-wg"]),
+    ("Calico", &["cali*", "vxlan.calico", "wireguard.cali"]),
+    ("Cilium", &["cilium_host", "cilium_net", "cilium_vxlan", "cilium_geneve"]),
+    ("kube-router", &["kube-bridge"]),
+    ("Antrea", &["antrea-gw0"]),
+    ("kindnet", &["knet*"]),
+];
+
+pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
+    const CHECK: &str = "leftovers";
+    let mut found = Vec::new();
+    match weave_net::find(&node.paths) {
+        Ok(of_weave_net) if of_weave_net.is_empty() => {}
+        Ok(of_weave_net) => {
+            let names: Vec<_> = of_weave_net.iter().map(ToString::to_string).collect();
+            let text = format!("Weave Net has left: {}", names.join(", "));
+            let remedy = "if it no longer runs on this node, run `weave reset --weave-net`";
+            found.push(Finding::warning(CHECK, text, remedy));
+        }
+        Err(error) => {
+            let text = format!("cannot look for what Weave Net left: {error}");
+            found.push(Finding::from_error(CHECK, text));
+        }
+    }
+    let all_devices = net::device_names().unwrap_or_default();
+    for (network, patterns) in OTHER_NETWORKS {
+        let is_its = |device: &&String| patterns.iter().any(|pattern| matches_pattern(device, pattern));
+        let devices: Vec<_> = all_devices.iter().filter(is_its).collect();
+        let Some(first) = devices.first() else { continue };
+        let text = format!("{network} has {} devices on this node, such as {first}", devices.len());
+        let commands: Vec<_> = devices.iter().map(|device| format!("`ip link delete {device}`")).collect();
+        let remedy = format!(
+            "if no pod uses {network} any more, remove its files from {}, and its devices: {}. A reboot also removes its \
+             firewall rules",
+            node.paths.conf_dir.display(),
+            commands.join(", ")
+        );
+        found.push(Finding::warning(CHECK, text, remedy));
+    }
+    or_ok(found, CHECK, "no other network has left devices")
+}

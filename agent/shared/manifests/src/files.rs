@@ -1,0 +1,185 @@
+//! Finds the files with manifests, and parses them within fixed limits.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde_json::Value;
+use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim};
+
+use super::mistakes::{self, Mistake};
+
+/// Maximum size of a file in MiB. `kubectl get -o yaml` prints about 10 KiB per pod.
+pub(super) const MAX_FILE_MIB: usize = 128;
+/// Maximum number of keys, values and collections in a file. Real manifests have about one per 15 bytes.
+const MAX_VALUES: usize = 10_000_000;
+/// Maximum nesting. The deepest real objects are CustomResourceDefinitions, with about 40 levels.
+const MAX_DEPTH: usize = 64;
+/// How many MiB of text the aliases of a file may add. Real ones repeat labels or a container.
+const MAX_ALIAS_MIB: usize = 16;
+/// How many values the aliases of a file may add. Each can take some hundred bytes of memory.
+const MAX_ALIAS_VALUES: usize = 250_000;
+/// The endings that people, editors and package managers give to copies of a file.
+const BACKUP_EXTENSIONS: [&str; 8] = ["backup", "bak", "dpkg-old", "old", "orig", "rpmsave", "save", "tmp"];
+
+/// A file that was given, or found in a folder.
+pub(super) enum FoundFile {
+    /// The documents of a file in YAML or JSON, or the parser's error, and the first line that suggests a mistake.
+    Text(Result<Vec<Value>, String>, Option<Mistake>),
+    /// A file in which the operator has commented out everything.
+    Comments,
+    /// The text of a backup or a hidden file. It does not count, and its errors do not matter.
+    Spare(String),
+    /// The reason why the file is skipped, although the operator may expect it to count.
+    Skipped(&'static str),
+    /// The reason why the file or folder cannot be read.
+    Unreadable(String),
+}
+
+/// Calls `visit` for a file, or for the files below a folder, sorted by name. `folders` are those that were visited already,
+/// because links can form a cycle.
+pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
+    if !path.is_dir() {
+        return visit(path, from_text(text::read_file(path, MAX_FILE_MIB)));
+    }
+    let entries = match new_entries(path, folders) {
+        Ok(entries) => entries,
+        Err(error) => return visit(path, FoundFile::Unreadable(error.to_string())),
+    };
+    for path in entries.iter().filter(|path| !path.ends_with(".git")) {
+        if is_hidden(path) {
+            walk_hidden(path, &mut folders.clone(), visit);
+        } else if path.is_dir() {
+            walk(path, folders, visit);
+        } else if let Some(found) = found_in_folder(path, |max_mib| read_regular(path, max_mib)) {
+            visit(path, found);
+        } else if path.is_symlink() && !path.exists() {
+            visit(path, FoundFile::Skipped("a link whose target is missing"));
+        }
+    }
+}
+
+/// Calls `visit` for a hidden manifest, or for those below a hidden folder.
+fn walk_hidden(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
+    if path.is_dir() {
+        new_entries(path, folders).iter().flatten().for_each(|entry| walk_hidden(entry, folders, visit));
+    } else if has_manifest_extension(path)
+        && let Ok(text) = read_regular(path, MAX_SETTINGS_MIB)
+    {
+        visit(path, FoundFile::Spare(text));
+    }
+}
+
+/// Reads a file, unless that could block, as with a named pipe.
+fn read_regular(path: &Path, max_mib: usize) -> io::Result<String> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("it is neither a file nor a folder"));
+    }
+    text::read_file(path, max_mib)
+}
+
+/// Returns whether the name begins with a dot, as those of locks, swap files and unfinished copies do.
+pub fn is_hidden(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+}
+
+/// Returns what a file in a folder counts as. `None` if it is ignored. `read` returns its text, up to a size in MiB.
+pub(super) fn found_in_folder(
+    path: &Path,
+    read: impl FnOnce(usize) -> io::Result<String>,
+) -> Option<FoundFile> {
+    if path.to_string_lossy().ends_with(['~', '#']) {
+        // Editors leave these behind, also after the operator has deleted the original.
+        None
+    } else if is_hidden(path) || is_among(path.extension(), &BACKUP_EXTENSIONS) {
+        read(MAX_SETTINGS_MIB).ok().map(FoundFile::Spare)
+    } else if is_among(path.file_name(), &["kustomization", "kustomization.yaml", "kustomization.yml"]) {
+        Some(FoundFile::Skipped(KUSTOMIZATION))
+    } else if has_manifest_extension(path) {
+        Some(from_text(read(MAX_FILE_MIB)))
+    } else if read(MAX_SETTINGS_MIB).is_ok_and(|text| mentions_policy(&text)) {
+        Some(FoundFile::Skipped(
+            "a file with a policy, because its name does not end in .yaml, .yml or .json",
+        ))
+    } else {
+        None
+    }
+}
+
+pub fn has_manifest_extension(path: &Path) -> bool {
+    is_among(path.extension(), &["yaml", "yml", "json"])
+}
+
+fn is_among(text: Option<&OsStr>, known: &[&str]) -> bool {
+    text.is_some_and(|text| known.iter().any(|known| text.eq_ignore_ascii_case(known)))
+}
+
+/// The reason why a file without documents is skipped.
+pub(super) const EMPTY: &str = "a file that is empty, or has only comments";
+/// The reason why a kustomization is skipped.
+pub(super) const KUSTOMIZATION: &str = "a kustomization, whose namespace, labels and patches do not apply: check the output of `kubectl kustomize` instead";
+
+/// Returns the entries of a folder, or nothing if it was visited already.
+fn new_entries(folder: &Path, visited: &mut BTreeSet<PathBuf>) -> io::Result<BTreeSet<PathBuf>> {
+    if !visited.insert(folder.canonicalize()?) {
+        return Ok(BTreeSet::new());
+    }
+    fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Returns whether a text has a line such as `kind: NetworkPolicy`.
+fn mentions_policy(text: &str) -> bool {
+    let is_kind = |line: &str| {
+        line.contains("kind") && trim(line).trim_end_matches([',', '"']).ends_with("NetworkPolicy")
+    };
+    text.lines().any(is_kind)
+}
+
+/// Parses the result of reading a file.
+pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
+    let text = match read {
+        Ok(text) => text,
+        Err(error) => return FoundFile::Unreadable(error.to_string()),
+    };
+    // `cat` leaves the byte order mark of each file at the beginning of a line.
+    let text = text.trim_start_matches(BOM).replace("\n\u{feff}", "\n");
+    match parse(&text) {
+        Ok(documents) if documents.is_empty() && text.contains('#') => FoundFile::Comments,
+        Ok(documents) if documents.is_empty() => FoundFile::Skipped(EMPTY),
+        documents => FoundFile::Text(documents, mistakes::find(&text)),
+    }
+}
+
+fn parse(text: &str) -> Result<Vec<Value>, String> {
+    // The parser's limits include what YAML aliases repeat. Without aliases, a file has fewer values than bytes. So the file's
+    // length plus an allowance limits what the aliases add.
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! {
+            max_nodes: MAX_VALUES.min(text.len() + MAX_ALIAS_VALUES),
+            max_total_scalar_bytes: text.len() + (MAX_ALIAS_MIB << 20),
+            max_depth: MAX_DEPTH,
+            max_events: usize::MAX,
+            max_documents: usize::MAX,
+            max_aliases: usize::MAX,
+            max_anchors: usize::MAX,
+            max_merge_keys: usize::MAX,
+            enforce_alias_anchor_ratio: false,
+        },
+        with_snippet: false,
+    };
+    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
+        let error = error.to_string();
+        if error.contains("unknown anchor") {
+            return format!("{error}; put a value that begins with * in quotes, such as \"*.example.com\"");
+        }
+        // The parser wraps this error in others if an alias causes it.
+        if !error.contains("budget breached") {
+            return error;
+        }
+        format!(
+            "it exceeds a limit: {MAX_VALUES} values and {MAX_DEPTH} levels; aliases may add {MAX_ALIAS_VALUES} values \
+             and {MAX_ALIAS_MIB} MiB"
+        )
+    })
+}

@@ -1,0 +1,390 @@
+//! Reads from Kubernetes manifests what is needed to evaluate network policies.
+//!
+//! Scripts rely on the answer of `weave policy check`. So an input that could change the answer is never skipped silently: it is
+//! read, refused with an error, or named in a note. A *workload* is an object with a template of pods, such as a Deployment.
+
+#![expect(missing_docs, reason = "only the program `weave` uses this crate")]
+
+mod annotations;
+mod fields;
+mod files;
+mod kinds;
+pub mod mesh_secret;
+mod mistakes;
+mod packed;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use weave_policy::v1::{Namespace, Node, ObjectMeta, OwnerReference, Pod, Service};
+use weave_policy::{ClusterState, ObjectName, Policy, Problem};
+
+pub use self::annotations::ignored_annotations;
+use self::fields::{Refuse, refuse_other_fields, refuse_other_value, typed};
+use self::files::FoundFile;
+pub use self::files::{has_manifest_extension, is_hidden};
+use self::kinds::Handling;
+use self::mistakes::Mistake;
+
+/// How many controllers are followed from a pod upwards. The chain pod, Job, CronJob has two. The limit ends cycles.
+const MAX_CONTROLLERS: usize = 4;
+
+/// The content of the manifests.
+#[derive(Debug, Default)]
+pub struct Manifests {
+    /// The pods, namespaces and policies. A workload has one pod, made from its template.
+    pub cluster: ClusterState,
+    pub services: Vec<Service>,
+    /// The errors, with file, object and field.
+    pub errors: Vec<String>,
+    /// What was skipped or may not mean what the operator expects.
+    pub notes: Vec<String>,
+    /// The file of each policy.
+    pub policy_files: BTreeMap<ObjectName, PathBuf>,
+    /// The file of each namespace.
+    pub namespace_files: BTreeMap<String, PathBuf>,
+    /// The files that have a Secret.
+    pub secret_files: BTreeSet<PathBuf>,
+    /// The policies in backups and hidden files.
+    spare_policies: BTreeMap<ObjectName, PathBuf>,
+    /// The objects that were read and their files, by kind and name.
+    objects: BTreeMap<(String, ObjectName), (Object, PathBuf)>,
+    /// File and title of each NetworkPolicy that names no namespace.
+    policies_without_namespace: Vec<String>,
+}
+
+/// Why a file or a folder has given no objects.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Gap {
+    BeingWritten,
+    Unreadable(String),
+    /// It is empty or has another text, such as the error page of a failed download.
+    NoManifest,
+}
+
+/// The parts of an object on which answers depend.
+#[derive(Debug, PartialEq)]
+enum Object {
+    Pod(weave_policy::Pod),
+    /// A workload that has this controller, such as a ReplicaSet with its Deployment. The controller's pod stands for both.
+    Controlled(String),
+    Namespace(weave_policy::Labels),
+    Node(weave_policy::Node),
+    Service(Box<Service>),
+    Policy(Policy, Vec<Problem>),
+}
+
+impl Manifests {
+    /// Reads files, and all manifests below folders.
+    pub fn read_objects(paths: &[PathBuf]) -> Self {
+        let (mut manifests, mut folders) = (Self::default(), BTreeSet::new());
+        for path in paths {
+            files::walk(path, &mut folders, &mut |file, found| manifests.add_found(file, found));
+        }
+        manifests.build_cluster();
+        manifests
+    }
+
+    /// Reads a folder that other programs may be changing. Also returns the paths that have given no objects, which is no error.
+    pub fn read_with_gaps(
+        folder: &Path,
+        being_written: &BTreeSet<PathBuf>,
+    ) -> (Self, BTreeMap<PathBuf, Gap>) {
+        let (mut manifests, mut gaps) = (Self::default(), BTreeMap::new());
+        files::walk(folder, &mut BTreeSet::new(), &mut |file, found| {
+            let gap = match &found {
+                _ if being_written.contains(file) => Some(Gap::BeingWritten),
+                FoundFile::Unreadable(error) => Some(Gap::Unreadable(error.clone())),
+                FoundFile::Text(Ok(documents), _) if !documents.iter().any(is_manifest) => {
+                    Some(Gap::NoManifest)
+                }
+                FoundFile::Skipped(_) => Some(Gap::NoManifest),
+                FoundFile::Text(..) | FoundFile::Comments | FoundFile::Spare(_) => None,
+            };
+            if matches!(gap, None | Some(Gap::NoManifest)) {
+                manifests.add_found(file, found);
+            }
+            gaps.extend(gap.map(|gap| (file.to_owned(), gap)));
+        });
+        manifests.build_cluster();
+        (manifests, gaps)
+    }
+
+    /// Reads the files in streams from `kubectl weave`.
+    pub fn unpack(streams: &[PathBuf]) -> Self {
+        let mut manifests = Self::default();
+        for stream in streams {
+            if let Err(error) = packed::unpack(stream, &mut |file, found| manifests.add_found(file, found)) {
+                manifests.add_found(stream, FoundFile::Unreadable(error.to_string()));
+            }
+        }
+        manifests.build_cluster();
+        manifests
+    }
+
+    /// Reads a text as if it were the file `name`.
+    pub fn parse(name: &str, text: String) -> Self {
+        Self::parse_all(&[(name.to_owned(), text)].into())
+    }
+
+    /// Reads the texts of files, by their names.
+    pub fn parse_all(texts: &BTreeMap<String, String>) -> Self {
+        let mut manifests = Self::default();
+        for (name, text) in texts {
+            manifests.add_found(Path::new(name), files::from_text(Ok(text.clone())));
+        }
+        manifests.build_cluster();
+        manifests
+    }
+
+    /// Returns a note for each NetworkPolicy that names no namespace.
+    pub fn namespace_notes(&self) -> Vec<String> {
+        let note =
+            |policy| format!("{policy} names no namespace, so it applies only to the namespace default");
+        self.policies_without_namespace.iter().map(note).collect()
+    }
+
+    fn add_found(&mut self, file: &Path, found: FoundFile) {
+        match found {
+            FoundFile::Text(documents, mistake) => self.add_file(file, documents, mistake),
+            FoundFile::Comments => self.add_found(file, FoundFile::Skipped(files::EMPTY)),
+            FoundFile::Spare(text) => {
+                self.spare_policies.extend(Self::parse(&file.to_string_lossy(), text).policy_files)
+            }
+            FoundFile::Skipped(reason) => self.note(format!("{}: skipped {reason}", file.display())),
+            FoundFile::Unreadable(error) => self.errors.push(format!("{}: {error}", file.display())),
+        }
+    }
+
+    fn note(&mut self, note: String) {
+        if self.notes.last() != Some(&note) {
+            self.notes.push(note);
+        }
+    }
+
+    /// Adds the documents of a file. `mistake` is the probable cause of the file's errors, so it is listed before them.
+    fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, String>, mistake: Option<Mistake>) {
+        let first_error = self.errors.len();
+        match documents {
+            Ok(documents) => documents.into_iter().for_each(|object| self.add(file, object, "", "")),
+            Err(error) => self.errors.push(format!("{}: {error}", file.display())),
+        }
+        let Some(Mistake { message, may_be_silent }) = mistake else { return };
+        let message = format!("{}: {message}", file.display());
+        if self.errors.len() > first_error {
+            self.errors.insert(first_error, message);
+        } else if may_be_silent {
+            self.note(message);
+        }
+    }
+
+    /// Adds an object or a list. `kind` and `version` come from the enclosing list, and apply if the object has none.
+    fn add(&mut self, file: &Path, mut object: Value, kind: &str, version: &str) {
+        if let Value::Array(items) = &mut object
+            && items.iter().any(kinds::resembles_object)
+        {
+            return items.drain(..).for_each(|item| self.add(file, item, kind, version));
+        }
+        let kind = object["kind"].as_str().unwrap_or(kind).to_owned();
+        let version = object["apiVersion"].as_str().unwrap_or(version).to_owned();
+        if kind == "Secret" {
+            self.secret_files.insert(file.to_owned());
+        }
+        let place = format!("{}: {}", file.display(), title(&object, &kind));
+        let place = place.trim_end_matches(": ");
+        let result = kinds::classify(&object, &kind, &version).and_then(|handling| {
+            if let Handling::Note(reason) = handling {
+                self.note(format!("{place}: skipped {reason}"));
+            }
+            if handling == Handling::List {
+                return self.add_list(file, object, &kind, &version);
+            }
+            if handling == Handling::NetworkPolicy && namespace(&object).is_none() {
+                self.policies_without_namespace.push(place.to_owned());
+            }
+            let keys = object["metadata"]["annotations"].as_object().into_iter().flat_map(|all| all.keys());
+            self.notes.extend(ignored_annotations(&kind, place, keys).iter().map(ToString::to_string));
+            let Some((name, object)) = convert(object, &kind, handling)? else { return Ok(()) };
+            self.insert(file, (kind.clone(), name), object)
+        });
+        self.errors.extend(result.err().map(|error| format!("{place}: {error}")));
+    }
+
+    fn add_list(&mut self, file: &Path, mut list: Value, kind: &str, version: &str) -> Result<(), String> {
+        refuse_other_fields(&list, &[], &["apiVersion", "kind", "metadata", "items"])?;
+        let items: Option<Vec<Value>> =
+            serde_json::from_value(list["items"].take()).map_err(|error| format!("items: {error}"))?;
+        let kind = kind.trim_end_matches("List");
+        let version = if kind.is_empty() { "" } else { version };
+        items.into_iter().flatten().for_each(|item| self.add(file, item, kind, version));
+        Ok(())
+    }
+
+    /// Adds an object. Returns an error if it contradicts an earlier one, because the order of the files would decide.
+    fn insert(&mut self, file: &Path, key: (String, ObjectName), object: Object) -> Result<(), String> {
+        if let Object::Policy(_, problems) = &object {
+            self.errors.extend(problems.iter().map(|problem| format!("{}: {problem}", file.display())));
+        }
+        match self.objects.get(&key) {
+            Some((earlier, other)) if *earlier != object => Err(format!(
+                "{} defines it differently: give only one of them, or the output of `kubectl kustomize` if one is a patch",
+                other.display()
+            )),
+            Some(_) => Ok(()),
+            None => {
+                self.objects.insert(key, (object, file.to_owned()));
+                Ok(())
+            }
+        }
+    }
+
+    /// Moves the objects to the cluster, and names each pod after its topmost controller.
+    fn build_cluster(&mut self) {
+        let cluster = &mut self.cluster;
+        // The controller of each workload that has one, by namespace and workload.
+        let mut controllers = BTreeMap::new();
+        for ((kind, ObjectName { namespace, name }), (object, file)) in std::mem::take(&mut self.objects) {
+            match object {
+                // Workloads of different kinds may have the same name.
+                Object::Pod(pod) => {
+                    let key = ObjectName::new(&namespace, &format!("{name} of {}", pod.workload));
+                    cluster.pods.insert(key, pod.into());
+                }
+                Object::Controlled(owner) => {
+                    controllers.insert((namespace.to_string(), format!("{name}[{kind}]")), owner);
+                }
+                Object::Namespace(labels) => {
+                    self.namespace_files.insert(name.to_string(), file);
+                    cluster.namespaces.insert(name.to_string(), labels);
+                }
+                Object::Node(node) => drop(cluster.nodes.insert(name.to_string(), node)),
+                Object::Service(service) => self.services.push(*service),
+                Object::Policy(policy, _) => {
+                    self.policy_files.insert(policy.object_name(), file);
+                    cluster.policies.insert(policy.object_name(), policy);
+                }
+            }
+        }
+        for (name, file) in
+            self.spare_policies.iter().filter(|(name, _)| !cluster.policies.contains_key(name))
+        {
+            let (file, name) = (file.display(), &name.name);
+            self.notes.push(format!(
+                "{file}: skipped a backup or hidden file, although only it has the policy {name}"
+            ));
+        }
+        for pod in cluster.pods.values_mut().map(Arc::make_mut) {
+            for _ in 0..MAX_CONTROLLERS {
+                let key = (pod.namespace.to_string(), pod.workload.to_string());
+                let Some(owner) = controllers.get(&key) else { break };
+                pod.workload = owner.as_str().into();
+            }
+        }
+    }
+}
+
+/// Returns whether a document is an object of Kubernetes, or a list of them.
+fn is_manifest(document: &Value) -> bool {
+    let is_list = document["items"].is_array()
+        || document.as_array().is_some_and(|items| items.iter().any(is_manifest));
+    is_list || kinds::resembles_object(document)
+}
+
+/// Returns an object with its name. `None` if objects of its kind are skipped.
+fn convert(
+    mut object: Value,
+    kind: &str,
+    handling: Handling,
+) -> Result<Option<(ObjectName, Object)>, String> {
+    if matches!(handling, Handling::List | Handling::Note(_) | Handling::Ignore) {
+        return Ok(None);
+    }
+    refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
+    let mut name = complete_name(&mut object)?;
+    if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
+        name.namespace = "".into();
+    }
+    if matches!(handling, Handling::Pod | Handling::Namespace | Handling::Node | Handling::Service) {
+        refuse_other_value(&object, "apiVersion", "v1")?;
+        refuse_other_value(&object, "kind", kind)?;
+    }
+    let policy = || json!({ "metadata": object["metadata"], "spec": object["spec"] });
+    let to_policy = |(policy, problems)| Object::Policy(policy, problems);
+    let converted = match handling {
+        Handling::Pod => Object::Pod((&typed::<Pod>(&object, &[], Refuse::Misspelt)?).into()),
+        Handling::Node => Object::Node((&typed::<Node>(&object, &[], Refuse::Misspelt)?).into()),
+        Handling::Namespace => Object::Namespace(
+            typed::<Namespace>(&object, &[], Refuse::Misspelt)?.metadata.labels.unwrap_or_default().into(),
+        ),
+        Handling::Service => {
+            Object::Service(Box::new(typed::<Service>(&object, &[], Refuse::Misspelt)?.trimmed()))
+        }
+        Handling::NetworkPolicy => {
+            to_policy(Policy::from_network_policy(&typed(&policy(), &[], Refuse::All)?))
+        }
+        Handling::ClusterNetworkPolicy => {
+            to_policy(Policy::from_cluster_network_policy(&typed(&policy(), &[], Refuse::All)?))
+        }
+        Handling::Workload(template) => workload(&object, kind, template)?,
+        Handling::List | Handling::Note(_) | Handling::Ignore => return Ok(None),
+    };
+    Ok(Some((name, converted)))
+}
+
+/// Checks the metadata, and fills in the name and the namespace as `kubectl` and the API server do.
+fn complete_name(object: &mut Value) -> Result<ObjectName, String> {
+    let part = json!({ "metadata": object["metadata"] });
+    let metadata = typed::<Namespace>(&part, &[], Refuse::All)?.metadata;
+    let name = metadata.name.or(metadata.generate_name).filter(|name| !name.is_empty());
+    let name = name.ok_or("metadata.name is missing")?;
+    let namespace = namespace(object).unwrap_or("default").to_owned();
+    if !namespace.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
+        return Err(format!(
+            "metadata.namespace: {namespace:?} may have only small letters, digits and hyphens"
+        ));
+    }
+    object["metadata"]["name"] = name.as_str().into();
+    object["metadata"]["namespace"] = namespace.as_str().into();
+    Ok(ObjectName::new(&namespace, &name))
+}
+
+/// Returns a pod of a workload, or the object that controls the workload.
+fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, String> {
+    let metadata: ObjectMeta = typed(object, &["metadata"], Refuse::Nothing)?;
+    let mut controllers = metadata.owner_references.into_iter().flatten();
+    if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
+        return Ok(Object::Controlled(format!("{}[{}]", owner.name, owner.kind)));
+    }
+    refuse_other_fields(object, template, &["metadata", "spec"])?;
+    let template: Pod = typed(object, template, Refuse::Misspelt)?;
+    let owner = OwnerReference {
+        kind: kind.to_owned(),
+        name: metadata.name.clone().unwrap_or_default(),
+        controller: Some(true),
+        ..OwnerReference::default()
+    };
+    let metadata = ObjectMeta {
+        name: metadata.name,
+        namespace: metadata.namespace,
+        labels: template.metadata.labels,
+        owner_references: Some(vec![owner]),
+        ..ObjectMeta::default()
+    };
+    Ok(Object::Pod((&Pod { metadata, spec: template.spec, status: None }).into()))
+}
+
+/// Returns the namespace that an object names. Templates often print an empty one.
+fn namespace(object: &Value) -> Option<&str> {
+    object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
+}
+
+fn title(object: &Value, kind: &str) -> String {
+    let title = match (namespace(object), object["metadata"]["name"].as_str()) {
+        (Some(namespace), Some(name)) => format!("{kind} {namespace}/{name}"),
+        (None, Some(name)) => format!("{kind} {name}"),
+        (_, None) => kind.to_owned(),
+    };
+    title.trim_start().to_owned()
+}

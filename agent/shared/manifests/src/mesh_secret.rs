@@ -1,0 +1,50 @@
+//! The Secret that holds the mesh secret in Kubernetes. Its value has the format of `--secret-file`.
+
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::{Value, json};
+use weave_base::text;
+use weave_peer::Secrets;
+
+pub const NAME: &str = "weave-net-secret";
+pub const KEY: &str = "secrets";
+
+/// Returns the secrets in the object, in the form of the file. `None` if the object is empty.
+pub fn read(object: &Secret) -> Result<Option<String>, String> {
+    let origin = format!("the key {KEY} of the Secret {NAME}");
+    let Some(value) = object.data.as_ref().and_then(|data| data.get(KEY)) else { return Ok(None) };
+    let text = text::decode(value.0.clone()).map_err(|error| format!("cannot read {origin}: {error}"))?;
+    Secrets::from_lines(&text, &origin).map_err(|error| error.to_string())?;
+    Ok(Some(text))
+}
+
+/// Returns the content of the object.
+pub fn content(text: &str) -> Value {
+    json!({ "stringData": { KEY: text } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(value: Option<&str>) -> Secret {
+        let value = value.map(|value| (KEY.to_owned(), k8s_openapi::ByteString(value.as_bytes().to_vec())));
+        Secret { data: Some(value.into_iter().collect()), ..Secret::default() }
+    }
+
+    #[test]
+    fn error_for_a_malformed_secret_does_not_contain_it() {
+        assert_eq!(read(&with(None)), Ok(None));
+        assert!(read(&with(Some("# nothing\n"))).unwrap_err().contains(NAME));
+        let long = "hunter2".repeat(1000);
+        assert!(!read(&with(Some(&long))).unwrap_err().contains("hunter2"));
+        assert_eq!(read(&with(Some("old\nnew\n"))), Ok(Some("old\nnew\n".to_owned())));
+    }
+
+    #[test]
+    fn secret_from_a_file_in_any_encoding_is_read() {
+        for bytes in text::encodings("sesame\n") {
+            let data = Some([(KEY.to_owned(), k8s_openapi::ByteString(bytes))].into());
+            assert_eq!(text::trim(&read(&Secret { data, ..Secret::default() }).unwrap().unwrap()), "sesame");
+        }
+    }
+}

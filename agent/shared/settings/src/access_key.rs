@@ -1,0 +1,56 @@
+//! The access key, which a browser needs to read the flow log.
+//!
+//! Every user of a node can connect to the HTTP port, but only root may see who talks to whom. So `weave ui` writes a random
+//! key into a file that only root can read, and prints it. The server reads that file at each request. Without the file, it
+//! refuses all requests, so deleting the file revokes the key.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use weave_base::random::random_bytes;
+
+/// The length of a key in hexadecimal digits: 128 bits.
+const KEY_LEN: usize = 32;
+
+/// The file with the access key. It need not exist.
+#[derive(Debug, Clone)]
+pub struct AccessKeyFile(PathBuf);
+
+impl AccessKeyFile {
+    /// Returns the file of the agent that has its sockets in `run_dir`.
+    pub fn at(run_dir: &Path) -> Self {
+        Self(run_dir.join("ui-key"))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns the key, after creating one if there is none.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be written, for example by another user than root.
+    pub fn read_or_create(&self) -> io::Result<String> {
+        if let Some(key) = self.read() {
+            return Ok(key);
+        }
+        let key = format!("{:0KEY_LEN$x}", u128::from_be_bytes(random_bytes()));
+        weave_files::replace(&self.0, key.as_bytes(), 0o600)?;
+        Ok(key)
+    }
+
+    /// Returns true if `offered` is the key.
+    pub fn accepts(&self, offered: &str) -> bool {
+        let Some(key) = self.read() else { return false };
+        // All digits are compared, so that the time of a refusal does not show how many were right.
+        let differences = key.bytes().zip(offered.bytes()).fold(0, |bits, (own, other)| bits | (own ^ other));
+        offered.len() == KEY_LEN && differences == 0
+    }
+
+    /// Returns the key, or `None` if the file is missing, unreadable or damaged.
+    fn read(&self) -> Option<String> {
+        let text = fs::read_to_string(&self.0).ok()?;
+        let is_key = text.len() == KEY_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_key.then_some(text)
+    }
+}

@@ -1,0 +1,61 @@
+//! The setting for a migration from another network.
+
+use clap::Args;
+use weave_proto::Names;
+use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
+
+use super::values::parse_trimmed;
+use super::{ListenAddress, Settings};
+
+/// The value of the migration's label for a Node that never gets an agent, such as one with Windows. The migration ignores it.
+pub const SKIP_MIGRATION: &str = "skip";
+
+/// The network that the cluster leaves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Migration")]
+pub struct MigrationSettings {
+    /// Run next to this network, and connect its pods with those of weave: weave-net or flannel, and =RANGE unless it has its usual range
+    ///
+    /// In Kubernetes, new pods then get weave only on Nodes with a label. `weave migrate` shows the steps.
+    #[arg(long, value_name = "NETWORK", env = "WEAVE_MIGRATE_FROM", value_parser = parse_trimmed::<OldNetwork>)]
+    pub migrate_from: Option<OldNetwork>,
+}
+
+impl Settings {
+    /// Sets the names of the bridge and the plugin. With `--second-names`, it also replaces each port that Weave Net uses by
+    /// default, so that both can run on one node.
+    pub fn use_names(&mut self, names: &'static Names) {
+        self.names = names;
+        self.mesh.port = names.in_place_of(self.mesh.port.get()).try_into().unwrap_or(self.mesh.port);
+        for address in [&mut self.watch.http_addr, &mut self.watch.metrics_addr] {
+            if let ListenAddress::Tcp(address) = address {
+                address.set_port(names.in_place_of(address.port()));
+            }
+        }
+    }
+}
+
+impl MigrationSettings {
+    /// Returns why the agent cannot use its port, or cannot run next to the old network.
+    pub(super) fn refusal(self, settings: &Settings) -> Option<String> {
+        if settings.mesh.port.get() == settings.names.vxlan_port {
+            return Some(format!("choose another --port: packets of pods use {}", settings.mesh.port));
+        }
+        let (old, range) = (self.migrate_from?, settings.ipam.range);
+        if range.overlaps(old.range) {
+            return Some(format!(
+                "the range {range} overlaps that of {old}: choose another with --ipalloc-range (or IPALLOC_RANGE)"
+            ));
+        }
+        if settings.ipam.ipv6_only {
+            return Some(format!("remove --ipv6-only: pods need IPv4 to reach those of {old}"));
+        }
+        if old.kind == OldNetworkKind::WeaveNet && !settings.names.are_second() {
+            return Some(
+                "add --second-names (or WEAVE_SECOND_NAMES): Weave Net has the usual names and ports"
+                    .to_owned(),
+            );
+        }
+        None
+    }
+}

@@ -1,0 +1,103 @@
+//! Has one parser for each kind of value in commands, options and variables. Blanks and a byte order mark around a value have no
+//! meaning.
+
+mod list;
+mod name;
+mod port;
+#[cfg(test)]
+mod tests;
+mod time;
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use weave_base::text::trim;
+use weave_node::spec::ForwardAccept;
+use weave_peer::TOKEN_PREFIXES;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_topology::{Target, TargetError};
+
+pub use self::list::{List, ListOf, list_items};
+pub use self::name::{Url, did_you_mean, plain_name};
+pub use self::port::PortArg;
+pub(crate) use self::port::parse_port_of;
+pub use self::time::{Since, parse_seconds, parse_seconds_in};
+
+/// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
+pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
+    match trim(text).to_ascii_lowercase().as_str() {
+        "1" | "true" | "t" | "yes" | "y" | "on" => Ok(true),
+        "0" | "false" | "f" | "no" | "n" | "off" => Ok(false),
+        _ => Err("write true or false"),
+    }
+}
+
+/// Parses a switch that Weave Net turns on by any value. So an unknown word turns it on here, too.
+pub fn parse_lenient_switch(text: &str) -> Result<bool, Infallible> {
+    Ok(parse_switch(text).unwrap_or(!text.is_empty()))
+}
+
+/// Returns the path without blanks around it. If the path exists with the blanks, it is kept, because it may hold an agent's
+/// state.
+pub fn trim_path(path: PathBuf) -> Result<PathBuf, &'static str> {
+    let Some(trimmed) = path.to_str().map(trim) else { return Ok(path) };
+    if path.as_os_str() == trimmed || path.exists() {
+        return Ok(path);
+    }
+    if trimmed.is_empty() { Err("write a path") } else { Ok(trimmed.into()) }
+}
+
+/// Parses the name of a host or Node. Kubernetes has such names only in lower case.
+pub(super) fn parse_host_name(text: &str) -> Result<String, Infallible> {
+    Ok(trim(text).to_ascii_lowercase())
+}
+
+/// Parses a peer's address. Refuses a text that begins like a join token, because its secret would reach the log and name
+/// servers.
+pub fn parse_peer(text: &str) -> Result<Target, String> {
+    if TOKEN_PREFIXES.iter().any(|prefix| trim(text).to_ascii_lowercase().starts_with(prefix)) {
+        return Err("a join token is not a peer".to_owned());
+    }
+    let address = match Url::parse(text) {
+        Some(url) if url.scheme == "tcp" => trim(text),
+        Some(url) if url.scheme == "udp" || url.port.is_none() => url.authority,
+        Some(Url { authority, .. }) => {
+            return Err(format!(
+                "write {authority} for the peer's UDP port, or tcp://{authority} for its --tcp-port"
+            ));
+        }
+        None => trim(text),
+    };
+    address.parse().map_err(|error: TargetError| error.to_string())
+}
+
+/// Parses a value without the blanks around it.
+pub fn parse_trimmed<T: std::str::FromStr>(text: &str) -> Result<T, T::Err> {
+    trim(text).parse()
+}
+
+/// A value, or `None` for the word `off`. clap would take a plain `Option` for an option that is left out.
+pub(super) type OrOff<T> = Option<T>;
+
+/// Parses the word `off`, or else a value.
+pub(super) fn or_off<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrOff<T>, E> {
+    if trim(text).eq_ignore_ascii_case("off") { Ok(None) } else { parse(text).map(Some) }
+}
+
+/// Returns the parser of `--forward-accept`.
+pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
+    let auto = "Add accept rules to the iptables FORWARD chain if a probe shows that they are needed";
+    let names = [("auto", auto), ("never", "Only warn, and remove such rules of an earlier start")];
+    PossibleValuesParser::new(names.map(|(name, help)| PossibleValue::new(name).help(help))).map(|name| {
+        if name.eq_ignore_ascii_case("auto") { ForwardAccept::Auto } else { ForwardAccept::Never }
+    })
+}
+
+/// Parses the peers in a request to the agent.
+pub fn parse_targets(peers: &[String]) -> Result<Vec<Target>, Failure> {
+    let parse = |peer: &String| {
+        peer.parse::<Target>().map_err(|error| Failure::new(FailureCode::Invalid, error.to_string()))
+    };
+    peers.iter().map(parse).collect()
+}

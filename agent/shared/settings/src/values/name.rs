@@ -1,0 +1,64 @@
+//! Reads names as people type and paste them, and finds the name that a mistyped one stands for.
+
+use std::collections::BTreeSet;
+
+use weave_base::text::trim;
+
+/// A suggestion differs by at most one typo per this many letters.
+const LETTERS_PER_TYPO: usize = 3;
+/// Long names often share a namespace or a domain, so their length does not allow more typos.
+const MAX_TYPOS: usize = 2;
+
+/// The parts of a URL that say where it leads.
+pub struct Url<'a> {
+    pub scheme: String,
+    /// The host with its port, as it was written.
+    pub(crate) authority: &'a str,
+    /// The name or address, without brackets.
+    pub host: &'a str,
+    pub port: Option<&'a str>,
+}
+
+impl<'a> Url<'a> {
+    /// Splits a URL. `None` if the text has no scheme.
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (scheme, rest) = trim(text).split_once("://")?;
+        let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+        let (host, port) = match authority.rsplit_once(':') {
+            Some((host, port)) if !authority.ends_with(']') => (host, Some(port)),
+            Some(_) | None => (authority, None),
+        };
+        Some(Self {
+            scheme: scheme.to_ascii_lowercase(),
+            authority,
+            host: host.trim_matches(['[', ']']),
+            port,
+        })
+    }
+}
+
+/// Returns a name in small letters and without a final dot. Of a URL, it returns the host.
+pub fn plain_name(text: &str) -> String {
+    let name = Url::parse(text).map_or_else(|| trim(text), |url| url.host);
+    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
+}
+
+/// Returns the end of a message that offers the name nearest to `text`. It is empty unless one name is near, and nearer than all
+/// others.
+pub fn did_you_mean(text: &str, names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let text = plain_name(text);
+    let max_typos = (text.len() / LETTERS_PER_TYPO).clamp(1, MAX_TYPOS);
+    let mut near = BTreeSet::new();
+    for name in names {
+        let typos = strsim::osa_distance(&text, &plain_name(name.as_ref()));
+        if (1..=max_typos).contains(&typos) {
+            near.insert((typos, name.as_ref().to_owned()));
+        }
+    }
+    match near.pop_first() {
+        Some((typos, name)) if near.iter().all(|(others, _)| *others > typos) => {
+            format!(". Did you mean {name}?")
+        }
+        Some(_) | None => String::new(),
+    }
+}

@@ -1,0 +1,83 @@
+//! Parses durations and points in time.
+
+use std::ops::RangeInclusive;
+
+use jiff::tz::Offset;
+use jiff::{Span, SpanRelativeTo, Timestamp, civil};
+use weave_base::text::trim;
+
+/// Parses a duration such as `90`, `10min` or `1h30m`, and returns its seconds. A day has 24 hours.
+pub fn parse_seconds(text: &str) -> Result<u64, &'static str> {
+    const ADVICE: &str = "write a number of seconds, or a duration such as 10m, 1h30m or 2d";
+    let text = trim(text).to_ascii_lowercase();
+    if let Ok(seconds) = text.parse() {
+        return Ok(seconds);
+    }
+    // jiff reads `14:30:00` as a duration, but it looks like a time of day.
+    if text.contains(':') {
+        return Err(ADVICE);
+    }
+    let span: Span = text.parse().map_err(|_| ADVICE)?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| ADVICE)?;
+    if duration.subsec_nanos() != 0 {
+        return Err("write whole seconds");
+    }
+    duration.as_secs().try_into().map_err(|_| ADVICE)
+}
+
+/// Parses a duration as [`parse_seconds`] does, and refuses one outside `limits`.
+pub fn parse_seconds_in(text: &str, limits: RangeInclusive<u32>) -> Result<u32, String> {
+    match u32::try_from(parse_seconds(text)?) {
+        Ok(seconds) if limits.contains(&seconds) => Ok(seconds),
+        Ok(_) | Err(_) => {
+            Err(format!("write a duration from {} to {} seconds", limits.start(), limits.end()))
+        }
+    }
+}
+
+/// The beginning of a period that ends now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Since {
+    pub seconds_ago: u64,
+    /// Whether it was written as a date without a time zone.
+    pub assumes_utc: bool,
+}
+
+impl Since {
+    /// Parses a duration with a unit, or a date. A date is in UTC unless it has an offset, like all times that weave prints.
+    pub fn parse(text: &str, now: u64) -> Result<Self, String> {
+        const ADVICE: &str = "write a duration such as 10m or 1h30m, or a time such as 2026-12-31, \
+                              \"2026-12-31 14:00\" (both in UTC) or 2026-12-31T14:00+01:00";
+        let text = trim(text).to_ascii_lowercase();
+        // A number alone could be seconds, a year or a time of Unix.
+        if text.parse::<u64>().is_ok() {
+            return Err(ADVICE.to_owned());
+        }
+        if let Ok(seconds_ago) = parse_seconds(text.trim_end_matches(" ago")) {
+            return Ok(Self { seconds_ago, assumes_utc: false });
+        }
+        let (time, assumes_utc) = parse_date(&text).ok_or(ADVICE)?;
+        match now.checked_sub(time.as_second().try_into().unwrap_or(0)) {
+            Some(seconds) => Ok(Self { seconds_ago: seconds.max(1), assumes_utc }),
+            None => Err(format!(
+                "{} UTC is in the future: for another time zone, add its offset, such as +01:00",
+                time.strftime("%F %T")
+            )),
+        }
+    }
+}
+
+/// Parses a date in lower case. Returns the time, and whether the text lacks a time zone.
+fn parse_date(text: &str) -> Option<(Timestamp, bool)> {
+    // weave prints dates with slashes.
+    let text = text.replacen('/', "-", 2).replace(" +", "+").replace(" -", "-");
+    if let Ok(time) = text.parse() {
+        return Some((time, false));
+    }
+    // jiff would ignore the name of a time zone in brackets.
+    if text.contains('[') {
+        return None;
+    }
+    let time: civil::DateTime = text.trim_end_matches(" utc").parse().ok()?;
+    Some((Offset::UTC.to_timestamp(time).ok()?, !text.ends_with(" utc")))
+}

@@ -1,0 +1,5 @@
+//! The agent's answers that the command line reads, and whose types `proto` cannot name.
+
+pub mod flows;
+pub mod list_progress;
+pub mod policies;

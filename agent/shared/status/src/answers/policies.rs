@@ -1,0 +1,100 @@
+//! Builds the answer to a request for network policies on the control socket.
+//!
+//! The command line evaluates the policies itself. A cluster can have many pods, so the answer has only those that the request
+//! selects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weave_flow_log::Workload;
+use weave_policy::{ClusterState, ObjectName, Pod, Resolution, connectivity_of};
+use weave_policy_advice::ProbePorts;
+use weave_proto::local::control::PodSelection;
+use weave_proto::local::status::Status;
+
+use crate::containers::pod_filter;
+
+/// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may connect.
+pub type Connectivity = [Vec<(String, String)>; 2];
+
+/// The addresses that pods have got for domain names. It has only the pods of one node whose policies have such names.
+pub type Resolved = BTreeMap<ObjectName, Vec<Resolution>>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PolicyObjects {
+    #[serde(flatten)]
+    pub cluster: ClusterState,
+    /// `None` unless it was requested and the pod exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connectivity: Option<Connectivity>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub resolved: Resolved,
+    /// Empty unless workloads were requested.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub probes: ProbePorts,
+}
+
+impl PolicyObjects {
+    /// Removes the pods that are not selected. Keeps a node only if it has a selected address, or that of a selected pod.
+    /// All other objects stay.
+    pub fn select(
+        mut cluster: ClusterState,
+        mut resolved: Resolved,
+        selection: &PodSelection,
+        status: &Status,
+    ) -> Self {
+        let (names, connectivity) = match selection {
+            PodSelection::Local => {
+                let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
+                // Without Kubernetes, only the address says to which pod an allocation belongs.
+                let names =
+                    allocations.flat_map(|it| it.pod.clone().into_iter().chain([it.address.to_string()]));
+                (names.collect(), None)
+            }
+            PodSelection::Workloads(namespaces) => return Self::select_workloads(cluster, namespaces),
+            PodSelection::Named(names) => (names.clone(), None),
+            PodSelection::Connectivity(name) => {
+                let pod = cluster.pods.get(&ObjectName::from(name.clone()));
+                (vec![name.clone()], pod.map(|pod| connectivity(&cluster, pod)))
+            }
+        };
+        // Each name is an address or NAMESPACE/POD. Those from the operator may have any form.
+        let mut addresses: BTreeSet<IpAddr> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        let in_namespaces: BTreeSet<_> = names.iter().filter_map(|name| name.split_once('/')).collect();
+        let filters: Vec<_> = names.iter().map(|name| pod_filter(name)).collect();
+        cluster.pods.retain(|_, pod| {
+            let is_named = if let PodSelection::Named(_) = selection {
+                filters.iter().any(|selects| selects(pod))
+            } else {
+                in_namespaces.contains(&(&*pod.namespace, &*pod.name))
+            };
+            let has_address = pod.addresses.iter().any(|address| addresses.contains(address));
+            is_named || has_address
+        });
+        addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
+        cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));
+        // The overview of all local pods shows no resolutions.
+        resolved.retain(|pod, _| *selection != PodSelection::Local && cluster.pods.contains_key(pod));
+        Self { cluster, connectivity, resolved, probes: ProbePorts::new() }
+    }
+
+    /// Keeps one pod of each workload and set of labels in these namespaces, or in all if the list is empty.
+    fn select_workloads(mut cluster: ClusterState, namespaces: &[String]) -> Self {
+        let mut seen = BTreeSet::new();
+        cluster.pods.retain(|_, pod| {
+            let is_selected = namespaces.is_empty() || namespaces.iter().any(|name| *name == *pod.namespace);
+            is_selected && !pod.finished && seen.insert(Workload::from(&**pod))
+        });
+        Self { cluster, connectivity: None, resolved: Resolved::new(), probes: ProbePorts::new() }
+    }
+}
+
+/// Returns who may connect to a pod, and to whom it may connect. `cluster` must have all pods.
+pub fn connectivity(cluster: &ClusterState, pod: &Pod) -> Connectivity {
+    let [sources, destinations] = connectivity_of(cluster, pod);
+    [
+        sources.into_iter().map(|it| (it.source, it.ports.to_string())).collect(),
+        destinations.into_iter().map(|it| (it.destination, it.ports.to_string())).collect(),
+    ]
+}

@@ -1,0 +1,119 @@
+//! Says whether this node has applied the settings and policies of a member list, and lets new containers wait for that.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_proto::local::status::NodeStatus;
+use weave_proto::peer::members::{MemberList, PolicyHash};
+use weave_settings::shared::Values;
+
+/// How long a new container waits. It covers the comparison with a peer, and the delay of a restart in a large mesh.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The problems that hold new containers. The addresses of a node that is not admitted may belong to others by now.
+const HOLDS: [ProblemKind; 2] = [ProblemKind::NotAdmitted, ProblemKind::AwaitedSettings];
+
+/// The problems that leave a setting without effect.
+const OBSTACLES: [(&str, ProblemKind); 2] =
+    [("ipv6-prefix", ProblemKind::NoIpv6), ("multicast", ProblemKind::MulticastForwarding)];
+
+/// Whether a node works with the settings and policies of a list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Applied {
+    Yes,
+    /// The node waits for this reason.
+    Pending(String),
+    /// The operator must remove this cause.
+    Failed(String),
+}
+
+/// The parts of a list that a node must apply.
+#[derive(Debug, PartialEq)]
+struct AppliedParts {
+    is_locked: bool,
+    settings: Values,
+    policies: Option<PolicyHash>,
+}
+
+impl From<&MemberList> for AppliedParts {
+    fn from(list: &MemberList) -> Self {
+        Self {
+            is_locked: list.locked.value,
+            settings: list.settings.value.clone(),
+            policies: list.policies.value,
+        }
+    }
+}
+
+/// The result for the last list. Its copies are the same.
+#[derive(Debug, Clone, Default)]
+pub struct AppliedHandle {
+    last: watch::Sender<Option<(AppliedParts, Applied)>>,
+    notes: Notes,
+}
+
+impl AppliedHandle {
+    pub fn new(notes: Notes) -> Self {
+        Self { last: watch::Sender::default(), notes }
+    }
+
+    pub fn publish(&self, list: &MemberList, result: Applied) {
+        self.last.send_replace(Some((list.into(), result)));
+    }
+
+    /// Holds new containers for a reason, or releases them. The node is not ready meanwhile.
+    pub fn hold(&self, reason: Option<&str>) {
+        self.notes.show(ProblemKind::AwaitedSettings, reason.map(str::to_owned));
+    }
+
+    /// Waits until containers may be attached. After a time limit, returns why they may not.
+    pub async fn wait_for_release(&self) -> Result<(), String> {
+        let mut notes = self.notes.subscribe();
+        let released = notes.wait_for(|notes| !HOLDS.iter().any(|kind| notes.contains_key(kind)));
+        drop(tokio::time::timeout(HOLD_TIMEOUT, released).await);
+        HOLDS.into_iter().find_map(|kind| self.note(kind)).map_or(Ok(()), Err)
+    }
+
+    /// Returns how far the node is with a list. It has applied the list when the kernel has the settings and the policies.
+    pub fn state(&self, list: &MemberList, node: &NodeStatus) -> Applied {
+        if let Some(reason) = self.note(ProblemKind::AwaitedSettings) {
+            return Applied::Pending(reason);
+        }
+        let result = match &*self.last.borrow() {
+            Some((parts, result)) if *parts == AppliedParts::from(list) => result.clone(),
+            Some(_) | None => return Applied::Pending("the agent is applying it".to_owned()),
+        };
+        if result != Applied::Yes {
+            return result;
+        }
+        if node.mtu.is_none() || !node.problems.is_empty() {
+            let reason = node.problems.first().map_or("the agent is starting", String::as_str);
+            return Applied::Pending(reason.to_owned());
+        }
+        let mut relevant = OBSTACLES.into_iter().filter(|(key, _)| list.settings.value.contains_key(*key));
+        relevant.find_map(|(_, kind)| self.note(kind)).map_or(result, Applied::Failed)
+    }
+
+    fn note(&self, kind: ProblemKind) -> Option<String> {
+        self.notes.subscribe().borrow().get(&kind).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn revoked_node_attaches_no_container() {
+        let notes = Notes::default();
+        let applied = AppliedHandle::new(notes.clone());
+        assert_eq!(applied.wait_for_release().await, Ok(()));
+        notes.set(ProblemKind::NotAdmitted, Some("revoked".to_owned()));
+        assert_eq!(applied.wait_for_release().now_or_never(), None);
+    }
+}

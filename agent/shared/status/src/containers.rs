@@ -1,0 +1,137 @@
+//! Decides which containers or pods a text names. The agent and all commands use these rules.
+
+use weave_policy::Pod;
+use weave_proto::local::status::{AllocationStatus, Status};
+
+/// Returns the ID that the container's runtime shows.
+pub fn id(allocation: &AllocationStatus) -> &str {
+    allocation.runtime_id.as_deref().unwrap_or(&allocation.container)
+}
+
+/// Returns the ID as `weave ps` shows it.
+pub fn short_id(allocation: &AllocationStatus) -> String {
+    let id = id(allocation);
+    // Runtimes show 12 of the 64 digits of an ID. The agent's own IDs, such as weave:expose, stay whole.
+    id.chars().take(if id.starts_with("weave:") { 64 } else { 12 }).collect()
+}
+
+/// Returns the name of the pod, or else the container's DNS names. `None` if it has neither.
+pub fn label(allocation: &AllocationStatus) -> Option<String> {
+    allocation.pod.clone().or_else(|| (!allocation.names.is_empty()).then(|| allocation.names.join(",")))
+}
+
+/// Returns whether `name` is a whole ID or name of the container.
+pub fn is_called(allocation: &AllocationStatus, name: &str) -> bool {
+    match_allocation(allocation, name) == Some(Match::Exact)
+}
+
+/// Returns whether the drivers for Docker have attached the container.
+pub fn is_endpoint(allocation: &AllocationStatus) -> bool {
+    allocation.container.ends_with("@docker")
+}
+
+/// Returns the allocations of this node, including the lost ones, whose addresses now belong to another peer.
+pub fn all(status: &Status) -> impl Iterator<Item = &AllocationStatus> + Clone {
+    status.ipam.iter().flat_map(|ipam| ipam.allocations.iter().chain(&ipam.lost))
+}
+
+/// Returns the IDs, as in [`AllocationStatus::container`], of the containers that match `name` best.
+pub fn find<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
+    let found = best_matches(all(status), |it| match_allocation(it, name));
+    found.into_iter().map(|it| it.container.as_str()).collect()
+}
+
+/// How well a text fits. Only the best matches count, so the name `db` does not also select the ID `db41…`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Match {
+    /// The beginning of an ID.
+    IdPrefix,
+    /// A name without its namespace.
+    Short,
+    /// A name with its namespace, in any letter case. The namespace `default` may be left out.
+    Qualified,
+    /// A name, ID or address under which the object is listed.
+    Exact,
+}
+
+/// Returns the items that match best.
+pub fn best_matches<T>(items: impl IntoIterator<Item = T>, rate: impl Fn(&T) -> Option<Match>) -> Vec<T> {
+    let rated: Vec<_> = items.into_iter().filter_map(|item| Some((rate(&item)?, item))).collect();
+    let best = rated.iter().map(|(rating, _)| *rating).max();
+    rated.into_iter().filter(|(rating, _)| Some(*rating) == best).map(|(_, item)| item).collect()
+}
+
+/// Splits `NAMESPACE/NAME`. As in kubectl, a name alone is in the namespace `default`.
+pub fn split_name(name: &str) -> (&str, &str) {
+    name.split_once('/').unwrap_or(("default", name))
+}
+
+/// Returns the name in `NAME[KIND]`, as policies print a workload.
+pub fn without_kind(workload: &str) -> &str {
+    workload.split_once('[').map_or(workload, |(name, _)| name)
+}
+
+/// Rates `NAME`, `NAMESPACE/NAME` or `NAME.NAMESPACE` for an object with these names.
+pub fn match_names(text: &str, namespace: &str, names: &[&str]) -> Option<Match> {
+    let is_name = |text: &str| names.iter().any(|name| name.eq_ignore_ascii_case(text));
+    // The namespace of a project of Compose has hyphens in place of its underscores.
+    let is_qualified = |(space, name): (&str, &str)| {
+        is_name(name) && space.replace('_', "-").eq_ignore_ascii_case(namespace)
+    };
+    if is_qualified(split_name(text))
+        || text.rsplit_once('.').is_some_and(|(name, space)| is_qualified((space, name)))
+    {
+        return Some(Match::Qualified);
+    }
+    is_name(text).then_some(Match::Short)
+}
+
+/// Rates a text for a pod as network policies know it.
+pub fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
+    let (controller, kind) = weave_flow_log::controller(pod);
+    let names = [&*pod.name, &*pod.workload, without_kind(&pod.workload), controller];
+    let (namespace, name) = split_name(text);
+    if namespace == &*pod.namespace && names.contains(&name) {
+        return Some(Match::Exact);
+    }
+    let has_own_kind = text.split_once('[').is_some_and(|(_, rest)| rest.strip_suffix(']') == Some(kind));
+    match_names(if has_own_kind { without_kind(text) } else { text }, &pod.namespace, &names)
+}
+
+/// Returns a test for the pods that a text matches. It rejects most pods by the beginning of their names, which is cheap.
+pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
+    let stem = split_name(text).1.split(['.', '[']).next().unwrap_or_default();
+    let has_stem =
+        move |name: &str| name.get(..stem.len()).is_some_and(|start| start.eq_ignore_ascii_case(stem));
+    move |pod: &Pod| (has_stem(&pod.name) || has_stem(&pod.workload)) && match_pod(pod, text).is_some()
+}
+
+/// Rates a text for an attached container or pod.
+pub fn match_allocation(allocation: &AllocationStatus, text: &str) -> Option<Match> {
+    let pod = allocation.pod.as_deref().map(split_name);
+    // A container of Docker has `docker/NAME` in place of a pod's name.
+    let docker_name = pod.filter(|_| is_endpoint(allocation)).map(|(_, name)| name);
+    let ids = [allocation.container.as_str(), id(allocation)];
+    if ids.contains(&text)
+        || [label(allocation).as_deref(), docker_name].contains(&Some(text))
+        || allocation.names.iter().any(|name| name.eq_ignore_ascii_case(text))
+        || text.parse() == Ok(allocation.address)
+    {
+        return Some(Match::Exact);
+    }
+    if short_id(allocation).eq_ignore_ascii_case(text) {
+        return Some(Match::Qualified);
+    }
+    let by_pod = pod.and_then(|(namespace, name)| match_names(without_kind(text), namespace, &[name]));
+    let by_identity = allocation.identity.as_ref().and_then(|identity| {
+        let mut names = vec![identity.name.as_str(), identity.workload.as_str()];
+        names.extend(allocation.names.iter().map(String::as_str));
+        // Policies print a pod's direct owner, whose name is the pod's without the last part.
+        if text.ends_with("[ReplicaSet]") || text.ends_with("[Job]") {
+            names.extend(identity.name.rsplit_once('-').map(|(owner, _)| owner));
+        }
+        match_names(without_kind(text), &identity.namespace, &names)
+    });
+    let is_id_prefix = !text.is_empty() && ids.iter().any(|id| id.starts_with(text));
+    by_pod.max(by_identity).max(is_id_prefix.then_some(Match::IdPrefix))
+}

@@ -1,0 +1,135 @@
+//! A problem as a value, and the forms in which the status document shows problems.
+
+use std::sync::Arc;
+
+use weave_base::notes::ProblemKind;
+use weave_base::time::timestamp;
+use weave_proto::local::status::{ProblemCategory, ProblemStatus, Status};
+
+/// A problem shows the time of its first object. An object that follows more than this many seconds later also shows its own.
+const MAX_SAME_TIME: u64 = 60;
+
+/// Something that is wrong now. Its severity follows from its kind.
+#[derive(Debug, Clone)]
+pub struct Problem {
+    pub kind: ProblemKind,
+    /// What is wrong. If no objects are named, this text identifies the problem.
+    pub(super) summary: String,
+    pub(super) affected: Vec<Affected>,
+    /// What the operator can do, if the other texts do not say it.
+    pub(super) remedy: Option<String>,
+}
+
+impl Problem {
+    /// Returns a problem with one text, which says what is wrong and what helps.
+    pub fn new(kind: ProblemKind, text: impl Into<String>) -> Self {
+        Self { kind, summary: text.into(), affected: Vec::new(), remedy: None }
+    }
+
+    /// Returns the problem for readers that show only text.
+    pub fn sentences(&self) -> Vec<String> {
+        if self.kind.category() == ProblemCategory::NodeNotConfigured && !self.affected.is_empty() {
+            // Each of these objects comes with its own error.
+            return self.affected.iter().map(|one| one.object.clone()).collect();
+        }
+        vec![self.summary.clone()]
+    }
+
+    /// Returns the entry for the status document. `detail` describes the affected objects.
+    pub(crate) fn into_status(self, since: u64, detail: Option<String>) -> ProblemStatus {
+        let Self { kind, summary, remedy, .. } = self;
+        let category = kind.category();
+        ProblemStatus { category, severity: category.severity(), since, summary, detail, remedy }
+    }
+}
+
+/// An object that a problem affects.
+#[derive(Debug, Clone)]
+pub(super) struct Affected {
+    /// The name of the object. Empty for the node itself.
+    pub(super) object: String,
+    /// Why it is affected. Empty if unknown.
+    pub(super) reason: String,
+}
+
+impl Affected {
+    pub(super) fn without_reason(object: impl Into<String>) -> Self {
+        Self { object: object.into(), reason: String::new() }
+    }
+
+    /// Returns `OBJECT (since TIME, REASON)`, without the parts that say nothing. `began` is when this object was affected.
+    pub(super) fn describe(&self, began: u64, problem_began: u64) -> String {
+        let time = (began > problem_began + MAX_SAME_TIME).then(|| format!("since {}", timestamp(began)));
+        let reason = (!self.reason.is_empty()).then(|| self.reason.clone());
+        let notes = time.into_iter().chain(reason).collect::<Vec<_>>().join(", ");
+        match (self.object.as_str(), notes.as_str()) {
+            (only, "") | ("", only) => only.to_owned(),
+            (object, notes) => format!("{object} ({notes})"),
+        }
+    }
+}
+
+/// All problems at one moment. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Problems {
+    /// Those that are quick to find. They decide whether the node is ready.
+    pub(super) immediate: Arc<[Problem]>,
+    /// The others. A request for an address does not wait for their update.
+    pub(super) periodic: Arc<[Problem]>,
+}
+
+impl Problems {
+    pub fn iter(&self) -> impl Iterator<Item = &Problem> {
+        self.immediate.iter().chain(self.periodic.iter())
+    }
+
+    /// Returns the problems that make the node not ready.
+    pub fn blocking(&self) -> impl Iterator<Item = &Problem> {
+        self.iter().filter(|problem| problem.kind.category().blocks_pods())
+    }
+
+    fn of(&self, category: ProblemCategory) -> impl Iterator<Item = &Problem> {
+        self.iter().filter(move |problem| problem.kind.category() == category)
+    }
+
+    /// Sets `waiting_for` and `warnings`.
+    pub(super) fn write_sentences(&self, status: &mut Status) {
+        status.waiting_for = self.blocking().flat_map(Problem::sentences).collect();
+        status.warnings = self.of(ProblemCategory::Warning).flat_map(Problem::sentences).collect();
+    }
+
+    /// Returns one problem per line of `weave status`, the worst first.
+    pub(super) fn lines(&self) -> Vec<Problem> {
+        // The lines on failed connections and unreachable peers already name the peers with another secret.
+        let has_own_line = |problem: &&Problem| {
+            problem.kind.category() != ProblemCategory::NotReady
+                && problem.kind != ProblemKind::SecretMismatch
+        };
+        let mut lines =
+            Vec::from_iter(self.iter().filter(has_own_line).cloned().chain(self.not_ready_line()));
+        // The peers of a revoked node are well, and the advice to remove them would be wrong.
+        if self.iter().any(|problem| problem.kind == ProblemKind::NotAdmitted) {
+            lines.retain(|line| line.kind != ProblemKind::UnreachablePeers);
+        }
+        lines.sort_by_cached_key(|line| {
+            let category = line.kind.category();
+            (category.severity(), category, line.summary.clone())
+        });
+        lines.dedup_by(|one, other| one.summary == other.summary);
+        lines
+    }
+
+    /// Joins all problems of the category `NotReady`. Their causes come first.
+    fn not_ready_line(&self) -> Option<Problem> {
+        let all = || self.of(ProblemCategory::NotReady);
+        let causes = all().flat_map(|problem| &problem.affected).map(|one| one.reason.as_str());
+        let reason = Vec::from_iter(causes.chain(all().map(|problem| problem.summary.as_str()))).join("; ");
+        Some(Problem {
+            kind: all().next()?.kind,
+            summary: "no pod can be attached".to_owned(),
+            // Times are stored by object. With an empty object, the line keeps its time when the reason changes.
+            affected: vec![Affected { object: String::new(), reason }],
+            remedy: all().find_map(|problem| problem.remedy.clone()),
+        })
+    }
+}

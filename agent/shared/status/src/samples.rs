@@ -1,0 +1,229 @@
+//! Status documents for tests.
+
+pub mod large;
+pub mod schema;
+
+use weave_proto::local::status::{
+    AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption,
+    DeniedPackets, EncryptionStatus, FlowCacheStatus, FlowLogStatus, IpamStatus, MethodName, MethodStatus,
+    NamespaceConnections, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, RingEntryStatus,
+    RouterStatus, ShareStatus, Status, TargetStatus, WireStatus,
+};
+use weave_proto::peer::{UniverseId, WireVersion};
+use weave_proto::{AddressRange, Nickname, PeerName, PeerUid};
+
+use crate::problems::ProblemTracker;
+
+pub fn peer(number: u8) -> PeerName {
+    PeerName::from_bits([0x7a, 0x3f, 0, 0, 0, number])
+}
+
+pub fn nickname(number: u8) -> Nickname {
+    Nickname::lossy(&format!("node{number}"))
+}
+
+fn link(to: u8, outbound: bool, established: bool) -> PeerLinkStatus {
+    PeerLinkStatus {
+        peer: peer(to),
+        nickname: None,
+        address: format!("10.0.0.{to}:6783").parse().unwrap(),
+        outbound,
+        established,
+    }
+}
+
+fn peer_status(number: u8, reachable: bool, links: Vec<PeerLinkStatus>) -> PeerStatus {
+    PeerStatus {
+        name: peer(number),
+        nickname: nickname(number),
+        uid: PeerUid(4),
+        version: 9,
+        overlay: Some(format!("10.32.0.{number}").parse().unwrap()),
+        reachable,
+        links: links.into(),
+        method: None,
+    }
+}
+
+pub fn connection(number: u8, state: ConnectionState, info: &str) -> ConnectionStatus {
+    let is_live = matches!(state, ConnectionState::Established | ConnectionState::Pending);
+    ConnectionStatus {
+        address: format!("10.0.0.{number}:6783").parse().unwrap(),
+        outbound: number % 2 == 1,
+        tcp: false,
+        state,
+        peer: is_live.then(|| peer(number)),
+        nickname: is_live.then(|| nickname(number)),
+        info: info.to_owned(),
+        other_secret: false,
+        unanswered: false,
+        retry_in_seconds: None,
+        method: (state == ConnectionState::Established).then(|| MethodStatus {
+            name: MethodName::FastDp,
+            reason: String::new(),
+            mtu: Some(1450),
+            encrypted: false,
+            encryption_required: false,
+            via: None,
+            by: None,
+            blocked: Vec::new(),
+            obstacle: None,
+            round_trip_us: None,
+            rejected: Vec::new(),
+            session: None,
+        }),
+    }
+}
+
+pub fn share(number: u8, addresses: u64, active: Option<u64>, reachable: bool) -> ShareStatus {
+    ShareStatus {
+        peer: peer(number),
+        nickname: Some(nickname(number)),
+        addresses,
+        active,
+        free: None,
+        reachable,
+        outside: false,
+        key_unproved: false,
+    }
+}
+
+pub fn allocation(container: &str, address: &str, mac: Option<&str>, pod: Option<&str>) -> AllocationStatus {
+    AllocationStatus {
+        container: container.to_owned(),
+        interface: "eth0".to_owned(),
+        address: address.parse().unwrap(),
+        host_interface: mac.map(|_| "vethwepl1".to_owned()),
+        mac: mac.map(str::to_owned),
+        pod: pod.map(str::to_owned),
+        runtime_id: None,
+        identity: None,
+        names: Vec::new(),
+    }
+}
+
+pub fn ipam_status() -> IpamStatus {
+    IpamStatus {
+        state: "ready".to_owned(),
+        ready: true,
+        range: "10.32.0.0/12".parse().unwrap(),
+        universe: Some(UniverseId(7)),
+        shares: vec![
+            share(1, 349_525, Some(3), true),
+            share(2, 349_525, None, true),
+            share(3, 349_526, None, false),
+        ],
+        entries: vec![RingEntryStatus {
+            span: AddressRange::new("10.32.0.0".parse().unwrap(), "10.47.255.255".parse().unwrap()).unwrap(),
+            owner: peer(1),
+            version: 0,
+        }],
+        allocations: vec![
+            allocation(
+                "b7c1f00dcafe0123456789",
+                "10.32.0.3",
+                Some("8e:10:00:00:00:03"),
+                Some("default/web-1"),
+            ),
+            allocation("a1b2c3d4e5f60123456789", "10.32.0.2", Some("8e:10:00:00:00:02"), None),
+            allocation("weave:expose", "10.32.0.1", None, None),
+        ],
+        lost: vec![],
+        free: Some(1_040_000),
+        quarantined: 2,
+        pending: vec![],
+        pending_claims: Some(0),
+        refused: vec![],
+        removed: vec![],
+        checkpoint_number: 0,
+        voters: vec![],
+    }
+}
+
+fn flow_log() -> FlowLogStatus {
+    let (source, destination) = ("shop".to_owned(), "(outside)".to_owned());
+    let connections = vec![NamespaceConnections { source, destination, allowed: 40, denied: 2 }];
+    FlowLogStatus { flows: 12, unlisted: 0, connections }
+}
+
+/// Returns the status of a node with three peers, one of them unreachable, and two pods.
+pub fn sample() -> Status {
+    let mut retrying = connection(9, ConnectionState::Retrying, "connection refused");
+    retrying.retry_in_seconds = Some(4);
+    let mut status = Status::starting(peer(1), nickname(1), PeerUid(4));
+    status.version = "0.2.0".to_owned();
+    status.wire = WireStatus { lowest: WireVersion(1), highest: WireVersion(1) };
+    status.started_at = 1_795_250_000;
+    status.waiting_for.clear();
+    status.router = RouterStatus {
+        port: 6783,
+        discovery: true,
+        conn_limit: Some(200),
+        encryption: EncryptionStatus { data: DataEncryption::Disabled, control: ControlTrust::ClusterSecret },
+        targets: vec![
+            TargetStatus { target: "10.0.0.2".to_owned(), problem: None },
+            TargetStatus {
+                target: "node9.example:6783".to_owned(),
+                problem: Some("the name cannot be resolved".to_owned()),
+            },
+        ],
+        connections: vec![
+            connection(2, ConnectionState::Established, ""),
+            connection(3, ConnectionState::Failed, "cannot connect to ourself"),
+            retrying,
+            connection(4, ConnectionState::Pending, "waiting for the data path"),
+            connection(11, ConnectionState::Connecting, ""),
+        ],
+        peers: vec![
+            peer_status(1, true, vec![link(2, false, true)]),
+            peer_status(2, true, vec![link(1, true, true), link(3, true, false)]),
+            peer_status(3, false, vec![]),
+        ],
+        terminations: 5,
+        refused: [("update for a range I own".to_owned(), 1)].into(),
+        ..RouterStatus::default()
+    };
+    status.ipam = Some(ipam_status());
+    status.node = NodeStatus {
+        warnings: Vec::new(),
+        bridge: "weave".to_owned(),
+        bridge_mac: Some("02:77:65:61:76:65".to_owned()),
+        address: Some("10.32.0.1".parse().unwrap()),
+        ipv6_range: None,
+        ipv6_only: false,
+        mtu: Some(1450),
+        pods: 2,
+        problems: vec![],
+        repairs: [("route".to_owned(), 2), ("firewall".to_owned(), 1)].into(),
+        drops: [("pod_ipv6".to_owned(), 12), ("forged_arp".to_owned(), 0)].into(),
+        policies: Some(PolicyStatus {
+            policies: 3,
+            pods: 1,
+            errors: 0,
+            denied: vec![denied("NetworkPolicy shop/db", 5432)],
+        }),
+        flow_cache: Some(FlowCacheStatus { state: CacheState::On, reason: None, flows: 4, packets: 9000 }),
+        flow_log: Some(flow_log()),
+        ..NodeStatus::default()
+    };
+    with_problems(status)
+}
+
+/// Adds the problems of a status. They begin an hour after the agent has started.
+pub(crate) fn with_problems(mut status: Status) -> Status {
+    let mut tracker = ProblemTracker::default();
+    let start = status.started_at;
+    tracker.update(&mut Status::starting(peer(1), nickname(1), PeerUid(4)), Vec::new(), start);
+    tracker.update(&mut status, Vec::new(), start + 3600);
+    status
+}
+
+fn denied(policy: &str, port: u16) -> DeniedPackets {
+    DeniedPackets {
+        policy: policy.to_owned(),
+        direction: "ingress".to_owned(),
+        protocol: "TCP".to_owned(),
+        port,
+        packets: 7,
+    }
+}

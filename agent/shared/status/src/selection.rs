@@ -1,0 +1,146 @@
+//! Shortens the status of a mesh with more than 200 nodes.
+//!
+//! Metrics, `weave report --bundle` (the *bundle*) and answers to other agents then describe only a selection of the peers. The
+//! web page gets all peers, but with fewer details.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_proto::PeerName;
+use weave_proto::local::status::{MethodStatus, PeerStatus, Status};
+
+/// The most nodes for which metrics, `weave check` and the bundle cover all pairs. 200 nodes have 39,800 paths.
+pub const MAX_ALL_PAIRS: usize = 200;
+
+/// The most peers in each list of a [`PeerSelection`].
+pub const MAX_SELECTED: usize = 32;
+
+/// The peers that matter most to this node. Each list has its own limit, so one kind of fault does not hide another.
+#[derive(Debug)]
+pub struct PeerSelection {
+    /// The first unreachable peers by name, so that all nodes select the same ones.
+    pub unreachable: Vec<PeerName>,
+    /// Reachable peers without a path, and then those with a slow one.
+    pub impaired: Vec<PeerName>,
+    /// Other peers with a link or traffic: the linked ones, and then those that have sent the most bytes.
+    pub active: Vec<PeerName>,
+}
+
+impl PeerSelection {
+    /// Selects peers. Returns `None` if the mesh has at most [`MAX_ALL_PAIRS`] nodes.
+    pub fn new(status: &Status) -> Option<Self> {
+        if !has_many_nodes(status) {
+            return None;
+        }
+        let shares = || status.ipam.iter().flat_map(|ipam| &ipam.shares);
+        let others = || status.router.peers.iter().filter(|peer| peer.name != status.name);
+        let owners: BTreeSet<_> = shares().map(|share| share.peer).collect();
+        let connections = status.router.connections.iter();
+        let linked: BTreeSet<_> = connections.filter_map(|connection| connection.peer).collect();
+        let lost = shares().filter(|share| !share.reachable).map(|share| share.peer);
+        let unreachable: BTreeSet<_> =
+            lost.chain(others().filter(|peer| !peer.reachable).map(|peer| peer.name)).collect();
+        let (mut impaired, mut active) = (Vec::new(), Vec::new());
+        for peer in others().filter(|peer| peer.reachable) {
+            let has_path = peer.method.as_ref().is_some_and(MethodStatus::has_path);
+            let (is_linked, bytes) = (linked.contains(&peer.name), received_bytes(status, peer.name));
+            // Each list is sorted by a rank, and `false` sorts before `true`.
+            let is_cut_off = !has_path && owners.contains(&peer.name);
+            if is_cut_off || peer.method.as_ref().is_some_and(is_slow) {
+                impaired.push((has_path, peer.name));
+            } else if is_linked || bytes > 0 {
+                active.push((Reverse((is_linked, bytes)), peer.name));
+            }
+        }
+        Some(Self {
+            unreachable: unreachable.into_iter().take(MAX_SELECTED).collect(),
+            impaired: first(impaired),
+            active: first(active),
+        })
+    }
+
+    pub fn into_set(self) -> BTreeSet<PeerName> {
+        self.unreachable.into_iter().chain(self.impaired).chain(self.active).collect()
+    }
+}
+
+fn has_many_nodes(status: &Status) -> bool {
+    let owners = status.ipam.as_ref().map_or(0, |ipam| ipam.shares.len());
+    status.router.peers.len().max(owners) > MAX_ALL_PAIRS
+}
+
+fn is_slow(method: &MethodStatus) -> bool {
+    method.via.is_some() || !method.blocked.is_empty()
+}
+
+/// Returns the bytes received from a peer, by VXLAN and by tunnels. Each dropped packet counts as one byte.
+fn received_bytes(status: &Status, peer: PeerName) -> u64 {
+    let by_tunnel = status.tunnels.as_ref().and_then(|tunnels| tunnels.peers.get(&peer));
+    let transports = status.node.vxlan_peers.get(&peer).into_iter().chain(by_tunnel);
+    let counts = transports.flat_map(|it| it.drops.values().chain([&it.received_bytes]));
+    counts.copied().fold(0, u64::saturating_add)
+}
+
+/// Returns the [`MAX_SELECTED`] peers with the lowest ranks.
+fn first<R: Ord>(mut ranked: Vec<(R, PeerName)>) -> Vec<PeerName> {
+    ranked.sort_unstable();
+    ranked.into_iter().take(MAX_SELECTED).map(|(_, peer)| peer).collect()
+}
+
+/// Returns the status for another agent. It omits the links of other peers, because each peer reports its own.
+///
+/// Above `MAX_ALL_PAIRS` nodes, it keeps only this peer, the selected peers, and the peer with the overlay address `traced`. It
+/// then also omits the targets that have no problem.
+pub fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
+    let mut excerpt = status.clone();
+    // The asking agent has the member list itself.
+    excerpt.membership = None;
+    for peer in excerpt.router.peers.iter_mut().filter(|peer| peer.name != status.name) {
+        peer.links = Arc::default();
+    }
+    let Some(mut selected) = PeerSelection::new(status).map(PeerSelection::into_set) else { return excerpt };
+    let is_traced = |peer: &&PeerStatus| traced.is_some() && peer.overlay == traced;
+    selected.extend(status.router.peers.iter().find(is_traced).map(|peer| peer.name));
+    let is_listed = |peer: &PeerName| *peer == status.name || selected.contains(peer);
+    excerpt.router.peers.retain(|peer| is_listed(&peer.name));
+    excerpt.router.absent_peers.retain(|peer| is_listed(&peer.name));
+    excerpt.omitted_peers = Some(status.router.peers.len() - excerpt.router.peers.len());
+    excerpt.router.targets.retain(|target| target.problem.is_some());
+    excerpt.node.vxlan_peers.retain(|peer, _| is_listed(peer));
+    if let Some(tunnels) = &mut excerpt.tunnels {
+        tunnels.peers.retain(|peer, _| is_listed(peer));
+    }
+    if let Some(ipam) = &mut excerpt.ipam {
+        ipam.shares.retain(|share| is_listed(&share.peer));
+        ipam.entries.retain(|entry| is_listed(&entry.owner));
+    }
+    excerpt
+}
+
+/// Returns the status for the web page. `open` is the peer whose details the page shows.
+///
+/// Above `MAX_ALL_PAIRS` nodes, all peers stay listed, but only this peer and `open` keep their links and unused methods.
+pub fn overview(status: &Status, open: Option<PeerName>) -> Status {
+    let mut overview = status.clone();
+    if !has_many_nodes(status) {
+        return overview;
+    }
+    let is_detailed = |peer: PeerName| peer == status.name || Some(peer) == open;
+    for peer in overview.router.peers.iter_mut().filter(|peer| !is_detailed(peer.name)) {
+        peer.links = Arc::default();
+        if let Some(method) = &mut peer.method {
+            (method.reason, method.rejected) = (String::new(), Vec::new());
+        }
+    }
+    overview.router.targets.clear();
+    overview.node.vxlan_peers.retain(|&peer, _| is_detailed(peer));
+    if let Some(ipam) = &mut overview.ipam {
+        ipam.entries.clear();
+    }
+    overview
+}
+
+#[cfg(test)]
+mod tests;
