@@ -1,4 +1,4 @@
-//! Checks which modules use which: the order of the program's rows, and that modules form no cycle.
+//! Checks that modules form no cycle.
 //!
 //! Cycles are searched among *siblings*, the modules with the same parent, at every depth. A module counts together with all
 //! modules below it. A module may use what its parent defines, but what the parent only imports counts for the module that has it.
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Source;
 
-/// The names in a path. That of a module starts with the folder of its crate: `["agent", "cli", "args"]`.
+/// The names in a path. That of a module starts with the folder of its crate: `["agent/cli", "policy", "args"]`.
 type Names<'a> = Vec<&'a str>;
 
 impl Source {
@@ -75,17 +75,6 @@ fn absolute<'a>(module: &[&'a str], path: &[&'a str]) -> Names<'a> {
     names
 }
 
-/// Checks that a file of the program belongs to one of the `rows`, and uses only those after it. Returns the violations.
-pub(super) fn check_order(source: &Source, rows: &[&str]) -> Vec<String> {
-    let ["agent", top, ..] = source.module().unwrap_or_default()[..] else { return Vec::new() };
-    let Some(row) = rows.iter().position(|name| *name == top) else {
-        return vec![format!("{} is in no row of ARCHITECTURE.md", source.path)];
-    };
-    let used = source.paths().into_iter().filter_map(|path| path.get(1).copied());
-    let above = used.filter(|used| rows[..row].contains(used));
-    above.map(|used| format!("{} must not use {used}, which is above it", source.path)).collect()
-}
-
 /// Returns the imports that are part of a cycle between siblings.
 pub(super) fn cycles(sources: &[Source]) -> Vec<String> {
     let mut imports = imports_between_siblings(sources);
@@ -138,16 +127,6 @@ mod tests {
 
     fn cycles_in(files: &[(&str, &str)]) -> Vec<String> {
         cycles(&files.iter().map(|(path, text)| source(path, text)).collect::<Vec<_>>())
-    }
-
-    #[test]
-    fn imports_that_point_up_are_found() {
-        let count = |path: &str, text: &str| check_order(&source(path, text), &["high", "low"]).len();
-        assert_eq!(count("low/a.rs", "use crate::high::A; use super::high;"), 1);
-        assert_eq!(count("low.rs", "use super::{\n    low::B,\n    high,\n};"), 1);
-        assert_eq!(count("low.rs", "// [`crate::high`]\nuse crate::higher;"), 0);
-        assert_eq!(count("high.rs", "crate::low::run()"), 0);
-        assert_eq!(count("other.rs", ""), 1);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Checks rules of ARCHITECTURE.md and CONTRIBUTING.md that clippy cannot check, and prints all violations.
 
 mod imports;
+mod layers;
 mod links;
 mod messages;
 
@@ -51,9 +52,6 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-cni", &["rustix", "serde", "serde_json", "weave-files", "weave-proto"]),
 ];
 
-/// The crates that nothing below `agent/src` may depend on.
-const ONLY_FOR_THE_PROGRAM: [&str; 2] = ["clap", "kube"];
-
 const THREAT_MODEL: &str = "docs/reference/threat-model.md";
 
 /// A Rust file.
@@ -89,7 +87,6 @@ fn violations() -> Result<Vec<String>, Box<dyn Error>> {
     for source in &sources {
         check_source(source, &mut found);
         found.extend(messages::check(source));
-        found.extend(imports::check_order(source, &rows(&architecture, "src/")));
     }
     found.extend(imports::cycles(&sources));
     found.extend(links::check(&root)?);
@@ -125,12 +122,6 @@ fn read_sources(root: &Path, folder: PathBuf, sources: &mut Vec<Source>) -> Resu
     Ok(())
 }
 
-/// Returns the names that the tree in ARCHITECTURE.md lists below a folder of `agent`.
-fn rows<'a>(architecture: &'a str, folder: &str) -> Vec<&'a str> {
-    let below = architecture.lines().skip_while(|line| !line.starts_with(&format!("  {folder} "))).skip(1);
-    below.map_while(|line| line.strip_prefix("    ")?.split(' ').next()).collect()
-}
-
 fn forbidden_dependencies(root: &Path, architecture: &str) -> Result<Vec<String>, Box<dyn Error>> {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version=1", "--no-deps", "--offline"])
@@ -139,25 +130,25 @@ fn forbidden_dependencies(root: &Path, architecture: &str) -> Result<Vec<String>
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let packages = metadata["packages"].as_array().ok_or("no packages")?;
     let mut found = Vec::new();
+    let layers = layers::Layers::read(architecture);
     let folder = |path: &serde_json::Value| {
         Some(path.as_str()?.trim_end_matches("/Cargo.toml").rsplit_once("/agent/")?.1.to_owned())
     };
-    let order: Vec<String> = ["io/", "crates/"]
-        .iter()
-        .flat_map(|parent| rows(architecture, parent).into_iter().map(move |name| format!("{parent}{name}")))
-        .collect();
-    let row = |path: &serde_json::Value| order.iter().position(|it| Some(it) == folder(path).as_ref());
     for package in packages {
-        let (name, own_row) = (&package["name"], row(&package["manifest_path"]));
+        let name = &package["name"];
+        let own = folder(&package["manifest_path"]);
+        if own.as_ref().is_some_and(|own| layers.row(own).is_none()) {
+            found.push(format!("{name} is in no row of ARCHITECTURE.md"));
+        }
         let allowed = PURE_CRATES.iter().find(|(pure, _)| name == pure).map(|(_, allowed)| allowed);
         let dependencies = package["dependencies"].as_array().into_iter().flatten();
         for dependency in dependencies.filter(|dependency| dependency["kind"].is_null()) {
-            let is_among = |names: &[&str]| names.iter().any(|name| dependency["name"] == *name);
-            let is_above = |own| row(&dependency["path"]).is_some_and(|other| other < own);
-            if allowed.is_some_and(|allowed| !is_among(allowed))
-                || own_row.is_some_and(|own| is_above(own) || is_among(&ONLY_FOR_THE_PROGRAM))
+            let used_name = dependency["name"].as_str().ok_or("a dependency has no name")?;
+            let used = folder(&dependency["path"]).unwrap_or_else(|| used_name.to_owned());
+            if allowed.is_some_and(|allowed| !allowed.contains(&used_name))
+                || own.as_ref().is_some_and(|own| !layers.allows(own, &used))
             {
-                found.push(format!("{name} must not depend on {}", dependency["name"]));
+                found.push(format!("{name} must not depend on {used_name}"));
             }
         }
     }
@@ -166,7 +157,7 @@ fn forbidden_dependencies(root: &Path, architecture: &str) -> Result<Vec<String>
 
 fn check_source(Source { path, text }: &Source, found: &mut Vec<String>) {
     let is_in = |folder: &str| path.starts_with(&format!("{folder}/"));
-    if is_in("agent") && !is_in("agent/src/store") && text.contains("bincode::") {
+    if is_in("agent") && !is_in("agent/io/store") && text.contains("bincode::") {
         found.push(format!("{path} must not use bincode: only proto parses messages"));
     }
     let is_pure = ["proto", "agent/crates", "tests/sim", "tests/simnet"].into_iter().any(is_in);

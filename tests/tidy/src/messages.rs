@@ -3,7 +3,7 @@
 use super::Source;
 
 /// The code that runs only with Kubernetes.
-const ONLY_WITH_KUBERNETES: [&str; 2] = ["agent/src/kube/", "agent/src/launch/join_cluster.rs"];
+const ONLY_WITH_KUBERNETES: [&str; 2] = ["agent/daemon/kube/", "agent/daemon/launch/src/join_cluster.rs"];
 
 /// A text with one of these parts says that it is about Kubernetes, or about a machine that has joined a cluster's mesh.
 const KUBERNETES_CONTEXT: [&str; 6] =
@@ -58,13 +58,13 @@ fn string_literals(code: &str) -> Vec<String> {
 #[test]
 fn only_messages_that_assume_kubernetes_are_found() {
     for (path, text, count) in [
-        ("agent/src/cli/a.rs", r#"f('"', "no \"pod\" in the cluster.", "use hostNetwork")"#, 2),
+        ("agent/cli/src/a.rs", r#"f('"', "no \"pod\" in the cluster.", "use hostNetwork")"#, 2),
         (
-            "agent/src/cli/a.rs",
+            "agent/cli/src/a.rs",
             r#"f(cluster, "a Kubernetes cluster", "edit cluster-secret") // "a cluster""#,
             0,
         ),
-        ("agent/src/kube/a.rs", r#"f("another cluster")"#, 0),
+        ("agent/daemon/kube/src/a.rs", r#"f("another cluster")"#, 0),
     ] {
         assert_eq!(check(&Source { path: path.to_owned(), text: text.to_owned() }).len(), count, "{text}");
     }
