@@ -7,8 +7,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::Api;
-use kube::api::{ObjectMeta, PostParams};
+use kube::Resource;
+use kube::api::{ObjectMeta, PostParams, Request};
 use tokio::time::{sleep, timeout};
 use weave_base::notes::ProblemKind;
 
@@ -125,7 +125,13 @@ impl Cluster {
             count: Some(1),
             ..Event::default()
         };
-        let events: Api<Event> = Api::namespaced(self.client.clone(), "default");
-        api::request("create an Event", events.create(&PostParams::default(), &event)).await.map(drop)
+        // `Api::create` would compile a deserialiser for the answer, which is not read.
+        let response = async {
+            let body = serde_json::to_vec(&event).map_err(kube::Error::SerdeError)?;
+            let events = Request::new(Event::url_path(&(), Some("default")));
+            let request = events.create(&PostParams::default(), body).map_err(kube::Error::BuildRequest)?;
+            self.client.request_text(request).await
+        };
+        api::request("create an Event", response).await.map(drop)
     }
 }
