@@ -69,7 +69,7 @@ demo-clean: ## remove the nodes that `make demo KEEP=1` kept
 check: ## check format and clippy, and run the unit tests of the crates that differ from BASE (default: the last commit)
 	cargo fmt --all --check
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
-	tests/test-changed.sh $(BASE)
+	FILTER='$(FILTER)' tests/test-changed.sh $(BASE)
 
 test: test-unit test-netns ## run the short stage of the unit and namespace tests (root)
 

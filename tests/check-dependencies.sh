@@ -15,3 +15,11 @@ else
 fi
 cargo fetch --locked --quiet
 tests/with-tool.sh cargo-deny --locked check --disable-fetch --hide-inclusion-graph --allow duplicate "${checks[@]}"
+
+# tests/test-changed.sh relies on this.
+features() { cargo tree --locked --prefix none --format '{p} {f}' "$@" | sed 's/ (\*)$//' | sort -u; }
+differing=$(comm -23 <(features --package weave-agent) <(features --workspace))
+if [ -n "$differing" ]; then
+    printf 'these crates have more features in the workspace; add them in agent/Cargo.toml:\n%s\n' "$differing" >&2
+    exit 1
+fi

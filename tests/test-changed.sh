@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the unit tests of the crates that have a file which differs from a commit.
 #
-# usage: test-changed.sh [COMMIT]     default: HEAD
+# usage: [FILTER=FILTERSET-OF-NEXTEST] test-changed.sh [COMMIT]     default: HEAD
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -17,10 +17,8 @@ files=$(git diff --name-only "${1:-HEAD}" -- && git ls-files --others --exclude-
 packages=$(while read -r file; do package_of "$file"; done <<< "$files" | sort -u)
 if [ -z "$packages" ]; then
     echo "no crate differs from ${1:-HEAD}; \`make check BASE=COMMIT\` compares with another commit"
-elif command -v cargo-nextest > /dev/null; then
-    # `--package` would select other features than `make test`, and cargo would compile the dependencies again.
-    filter=$(xargs printf 'package(=%s)\n' <<< "$packages" | paste -sd '|')
-    cargo nextest run --locked --workspace --lib --bins --no-tests=pass --filterset "$filter"
 else
-    xargs printf -- '--package=%s\n' <<< "$packages" | xargs cargo test --locked
+    # weave-agent has no tests. It selects the features of the whole workspace, so that cargo compiles no dependency again.
+    xargs printf -- '--package=%s\n' weave-agent <<< "$packages" |
+        xargs tests/with-tool.sh cargo-nextest nextest run --locked --tests --no-tests=pass --filterset "${FILTER:-all()}"
 fi

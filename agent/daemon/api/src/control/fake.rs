@@ -56,7 +56,7 @@ impl FakeAgent {
     }
 
     /// Creates an agent that never answers requests.
-    pub(crate) fn hanging(status: Status) -> Self {
+    pub fn hanging(status: Status) -> Self {
         Self { hangs: true, ..Self::new(status) }
     }
 
