@@ -58,8 +58,8 @@ demo: ## start three nodes with six pods, kill an agent, switch off a node, and 
 	@[ "$$(id -u)" = 0 ] || { echo "the demonstration creates network namespaces: run it as root" >&2; exit 1; }
 	@[ -e target/release/weave ] || echo "The first build takes about eight minutes on two cores. The demonstration then takes some seconds."
 	@$(MAKE) --no-print-directory tools TOOLS="$(DEMO_TOOLS)"
+	$(BUILD_RELEASE) -p weave-netns --bin weave --bin weave-net --bin demo
 	@$(MAKE) --no-print-directory build
-	$(BUILD_RELEASE) -p weave-netns --bin demo
 	@target/release/demo
 
 demo-clean: ## remove the nodes that `make demo KEEP=1` kept
