@@ -1,45 +1,58 @@
-//! A node's programs, in today's version or in that of the last release.
+//! A node's programs, in today's version or in that of a release. `fetch-release.sh` builds the releases.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Result, ensure};
 
 use crate::settings::Settings;
-
-/// The last release. `fetch-release.sh` builds it.
-const LAST_RELEASE: &str = "0.2.0";
 
 /// A version of weave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
     /// The programs under test.
     Today,
-    /// The development build of the last release.
+    /// The last release.
     Released,
+    /// The oldest release that today's agents accept. Only `make test-long` builds it, so the names of its tests start with `long_`.
+    Oldest,
+}
+
+impl Version {
+    /// Returns the number that `weave version` prints.
+    pub const fn number(self) -> &'static str {
+        match self {
+            Self::Today => env!("CARGO_PKG_VERSION"),
+            Self::Released => "0.3.0",
+            Self::Oldest => "0.2.0",
+        }
+    }
 }
 
 /// One program of a node. It has today's version at first.
 #[derive(Debug)]
 pub(crate) struct Program {
-    today: PathBuf,
-    released: PathBuf,
-    is_released: AtomicBool,
+    /// In the order of [`Version`].
+    paths: [PathBuf; 3],
+    chosen: AtomicUsize,
 }
 
 impl Program {
     pub(crate) fn new(name: &str, settings: &Settings) -> Self {
-        let released = settings.cache.join("weave-releases").join(LAST_RELEASE).join(name);
-        Self { today: settings.binaries.join(name), released, is_released: AtomicBool::new(false) }
+        let released =
+            |version: Version| settings.cache.join("weave-releases").join(version.number()).join(name);
+        let paths = [settings.binaries.join(name), released(Version::Released), released(Version::Oldest)];
+        Self { paths, chosen: AtomicUsize::new(Version::Today as usize) }
     }
 
     pub(crate) fn choose(&self, version: Version) -> Result<()> {
-        self.is_released.store(version == Version::Released, Ordering::Relaxed);
-        ensure!(self.path().is_file(), "{} is missing: run `make test-netns`", self.path().display());
+        self.chosen.store(version as usize, Ordering::Relaxed);
+        let target = if version == Version::Oldest { "test-long" } else { "test-netns" };
+        ensure!(self.path().is_file(), "{} is missing: run `make {target}`", self.path().display());
         Ok(())
     }
 
     pub(crate) fn path(&self) -> &Path {
-        if self.is_released.load(Ordering::Relaxed) { &self.released } else { &self.today }
+        &self.paths[self.chosen.load(Ordering::Relaxed)]
     }
 }

@@ -62,6 +62,15 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
 
 #[test]
 fn agents_in_sequence_and_outside_machines_share_a_universe() {
+    check_shared_universe(Version::Released);
+}
+
+#[test]
+fn long_outside_machines_join_a_cluster_with_the_oldest_release() {
+    check_shared_universe(Version::Oldest);
+}
+
+fn check_shared_universe(release: Version) {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["node1", "node2", "node3", "vm", "retired"])?;
         cluster.create_node(0)?;
@@ -76,7 +85,7 @@ fn agents_in_sequence_and_outside_machines_share_a_universe() {
             ensure!(has_target_node2()?, "not yet");
             Ok(())
         })?;
-        cluster.hosts[1].install(Version::Released, Version::Released)?;
+        cluster.hosts[1].install(release, release)?;
         cluster.launch(1)?;
         cluster.wait_ready(&cluster.hosts[1], 2)?;
         // The two addresses stand for a DNS name that follows the Nodes.
@@ -92,7 +101,7 @@ fn agents_in_sequence_and_outside_machines_share_a_universe() {
     });
 }
 
-/// Starts two machines while `node2` runs the last release, and updates that Node. They get no addresses without the API server.
+/// Starts two machines while `node2` runs a release, and updates that Node. They get no addresses without the API server.
 fn join_mixed_cluster(cluster: &Agents, command: &str) -> Result<()> {
     let (node2, machines) = (&cluster.hosts[1], &cluster.hosts[3..]);
     let paused = cluster.plane.pause_api()?;

@@ -57,6 +57,15 @@ fn wait_settings(host: &Host, expected: &str) -> Result<()> {
 
 #[test]
 fn each_way_to_join_inherits_all_settings() {
+    check_each_way_to_join(Version::Released);
+}
+
+#[test]
+fn long_oldest_release_inherits_all_settings_from_the_printed_command() {
+    check_each_way_to_join(Version::Oldest);
+}
+
+fn check_each_way_to_join(release: Version) {
     const OPTIONS: &str = "--encrypt --multicast --second-names --ipalloc-range=10.90.0.0/16 --ipv6-prefix=fd00:6::/64 \
                            --dns-domain=shop.internal";
     const INHERITED: &str = r#""enabled" "weave2" "fd00:6::a5a:0/112" true true"#;
@@ -68,7 +77,7 @@ fn each_way_to_join_inherits_all_settings() {
         ensure!(printed.last() == Some(&token.as_str()), "{command}");
 
         let (pasted, released) = (lab.host("pasted")?, lab.host("released")?);
-        released.install(Version::Released, Version::Released)?;
+        released.install(release, release)?;
         start(&pasted, &printed)?;
         start(&released, &printed)?;
         let (by_variable, by_file) = (lab.host("variable")?, lab.host("file")?);
@@ -140,10 +149,10 @@ fn forgotten_options_are_named_until_restored_or_switched_off() {
 }
 
 #[test]
-fn encryption_that_an_update_forgets_is_named() {
+fn long_encryption_that_an_update_forgets_is_named() {
     run_in_lab(|lab| {
         let (a, b) = (lab.host("a")?, lab.host("b")?);
-        lab.hosts().iter().try_for_each(|host| host.install(Version::Released, Version::Released))?;
+        lab.hosts().iter().try_for_each(|host| host.install(Version::Oldest, Version::Oldest))?;
         start(&a, &["--encrypt"])?;
         start(&b, &["--token", &a.token()?])?;
         a.wait_connected(&[&b])?;

@@ -294,9 +294,7 @@ fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says
 }
 
 /// Checks that the Deny rule on node `a` stops a container of `b` until its labels arrive, but no other address without labels.
-fn check_missing_labels(a: &Host, b: &Host, old: &Host, server: SocketAddr) -> Result<()> {
-    old.setup_cni()?;
-    wait_allowed(old.pod("unlisted")?.ns(), server)?;
+fn check_missing_labels(a: &Host, b: &Host, server: SocketAddr) -> Result<()> {
     wait_allowed(&*b.ns()?, server)?;
     let why = |from: &str| a.weave(&["policy", "why", from, "lab/server", "80"]);
     let gone = b.pod("gone")?;
@@ -320,10 +318,19 @@ fn check_missing_labels(a: &Host, b: &Host, old: &Host, server: SocketAddr) -> R
 
 #[test]
 fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
+    check_changes_of_folder(Version::Released);
+}
+
+#[test]
+fn long_folder_applies_next_to_an_agent_without_labels() {
+    check_changes_of_folder(Version::Oldest);
+}
+
+fn check_changes_of_folder(release: Version) {
     run_in_lab(|lab| {
         let [a, b] = two_nodes(lab, &[("servers.yaml", SERVERS)])?;
         let old = lab.host("old")?;
-        old.install(Version::Released, Version::Released)?;
+        old.install(release, release)?;
         old.launch(&AgentOptions::with_peers(&[&a]).flag("--docker-api="))?;
         let server =
             Pod::attach_with(&a, a.bare_pod("server")?, "server", ";WEAVE_LABELS=role=server,app=db")?;
@@ -335,7 +342,12 @@ fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
         wait_allowed(&client, server.service())?;
         wait_warning(&a, "other network policies than this one, or none: old;", true)?;
         old.wait_connected(&[&a, &b])?;
-        check_missing_labels(&a, &b, &old, server.service())?;
+        if release == Version::Oldest {
+            // Without --policy-dir, that agent sends no labels.
+            old.setup_cni()?;
+            wait_allowed(old.pod("unlisted")?.ns(), server.service())?;
+        }
+        check_missing_labels(&a, &b, server.service())?;
 
         write_policy(&a, "servers.yaml", &SERVERS.replace("role: client", "role: admin"))?;
         wait_denied(&client, server.service())?;

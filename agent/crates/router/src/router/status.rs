@@ -190,7 +190,7 @@ impl Router {
         ))
     }
 
-    /// Warns of agents that this one refuses as too old. They can stay in the mesh through a neighbour of the last release.
+    /// Warns of agents that this one refuses as too old. They can stay in the mesh through a neighbour of 0.2.0.
     fn release_warning(&self) -> Option<String> {
         let mut peers = self.topology.peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement);
         let old = peers.find(|peer| !peer.features.has(Features::REQUIRED))?;

@@ -1,10 +1,13 @@
-//! A mesh is founded as a locked one, or is locked and unlocked while it runs.
+//! A mesh is founded as a locked one, or is locked and unlocked while it runs. Its agents are updated, and go back.
+
+use std::fs;
 
 use anyhow::{Result, ensure};
-use weave_netns::program::Version::{self, Released, Today};
+use serde_json::json;
+use weave_netns::program::Version::{self, Oldest, Released, Today};
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
-use super::{Node, TIMEOUT, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems};
+use super::{Node, TIMEOUT, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners};
 
 fn replace_agent(host: &Host, version: Version) -> Result<()> {
     host.stop_agent()?;
@@ -33,21 +36,32 @@ fn new_locked_mesh_is_closed_to_its_lan_until_opened() {
 
 #[test]
 fn lock_unlock_and_going_back_lose_no_connection() {
+    check_lock_and_unlock(Released);
+}
+
+#[test]
+fn long_lock_waits_for_the_update_of_the_oldest_release() {
+    check_lock_and_unlock(Oldest);
+}
+
+fn check_lock_and_unlock(release: Version) {
     run_in_lab(|lab| {
         let (first, outdated, stranger) = (lab.host("first")?, lab.host("outdated")?, lab.host("stranger")?);
         first.launch(&AgentOptions::secured())?;
         first.wait_ready()?;
         let token = first.token()?;
-        outdated.install(Released, Released)?;
+        outdated.install(release, release)?;
         outdated.join(&token, &[])?;
         let (one, other) = (Node::new(&first)?, Node::new(&outdated)?);
         let connection = one.connect(&other)?;
         first.ensure_fails(&["invite"], "weave lock")?;
 
-        let refused = first.try_weave(&["lock", "--yes"])?;
-        let names_agent = refused.stderr.contains("update") && refused.stderr.contains("outdated");
-        ensure!(!refused.success() && names_agent, "{refused:?}");
-        replace_agent(&outdated, Today)?;
+        if release == Oldest {
+            let refused = first.try_weave(&["lock", "--yes"])?;
+            let names_agent = refused.stderr.contains("update") && refused.stderr.contains("outdated");
+            ensure!(!refused.success() && names_agent, "{refused:?}");
+            replace_agent(&outdated, Today)?;
+        }
         first.wait_connected(&[&outdated])?;
         first.ensure_fails(&["lock"], "--yes")?;
         ensure!(first.status(&[])?["membership"].is_null(), "a refused command has locked the mesh");
@@ -65,10 +79,88 @@ fn lock_unlock_and_going_back_lose_no_connection() {
         first.weave(&["unlock", "--yes"])?;
         stranger.join(&token, &[])?;
         for (host, peer) in [(&outdated, &first), (&first, &outdated)] {
-            replace_agent(host, Released)?;
+            replace_agent(host, release)?;
             host.wait_connected(&[peer, &stranger])?;
         }
         Node::new(&first)?.wait_reaches(&Node::new(&stranger)?)?;
         ensure_lasted(connection)
     });
+}
+
+#[test]
+fn locked_mesh_keeps_its_list_through_update_and_going_back() {
+    run_in_lab(|lab| {
+        let admin = lab.host("admin")?;
+        let member = lab.host("member")?;
+        let old = lab.host("old")?;
+        lab.hosts().iter().try_for_each(|host| host.install(Released, Released))?;
+        let new = lab.host("new")?;
+        admin.found_locked(&[])?;
+        member.join(&admin.invite(&[])?, &[])?;
+        let backup = admin.folder().join("backup").display().to_string();
+        admin.weave(&["admin", "backup", &backup])?;
+        let client = Node::new(&admin)?;
+        let server = Node::new(&member)?;
+        let connection = client.connect(&server)?;
+
+        // The release signs the changes, and today's agents follow them.
+        replace_member(&member, Today, &admin)?;
+        new.join(&admin.invite(&[])?, &[])?;
+        allow_only(&admin, &["TCP"])?;
+        eventually(TIMEOUT, "the policy applies", || client.ensure_cut_off_from(&server))?;
+
+        // Today's agent signs them, and the release follows.
+        replace_member(&admin, Today, &member)?;
+        replace_member(&member, Released, &admin)?;
+        connection.wait_echoes(2)?;
+        client.ensure_cut_off_from(&server)?;
+        old.join(&admin.invite(&[])?, &[])?;
+        admin.weave(&["set", "flow-readers=all"])?;
+        allow_only(&admin, &["TCP", "UDP"])?;
+        client.wait_reaches(&server)?;
+        admin.weave(&["revoke", "--yes", "--no-wait", "new"])?;
+        wait_members(&member, &["admin", "member", "old"])?;
+        wait_owners(&admin, &["admin", "member", "old"])?;
+        ensure!(member.status(&[])?["membership"]["settings"]["flow-readers"] == "all");
+
+        // The release continues the list that today's agent has stored.
+        replace_member(&admin, Released, &member)?;
+        admin.weave(&["revoke", "--yes", "--no-wait", "old"])?;
+        wait_members(&member, &["admin", "member"])?;
+        wait_owners(&member, &["admin", "member"])?;
+
+        replace_member(&member, Today, &admin)?;
+        member.weave(&["admin", "take-over", &backup])?;
+        ensure!(admin.status(&[])?["membership"]["admin_nickname"] == "member");
+        client.wait_reaches(&server)?;
+        ensure_lasted(connection)
+    });
+}
+
+/// Replaces an agent, which must keep its name, its member list and its admin key. Waits for its link with `peer`.
+fn replace_member(host: &Host, version: Version, peer: &Host) -> Result<()> {
+    let before = host.status(&[])?;
+    replace_agent(host, version)?;
+    host.wait_connected(&[peer])?;
+    let after = host.status(&[])?;
+    ensure!(after["name"] == before["name"], "{} is a new peer", host.name());
+    for field in ["locked", "admin", "admin_key", "has_admin_key", "invitations", "settings", "policies"] {
+        ensure!(after["membership"][field] == before["membership"][field], "{field}: {before}\n{after}");
+    }
+    Ok(())
+}
+
+/// Applies a policy that lets only these protocols reach the pods.
+fn allow_only(admin: &Host, protocols: &[&str]) -> Result<()> {
+    let ports: Vec<_> = protocols.iter().map(|protocol| json!({"protocol": protocol})).collect();
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "protocols", "namespace": "lab"},
+        "spec": {"podSelector": {}, "ingress": [{"ports": ports}]},
+    });
+    let folder = admin.folder().join("policies");
+    fs::create_dir_all(&folder)?;
+    fs::write(folder.join("protocols.yaml"), policy.to_string())?;
+    admin.weave(&["policy", "apply", &folder.display().to_string()]).map(drop)
 }

@@ -1,4 +1,4 @@
-//! An operator founds a mesh with 0.2.0, and then types only what the README and the program print.
+//! An operator founds a mesh with a release, and then types only what the README and the program print.
 //! The mesh stays encrypted through an update, a new node and reboots.
 
 use weave_netns::lab::BRIDGE;
@@ -8,8 +8,7 @@ use weave_netns::recording::{self, Recording};
 use super::*;
 
 const README: &str = include_str!("../../../../../README.md");
-const RELEASED: &str = "0.2.0";
-const TODAY: &str = env!("CARGO_PKG_VERSION");
+const TODAY: &str = Version::Today.number();
 /// Pings with the bytes of `PODBYTES`.
 const PING: &str = "ping -n -q -p 504f444259544553";
 
@@ -18,18 +17,19 @@ pub(super) fn readme(start: &str) -> Result<&'static str> {
     README.lines().find(|line| line.starts_with(start)).with_context(|| format!("the README lacks {start}"))
 }
 
-/// Builds today's package, and that of the last release with its own scripts and unit. Returns their folder.
-fn build_both_packages(lab: &Lab, host: &Host) -> Result<PathBuf> {
+/// Builds today's package, and that of a release with its own scripts and unit. Returns their folder.
+fn build_both_packages(lab: &Lab, host: &Host, release: Version) -> Result<PathBuf> {
     const EXTRACT: &str = r#"cd "$1/../.."
         git -c "safe.directory=$PWD" archive "$(cat "tests/releases/$2/commit.txt")" deploy CHANGELOG.md | tar -x -C "$3""#;
+    let number = release.number();
     let folder = lab.scratch().join("packages");
     std::fs::create_dir(&folder)?;
-    let mut extract = command::words("sh", ["-ec", EXTRACT, "extract", env!("CARGO_MANIFEST_DIR"), RELEASED]);
+    let mut extract = command::words("sh", ["-ec", EXTRACT, "extract", env!("CARGO_MANIFEST_DIR"), number]);
     extract.arg(&folder);
     command::succeed(extract, "")?;
-    host.install(Version::Released, Version::Released)?;
+    host.install(release, release)?;
     let released = host.agent_program().with_file_name(".");
-    build_package(&folder.join("deploy/debian/build.sh"), &released, &folder, &format!("{RELEASED}.deb"))?;
+    build_package(&folder.join("deploy/debian/build.sh"), &released, &folder, &format!("{number}.deb"))?;
     build_package(Path::new(BUILD), &lab.settings().binaries, &folder, &format!("{TODAY}.deb"))?;
     Ok(folder)
 }
@@ -93,15 +93,24 @@ fn follow_advice(node: &SystemdNode) -> Result<()> {
 
 #[test]
 fn packets_stay_encrypted_through_update_and_reboot() {
+    check_update_and_reboot(Version::Released);
+}
+
+#[test]
+fn long_packets_stay_encrypted_through_update_from_the_oldest_release() {
+    check_update_and_reboot(Version::Oldest);
+}
+
+fn check_update_and_reboot(release: Version) {
     run_in_lab(|lab| {
         let hosts = [lab.host("first")?, lab.host("second")?, lab.host("third")?];
-        let packages = build_both_packages(lab, &hosts[0])?;
+        let packages = build_both_packages(lab, &hosts[0], release)?;
         let wire = Recording::start(lab.underlay(), BRIDGE, "ip or ip6", &lab.scratch().join("wire.pcap"))?;
         let mut nodes =
             hosts.iter().map(|host| SystemdNode::start(host, &packages)).collect::<Result<Vec<_>>>()?;
-        nodes.iter().try_for_each(|node| install(node, RELEASED))?;
+        nodes.iter().try_for_each(|node| install(node, release.number()))?;
 
-        // The token of 0.2.0 has no settings. So the second node encrypts only because the others require it.
+        // The token of 0.2.0 has no settings. With it, the second node encrypts only because the others require it.
         nodes[0].run("echo WEAVE_ENCRYPT=true >> /etc/weave/weave.env")?;
         join(&nodes[1], &nodes[0].run("systemctl enable --now weave && weave prime && weave token")?)?;
         let mut addresses = vec![attach(&nodes[0])?, attach(&nodes[1])?];

@@ -171,9 +171,18 @@ fn check_projects_with_one_namespace(host: &Host) -> Result<()> {
 
 #[test]
 fn identities_need_no_policies_and_outlast_updates_and_restarts() {
+    check_identities_after_update(Version::Released);
+}
+
+#[test]
+fn long_containers_of_the_oldest_release_get_their_identities() {
+    check_identities_after_update(Version::Oldest);
+}
+
+fn check_identities_after_update(release: Version) {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
-        host.install(Version::Released, Version::Released)?;
+        host.install(release, release)?;
         host.launch(&AgentOptions::founder(1, &[]))?;
         host.wait_ready()?;
         let (db, backup, plain) = (host.bare_pod("db")?, host.bare_pod("backup")?, host.bare_pod("plain")?);
