@@ -50,14 +50,28 @@ pub fn fields(document: &Value) -> BTreeSet<String> {
 
 /// Returns the text of each file with this path in the data directories of the releases. Fails if there is none.
 pub fn stored_texts(path: &str) -> Vec<String> {
+    let files = archives_with(path).into_iter().filter_map(|archive| extract(&archive, path));
+    files.map(|bytes| String::from_utf8(bytes).unwrap()).collect()
+}
+
+/// Returns the archives that have a file with this path. Fails if there is none.
+pub fn archives_with(path: &str) -> Vec<PathBuf> {
     let files = folders().into_iter().flat_map(|folder| fs::read_dir(folder).unwrap());
     let archives = files.map(|file| file.unwrap().path()).filter(|file| file.extension().unwrap() == "gz");
-    let outputs =
-        archives.map(|archive| Command::new("tar").arg("-xzOf").arg(archive).arg(path).output().unwrap());
-    let found = outputs.filter(|output| output.status.success());
-    let texts: Vec<_> = found.map(|output| String::from_utf8(output.stdout).unwrap()).collect();
-    assert!(!texts.is_empty(), "no release has stored {path}");
-    texts
+    let found: Vec<_> = archives.filter(|archive| extract(archive, path).is_some()).collect();
+    assert!(!found.is_empty(), "no release has stored {path}");
+    found
+}
+
+fn extract(archive: &Path, path: &str) -> Option<Vec<u8>> {
+    let output = Command::new("tar").arg("-xzOf").arg(archive).arg(path).output().unwrap();
+    output.status.success().then_some(output.stdout)
+}
+
+/// Unpacks an archive into a folder. Returns the last report of its agent.
+pub fn unpack(archive: &Path, folder: &Path) -> Value {
+    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(folder).status().unwrap().success());
+    fs::read_to_string(folder.join("report.json")).unwrap().parse().unwrap()
 }
 
 /// Fails unless `found` has every value of `stored`. It may have more fields.

@@ -100,3 +100,20 @@ impl ServiceRegistry {
 fn today() -> u64 {
     unix_time() / (24 * 3600)
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_lab::releases::{assert_contains, stored_texts};
+
+    use super::*;
+
+    #[test]
+    fn released_services_are_read_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        for text in stored_texts(DNS_SERVICES.name) {
+            DNS_SERVICES.at(dir.path()).write(&text).unwrap();
+            let registry = ServiceRegistry::open(dir.path(), &Notes::default());
+            assert_contains(&serde_json::to_value(&*registry.known()).unwrap(), &text.parse().unwrap());
+        }
+    }
+}

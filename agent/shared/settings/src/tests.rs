@@ -247,3 +247,21 @@ fn new_locked_mesh_is_protected_unless_options_say_otherwise() {
     settings.explicit.insert("encrypt".to_owned());
     assert_eq!(settings.founding_values(), values("encrypt=false no-gateway=true trusted-subnets=off"));
 }
+
+#[test]
+fn released_options_of_tokens_are_all_inherited() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = weave_base::data_dir::MESH_OPTIONS;
+    for text in weave_lab::releases::stored_texts(file.name) {
+        file.at(dir.path()).write(&text).unwrap();
+        let mut settings = parse(&["--data-dir", dir.path().to_str().unwrap()]).unwrap();
+
+        settings.inherit().unwrap();
+
+        let typed = parse(&Vec::from_iter(text.split_whitespace())).unwrap();
+        assert_eq!(settings.mesh_options(), typed.mesh_options());
+        assert_eq!(settings.tunnels.encrypt, typed.tunnels.encrypt);
+        assert_eq!(settings.kubernetes.outside_cluster, typed.kubernetes.outside_cluster);
+        assert!(settings.notes.is_empty(), "{text}");
+    }
+}

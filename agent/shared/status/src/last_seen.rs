@@ -83,4 +83,14 @@ mod tests {
         last_seen.update(&shares[..2], 7);
         assert_eq!(last_seen.of(peer(3)), None);
     }
+
+    #[tokio::test]
+    async fn released_times_are_read_whole() {
+        let folder = tempfile::tempdir().unwrap();
+        for text in weave_lab::releases::stored_texts(data_dir::LAST_SEEN.name) {
+            data_dir::LAST_SEEN.at(folder.path()).write(&text).unwrap();
+            let last_seen = LastSeen::open(folder.path(), &Notes::default());
+            assert_eq!(serde_json::to_string(&*last_seen.times.borrow()).unwrap(), text);
+        }
+    }
 }

@@ -173,8 +173,13 @@ mod tests {
         for text in stored_texts(FLOW_LOG.name) {
             let (dir, stored) = (tempfile::tempdir().unwrap(), content(&text));
             let (file, now) = (file_with(dir.path(), &text), stored["log"]["written"].as_u64().unwrap());
-            let State { log, baseline, pending, .. } = file.load(&clocks(now)).unwrap();
-            file.save(&log, baseline, pending, &clocks(now)).unwrap();
+            // The node has not rebooted since it wrote the log.
+            let mut then = clocks(now);
+            if let Some(uptime) = stored["log"].get("uptime") {
+                then.uptime = serde_json::from_value(uptime.clone()).unwrap();
+            }
+            let State { log, baseline, pending, .. } = file.load(&then).unwrap();
+            file.save(&log, baseline, pending, &then).unwrap();
             assert_contains(&content(&fs::read_to_string(file.0.path()).unwrap()), &stored);
         }
     }

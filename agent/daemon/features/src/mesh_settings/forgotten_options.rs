@@ -180,3 +180,28 @@ impl WatchedOption {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Launch {
+        #[command(flatten)]
+        settings: Settings,
+    }
+
+    #[test]
+    fn plain_start_misses_each_option_that_a_release_has_saved() {
+        let settings = Launch::parse_from(["weave"]).settings;
+        for text in weave_lab::releases::stored_texts(EXPECTED_OPTIONS.name) {
+            let mut expected: ExpectedOptions = serde_json::from_str(&text).unwrap();
+            let options = watched_options(&settings).into_iter();
+            let warnings: Vec<_> = options.filter_map(|option| option.update(&mut expected)).collect();
+            assert_eq!(warnings.len(), expected.len(), "{text}: {warnings:#?}");
+            assert_eq!(serde_json::to_string(&expected).unwrap(), text);
+        }
+    }
+}

@@ -93,4 +93,15 @@ mod tests {
         history.update([new].into_iter(), start + RANGE_LIFETIME);
         assert_eq!(history.ranges(), [new].into());
     }
+
+    #[test]
+    fn released_ranges_are_read_whole() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = IPV6_RANGES.at(folder.path());
+        for text in weave_lab::releases::stored_texts(IPV6_RANGES.name) {
+            file.write(&text).unwrap();
+            let ranges = Ipv6History::load(file.clone()).ranges();
+            assert_eq!(Vec::from_iter(ranges.iter().map(ToString::to_string)), Vec::from_iter(text.lines()));
+        }
+    }
 }

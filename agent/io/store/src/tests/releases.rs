@@ -11,10 +11,12 @@ use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_ipam::{Config, Ipam, Mode};
 use weave_lab::releases::{self, assert_contains};
+use weave_members::{Lists, RequestState, StoredLists, check_request, policy_hash};
 use weave_peer::{JoinToken, Secrets};
 use weave_policy::ClusterState;
 use weave_proto::local::cni::{PENDING_DELS, PendingDel};
 use weave_proto::local::status::IpamStatus;
+use weave_proto::name::bytes_to_hex;
 
 use super::*;
 
@@ -33,9 +35,7 @@ fn unpack(select: impl Fn(&Path) -> bool) -> Vec<Golden> {
     let files = folders.flat_map(|folder| files_below(&folder));
     let unpack = |archive: PathBuf| {
         let dir = TempDir::new().unwrap();
-        let tar = std::process::Command::new("tar").arg("-xzf").arg(archive).current_dir(&dir).status();
-        assert!(tar.unwrap().success());
-        let report = read_json(&dir.path().join("report.json"));
+        let report = releases::unpack(&archive, dir.path());
         Golden { dir, report }
     };
     let nodes: Vec<_> = files.filter(|file| file.extension().unwrap() == "gz").map(unpack).collect();
@@ -72,6 +72,9 @@ fn released_stores_open_with_identity_ring_and_pods() {
         for (key, value) in store.read(Table::Ipam).unwrap() {
             assert_contains(&ipam[key], &serde_json::from_slice(&value).unwrap());
         }
+        for (_, value) in store.read(Table::Identity).unwrap().iter().filter(|(key, _)| key != "self") {
+            assert_contains(&json!(loaded.trust), &serde_json::from_slice(value).unwrap());
+        }
         assert_rows(&store, Table::Allocations, &loaded.ipam.allocations);
         assert_rows(&store, Table::Lost, &loaded.ipam.lost);
         assert_rows(&store, Table::Freed, &loaded.ipam.freed);
@@ -95,17 +98,59 @@ fn released_stores_open_with_identity_ring_and_pods() {
     }
 }
 
+#[test]
+fn released_member_lists_are_read_whole_and_their_signatures_hold() {
+    for archive in releases::archives_with(data_dir::LOCKED.name) {
+        let dir = TempDir::new().unwrap();
+        let report = releases::unpack(&archive, dir.path());
+        let (store, loaded) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
+        let saved = &loaded.members;
+        let rows = json!({ "lists": saved.lists, "policies": saved.policies, "request": saved.request });
+        for (key, value) in store.read(Table::Members).unwrap() {
+            assert_contains(&rows[key], &serde_json::from_slice(&value).unwrap());
+        }
+
+        // An agent verifies only the lists that it receives.
+        let invited = StoredLists { admin_key: saved.lists.admin_key, lists: Vec::new() };
+        let mut lists = Lists::new(Arc::new(loaded.identity.clone()), invited);
+        for signed in &saved.lists.lists {
+            assert!(lists.receive(signed.clone()).unwrap());
+        }
+        let list = lists.current().unwrap();
+        assert!(saved.is_locked() && list.admits(loaded.identity.name(), &loaded.identity.key()));
+        assert_eq!(list.policies.value, saved.policies.as_deref().map(policy_hash));
+        if let Some(joined) = &saved.request {
+            let state = check_request(list, &joined.request, &loaded.identity);
+            assert_eq!(state.ok(), Some(RequestState::Fulfilled));
+        }
+        let names: Vec<_> = list.members.iter().map(|member| json!({ "name": member.name })).collect();
+        let found =
+            json!({ "admin": list.admin_node.value, "members": names, "settings": list.settings.value });
+        assert_contains(&report["membership"], &found);
+    }
+}
+
 #[tokio::test]
 async fn released_files_next_to_the_store_are_read_whole() {
-    let empty = [data_dir::HIDDEN, data_dir::OUTSIDE];
-    let tested_elsewhere =
-        [data_dir::RESOLUTIONS, data_dir::FOLDER_POLICIES, data_dir::PEER_LABELS, data_dir::FLOW_LOG];
+    let empty = [data_dir::HIDDEN, data_dir::OUTSIDE, data_dir::LOCKED];
+    let tested_elsewhere = [
+        data_dir::RESOLUTIONS,
+        data_dir::FOLDER_POLICIES,
+        data_dir::PEER_LABELS,
+        data_dir::FLOW_LOG,
+        data_dir::ADMIN_KEY,
+        data_dir::MESH_OPTIONS,
+        data_dir::EXPECTED_OPTIONS,
+        data_dir::LAST_SEEN,
+        data_dir::IPV6_RANGES,
+        data_dir::DNS_SERVICES,
+    ];
     for Golden { dir, .. } in unpack(|_| true) {
         let attachments: Vec<_> =
             AttachmentFiles::new(dir.path()).list().iter().map(|attachment| json!(attachment)).collect();
         for path in files_below(dir.path()) {
             let read = match path.strip_prefix(&dir).unwrap().to_str().unwrap() {
-                FILE_NAME | "report.json" | "roster.json" => continue,
+                FILE_NAME | "report.json" | "roster.json" | "admin-key.backup" => continue,
                 name if empty.iter().chain(&tested_elsewhere).any(|file| file.name == name) => continue,
                 name if name == SECRET.name => {
                     Secrets::from_file(&path).unwrap();
@@ -143,12 +188,18 @@ fn released_tokens_are_read_whole() {
     assert!(!lists.is_empty());
     for released in lists.iter().flat_map(|list| list.as_array().unwrap()) {
         let command = released["command"].as_str().unwrap();
-        for text in [command, command.rsplit(' ').next().unwrap()] {
+        let bare = command.rsplit(' ').next().unwrap();
+        let options = bare.parse::<JoinToken>().unwrap().options;
+        assert_eq!(options, released["options"].as_str().unwrap_or_default());
+        for text in [command, bare] {
             let token: JoinToken = text.parse().unwrap();
             assert_eq!(released["universe"], format!("{:x}", token.universe.0));
             assert_eq!(released["peers"], Value::from_iter(token.peers.iter().map(ToString::to_string)));
             assert_eq!(released["secrets"], Value::from_iter(token.secrets.to_lines().lines()));
             assert_eq!(released["outside"], token.is_outside);
+            let keys = token.invitation.as_ref();
+            assert_eq!(released["admin_key"], json!(keys.map(|keys| bytes_to_hex(&keys.admin_key.0))));
+            assert_eq!(released["seed"], json!(keys.map(|keys| bytes_to_hex(&keys.seed))));
         }
     }
 }

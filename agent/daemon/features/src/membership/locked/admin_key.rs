@@ -50,3 +50,22 @@ pub(super) fn parse(text: &str) -> Option<Identity> {
 pub(super) fn signer(key: Identity) -> Arc<dyn Signer> {
     Arc::new(key)
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_lab::releases::{archives_with, unpack};
+
+    use super::*;
+
+    #[test]
+    fn released_key_and_its_backup_are_the_trusted_key() {
+        for archive in archives_with(ADMIN_KEY.name) {
+            let dir = tempfile::tempdir().unwrap();
+            let report = unpack(&archive, dir.path());
+            let backup = std::fs::read_to_string(dir.path().join("admin-key.backup")).unwrap();
+            for key in [AdminKeyFile::at(dir.path()).read().unwrap(), parse(&backup)] {
+                assert_eq!(report["membership"]["admin_key"], bytes_to_hex(&key.unwrap().key().0));
+            }
+        }
+    }
+}

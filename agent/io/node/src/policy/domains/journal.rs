@@ -110,9 +110,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = RESOLUTIONS.at(dir.path());
         for text in stored_texts(RESOLUTIONS.name) {
-            std::fs::write(file.path(), &text).unwrap();
-            let stored = text.trim().lines().map(|line| line.parse::<Value>().unwrap());
-            assert_contains(&json!(Vec::from_iter(read(&file, 0))), &stored.collect());
+            for boot in [boot_id(), "another boot".to_owned()] {
+                let mut journal = text.clone();
+                let mut expected: Vec<Value> =
+                    text.trim().lines().map(|line| line.parse().unwrap()).collect();
+                for line in &mut expected {
+                    let fields = line.as_object_mut().unwrap();
+                    let Some(stored_boot) = fields.remove("boot_id") else { continue };
+                    journal = journal.replace(stored_boot.as_str().unwrap(), &boot);
+                    let uptime = fields.remove("expires_uptime").unwrap();
+                    if boot == boot_id() {
+                        line["expires"] = uptime;
+                    }
+                }
+                std::fs::write(file.path(), journal).unwrap();
+                assert_contains(&json!(Vec::from_iter(read(&file, 0))), &json!(expected));
+            }
         }
     }
 }
