@@ -130,7 +130,7 @@ explore: ## run properties, simulations and fuzz targets with new seeds for DURA
 test-install: tools build ## install the last commit with `cargo install`, and follow the README with it (root)
 	clone=$$PWD && outside=$$(mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
 	tests/copy-dependencies.sh target/release "$$outside/target/release" && \
-	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 \
+	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 RUSTC_WRAPPER="$$clone/tests/mir/rustc.sh" \
 	cargo install --locked --force --root "$$clone/target/installed" --target-dir target --git "file://$$clone" $(PROGRAMS)
 	WEAVE_BIN_DIR="$$PWD/target/installed/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
