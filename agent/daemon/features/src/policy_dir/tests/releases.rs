@@ -8,10 +8,10 @@ use weave_base::identity::Machine;
 use weave_lab::releases::{archives_with, assert_contains, stored_texts, unpack};
 use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::NodeLabels;
+use weave_store::Store;
 
 use crate::policy_dir::MeshPolicies;
 use crate::policy_dir::content::FiledPolicies;
-use crate::store::Store;
 
 #[test]
 fn released_policies_are_read_and_written_unchanged() {
