@@ -65,7 +65,7 @@ impl Workload {
 }
 
 #[test]
-fn nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
+fn long_nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
     run_in_lab(|lab| {
         let (hub, plant, proxy) = (lab.host("hub")?, lab.host("plant")?, Proxy::start(lab)?);
         let (home, shop) = (Site::new(lab, "home", Nat::Accepting)?, Site::new(lab, "shop", Nat::Dropping)?);

@@ -105,7 +105,7 @@ fn check_deleted_node_is_reclaimed(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn killed_agents_leave_nothing_and_the_manifest_can_be_reinstalled() {
+fn long_killed_agents_leave_nothing_and_the_manifest_can_be_reinstalled() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
         // Fingerprints use the machine's nft. Before 1.1.2, it crashes when it lists the sets that the node's nft writes.

@@ -248,7 +248,7 @@ fn finish((flow, _server): (Flow, Server)) -> Result<()> {
 }
 
 #[test]
-fn cluster_leaves_weave_net_for_encrypted_tunnels_without_a_lost_connection() {
+fn long_cluster_leaves_weave_net_for_encrypted_tunnels_without_a_lost_connection() {
     run_in_lab(|lab| {
         let migration = Migration::start(lab, WEAVE_NET, "weave-net2")?;
         migration.kubectl("create clusterrole weave-net --verb get --resource namespaces")?;

@@ -44,7 +44,7 @@ END
 mv /etc/cni/net.d/10-weave.conflist.new /etc/cni/net.d/10-weave.conflist"#;
 
 #[test]
-fn cluster_migrates_from_weave_net_and_one_node_back() {
+fn long_cluster_migrates_from_weave_net_and_one_node_back() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
         for (node, range) in cluster.nodes().iter().zip(["10.32.0.0/16", "10.33.0.0/16"]) {

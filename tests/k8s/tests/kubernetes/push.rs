@@ -20,7 +20,7 @@ fn make_push(operator: &Userland, registry: &str, manifest: &Path) -> Result<Com
 }
 
 #[test]
-fn nodes_pull_the_pushed_image_by_digest_and_become_ready() {
+fn long_nodes_pull_the_pushed_image_by_digest_and_become_ready() {
     run_in_lab(|lab| {
         let cluster = Cluster::with_images(lab, &["node1", "node2"], Vec::new())?;
         let registry = format!("{}/team/net", cluster.plane().start_registry()?);

@@ -25,7 +25,7 @@ const FORBID_TUN: &str = "mount -t tmpfs tmpfs /dev/net && mknod -m 666 /dev/net
 const PASSWORD: &str = "Ndq0zJk1fR2uQmTg7xVwYb4cHs8eLpAo";
 
 #[test]
-fn password_from_a_secret_encrypts_packets_and_missing_plugins_are_reported() {
+fn long_password_from_a_secret_encrypts_packets_and_missing_plugins_are_reported() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
         cluster.node("node2")?.run("bash", &["-c", "rm /opt/cni/bin/*"])?;
@@ -52,7 +52,7 @@ fn password_from_a_secret_encrypts_packets_and_missing_plugins_are_reported() {
 }
 
 #[test]
-fn pods_use_fastdp_without_tun_device_and_kube_proxy() {
+fn long_pods_use_fastdp_without_tun_device_and_kube_proxy() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
         for (name, folder) in NODES.iter().zip([HIDE_TUN, FORBID_TUN]) {
@@ -163,7 +163,7 @@ fn check_pods_reach_each_other(cluster: &Cluster, one: &str, two: &str) -> Resul
 }
 
 #[test]
-fn node_stays_ready_with_a_full_range_and_without_an_agent() {
+fn long_node_stays_ready_with_a_full_range_and_without_an_agent() {
     /// The kubelet asks the runtime every 5 s, and reports the Node every 10 s.
     const OBSERVATION: Duration = Duration::from_secs(20);
     run_in_lab(|lab| {

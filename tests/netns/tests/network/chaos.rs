@@ -7,6 +7,6 @@ use weave_netns::{chaos, run_in_lab};
 const SEED: u64 = 1;
 
 #[test]
-fn timed_cluster_recovers_from_every_kind_of_fault() {
+fn long_timed_cluster_recovers_from_every_kind_of_fault() {
     run_in_lab(|lab| chaos::run(lab, SEED, Duration::from_secs(30)));
 }

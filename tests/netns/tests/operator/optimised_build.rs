@@ -149,7 +149,7 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
 }
 
 #[test]
-fn timed_valgrind_finds_no_fault_in_start_policies_trace_and_stop() {
+fn long_timed_valgrind_finds_no_fault_in_start_policies_trace_and_stop() {
     run_in_lab(|lab| {
         let Scene { hosts, server, friend, stranger, .. } =
             &Scene::new(lab, &["valgrind", "--fair-sched=yes", SUPPRESSIONS])?;

@@ -209,7 +209,7 @@ fn check_update_and_going_back(release: Version) {
 }
 
 #[test]
-fn timed_large_mesh_updates_its_last_nodes_and_replaces_its_secret() {
+fn long_timed_large_mesh_updates_its_last_nodes_and_replaces_its_secret() {
     check_large_mesh(Released);
 }
 
