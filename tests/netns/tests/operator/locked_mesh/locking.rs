@@ -162,5 +162,5 @@ fn allow_only(admin: &Host, protocols: &[&str]) -> Result<()> {
     let folder = admin.folder().join("policies");
     fs::create_dir_all(&folder)?;
     fs::write(folder.join("protocols.yaml"), policy.to_string())?;
-    admin.weave(&["policy", "apply", &folder.display().to_string()]).map(drop)
+    admin.weave(&["policy", "apply", "--yes", &folder.display().to_string()]).map(drop)
 }
