@@ -1,14 +1,14 @@
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::lab::*;
 
 /// The largest share of one processor that the idle thread may use.
 const MAX_IDLE_SHARE: f64 = 0.001;
-/// The measurement ends after so many wake-ups.
-const WAKES: u64 = 4;
+/// The measurement lasts for four periodic checks. A count of wake-ups would end it early, because it includes preemptions.
+const PERIOD: Duration = Duration::from_secs(4);
 
 #[test]
-fn an_idle_reconciler_uses_little_processor_time() {
+fn timed_idle_reconciler_uses_little_processor_time() {
     let _lab = lab();
     let (host, _other) = two_hosts();
     let node = host.node();
@@ -19,7 +19,7 @@ fn an_idle_reconciler_uses_little_processor_time() {
     let first = thread_time().wakes;
     eventually("the thread wakes", || thread_time().wakes > first);
     let (before, started) = (thread_time(), Instant::now());
-    eventually("the thread wakes a few times", || thread_time().wakes >= before.wakes + WAKES);
+    weave_lab::wait::pause(PERIOD);
     let used = (thread_time().nanoseconds - before.nanoseconds) as f64 / started.elapsed().as_nanos() as f64;
     println!("{:.3} % of a processor", used * 100.0);
     assert!(used < MAX_IDLE_SHARE, "{used}");
