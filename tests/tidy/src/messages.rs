@@ -3,7 +3,11 @@
 use super::Source;
 
 /// The code that runs only with Kubernetes.
-const ONLY_WITH_KUBERNETES: [&str; 2] = ["agent/daemon/kube/", "agent/daemon/launch/src/join_cluster.rs"];
+const ONLY_WITH_KUBERNETES: [&str; 3] = [
+    "agent/daemon/kube/",
+    "agent/daemon/features/src/attachment/standing.rs",
+    "agent/daemon/launch/src/join_cluster.rs",
+];
 
 /// A text with one of these parts says that it is about Kubernetes, or about a machine that has joined a cluster's mesh.
 const KUBERNETES_CONTEXT: [&str; 6] =
