@@ -24,7 +24,7 @@ FILTER_short := not $(FILTER_long)
 FILTER_both := all()
 FILTER = $(or $(FILTER_$(STAGE)),$(error STAGE must be short, long or both))
 # `--package` would select other features, and cargo would compile the dependencies again.
-NEXTEST = tests/with-tool.sh cargo-nextest nextest run $(LOCKED) --workspace --filterset '$(FILTER)' $(ONLY)
+NEXTEST = tests/with-tool.sh cargo-nextest nextest run $(LOCKED) --workspace --tests --filterset '$(FILTER)' $(ONLY)
 
 # Program and its Debian package. `make tools` installs only missing ones.
 DEMO_TOOLS := cc:gcc ip:iproute2 nft:nftables ping:iputils-ping
@@ -101,19 +101,17 @@ last-release: tools
 	$(if $(filter short,$(STAGE)),,tests/netns/fetch-release.sh 0.2.0)
 
 test-unit: tools ## run the unit tests, properties and simulations
-	$(NEXTEST) --tests
-
-NETNS_PROGRAMS := --test network --test runtimes --test operator
+	$(NEXTEST)
 
 test-netns: build downloads last-release ## run the tests in network namespaces (root)
-	$(NEXTEST) --profile netns $(NETNS_PROGRAMS)
+	$(NEXTEST) --profile netns
 
 test-vm: tools build ## run the tests in virtual machines, on amd64 and arm64; needs `make release-tools` (root)
 	tests/netns/fetch-kernel.sh
 	tests/netns/fetch-vm.sh amd64
 	tests/netns/fetch-vm.sh arm64
 	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc $(BUILD_RELEASE) --target $(ARM64)
-	cargo test $(LOCKED) --workspace $(NETNS_PROGRAMS) -- --test-threads=1 ::vm_
+	cargo test $(LOCKED) --workspace --tests -- --test-threads=1 ::vm_
 
 # In seconds. Without SEED, each run has another schedule.
 DURATION ?= 600
@@ -135,12 +133,12 @@ test-install: tools build ## install the last commit with `cargo install`, and f
 	WEAVE_BIN_DIR="$$PWD/target/installed/bin" cargo test $(LOCKED) --workspace --test operator readme::
 
 k8s-test: k8s-downloads image last-release ## run the tests on a real Kubernetes, which is downloaded once outside the clone (root)
-	$(NEXTEST) --profile k8s --test kubernetes
+	$(NEXTEST) --profile k8s
 
 k8s-ci: k8s-test
 
 k8s: tools image ## start a Kubernetes cluster of three nodes with weave (root)
-	cargo build $(LOCKED) --workspace --test kubernetes
+	cargo build $(LOCKED) --workspace --tests
 	@target/debug/k8s
 
 manifest: ## write deploy/weave-daemonset.yaml from the Helm chart
