@@ -10,7 +10,7 @@ fn node(nodes: u16) -> Node {
 }
 
 #[test]
-fn check_of_5000_nodes_tests_a_sample_with_every_node() {
+fn long_check_of_5000_nodes_tests_a_sample_with_every_node() {
     let node = node(5000);
     let output = node.weave(&["check"]);
     assert_eq!(output.exit, Exit::Done, "{}", output.err);
@@ -22,7 +22,7 @@ fn check_of_5000_nodes_tests_a_sample_with_every_node() {
 }
 
 #[test]
-fn check_of_named_nodes_tests_a_sample_or_all_their_paths() {
+fn long_check_of_named_nodes_tests_a_sample_or_all_their_paths() {
     let node = node(5000);
     let out = node.weave(&["check", "node4000", "node4001"]).out;
     assert!(out.starts_with("202 of 202 nodes tested 802 paths.\nThis is a sample:"), "{out}");
@@ -39,7 +39,7 @@ fn check_tests_all_paths_of_200_nodes_and_more_on_request() {
 }
 
 #[test]
-fn bundle_of_5000_nodes_has_a_selection_unless_others_are_chosen() {
+fn long_bundle_of_5000_nodes_has_a_selection_unless_others_are_chosen() {
     let node = Node::serving(FakeAgent::new(mesh_with_faults()));
     let bundle = |args: &[&str]| {
         let output = node.weave(&[&["report", "--bundle", "-"], args].concat());

@@ -76,7 +76,7 @@ fn why_names_the_rule_or_the_policies_that_isolate_the_pod() {
 }
 
 #[test]
-fn answers_about_150000_pods_have_only_the_needed_ones() {
+fn long_answers_about_150000_pods_have_only_the_needed_ones() {
     let node = node_with(150_000);
     let pods = |selection| AgentClient::at(node.dir.path()).policies(selection).unwrap().cluster.pods.len();
     assert_eq!(pods(PodSelection::Local), 1);

@@ -172,7 +172,7 @@ fn scan_becomes_one_flow_and_displaces_nothing() {
 }
 
 #[test]
-fn full_log_keeps_all_connections_and_the_flows_of_other_namespaces() {
+fn long_full_log_keeps_all_connections_and_the_flows_of_other_namespaces() {
     let (web, db, mut log) = (workload("shop", "web"), workload("shop", "db"), FlowLog::new(START));
     add(&mut log, &tcp(&web, &db, 5432), 1, START);
     // Many short jobs with long labels, and one pod with many repeated flows.

@@ -306,7 +306,7 @@ fn file_that_is_no_store_is_refused_and_unchanged() {
 }
 
 #[test]
-fn flipped_bit_is_harmless_or_an_error() {
+fn long_flipped_bit_is_harmless_or_an_error() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join(FILE_NAME);
     let sample = sample_file(&dir);

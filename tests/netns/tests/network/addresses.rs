@@ -34,7 +34,7 @@ impl Register {
 }
 
 #[test]
-fn partition_under_load_causes_no_duplicate_address() {
+fn long_partition_under_load_causes_no_duplicate_address() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b", "c", "d"], |options| options.range("10.32.0.0/24"))?;
         let (register, ending) = (Register::default(), AtomicBool::new(false));

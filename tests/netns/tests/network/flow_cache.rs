@@ -118,8 +118,8 @@ fn busy_flows_skip_the_firewall_and_arrive_unchanged(family: Family) {
     check_busy_flows(family, &[]);
 }
 
-in_both_families!(encrypted_flows_skip_the_firewall_and_arrive_unchanged);
-fn encrypted_flows_skip_the_firewall_and_arrive_unchanged(family: Family) {
+in_both_families!(long_encrypted_flows_skip_the_firewall_and_arrive_unchanged);
+fn long_encrypted_flows_skip_the_firewall_and_arrive_unchanged(family: Family) {
     check_busy_flows(family, &["--methods=sleeve"]);
 }
 

@@ -27,7 +27,7 @@ fn one_way_block_of_fastdp_changes_both_directions() {
 }
 
 #[test]
-fn one_way_block_of_sleeve_changes_both_directions() {
+fn long_one_way_block_of_sleeve_changes_both_directions() {
     run_in_lab(|lab| blocked_one_way(lab, &Pair::new(lab, PathKind::Sleeve)?, &[(BLOCK_SLEEVE, "quic")]));
 }
 
@@ -67,7 +67,7 @@ fn one_way_block_of_the_link_keeps_fastdp() {
 }
 
 #[test]
-fn one_way_block_of_the_link_keeps_sleeve() {
+fn long_one_way_block_of_the_link_keeps_sleeve() {
     run_in_lab(|lab| link_blocked_one_way(lab, &Pair::new(lab, PathKind::Sleeve)?));
 }
 
@@ -109,12 +109,12 @@ fn packet_loss_does_not_change_the_path_with_sleeve() {
 }
 
 #[test]
-fn packet_loss_does_not_change_the_path_with_quic() {
+fn long_packet_loss_does_not_change_the_path_with_quic() {
     run_in_lab(|lab| lossy(lab, PathKind::Quic));
 }
 
 #[test]
-fn packet_loss_does_not_change_the_path_with_relay() {
+fn long_packet_loss_does_not_change_the_path_with_relay() {
     run_in_lab(|lab| lossy(lab, PathKind::Relay));
 }
 
@@ -148,22 +148,22 @@ fn logged_path_changes(host: &Host) -> Vec<String> {
 }
 
 #[test]
-fn timed_reordered_packets_all_arrive_with_fastdp() {
+fn long_timed_reordered_packets_all_arrive_with_fastdp() {
     run_in_lab(|lab| reordered(lab, PathKind::Fastdp));
 }
 
 #[test]
-fn timed_reordered_packets_all_arrive_with_sleeve() {
+fn long_timed_reordered_packets_all_arrive_with_sleeve() {
     run_in_lab(|lab| reordered(lab, PathKind::Sleeve));
 }
 
 #[test]
-fn timed_reordered_packets_all_arrive_with_quic() {
+fn long_timed_reordered_packets_all_arrive_with_quic() {
     run_in_lab(|lab| reordered(lab, PathKind::Quic));
 }
 
 #[test]
-fn timed_reordered_packets_all_arrive_with_relay() {
+fn long_timed_reordered_packets_all_arrive_with_relay() {
     run_in_lab(|lab| reordered(lab, PathKind::Relay));
 }
 

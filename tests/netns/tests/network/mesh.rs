@@ -75,7 +75,7 @@ fn seeds_split_the_range_without_contact_and_observers_get_shares() {
 }
 
 #[test]
-fn eight_nodes_that_join_in_sequence_get_similar_shares() {
+fn long_eight_nodes_that_join_in_sequence_get_similar_shares() {
     run_in_lab(|lab| {
         let first = lab.host("n1")?;
         first.launch(&AgentOptions::default())?;

@@ -131,7 +131,7 @@ fn finish(flows: Vec<Flow>) -> Result<()> {
 }
 
 #[test]
-fn each_pair_gets_and_keeps_the_best_path_that_its_nats_allow() {
+fn long_each_pair_gets_and_keeps_the_best_path_that_its_nats_allow() {
     run_in_lab(|lab| {
         let mut nodes = vec![Node::start(lab, NODES[0], None)?];
         let (token, mut flows) = (nodes[0].host.token()?, Vec::new());

@@ -29,7 +29,7 @@ const NODE_PORT: u16 = 30080;
 const HOST_PORT: u16 = 8080;
 
 #[test]
-fn hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
+fn long_hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&NODES)?;
         let pods = Pods::new(&hosts)?;
@@ -47,7 +47,7 @@ fn hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
 }
 
 #[test]
-fn hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() {
+fn long_hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&NODES, |options| options.flag(PASSWORD))?;
         let pods = Pods::new(&hosts)?;

@@ -116,7 +116,7 @@ fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
 }
 
 #[test]
-fn secret_change_loses_no_packet_with_only_quic() {
+fn long_secret_change_loses_no_packet_with_only_quic() {
     run_in_lab(|lab| {
         const OLD: &str = "Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u";
         const NEW: &str = "Hq5wTz2vNc8xKe1rBy7pMd4sGf9jLa3o";

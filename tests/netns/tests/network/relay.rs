@@ -242,7 +242,7 @@ fn unlinked_nodes_use_sleeve_if_only_links_are_blocked() {
 }
 
 #[test]
-fn secret_change_loses_no_packet_through_a_relay() {
+fn long_secret_change_loses_no_packet_through_a_relay() {
     run_in_lab(|lab| {
         const OLD: &str = "Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u";
         const NEW: &str = "Hq5wTz2vNc8xKe1rBy7pMd4sGf9jLa3o";

@@ -130,7 +130,7 @@ fn failed_check(host: &Host, node: &str) -> Result<String> {
 }
 
 #[test]
-fn firewalld_passes_what_pods_need_after_the_printed_commands() {
+fn long_firewalld_passes_what_pods_need_after_the_printed_commands() {
     run_in_lab(|lab| {
         let mesh = Mesh::new(lab, "firewall-cmd ", &[IPV6, weave_netns::pair::PASSWORD], |node| {
             // Only the uplink of `b` is in the default zone, which forwards between its members.

@@ -102,7 +102,7 @@ fn page_shows_ipv6_addresses_and_the_admission_of_members() {
 }
 
 #[test]
-fn report_enlarged_to_300_peers_stays_readable() {
+fn long_report_enlarged_to_300_peers_stays_readable() {
     run_in_lab(|lab| {
         let hosts =
             lab.mesh_with(&["node1", "node2"], |options| options.range("10.32.0.0/16").flag(PASSWORD))?;
@@ -121,7 +121,7 @@ fn report_enlarged_to_300_peers_stays_readable() {
 }
 
 #[test]
-fn page_of_5000_peers_draws_those_in_trouble_and_finds_the_others() {
+fn long_page_of_5000_peers_draws_those_in_trouble_and_finds_the_others() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["node1", "node2"], |options| options.flag(PASSWORD))?;
         let mut page = open_enlarged(&hosts, 5000)?;

@@ -103,7 +103,7 @@ fn pod_is_connected_after_add_while_others_come_and_go() {
 
 /// A bridge without pods has no carrier. The first pod must wait for it.
 #[test]
-fn timed_only_pod_of_a_busy_node_replies_after_add() {
+fn long_timed_only_pod_of_a_busy_node_replies_after_add() {
     const TURNS: u32 = 60;
     run_in_lab(|lab| {
         let host = lab.single_node()?;

@@ -236,7 +236,7 @@ fn only_sandboxes_that_started_before_the_kill_have_addresses() {
 }
 
 #[test]
-fn two_hundred_sandboxes_leave_nothing_although_agents_are_killed() {
+fn long_two_hundred_sandboxes_leave_nothing_although_agents_are_killed() {
     const ROUNDS: usize = 4;
     const PODS: usize = 50;
     const THREADS: usize = 8;

@@ -238,7 +238,7 @@ fn check_commands(a: &Host, b: &Host, docker: &Docker, db: SocketAddr) -> Result
 }
 
 #[test]
-fn projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says() {
+fn long_projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says() {
     run_in_lab(|lab| {
         lab.underlay().ip(&format!("route add local {IPV4_HOSTS} dev lo"))?;
         let _resolver = Resolver::start(lab.underlay(), OUTSIDE.parse()?)?;

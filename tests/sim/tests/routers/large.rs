@@ -49,7 +49,7 @@ fn far_from(world: &World, from: NodeIndex) -> NodeIndex {
 }
 
 #[test]
-fn mesh_of_33_peers_links_all() {
+fn long_mesh_of_33_peers_links_all() {
     let world = mesh(std::iter::repeat_n(default_setup(), 33));
     assert!(world.nodes().all(|node| world.links(node) == 32));
 }
@@ -85,7 +85,7 @@ fn peers_that_start_together_make_few_links_versions_donations_and_commits() {
 }
 
 #[test]
-fn many_joins_make_few_snapshots_and_all_routes() {
+fn long_many_joins_make_few_snapshots_and_all_routes() {
     let mut world = large_mesh();
     let before: Vec<u64> = world.nodes().map(|node| world.machine(node).snapshots).collect();
     for _ in 0..20 {
@@ -100,7 +100,7 @@ fn many_joins_make_few_snapshots_and_all_routes() {
 }
 
 #[test]
-fn power_cuts_during_many_joins_lose_only_what_the_mesh_sends_again() {
+fn long_power_cuts_during_many_joins_lose_only_what_the_mesh_sends_again() {
     let (mut world, mut losses) = (large_mesh(), 0);
     let lags = |world: &World, node| {
         world.router(node).is_some_and(|it| world.machine(node).disk.ipam_state() != Some(&it.ipam().state()))
@@ -158,7 +158,7 @@ fn advertisement_without_a_signature_is_ignored_also_during_a_start() {
 }
 
 #[test]
-fn hub_keeps_the_links_of_all_that_need_it_as_their_relay() {
+fn long_hub_keeps_the_links_of_all_that_need_it_as_their_relay() {
     let (mut world, edge) = (large_mesh(), PEERS - 1);
     world.step(Step::Partition(vec![(0..edge).collect(), [0, edge].into()]));
     for _ in 0..45 {
@@ -232,7 +232,7 @@ fn peers_that_cannot_reach_each_other_get_a_relay() {
 }
 
 #[test]
-fn peers_that_have_each_other_as_targets_get_a_relay() {
+fn long_peers_that_have_each_other_as_targets_get_a_relay() {
     let mut world = World::large(1);
     for node in 0..PEERS {
         let mode = if node == 0 { Mode::Consensus { founders: NonZeroU16::new(1) } } else { Mode::Observer };
@@ -257,7 +257,7 @@ fn check_relay(mut world: World) {
 }
 
 #[test]
-fn mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
+fn long_mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
     let mut world = large_mesh();
     let all: BTreeSet<_> = world.nodes().collect();
     for (divisor, outage) in [(2, 30), (8, 90)] {
@@ -290,7 +290,7 @@ fn agents_that_need_all_links_get_them() {
 }
 
 #[test]
-fn rolling_change_to_few_links_keeps_all_paths() {
+fn long_rolling_change_to_few_links_keeps_all_paths() {
     const NODES: usize = 35;
     let mut world = mesh(std::iter::repeat_n(Setup { conn_limit: None, ..default_setup() }, NODES));
     for updated in [0..1, 1..NODES / 2, NODES / 2..NODES - 1, NODES - 1..NODES] {

@@ -38,7 +38,7 @@ fn sessions(world: &World) -> usize {
 }
 
 #[test]
-fn mesh_of_33_peers_links_all() {
+fn long_mesh_of_33_peers_links_all() {
     let world = mesh(33, |_| true);
     assert!(world.nodes().all(|node| world.links(node) == 32));
     assert!(world.nodes().all(|at| world.nodes().all(|to| !world.has_session_on_demand(at, to))));

@@ -47,7 +47,7 @@ fn site_rarely_dials_a_private_address_that_has_never_answered() {
 }
 
 #[test]
-fn sites_of_a_large_mesh_link_only_while_they_have_traffic() {
+fn long_sites_of_a_large_mesh_link_only_while_they_have_traffic() {
     let mut world = World::with_sites(40, 1);
     let is_star = |world: &World| {
         world.nodes().skip(1).all(|site| world.links(site) == 1 && world.are_linked(site, HUB))

@@ -10,7 +10,7 @@ fn bytes(node: &Node) -> Vec<u8> {
 }
 
 #[test]
-fn list_size_does_not_grow_with_10000_replacements() {
+fn long_list_size_does_not_grow_with_10000_replacements() {
     let mut admin = Node::locked(50);
     let mut sizes = vec![bytes(&admin).len()];
     for replaced in 1..=10_000 {

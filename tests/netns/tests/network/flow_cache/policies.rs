@@ -130,8 +130,8 @@ impl Cluster {
     }
 }
 
-in_both_families!(cached_flows_agree_with_the_evaluator_after_random_changes);
-fn cached_flows_agree_with_the_evaluator_after_random_changes(family: Family) {
+in_both_families!(long_cached_flows_agree_with_the_evaluator_after_random_changes);
+fn long_cached_flows_agree_with_the_evaluator_after_random_changes(family: Family) {
     family.run_in_lab(|lab| {
         let (mut cluster, mut rng) = (Cluster::start(lab)?, SeededRng::from_settings(lab.settings(), 1));
         let mut below = |bound: usize| rng.below(bound as u64) as usize;
