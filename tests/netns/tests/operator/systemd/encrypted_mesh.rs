@@ -20,7 +20,7 @@ pub(super) fn readme(start: &str) -> Result<&'static str> {
 /// Builds today's package, and that of a release with its own scripts and unit. Returns their folder.
 fn build_both_packages(lab: &Lab, host: &Host, release: Version) -> Result<PathBuf> {
     const EXTRACT: &str = r#"cd "$1/../.."
-        git -c "safe.directory=$PWD" archive "$(cat "tests/releases/$2/commit.txt")" deploy CHANGELOG.md | tar -x -C "$3""#;
+        git -c "safe.directory=$PWD" archive "$(cat "tests/releases/$2/commit.txt")" deploy CHANGELOG.md LICENSE | tar -x -C "$3""#;
     let number = release.number();
     let folder = lab.scratch().join("packages");
     std::fs::create_dir(&folder)?;
@@ -29,7 +29,8 @@ fn build_both_packages(lab: &Lab, host: &Host, release: Version) -> Result<PathB
     command::succeed(extract, "")?;
     host.install(release, release)?;
     let released = host.agent_program().with_file_name(".");
-    build_package(&folder.join("deploy/debian/build.sh"), &released, &folder, &format!("{number}.deb"))?;
+    let script = if release == Version::Oldest { "debian/build.sh" } else { "package/build.sh" };
+    build_package(&folder.join("deploy").join(script), &released, &folder, &format!("{number}.deb"))?;
     build_package(Path::new(BUILD), &lab.settings().binaries, &folder, &format!("{TODAY}.deb"))?;
     Ok(folder)
 }
