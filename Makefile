@@ -56,7 +56,7 @@ help: ## show this text
 
 demo: ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
 	@[ "$$(id -u)" = 0 ] || { echo "the demonstration creates network namespaces: run it as root" >&2; exit 1; }
-	@[ -e target/release/weave ] || echo "The first build takes about eight minutes on two cores. The demonstration then takes some seconds."
+	@[ -e target/release/weave ] || echo "The first build takes about fifteen minutes on two cores of 2 GHz. The demonstration then takes some seconds."
 	@$(MAKE) --no-print-directory tools TOOLS="$(DEMO_TOOLS)"
 	$(BUILD_RELEASE) -p weave-netns --bin weave --bin weave-net --bin demo
 	@$(MAKE) --no-print-directory build
