@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use netlink_packet_core::NLM_F_REPLACE;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
+use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, sockopt};
 use weave_kernel::KernelError;
@@ -356,10 +357,11 @@ impl Subscription {
         classify: &mut impl FnMut(Header, &[u8]) -> Option<T>,
     ) -> Option<T> {
         let mut found = None;
-        self.buffer.resize(RECEIVE_BUFFER, 0);
         loop {
-            match rustix::net::recv(self.socket.socket_ref(), &mut self.buffer[..], RecvFlags::DONTWAIT) {
-                Ok((length, _)) => split(&self.buffer[..length], &mut |header, payload| {
+            self.buffer.clear();
+            let space = spare_capacity(&mut self.buffer);
+            match rustix::net::recv(self.socket.socket_ref(), space, RecvFlags::DONTWAIT) {
+                Ok(_) => split(&self.buffer, &mut |header, payload| {
                     found = found.max(classify(header, payload));
                 }),
                 Err(Errno::AGAIN) => return found,
