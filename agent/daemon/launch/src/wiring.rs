@@ -306,7 +306,8 @@ impl Wiring {
 
     /// Starts a task whose end stops the agent.
     fn spawn(&mut self, task: &'static str, work: impl Future<Output = Result<()>> + Send + 'static) {
-        self.agent.tasks.spawn(async move { TaskExit { task, result: work.await } });
+        // With a box, tokio's code for a task is compiled once, and not for each future.
+        self.agent.tasks.spawn(work.map(move |result| TaskExit { task, result }).boxed());
     }
 
     /// Starts a task that should run until the agent ends. `reason` is the error if it ends earlier.
