@@ -52,7 +52,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-cni", &["rustix", "serde", "serde_json", "weave-files", "weave-proto"]),
 ];
 
-const THREAT_MODEL: &str = "docs/reference/threat-model.md";
+const THREAT_MODEL: &str = "docs/development/security.md";
 
 /// A Rust file.
 struct Source {

@@ -1,4 +1,4 @@
-//! What an attacker can do with the stolen token of an agent. Checks what docs/reference/threat-model.md and docs/start/kubernetes.md say about it.
+//! What an attacker can do with the stolen token of an agent. Checks what docs/development/security.md and docs/start/kubernetes.md say about it.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};

@@ -97,7 +97,7 @@ impl Router {
     ///
     /// * The key is already in this peer's ring.
     /// * The signer is long absent, and no Node lists its key. A member may have two keys with one name, and show each to other
-    ///   peers. Their rings must merge once it is shut out. docs/reference/threat-model.md says what a rival gains by that.
+    ///   peers. Their rings must merge once it is shut out. docs/development/security.md says what a rival gains by that.
     pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
         for &(name, key) in signers {
             let topology = &self.topology;

@@ -12,7 +12,7 @@
 //! 1. Add a variant to [`Query`], with a doc that says what the answer is. Fields may be added later, with `#[serde(default)]`.
 //!    Agents of earlier versions answer with [`FailureCode::Unsupported`].
 //! 2. Answer it in [`Responder::answer`] by any value that `serde` can write. Every member can ask, so the answer must not contain a
-//!    secret, and the work must be limited. Say in docs/reference/threat-model.md what a member can read or cause.
+//!    secret, and the work must be limited. Say in docs/development/security.md what a member can read or cause.
 //!    If only the readers of a locked mesh may have the answer, add the query to [`shows_connections`].
 //! 3. Send it by `AgentClient::ask` from a command, or by [`EventLoopHandle::ask`] from the agent.
 //! 4. Describe it in docs/development/wire.md.

@@ -1,4 +1,4 @@
-//! Measures large meshes in simulation, and compares all figures of `make scale` with their goals: docs/concepts/scale.md.
+//! Measures large meshes in simulation, and compares all figures of `make scale` with their goals: docs/development/benchmarks.md.
 //!
 //! Each measuring program prints its figures as lines of JSON. `scale report` reads these lines.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the tables are this program's output")]
