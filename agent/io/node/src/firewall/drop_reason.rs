@@ -52,11 +52,13 @@ pub enum DropReason {
     ForgedIcmp,
     /// Another host sent to the pods' range through this node, which has `--no-gateway`.
     NoGateway,
+    /// A peer sent a packet through a tunnel to an address outside the pods' range.
+    OutsideRange,
 }
 
 impl DropReason {
     /// All reasons, those of the guard first.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::ForgedAddress,
         Self::ForgedMac,
         Self::ForgedArp,
@@ -75,6 +77,7 @@ impl DropReason {
         Self::ToHiddenNode,
         Self::ForgedIcmp,
         Self::NoGateway,
+        Self::OutsideRange,
     ];
 
     /// Returns the counter's name.
@@ -98,6 +101,7 @@ impl DropReason {
             Self::ToHiddenNode => "to_hidden_node",
             Self::ForgedIcmp => "forged_icmp",
             Self::NoGateway => "no_gateway",
+            Self::OutsideRange => "outside_range",
         }
     }
 
@@ -114,6 +118,7 @@ impl DropReason {
                 | Self::ToHiddenNode
                 | Self::ForgedIcmp
                 | Self::NoGateway
+                | Self::OutsideRange
         );
         if is_routed { TableFamily::Inet } else { TableFamily::Bridge }
     }

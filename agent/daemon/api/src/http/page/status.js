@@ -43,6 +43,7 @@ const SUSPECT_DROPS = {
   to_loopback: "A pod or another host sent to this node's loopback addresses.",
   pod_to_agent: "A pod sent to a port of the agents.",
   no_gateway: "Another host tried to reach the pods through this node, which is no gateway.",
+  outside_range: "A peer sent a packet through a tunnel to an address outside the range.",
   to_hidden_node: "A container connected to this node, which is hidden.",
   unknown_port: "A frame came from a bridge port that belongs to no pod.",
   around_overlay: "Another program's route led a packet for a pod out of the overlay.",

@@ -28,6 +28,11 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
     prepend(table, "prerouting", to_old_range);
     prepend(table, "from_tunnel", [between(rule(), old.range, mesh_range).accept()]);
 
+    // A peer could announce an old address as its underlay address. Its inner packets must not pass as VXLAN from a peer.
+    let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).ipv4();
+    let to_other_network = differs_network(from_tunnel, DESTINATION, mesh_range);
+    prepend(table, "prerouting", [count_and_drop(to_other_network, DropReason::OutsideRange)]);
+
     // The old network would give these packets the node's address, from which other nodes accept VXLAN.
     let from_old_pods = to_agent_port(equals_network(rule().ipv4(), SOURCE, old.range));
     let to_agents = leaving_overlay(names, differs_network(from_old_pods, DESTINATION, old.range));

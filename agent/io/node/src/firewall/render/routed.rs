@@ -21,6 +21,9 @@
 //! - The source address of a VXLAN packet's inner packet must belong to the sending peer, which is known by its MAC
 //!   address. Packets from other devices must not have a source address of the mesh's range. Otherwise any host on the
 //!   underlay could pose as a pod.
+//! - A packet from a tunnel must have a destination in the mesh's range. Otherwise any peer could send into this node's
+//!   other networks, with this node's address. The check comes before NAT. So the packet can still leave the overlay if this
+//!   node translates its destination: for a Service, a published port, or a reply to an outside client.
 //! - A packet to the mesh's range may leave only by a device of the overlay. `postrouting` checks this for forwarded and
 //!   local packets. `output` would be too early: a local packet to a Service gets its destination and its new route
 //!   only there.
@@ -105,14 +108,21 @@ impl SkeletonInputs {
                 .within([SOURCE], Set::Peers4.name())
                 .untrack()
                 .accept(),
+            icmp::is_other_protocol(unicast_from_bridge, self.ipv6.is_some()).accept(),
+        ];
+        for PodFamily { ip, range, .. } in self.families() {
+            let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).ip(ip);
+            let to_other_network = differs_network(from_tunnel, ip.destination(), range);
+            rules.push(count_and_drop(to_other_network, DropReason::OutsideRange));
+        }
+        rules.extend([
             // Sender and type are one value, as in the guard.
             from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
-            icmp::is_other_protocol(unicast_from_bridge, self.ipv6.is_some()).accept(),
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             from_group(TUNNEL_GROUP).goto("from_tunnel"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
             count_and_drop(from_port, DropReason::ForgedSource),
-        ];
+        ]);
         for family in self.families() {
             let from_outside =
                 except_devices(family.sent_from_range(rule()), Field::INPUT_NAME, &["lo", TUN]);

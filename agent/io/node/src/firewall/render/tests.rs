@@ -101,3 +101,18 @@ fn client_addresses_are_translated_only_if_configured() {
     spec.options.keep_client_addresses = false;
     assert_eq!(translations(&spec), (6, 2));
 }
+
+#[test]
+fn destinations_are_checked_before_tunnel_packets_are_accepted() {
+    for is_gateway in [true, false] {
+        let mut spec = spec();
+        spec.options.is_gateway = is_gateway;
+        let [routed, _] = SkeletonInputs::new(&spec).tables();
+        let rules = &routed.chains.iter().find(|chain| chain.name == "prerouting").unwrap().rules;
+        let position =
+            |wanted: Expression| rules.iter().position(|rule| rule.expressions().contains(&wanted));
+        let checked = position(Expression::Count(DropReason::OutsideRange.name().to_owned())).unwrap();
+        let accepted = position(Expression::Within(Set::Blocks.name().to_owned())).unwrap();
+        assert!(checked < accepted);
+    }
+}
