@@ -27,7 +27,7 @@ fn lan_address(host: &Host, family: Family) -> Result<IpAddr> {
 }
 
 /// Translates an address to that of a pod, as portmap and kube-proxy do.
-fn publish(node: &Netns, public: SocketAddr, pod: SocketAddr) -> Result<SocketAddr> {
+pub(crate) fn publish(node: &Netns, public: SocketAddr, pod: SocketAddr) -> Result<SocketAddr> {
     let (ip, port) = (if pod.is_ipv4() { "ip" } else { "ip6" }, public.port());
     node.nft(&format!(
         "table {ip} published {{ chain ports {{

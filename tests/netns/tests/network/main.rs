@@ -32,6 +32,7 @@ mod nats;
 mod nft_versions;
 mod no_udp;
 mod one_port;
+mod other_networks;
 mod own_mac;
 mod path_switching;
 mod quic;
