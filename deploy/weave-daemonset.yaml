@@ -239,6 +239,8 @@ spec:
           image: weave-net:0.4.0
           imagePullPolicy: IfNotPresent
           args: [launch, --kubernetes]
+          # `kubectl describe pod` shows why the agent cannot start.
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: NODE_NAME
               valueFrom:

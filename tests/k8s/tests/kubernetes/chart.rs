@@ -19,6 +19,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     let rendered = output(Command::new(in_repository("deploy/chart/manifest.sh")).arg(&helm))?;
     let committed = std::fs::read_to_string(in_repository("deploy/weave-daemonset.yaml"))?;
     ensure!(rendered == committed, "deploy/weave-daemonset.yaml is out of date: run `make manifest`");
+    ensure!(rendered.matches("FallbackToLogsOnError").count() == 2, "a container hides why it has failed");
 
     let settings = [
         ("ipallocRange=10.64.0.0/14", "value: 10.64.0.0/14"),
