@@ -30,6 +30,8 @@ image:
   repository: weave-net
   # Default: the chart's appVersion.
   tag: ""
+  # Pins the image: sha256:…. The runtime then ignores the tag, so each update needs a new digest.
+  digest: ""
   pullPolicy: IfNotPresent
   # Secrets for a private registry: [{name: …}]
   pullSecrets: []
@@ -67,8 +69,25 @@ affinity:
             - {key: type, operator: NotIn, values: [virtual-kubelet]}
 tolerations:
   - operator: Exists
+# Labels that a Node also needs to get an agent. Pods on other Nodes get no network from weave.
+nodeSelector: {}
 
-# How many nodes get a new version at the same time.
+# With a lower priority, a full Node may evict its agent.
+priorityClassName: system-node-critical
+
+# More labels and annotations of the agents' pods. The label `name` belongs to the chart.
+podLabels: {}
+podAnnotations: {}
+
+# More volumes of the agents' pods, and where the container `weave` mounts them. Both are written as in a Pod.
+extraVolumes: []
+extraVolumeMounts: []
+
+updateStrategy:
+  # With OnDelete, a node gets a new version only when you delete its agent's pod, for example after you have drained it.
+  type: RollingUpdate
+
+# How many nodes get a new version at the same time. updateStrategy.rollingUpdate.maxUnavailable overrides it.
 maxUnavailable: 10%
 
 resources:

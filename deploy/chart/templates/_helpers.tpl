@@ -23,3 +23,12 @@
   {{- end }}
   {{- toYaml $resources }}
 {{- end }}
+
+{{- /* Prints the image of both containers. */}}
+{{- define "weave.image" }}
+  {{- $tag := .Values.image.tag | default .Chart.AppVersion }}
+  {{- if and .Values.image.digest (contains "@" $tag) }}
+    {{- fail "image.tag and image.digest both have a digest: remove one of them" }}
+  {{- end }}
+  {{- .Values.image.repository }}:{{ $tag }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
+{{- end }}

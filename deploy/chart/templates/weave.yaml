@@ -1,7 +1,11 @@
+{{- /* With --reuse-values, the values that an older chart lacks have no default. `(.Values.a).b` accepts a missing `a`. */ -}}
 {{- $second := or .Values.secondNames (hasPrefix "weave-net" .Values.migrateFrom) -}}
 {{- $name := $second | ternary "weave-net2" "weave-net" -}}
 {{- if and (eq .Values.migrateFrom "weave-net") (eq .Values.ipallocRange "10.32.0.0/12") -}}
 {{- fail "Weave Net has the range 10.32.0.0/12: set ipallocRange to another one, such as 10.48.0.0/12" -}}
+{{- end -}}
+{{- if hasKey (.Values.podLabels | default dict) "name" -}}
+{{- fail "the DaemonSet finds its pods by the label `name`: remove podLabels.name" -}}
 {{- end -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -170,13 +174,23 @@ spec:
       name: {{ $name }}
   minReadySeconds: 5
   updateStrategy:
+    {{- if eq (toString (.Values.updateStrategy).type) "OnDelete" }}
+    type: OnDelete
+    {{- else }}
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: {{ .Values.maxUnavailable }}
+      maxUnavailable: {{ ((.Values.updateStrategy).rollingUpdate).maxUnavailable | default .Values.maxUnavailable }}
+    {{- end }}
   template:
     metadata:
       labels:
         name: {{ $name }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       serviceAccountName: {{ $name }}
       {{- with .Values.image.pullSecrets }}
@@ -184,7 +198,7 @@ spec:
       {{- end }}
       hostNetwork: true
       dnsPolicy: Default
-      priorityClassName: system-node-critical
+      priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" }}
       # Pods keep their network while the agent is stopped, so it can stop at once.
       terminationGracePeriodSeconds: 10
       {{- with .Values.tolerations }}
@@ -194,8 +208,7 @@ spec:
       # On some Nodes no agent can start. Its pod there would count as unavailable, and hold up each update.
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
-      nodeSelector:
-        kubernetes.io/os: linux
+      nodeSelector: {{- merge (dict "kubernetes.io/os" "linux") (.Values.nodeSelector | default dict) | toYaml | nindent 8 }}
       securityContext:
         seccompProfile:
           type: RuntimeDefault
@@ -205,7 +218,7 @@ spec:
         {{- end }}
       initContainers:
         - name: weave-init
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          image: {{ include "weave.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           # The agent writes the network's configuration later, as soon as pods can be attached.
           args: [setup-cni, --no-network{{ if $second }}, --second-names{{ end }}]
@@ -229,7 +242,7 @@ spec:
               mountPath: /etc/cni/net.d
       containers:
         - name: weave
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          image: {{ include "weave.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [launch, --kubernetes]
           # `kubectl describe pod` shows why the agent cannot start.
@@ -370,6 +383,9 @@ spec:
             - name: machine-id
               mountPath: /etc/machine-id
               readOnly: true
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: state
           hostPath:
@@ -403,6 +419,9 @@ spec:
           hostPath:
             path: /etc/machine-id
             type: FileOrCreate
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
 {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
 ---
 # Limits the permissions above: an agent can change only its own Node, and can fill the Secret and the first split only while

@@ -172,6 +172,8 @@ fn released_values_of_the_chart_exist() {
     // Helm refuses values that the schema lacks, and a value has no effect unless a template reads it.
     let templates = fs::read_dir(root().join("deploy/chart/templates")).unwrap();
     let templates: String = templates.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    // `(.Values.a).b` reads `a.b`, too.
+    let templates = templates.replace(')', "");
     let is_read = |name: &String| templates.contains(&format!(".Values{}", name.split(' ').next().unwrap()));
     assert_kept("chart", names_in_schema("deploy/chart/values.schema.json").into_iter().filter(is_read));
 }

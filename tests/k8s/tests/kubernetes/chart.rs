@@ -13,6 +13,27 @@ fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(done.stdout)?)
 }
 
+fn render(settings: &str) -> Result<String> {
+    output(
+        Command::new(program("helm")?)
+            .arg("template")
+            .arg(in_repository("deploy/chart"))
+            .args(["--set", settings]),
+    )
+}
+
+fn check_rendered(settings: &str, text: &str) -> Result<()> {
+    let rendered = render(settings)?;
+    ensure!(rendered.contains(text), "{settings} does not give {text}: {rendered}");
+    Ok(())
+}
+
+fn check_refused(result: Result<String>, reason: &str) -> Result<()> {
+    let refusal = result.err().with_context(|| format!("no refusal with {reason:?}"))?;
+    ensure!(format!("{refusal:#}").contains(reason), "{refusal:#}");
+    Ok(())
+}
+
 #[test]
 fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     let helm = program("helm")?;
@@ -65,14 +86,6 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
 
 #[test]
 fn encryption_raises_the_request_unless_the_operator_has_chosen_one() -> Result<()> {
-    let render = |settings: &str| {
-        output(
-            Command::new(program("helm")?)
-                .arg("template")
-                .arg(in_repository("deploy/chart"))
-                .args(["--set", settings]),
-        )
-    };
     for (settings, first_request) in [
         ("env.WEAVE_ENCRYPT=false", "cpu: 50m"),
         ("encryption.enabled=true", "cpu: 300m"),
@@ -167,4 +180,21 @@ fn check_dropped_encryption(plane: &ControlPlane, release: &[&str]) -> Result<()
         ensure!(agents.contains(variable) && agents.contains("weave-net:new"), "{agents}");
     }
     Ok(())
+}
+
+#[test]
+fn chart_renders_the_usual_values_of_a_pod() -> Result<()> {
+    check_rendered("podLabels.team=net", "name: weave-net\n        team: net")?;
+    check_rendered("podAnnotations.team=net", "      annotations:\n        team: net")?;
+    check_rendered("nodeSelector.pool=a", "kubernetes.io/os: linux\n        pool: a")?;
+    check_rendered("priorityClassName=high", "priorityClassName: high")?;
+    check_rendered("updateStrategy.type=OnDelete", "type: OnDelete\n  template:")?;
+    check_rendered("updateStrategy.rollingUpdate.maxUnavailable=4", "maxUnavailable: 4")?;
+    check_rendered("extraVolumes[0].name=ca", "FileOrCreate\n        - name: ca")?;
+    check_rendered("extraVolumeMounts[0].name=ca,extraVolumeMounts[0].mountPath=/ca", "ca\n      volumes:")?;
+    check_refused(render("podLabels.name=other"), "remove podLabels.name")?;
+    let digest = format!("sha256:{}", "a".repeat(64));
+    let pinned = render(&format!("image.tag=new,image.digest={digest}"))?;
+    ensure!(pinned.matches(&format!("image: weave-net:new@{digest}\n")).count() == 2, "{pinned}");
+    check_refused(render(&format!("image.tag=new@{digest},image.digest={digest}")), "both have a digest")
 }
