@@ -59,6 +59,11 @@ rules:
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
+  # To report problems of a Node. The policy at the end limits this to the namespace `default`, which has the Events of Nodes.
+  # A Role cannot do that, because kustomize would move it to the agents' namespace.
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create]
   # To find Services by name for `weave trace`, and to check that the API server's address is not in the range of pods.
   # Policies with domain names need the address of the cluster's DNS server.
   - apiGroups: [""]
@@ -117,39 +122,10 @@ rules:
     verbs: [get, list, watch, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $name }}
-  namespace: default
-  labels:
-    name: {{ $name }}
-rules:
-  # Events of Nodes are in this namespace.
-  - apiGroups: [""]
-    resources: [events]
-    verbs: [create]
----
-apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
   namespace: kube-system
-  labels:
-    name: {{ $name }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: {{ $name }}
-subjects:
-  - kind: ServiceAccount
-    name: {{ $name }}
-    namespace: kube-system
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ $name }}
-  namespace: default
   labels:
     name: {{ $name }}
 roleRef:
@@ -425,7 +401,7 @@ spec:
 {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
 ---
 # Limits the permissions above: an agent can change only its own Node, and can fill the Secret and the first split only while
-# they are empty. The policy applies to no other account.
+# they are empty. It can create Events only in `default`. The policy applies only to accounts with the agents' name.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -440,15 +416,24 @@ spec:
         apiVersions: [v1]
         operations: [UPDATE]
         resources: [nodes/status, secrets, configmaps]
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [CREATE]
+        resources: [events]
   matchConditions:
+    # kustomize can move the account to another namespace, and does not change this expression.
     - name: is-an-agent
-      expression: request.userInfo.username == 'system:serviceaccount:kube-system:{{ $name }}'
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:{{ $name }}$')
+    - name: is-no-event-in-default
+      expression: request.resource.resource != 'events' || request.namespace != 'default'
   variables:
     # The Node of the pod that the token was issued for.
     - name: node
       expression: >-
         request.userInfo.?extra['authentication.kubernetes.io/node-name'].orValue([''])[0]
   validations:
+    - expression: request.resource.resource != 'events'
+      message: an agent of weave may create Events only in the namespace default
     - expression: request.resource.resource != 'nodes' || request.name == variables.node
       messageExpression: >-
         "an agent of weave may change its own Node only, and this token is of "

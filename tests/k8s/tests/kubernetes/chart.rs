@@ -3,8 +3,11 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
 use weave_k8s::ControlPlane;
+use weave_k8s::cluster::{CLUSTER_TIMEOUT, manifest};
 use weave_k8s::programs::{in_repository, program};
+use weave_k8s::wait::eventually;
 use weave_netns::{command, run_in_lab};
 
 fn output(command: &mut Command) -> Result<String> {
@@ -197,4 +200,34 @@ fn chart_renders_the_usual_values_of_a_pod() -> Result<()> {
     let pinned = render(&format!("image.tag=new,image.digest={digest}"))?;
     ensure!(pinned.matches(&format!("image: weave-net:new@{digest}\n")).count() == 2, "{pinned}");
     check_refused(render(&format!("image.tag=new@{digest},image.digest={digest}")), "both have a digest")
+}
+
+#[test]
+fn kustomized_agents_create_events_only_in_the_default_namespace() {
+    run_in_lab(|lab| {
+        let plane = ControlPlane::start(lab, &[])?;
+        let kubectl = plane.kubectl()?;
+        let folder = plane.host().folder();
+        std::fs::write(folder.join("weave.yaml"), manifest()?)?;
+        kubectl.run(&["create", "namespace", "network"])?;
+        for namespace in ["kube-system", "network"] {
+            let kustomization = format!("resources: [weave.yaml]\nnamespace: {namespace}\n");
+            std::fs::write(folder.join("kustomization.yaml"), kustomization)?;
+            kubectl.run(&["apply", "--kustomize", &folder.display().to_string()])?;
+            let account = format!("--as=system:serviceaccount:{namespace}:weave-net");
+            let create_event = |place: &str| {
+                let event = json!({
+                    "apiVersion": "v1", "kind": "Event",
+                    "metadata": {"generateName": "node1.", "namespace": place},
+                    "involvedObject": {"kind": "Node", "name": "node1", "namespace": place},
+                });
+                kubectl.netns().succeed(kubectl.command(&["create", &account, "-f", "-"]), &event.to_string())
+            };
+            eventually(CLUSTER_TIMEOUT, "the policy takes effect", || {
+                check_refused(create_event(namespace), "only in the namespace default")
+            })?;
+            create_event("default")?;
+        }
+        Ok(())
+    });
 }
