@@ -32,3 +32,28 @@
   {{- end }}
   {{- .Values.image.repository }}:{{ $tag }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
+
+{{- /* Prints the range of an agent that has these variables. An option overrides the variable. */}}
+{{- define "weave.range" }}
+  {{- $options := regexFindAll "--ipalloc-range[=\\s'\"]+[0-9./]+" (toString .EXTRA_ARGS) -1 }}
+  {{- last $options | default .IPALLOC_RANGE | toString | regexFind "[0-9.]+/[0-9]+" | default "10.32.0.0/12" }}
+{{- end }}
+
+{{- /*
+Prints the range of the cluster, whose DaemonSet has the given name. Prints nothing before the first split, so that a range that
+the agents refuse can be corrected. `helm template` cannot read the cluster, and prints nothing either.
+*/}}
+{{- define "weave.clusterRange" }}
+  {{- $split := lookup "v1" "ConfigMap" "kube-system" "weave-net-universe" | dig "data" "universe" "{}" | fromJson }}
+  {{- $agents := lookup "apps/v1" "DaemonSet" "kube-system" . }}
+  {{- if $split.range }}
+    {{- $split.range }}
+  {{- else if and ($agents.status).updatedNumberScheduled (not ($agents.status).numberUnavailable) }}
+    {{- /* The ConfigMap was deleted, but agents work with the DaemonSet's variables. */}}
+    {{- $env := dict }}
+    {{- range (first $agents.spec.template.spec.containers).env }}
+      {{- $_ := set $env .name .value }}
+    {{- end }}
+    {{- include "weave.range" $env }}
+  {{- end }}
+{{- end }}

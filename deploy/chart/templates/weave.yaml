@@ -4,6 +4,16 @@
 {{- if and (eq .Values.migrateFrom "weave-net") (eq .Values.ipallocRange "10.32.0.0/12") -}}
 {{- fail "Weave Net has the range 10.32.0.0/12: set ipallocRange to another one, such as 10.48.0.0/12" -}}
 {{- end -}}
+{{- if .Release.IsUpgrade -}}
+{{- $old := include "weave.clusterRange" $name -}}
+{{- $new := include "weave.range" (merge (dict) (.Values.env | default dict) (dict "IPALLOC_RANGE" .Values.ipallocRange)) -}}
+{{- if and $old (ne $old $new) -}}
+{{- fail (cat
+  (printf "this upgrade would change the range of pods from %s to %s, and no agent could start." $old $new)
+  (printf "With --set or -f, Helm resets all other values: add --reset-then-reuse-values, or set ipallocRange=%s." $old)
+  "For another range, remove weave first: docs/start/kubernetes.md#remove-everything") -}}
+{{- end -}}
+{{- end -}}
 {{- if hasKey (.Values.podLabels | default dict) "name" -}}
 {{- fail "the DaemonSet finds its pods by the label `name`: remove podLabels.name" -}}
 {{- end -}}

@@ -231,3 +231,38 @@ fn kustomized_agents_create_events_only_in_the_default_namespace() {
         Ok(())
     });
 }
+
+#[test]
+fn upgrade_that_changes_a_range_in_use_is_refused() {
+    const REFUSAL: &str = "from 10.42.0.0/16 to 10.32.0.0/12";
+    run_in_lab(|lab| {
+        let plane = ControlPlane::start(lab, &[])?;
+        let helm = plane.helm()?;
+        let kubectl = plane.kubectl()?;
+        let chart = in_repository("deploy/chart").display().to_string();
+        let upgrade =
+            |settings: &str| helm.run(&["upgrade", "--install", "weave-net", &chart, "--set", settings]);
+        upgrade("ipallocRange=10.96.0.0/12")?;
+        upgrade("ipallocRange=10.42.0.0/16").context("an unused range cannot be corrected")?;
+
+        let split = json!({"range": "10.42.0.0/16", "founders": ["02:00:00:00:00:01"], "nonce": 1});
+        let filled = json!({"data": {"universe": split.to_string()}, "immutable": true}).to_string();
+        kubectl.run(&["-n", "kube-system", "patch", "configmap/weave-net-universe", "-p", &filled])?;
+        check_refused(upgrade("multicast=true"), REFUSAL)?;
+        check_refused(upgrade("ipallocRange=10.42.0.0/16,env.IPALLOC_RANGE=10.32.0.0/12"), REFUSAL)?;
+        upgrade("env.EXTRA_ARGS=--ipalloc-range 10.42.0.0/16")?;
+
+        kubectl.run(&["-n", "kube-system", "delete", "configmap/weave-net-universe"])?;
+        let working = r#"--patch={"status": {"updatedNumberScheduled": 2}}"#;
+        kubectl.run(&[
+            "-n",
+            "kube-system",
+            "patch",
+            "daemonset/weave-net",
+            "--subresource=status",
+            working,
+        ])?;
+        check_refused(upgrade("multicast=true"), REFUSAL)?;
+        upgrade("ipallocRange=10.42.0.0/16").map(drop)
+    });
+}
