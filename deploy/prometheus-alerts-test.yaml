@@ -40,10 +40,26 @@ tests:
               summary: The agent on node3 does not answer Prometheus.
               description: >-
                 Running pods keep their network, but no pod can start there. On that node run `journalctl -u weave -n 50`, or
-                `kubectl -n kube-system get pods -l name=weave-net -o wide`.
+                `kubectl -n kube-system get pods -l 'name in (weave-net,weave-net2)' -o wide`.
               runbook: docs/reference/metrics.md#weaveagentabsent
       # An unreachable peer has no data path either. That is no second alert.
       - {alertname: WeaveNoDataPath, eval_time: 9m, exp_alerts: []}
+
+  - name: an alert fires when the last agent is gone
+    interval: 1m
+    input_series:
+      - series: up{job="weave", instance="node1"}
+        values: 1 stale
+      - series: up{job="weave", instance="node2"}
+        values: 1x9 stale
+      - series: up{job="other", instance="node2"}
+        values: 1x20
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="WeaveNoAgents"}', value: 1}
 
   - name: sleeve is slow only without encryption, and a relay only if the NATs allow better
     interval: 1m
@@ -117,6 +133,8 @@ tests:
   - name: failing pods raise an alert unless others start
     interval: 1m
     input_series:
+      - series: up{job="weave", instance="node1"}
+        values: 1x30
       - series: weave_cni_request_seconds_count{job="weave", instance="all", verb="add", result="error"}
         values: 1+4x20
       - series: weave_cni_request_seconds_count{job="weave", instance="some", verb="add", result="error"}
@@ -134,6 +152,8 @@ tests:
   - name: each other fault has its alert
     interval: 1m
     input_series:
+      - series: up{job="weave", instance="node1"}
+        values: 1x30
       - series: weave_ready{job="weave", instance="node1"}
         values: 0x30
       - series: weave_paths{job="weave", instance="node1", method="none"}

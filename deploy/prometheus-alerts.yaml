@@ -14,8 +14,20 @@ groups:
           summary: The agent on {{ $labels.instance }} does not answer Prometheus.
           description: >-
             Running pods keep their network, but no pod can start there. On that node run `journalctl -u weave -n 50`, or
-            `kubectl -n kube-system get pods -l name=weave-net -o wide`.
+            `kubectl -n kube-system get pods -l 'name in (weave-net,weave-net2)' -o wide`.
           runbook: docs/reference/metrics.md#weaveagentabsent
+
+      - alert: WeaveNoAgents
+        expr: absent(up{job="weave"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus finds no agent of weave, so no other alert can fire.
+          description: >-
+            The agents were removed, or the scrape job `weave` selects none. On Kubernetes, run
+            `kubectl -n kube-system get pods -l 'name in (weave-net,weave-net2)' --show-labels`.
+          runbook: docs/reference/metrics.md#weavenoagents
 
       - alert: WeaveNotReady
         expr: weave_ready{job="weave"} == 0
