@@ -88,7 +88,7 @@ done
 deploy/image/archive.sh "$new/weave-net-$version-image.tar" "weave-net:$version" "$work"/{x86_64,aarch64}/image -- /usr/bin/weave
 
 cp deploy/weave-daemonset.yaml deploy/kubectl-weave "$new/"
-pack "weave-net-$version-chart.tgz" --transform=s,^,weave-net/, -C deploy/chart Chart.yaml values.yaml values.schema.json templates
+pack "weave-net-$version-chart.tgz" --transform=s,^,weave-net/, -C deploy/chart Chart.yaml values.yaml values.schema.json files templates
 deploy/release/sbom.sh "$version" "$debian" > "$new/weave-$version.spdx.json"
 sed '/./,$!d' <<< "$notes" > "$new/release-notes.md"
 (cd "$new" && sha256sum -- * > "$work/sums" && mv "$work/sums" SHA256SUMS)
