@@ -95,3 +95,29 @@ resources:
     # `auto` is 50m, and 300m with encryption: the agent then carries the packets, and a busy node gives it only its request.
     cpu: auto
     memory: 48Mi
+
+metrics:
+  # Serves the metrics on all addresses of the nodes, and creates a Service with the port `metrics`. That is 6782, or 6788 with
+  # the second names, or the port of env.WEAVE_METRICS_ADDR. There is no authentication. See docs/reference/metrics.md.
+  enabled: false
+
+# Lets Prometheus read the metrics as the job `weave`. Needs metrics.enabled, and the Prometheus Operator's CRDs.
+serviceMonitor:
+  enabled: false
+  namespace: kube-system
+  # The labels by which your Prometheus selects the object, for example {release: kube-prometheus-stack}.
+  labels: {}
+  # Time between two scrapes, such as 30s. Default: that of Prometheus.
+  interval: ""
+
+# The alerts of files/prometheus-alerts.yaml. Needs the job `weave`, and the Prometheus Operator's CRDs.
+prometheusRule:
+  enabled: false
+  namespace: kube-system
+  labels: {}
+
+# A ConfigMap with files/grafana-dashboard.json. Grafana's sidecar finds it by its label `grafana_dashboard: "1"`.
+dashboard:
+  enabled: false
+  namespace: kube-system
+  labels: {}

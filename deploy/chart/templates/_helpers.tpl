@@ -57,3 +57,19 @@ the agents refuse can be corrected. `helm template` cannot read the cluster, and
     {{- include "weave.range" $env }}
   {{- end }}
 {{- end }}
+
+{{- /* Prints the name of the DaemonSet, which is also the label `name` of all objects. */}}
+{{- define "weave.name" -}}
+  weave-net{{ if or .Values.secondNames (hasPrefix "weave-net" .Values.migrateFrom) }}2{{ end }}
+{{- end }}
+
+{{- /* Prints the port at which Prometheus reaches the agents. */}}
+{{- define "weave.metricsPort" }}
+  {{- $address := dig "WEAVE_METRICS_ADDR" ":6782" (.Values.env | default dict) | toString }}
+  {{- $port := regexFind ":[0-9]+$" $address | trimPrefix ":" }}
+  {{- if or (not $port) (regexMatch `^(http://)?(127\.|\[::1\])` $address) }}
+    {{- fail "metrics.enabled opens the metrics to Prometheus, and env.WEAVE_METRICS_ADDR closes them: remove one of them" }}
+  {{- end }}
+  {{- /* With the second names, the agent replaces Weave Net's port. */}}
+  {{- and (eq $port "6782") (eq (include "weave.name" .) "weave-net2") | ternary "6788" $port }}
+{{- end }}

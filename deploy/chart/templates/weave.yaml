@@ -1,6 +1,6 @@
 {{- /* With --reuse-values, the values that an older chart lacks have no default. `(.Values.a).b` accepts a missing `a`. */ -}}
-{{- $second := or .Values.secondNames (hasPrefix "weave-net" .Values.migrateFrom) -}}
-{{- $name := $second | ternary "weave-net2" "weave-net" -}}
+{{- $name := include "weave.name" . -}}
+{{- $second := eq $name "weave-net2" -}}
 {{- if and (eq .Values.migrateFrom "weave-net") (eq .Values.ipallocRange "10.32.0.0/12") -}}
 {{- fail "Weave Net has the range 10.32.0.0/12: set ipallocRange to another one, such as 10.48.0.0/12" -}}
 {{- end -}}
@@ -276,6 +276,10 @@ spec:
             {{- if .Values.tcpPort }}
             - name: WEAVE_TCP_PORT
               value: {{ .Values.tcpPort | quote }}
+            {{- end }}
+            {{- if and (.Values.metrics).enabled (not (hasKey (.Values.env | default dict) "WEAVE_METRICS_ADDR")) }}
+            - name: WEAVE_METRICS_ADDR
+              value: ":{{ include "weave.metricsPort" . }}"
             {{- end }}
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS

@@ -266,3 +266,51 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
         upgrade("ipallocRange=10.42.0.0/16").map(drop)
     });
 }
+
+#[test]
+fn service_monitor_follows_the_names_and_ports_of_the_agents() -> Result<()> {
+    for (settings, name, address, port) in [
+        ("secondNames=false", "weave-net", ":6782", 6782),
+        ("migrateFrom=weave-net,ipallocRange=10.48.0.0/12", "weave-net2", ":6788", 6788),
+        ("secondNames=true,env.WEAVE_METRICS_ADDR=0.0.0.0:6782", "weave-net2", "0.0.0.0:6782", 6788),
+        ("env.WEAVE_METRICS_ADDR=:9000", "weave-net", ":9000", 9000),
+    ] {
+        let rendered = render(&format!("metrics.enabled=true,serviceMonitor.enabled=true,{settings}"))?;
+        for text in [
+            "WEAVE_METRICS_ADDR",
+            &format!("value: \"{address}\""),
+            &format!("selector:\n    name: {name}\n"),
+            &format!("name: metrics\n      port: {port}\n"),
+            &format!("matchLabels:\n      name: {name}\n      app.kubernetes.io/component: metrics"),
+            "targetLabel: job, replacement: weave}",
+        ] {
+            ensure!(rendered.matches(text).count() == 1, "{settings} must give {text} once: {rendered}");
+        }
+        ensure!(!rendered.contains("containerPort"), "a declared port keeps a second pod off the Node");
+    }
+    check_refused(render("serviceMonitor.enabled=true"), "set metrics.enabled=true")?;
+    check_refused(render("metrics.enabled=true,env.WEAVE_METRICS_ADDR=127.0.0.1:6782"), "closes them")
+}
+
+#[test]
+fn chart_contains_the_alerts_and_the_dashboard_unchanged() -> Result<()> {
+    for (value, file, line_break) in [
+        ("prometheusRule", "deploy/prometheus-alerts.yaml", "\n  "),
+        ("dashboard", "deploy/grafana-dashboard.json", "\n    "),
+    ] {
+        let text = std::fs::read_to_string(in_repository(file))?;
+        check_rendered(&format!("{value}.enabled=true"), &text.trim().replace('\n', line_break))?;
+        let placed = format!("{value}.enabled=true,{value}.namespace=watch,{value}.labels.app=stack");
+        check_rendered(&placed, "namespace: \"watch\"\n  labels:\n    app: stack")?;
+    }
+    Ok(())
+}
+
+/// `helm upgrade --reuse-values` renders the chart with the values of an older one.
+#[test]
+fn values_that_older_charts_lack_may_be_missing() -> Result<()> {
+    let missing = "image.digest=null,nodeSelector=null,priorityClassName=null,podLabels=null,podAnnotations=null,\
+                   extraVolumes=null,extraVolumeMounts=null,updateStrategy=null,\
+                   metrics=null,serviceMonitor=null,prometheusRule=null,dashboard=null";
+    check_rendered(missing, &render("metrics.enabled=false")?)
+}
