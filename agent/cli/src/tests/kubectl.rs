@@ -42,3 +42,16 @@ fn spellings_of_kubectl_become_those_of_weave() {
     let output = shell("echo text | kubectl-weave policy check -f -");
     assert!(output.ends_with("|check|--packed|/dev/stdin|given 5 -\ntext\nend\n"), "{output}");
 }
+
+#[test]
+fn reset_is_refused_unless_it_leaves_the_agent_running() {
+    for typed in ["reset", "--on node2 reset --force", "--run-dir /run/weave reset --force"] {
+        let output = shell(&format!("kubectl-weave {typed} 2>&1; echo $?"));
+        assert!(output.starts_with("kubectl weave: reset cannot run"), "{typed}: {output}");
+        assert!(output.ends_with("\n2\n"), "{typed}: {output}");
+    }
+    for typed in ["reset --weave-net", "reset --dry-run --weave-net", "reset --help", "help reset"] {
+        let output = shell(&format!("kubectl-weave {typed}"));
+        assert!(output.ends_with(&format!("|weave|{}|", typed.replace(' ', "|"))), "{typed}: {output}");
+    }
+}
