@@ -15,4 +15,4 @@ cat << 'EOF'
 # reports an error for these two and exits with 1.
 EOF
 "$helm" template weave-net "$(dirname "${BASH_SOURCE[0]}")" --namespace kube-system --kube-version 1.30.0 "${@:2}" |
-    sed -e 1d -e '/^# Source: /d'
+    sed -e 1d -e '/^# Source: /d' -e /INSTALLED_BY_HELM/d

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, CommandFactory, Id, Parser, Subcommand};
+use clap::{Arg, ArgMatches, Args, Command, CommandFactory, Id, Parser, Subcommand};
 use clap_complete::Shell;
 use weave_base::text::trim;
 use weave_settings::values::{list_items, parse_switch};
@@ -49,12 +49,29 @@ pub(super) struct CommandLine {
     pub command: Action,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct LaunchArgs {
+    /// Only check these settings against this node and its store, and change nothing
+    ///
+    /// An agent may be running, so the ports are not tried. The exit status is 1 if the agent could not work, and 6 if it
+    /// would warn of its settings.
+    #[arg(long, help_heading = "Trial")]
+    pub(super) check: bool,
+
+    #[command(flatten)]
+    pub(super) settings: Settings,
+}
+
 /// The commands.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum Action {
     /// Run the agent of this node
     #[command(long_about = LAUNCH, after_long_help = LAUNCH_EXAMPLES)]
-    Launch(Box<Settings>),
+    Launch(Box<LaunchArgs>),
+
+    /// Show a node's settings, their sources, and how to change them
+    #[command(long_about = super::settings::LONG_ABOUT)]
+    Settings(super::settings::SettingsArgs),
 
     /// Print the command that adds one node to a locked mesh
     #[command(long_about = invite::LONG_ABOUT, after_long_help = invite::EXAMPLES)]

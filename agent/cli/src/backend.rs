@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use weave_diagnose::doctor;
 use weave_diagnose::weave_net::WeaveNetPaths;
 use weave_proto::Names;
-use weave_settings::Settings;
+use weave_settings::sources::Invocation;
 
 /// Runs the agent, and examines and resets its node.
 pub(crate) trait Backend {
@@ -14,7 +14,10 @@ pub(crate) trait Backend {
     fn is_privileged(&self) -> bool;
 
     /// Runs the agent until it is stopped. Logging is set up already.
-    fn launch(&self, settings: Settings) -> anyhow::Result<()>;
+    fn launch(&self, own: Invocation) -> anyhow::Result<()>;
+
+    /// Checks whether the agent could run, and changes nothing. Returns its warnings.
+    fn check(&self, own: Invocation) -> anyhow::Result<Vec<String>>;
 
     /// Removes the agent's kernel state and files while no agent runs. Continues after failures.
     fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem>;

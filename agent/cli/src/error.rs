@@ -22,7 +22,7 @@ pub(super) enum Exit {
     NotRunning = 3,
     NotReady = 4,
     NotPermitted = 5,
-    /// The agent is ready, but there are problems. Only `weave status --strict` returns this.
+    /// The agent is ready, but there are problems. Only `status --strict` and `launch --check` return this.
     Problems = 6,
 }
 

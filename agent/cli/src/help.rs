@@ -12,7 +12,7 @@ Start here:
 ";
 
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("This node", &["launch", "prime", "stop", "setup-cni", "reset", "version", "completion"]),
+    ("This node", &["launch", "settings", "prime", "stop", "setup-cni", "reset", "version", "completion"]),
     (
         "The mesh",
         &[
@@ -42,7 +42,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
 const END: &str = "
 Usage: weave COMMAND [OPTIONS]. Most need root. `weave COMMAND --help` has options and examples.
 Exit status: 0 success, 1 failure, 2 invalid command line, 3 agent not running, 4 agent not ready,
-5 only root can do that, 6 there are problems (only with `weave status --strict`)";
+5 only root can do that, 6 there are problems (only with `status --strict` and `launch --check`)";
 
 /// The options that `weave launch -h` shows.
 const COMMON_OPTIONS: [&str; 12] = [

@@ -21,6 +21,7 @@ mod examine;
 mod expose;
 mod flows;
 mod help;
+mod launch;
 mod local_backend;
 mod members;
 mod migrate;
@@ -37,6 +38,7 @@ mod secret_args;
 mod secret_change;
 mod service_settings;
 mod set;
+mod settings;
 mod status;
 mod stop;
 mod terminal;
@@ -58,11 +60,10 @@ use serde_json::json;
 use weave_base::VERSION;
 use weave_diagnose::weave_net::has_second_bridge;
 use weave_proto::names;
-use weave_settings::logging;
-use weave_settings::{Settings, mesh_options, shared};
+use weave_settings::token_options;
 use weave_status::render;
 
-pub use local_backend::Launch;
+pub use local_backend::{Check, Launch};
 
 use args::{Action, CommandLine, command};
 use backend::{Backend, ResetPaths};
@@ -70,11 +71,10 @@ use client::{AgentClient, ClientError};
 use error::{CommandError, CommandResult, Exit};
 use local_backend::LocalBackend;
 use policy::PolicyAction;
-use service_settings::ServiceSettings;
 use terminal::Terminal;
 
-/// Runs the command of this process. `weave launch` calls `launch`.
-pub fn run(launch: Launch) -> ExitCode {
+/// Runs the command of this process. `weave launch` calls `launch` or `check`.
+pub fn run(launch: Launch, check: Check) -> ExitCode {
     secret_args::hide();
     let (mut out, mut err) = (io::stdout(), io::stderr());
     let shows_progress = err.is_terminal();
@@ -86,7 +86,7 @@ pub fn run(launch: Launch) -> ExitCode {
     let is_interactive = out.is_terminal();
     let exit = run_on(
         words,
-        &LocalBackend { launch },
+        &LocalBackend { launch, check },
         &mut Terminal { out: &mut out, err: &mut err, shows_progress, is_interactive },
     );
     exit.into()
@@ -107,41 +107,18 @@ fn run_on(
     let parsed = command
         .try_get_matches_from_mut(words)
         .and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches)));
-    let (mut line, matches) = match parsed {
+    let (line, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return show_usage(error, terminal),
     };
-    let reviewed = review_launch(&mut line.command, &command, &matches);
-    // Free the parser and its help texts. `weave launch` would otherwise keep them in memory for as long as the agent runs.
-    drop(command);
-    let result = reviewed
-        .and_then(|()| perform(line, &args::given(&matches), backend, terminal))
-        .and_then(|()| Ok(terminal.out.flush()?));
+    let result =
+        perform(line, command, &matches, backend, terminal).and_then(|()| Ok(terminal.out.flush()?));
     let Err(error) = result else { return Exit::Done };
     let exit = error.exit();
     if exit != Exit::Done && !matches!(error, CommandError::Printed(_)) {
         let _ = writeln!(terminal.err, "weave: {}", render::clean_lines(&error.to_string()));
     }
     exit
-}
-
-/// Checks the options of `weave launch` in ways that the parser cannot, and adds the warnings to its settings.
-fn review_launch(action: &mut Action, command: &Command, matches: &ArgMatches) -> CommandResult {
-    let (Action::Launch(settings), Some((_, options))) = (action, matches.subcommand()) else {
-        return Ok(());
-    };
-    values::refuse_empty(command, options).map_err(CommandError::usage)?;
-    settings.explicit = values::explicit_options(command, options);
-    settings.notes = values::unclear_switches(command, matches);
-    let without_effect = weave_net::review(options, &settings.ipam).map_err(CommandError::usage)?;
-    settings.notes.extend(without_effect);
-    if let Some(launch) = command.find_subcommand("launch") {
-        let is_in_kubernetes = settings.kubernetes.kubernetes;
-        let file = ServiceSettings::read();
-        settings.notes.extend(file.notes(launch, &args::variables(), is_in_kubernetes));
-        settings.notes.extend(file.unapplied_protections(&settings.explicit));
-    }
-    Ok(())
 }
 
 /// Prints clap's message. Help and version are successes and go to standard output.
@@ -172,10 +149,11 @@ fn show_usage(mut error: clap::Error, terminal: &mut Terminal<'_>) -> Exit {
     }
 }
 
-/// Runs a parsed command. `given` lists the options that were set, for the agent's log.
+/// Runs a parsed command.
 fn perform(
     line: CommandLine,
-    given: &str,
+    parser: Command,
+    matches: &ArgMatches,
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
@@ -183,12 +161,12 @@ fn perform(
     let names = if has_second_names(second_names, &command) { &names::SECOND } else { &names::USUAL };
     let agent = AgentClient::at(&run_dir);
     match command {
-        Action::Launch(mut settings) => {
-            settings.paths.run_dir = run_dir;
-            settings.use_names(names);
-            settings.note_variables(&args::variables());
-            launch(*settings, given, backend)
+        Action::Launch(mut args) => {
+            args.settings.paths.run_dir = run_dir;
+            args.settings.use_names(names);
+            launch::run(*args, parser, matches, backend, terminal)
         }
+        Action::Settings(args) => settings::run(&agent, &args, terminal),
         Action::Status(args) => status::run(&agent, &args, terminal),
         Action::Nodes(output) => nodes::run(&agent, &output, terminal),
         Action::Report(args) => report::run(&agent, &args, terminal),
@@ -248,35 +226,10 @@ fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     } else if let Action::Reset(args) = command {
         args.cni.bin_dir.join(names::SECOND.plugin).exists() || has_second_bridge()
     } else if let Action::SetupCni(args) = command {
-        option.is_none() && mesh_options::inherits_second_names(&args.data_dir)
+        option.is_none() && token_options::inherits_second_names(&args.data_dir)
     } else {
         matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && has_second_bridge()
     }
-}
-
-fn launch(mut settings: Settings, given: &str, backend: &impl Backend) -> CommandResult {
-    // A restart in place must not fail on files that have changed since the first start, or on a used standard input.
-    let is_restart = std::env::var_os(shared::RESTART_VARIABLE).is_some();
-    let missing =
-        args::variables().into_iter().filter(|name| !is_restart && std::env::var_os(name).is_none());
-    if let Some(refusal) = settings.refusal().or_else(|| ServiceSettings::read().refusal(missing)) {
-        return Err(CommandError::usage(refusal));
-    }
-    if !backend.is_privileged() {
-        return Err(CommandError::needs_root("run the agent, which needs the capability NET_ADMIN"));
-    }
-    if is_restart {
-        settings.mesh.resume = true;
-    } else {
-        settings.read_token().map_err(|error| CommandError::usage(error.to_string()))?;
-    }
-    logging::install(settings.log);
-    tracing::info!("weave {VERSION}");
-    tracing::info!("Command line options: {given}");
-    for note in &settings.notes {
-        tracing::warn!("{note}");
-    }
-    backend.launch(settings).map_err(CommandError::Agent)
 }
 
 fn version(agent: &AgentClient, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {

@@ -9,15 +9,18 @@ use weave_diagnose::weave_net::{self, WeaveNetPaths};
 use weave_kernel::KernelError;
 use weave_node::net;
 use weave_proto::Names;
-use weave_settings::Settings;
+use weave_settings::sources::Invocation;
 
 use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
 
 /// Runs the agent until it is stopped.
-pub type Launch = fn(Settings) -> anyhow::Result<()>;
+pub type Launch = fn(Invocation) -> anyhow::Result<()>;
+/// Checks whether the agent could run. Returns its warnings.
+pub type Check = fn(Invocation) -> anyhow::Result<Vec<String>>;
 
 pub(super) struct LocalBackend {
     pub(super) launch: Launch,
+    pub(super) check: Check,
 }
 
 impl Backend for LocalBackend {
@@ -25,8 +28,12 @@ impl Backend for LocalBackend {
         capabilities(None).ok().is_none_or(|it| it.effective.contains(CapabilitySet::NET_ADMIN))
     }
 
-    fn launch(&self, settings: Settings) -> anyhow::Result<()> {
-        (self.launch)(settings)
+    fn launch(&self, own: Invocation) -> anyhow::Result<()> {
+        (self.launch)(own)
+    }
+
+    fn check(&self, own: Invocation) -> anyhow::Result<Vec<String>> {
+        (self.check)(own)
     }
 
     fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem> {

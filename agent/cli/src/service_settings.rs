@@ -13,7 +13,8 @@ use std::fs::File;
 
 use clap::{Arg, Command};
 use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
-use weave_settings::advice::{ENCRYPT, LaunchOption, MOVE_TO_UNIT, NO_GATEWAY, POLICY_DIR};
+use weave_settings::advice::MOVE_TO_UNIT;
+use weave_settings::table::{Setting, TABLE};
 use weave_settings::unused_variables;
 use weave_settings::values::parse_switch;
 
@@ -79,6 +80,14 @@ impl ServiceSettings {
         ))
     }
 
+    /// Returns a warning for a check that lacks variables of the file. `missing` are those that the environment lacks.
+    pub(super) fn unchecked(&self, missing: &[String]) -> Option<String> {
+        let text = self.text();
+        missing.iter().any(|name| intended_value(&text, name).is_some()).then(|| {
+            format!("this check ignores {FILE}: run `systemd-run --pipe -p EnvironmentFile={FILE} weave launch --check`")
+        })
+    }
+
     /// Returns whether the file sets a variable by the strict reading: without `export` and a byte order mark, and in the exact
     /// letter case. The variables for proxies have two spellings, of which one is enough.
     fn is_read_by_systemd(&self, name: &str) -> bool {
@@ -106,19 +115,19 @@ impl ServiceSettings {
         statements(&self.text()).filter_map(note).collect()
     }
 
-    /// Returns a warning for each protection that the file asks for, but that is not among the `explicit` options of this start.
-    pub(super) fn unapplied_protections(&self, explicit: &BTreeSet<String>) -> Vec<String> {
+    /// Returns a warning for each protection that the file asks for, but that is no explicit option of this start.
+    pub(super) fn unapplied_protections(&self, is_explicit: impl Fn(&str) -> bool) -> Vec<String> {
         let text = self.text();
-        let warning = |LaunchOption { name, variable }| {
+        let warning = |Setting { name, variable, .. }: &Setting| {
             let is_on = parse_switch(&intended_value(&text, variable)?) != Ok(false);
-            (is_on && !explicit.contains(name)).then(|| {
+            (is_on && !is_explicit(name)).then(|| {
                 format!(
                     "{variable} in {FILE} has no effect, because systemd has not started this agent: give it --{name}, or \
                      {MOVE_TO_UNIT}"
                 )
             })
         };
-        [ENCRYPT, POLICY_DIR, NO_GATEWAY].into_iter().filter_map(warning).collect()
+        TABLE.iter().filter(|setting| setting.loss.is_some()).filter_map(warning).collect()
     }
 
     fn text(&self) -> String {
@@ -205,7 +214,7 @@ mod tests {
     #[test]
     fn protection_that_a_manual_start_lacks_is_named() {
         let file = ServiceSettings("WEAVE_ENCRYPT=1\nWEAVE_POLICY_DIR=/p\nWEAVE_NO_GATEWAY=false\n".into());
-        let warnings = file.unapplied_protections(&["policy-dir".to_owned()].into());
+        let warnings = file.unapplied_protections(|name| name == "policy-dir");
         assert!(matches!(&warnings[..], [only] if only.starts_with("WEAVE_ENCRYPT in")), "{warnings:?}");
     }
 

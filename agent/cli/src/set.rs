@@ -5,21 +5,28 @@ use std::time::Duration;
 
 use clap::Args;
 use weave_base::text::trim;
+use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::members::MembersRequest;
-use weave_proto::local::status::{MemberStatus, MembershipStatus};
-use weave_settings::shared::{self, OPTIONS, Values};
+use weave_proto::local::status::Status;
+use weave_settings::sources::Source;
+use weave_settings::table::{
+    ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, Setting, Sharing, TABLE, TRUSTED_SUBNETS, Values,
+};
 use weave_settings::values::{did_you_mean, list_items};
+use weave_settings::{Mtu, Networks};
+use weave_status::peers::{member_names, resolve_member};
 use weave_status::render::Table;
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::members::{Goal, admin_status, locked_status, wait_for_nodes};
+use super::settings::consequences;
 use super::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
-Show or change the settings of a locked mesh. The keys encrypt, trusted-subnets, no-gateway, multicast, mtu, ipv6-prefix and \
-dns-domain are options of `weave launch`. Their values replace the options of all nodes, and KEY= leaves one to each node again. \
-flow-readers says who may read the logs of other nodes: admin, all, or NODE,….
+Show or change the settings of a locked mesh. Without arguments, the command lists the keys. Most are options of \
+`weave launch`. Their values replace the options of all nodes, and KEY= leaves one to each node again. gateways names the nodes \
+that are open to their networks despite no-gateway=true. flow-readers says who may read the logs and settings of other nodes: admin, all, or NODE,….
 
 Only the admin node can change settings. The agents restart themselves, and containers keep their connections. The command says \
 which nodes have applied the change. The exit status is 1 if a node cannot, and 4 if a connected node is late. \
@@ -29,9 +36,9 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   weave set
   weave set multicast=true dns-domain=shop.internal
+  weave set gateways=node2
   weave set trusted-subnets=off mtu=";
 
-const FLOW_READERS: &str = "flow-readers";
 const IN_KUBERNETES: &str = "change the values of the Helm chart, or the variables of the DaemonSet";
 
 /// How long the command waits for the nodes. The agents of a large mesh spread their restarts over ten seconds.
@@ -49,64 +56,62 @@ pub(super) struct SetArgs {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Assignment {
-    key: String,
+    key: &'static str,
+    sharing: Sharing,
     /// `None` removes the key.
     value: Option<String>,
 }
 
-fn keys() -> Vec<&'static str> {
-    OPTIONS.into_iter().chain([FLOW_READERS]).collect()
+fn shared_settings() -> impl Iterator<Item = &'static Setting> {
+    TABLE.iter().filter(|setting| setting.is_shared())
 }
 
 fn parse_assignment(text: &str) -> Result<Assignment, String> {
     let (key, value) =
         text.split_once('=').ok_or("write KEY=VALUE without blanks, such as multicast=true")?;
     let key = trim(key).to_ascii_lowercase();
-    if !keys().contains(&key.as_str()) {
+    let Some(setting) = shared_settings().find(|setting| setting.name == key) else {
+        let keys = Vec::from_iter(shared_settings().map(|setting| setting.name));
         return Err(format!(
             "the settings of a mesh are {}{}",
-            keys().join(", "),
-            did_you_mean(&key, keys())
+            keys.join(", "),
+            did_you_mean(&key, keys.clone())
         ));
-    }
-    let value = match trim(value) {
-        "" => None,
-        value if key == FLOW_READERS => Some(value.to_ascii_lowercase()),
-        value => Some(shared::normalise(&key, value)?),
     };
-    Ok(Assignment { key, value })
+    let value = Some(trim(value)).filter(|value| !value.is_empty()).map(setting.normalise).transpose()?;
+    Ok(Assignment { key: setting.name, sharing: setting.sharing, value })
 }
 
 pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     if args.assignments.is_empty() {
-        let mesh = locked_status(agent, IN_KUBERNETES)?.membership.unwrap_or_default();
-        return if args.output.json { terminal.print_json(&mesh.settings) } else { show(&mesh, terminal) };
+        return show(&locked_status(agent, IN_KUBERNETES)?, &args.output, terminal);
     }
     let status = admin_status(agent, IN_KUBERNETES)?;
-    let mesh = status.membership.clone().unwrap_or_default();
-    let (mut changes, mut after) = (BTreeMap::new(), mesh.settings.clone());
-    for Assignment { key, mut value } in args.assignments.iter().cloned() {
-        if key == FLOW_READERS {
-            value = value.map(|text| resolve_readers(&text, &mesh.members)).transpose()?;
+    let before = status.membership.clone().unwrap_or_default().settings.clone();
+    let mut after = before.clone();
+    let mut changes = BTreeMap::new();
+    for Assignment { key, sharing, mut value } in args.assignments.iter().cloned() {
+        if let Sharing::Members(words) = sharing
+            && let Some(text) = value.as_mut().filter(|text| !words.contains(&text.as_str()))
+        {
+            *text = resolve_members(&status, text)?;
         }
-        after.remove(&key);
-        after.extend(value.clone().map(|value| (key.clone(), value)));
-        if changes.insert(key.clone(), value).is_some() {
+        after.remove(key);
+        after.extend(value.clone().map(|value| (key.to_owned(), value)));
+        if changes.insert(key.to_owned(), value).is_some() {
             return Err(CommandError::usage(format!("give {key} only once")));
         }
     }
-    if let Some(refusal) = shared::refusal(&after, status.node.ipv6_range.is_some()) {
+    if let Some(refusal) = refusal(&before, &after, status.node.ipv6_range.is_some()) {
         return Err(CommandError::usage(refusal));
     }
-    // `encrypt=$UNSET` in a script must not switch encryption off.
-    if mesh.settings.get("encrypt").is_some_and(|value| value == "true") && !after.contains_key("encrypt") {
-        return Err(CommandError::usage(
-            "encrypt= would end encryption on some nodes: if you want that, set encrypt=false first",
-        ));
-    }
+    terminal.print_notes(consequences(agent, &status, &after, Source::Mesh)?);
     agent.members(MembersRequest::Set { settings: changes })?;
-    let changed = OPTIONS.into_iter().filter(|&key| after.get(key) != mesh.settings.get(key));
-    terminal.print_notes(changed.filter_map(|key| consequence(key, &after)));
+    let changed = shared_settings().filter(|setting| after.get(setting.name) != before.get(setting.name));
+    terminal.print_notes(changed.filter_map(|setting| setting.after_change));
+    if value_in(&after, &ENCRYPT) == "true" && !after.contains_key(TRUSTED_SUBNETS.name) {
+        terminal.print_notes(["nodes keep their own --trusted-subnets, unless you set trusted-subnets=off"]);
+    }
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
     if args.output.json {
         terminal.print_json(&rollout)?;
@@ -115,77 +120,59 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
     rollout.report(terminal)
 }
 
+fn value_in<'a>(values: &'a Values, setting: &Setting) -> &'a str {
+    values.get(setting.name).map_or(setting.default, String::as_str)
+}
+
+/// Returns why a mesh must not change to these values. `has_ipv6` counts if they have no `ipv6-prefix`.
+fn refusal(before: &Values, after: &Values, has_ipv6: bool) -> Option<String> {
+    let mtu: u32 = value_in(after, &MTU).parse().unwrap_or(0);
+    let has_ipv6 = after.get(IPV6_PREFIX.name).map_or(has_ipv6, |prefix| prefix != IPV6_PREFIX.default);
+    Some(if mtu > Mtu::MAX_JUMBO.into() {
+        format!("mtu={mtu} is too large even for jumbo frames: set at most {}", Mtu::MAX_JUMBO)
+    } else if has_ipv6 && (1..IPV6_MIN_MTU).contains(&mtu) {
+        format!("mtu={mtu} is too small for IPv6: set at least {IPV6_MIN_MTU}, or ipv6-prefix=off")
+    } else if list_items(value_in(after, &TRUSTED_SUBNETS)).count() > Networks::MAX {
+        format!("write at most {} networks", Networks::MAX)
+    } else if value_in(after, &GATEWAYS) != GATEWAYS.default && value_in(after, &NO_GATEWAY) != "true" {
+        "not only the gateways would be open: set no-gateway=true to close the other nodes, or else gateways="
+            .to_owned()
+    } else if value_in(before, &ENCRYPT) == "true" && !after.contains_key(ENCRYPT.name) {
+        // `encrypt=$UNSET` in a script must not switch encryption off.
+        "encrypt= would end encryption on some nodes: if you want that, set encrypt=false first".to_owned()
+    } else {
+        return None;
+    })
+}
+
 /// Replaces host names with the names of peers, because a new node chooses its own host name.
-fn resolve_readers(text: &str, members: &[MemberStatus]) -> CommandResult<String> {
-    if matches!(text, "admin" | "all") {
-        return Ok(text.to_owned());
+fn resolve_members(status: &Status, text: &str) -> CommandResult<String> {
+    let members = member_names(status);
+    let resolve = |item| match resolve_member(status, item) {
+        Ok(peer) if members.contains_key(&peer) => Ok(peer.to_string()),
+        Ok(_) => Err(CommandError::usage(format!("{item} is no member"))),
+        Err(error) => Err(CommandError::usage(format!("{item} names no member, or several: {error}"))),
+    };
+    Ok(list_items(text).map(resolve).collect::<CommandResult<Vec<_>>>()?.join(","))
+}
+
+fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let values = status.membership.clone().unwrap_or_default().settings.clone();
+    if output.json {
+        return terminal.print_json(&values);
     }
-    let resolve = |item: &str| {
-        let is_named = |it: &&MemberStatus| {
-            it.name.to_string() == item || it.nickname.as_str().eq_ignore_ascii_case(item)
-        };
-        match Vec::from_iter(members.iter().filter(is_named))[..] {
-            [member] => Ok(member.name.to_string()),
-            [] => Err(format!(
-                "{item} is no member{}",
-                did_you_mean(item, members.iter().map(|it| it.nickname.as_str()))
-            )),
-            ref several => {
-                let names = Vec::from_iter(several.iter().map(|it| it.name.to_string())).join(", ");
-                Err(format!("several members are called {item}: use one of their peer names ({names})"))
-            }
-        }
-    };
-    let names: Result<Vec<_>, _> = list_items(text).map(resolve).collect();
-    Ok(names.map_err(CommandError::usage)?.join(","))
-}
-
-/// Returns what the operator may not expect of a changed setting.
-fn consequence(key: &str, after: &Values) -> Option<String> {
-    let Some(value) = after.get(key) else {
-        return Some(format!("each node now takes {key} from its own options or its token"));
-    };
-    let text = match (key, value.as_str()) {
-        ("encrypt", "false") => {
-            "packets of containers now travel unencrypted, and a revoked node in a member's network can forge them"
-        }
-        ("encrypt", _) if !after.contains_key("trusted-subnets") => {
-            "nodes keep their own --trusted-subnets, unless you set trusted-subnets=off"
-        }
-        ("trusted-subnets", subnets) if subnets != "off" => {
-            "packets between the nodes in these subnets now travel unencrypted: `weave nodes` shows the paths"
-        }
-        ("no-gateway", "false") => "hosts in the network of any node can now reach all containers",
-        ("multicast", "true") => {
-            "restart the running containers that use multicast and have a second network, so that they get its routes"
-        }
-        ("mtu", _) => {
-            "running containers keep their MTU until they restart. Run `weave check`: if the network cannot carry this MTU, `weave set mtu=` undoes it"
-        }
-        ("ipv6-prefix", _) => {
-            "running containers have no working IPv6 address now: create those that need one again, and Docker's network too"
-        }
-        ("dns-domain", _) => {
-            "containers resolve no outside name in this domain. Running ones keep their search domain until they are created again"
-        }
-        _ => return None,
-    };
-    Some(text.to_owned())
-}
-
-fn show(mesh: &MembershipStatus, terminal: &mut Terminal<'_>) -> CommandResult {
-    let host_name = |name: &str| {
-        let member = mesh.members.iter().find(|it| it.name.to_string() == name);
-        member.map_or_else(|| name.to_owned(), |it| it.nickname.to_string())
-    };
+    let members = member_names(status);
+    let host_name =
+        |item| str::parse(item).ok().and_then(|peer| members.get(&peer)).map_or(item, String::as_str);
     let mut table = Table::default();
     table.row(["KEY", "VALUE"].map(str::to_owned));
-    for key in OPTIONS {
-        table.row(
-            [key, mesh.settings.get(key).map_or("(each node's own)", String::as_str)].map(str::to_owned),
-        );
+    for setting in shared_settings() {
+        let value = if setting.has_option() {
+            values.get(setting.name).map_or("(each node's own)", String::as_str).to_owned()
+        } else {
+            Vec::from_iter(list_items(value_in(&values, setting)).map(host_name)).join(",")
+        };
+        table.row([setting.name.to_owned(), value]);
     }
-    let readers = mesh.settings.get(FLOW_READERS).map_or("admin", String::as_str);
-    table.row([FLOW_READERS.to_owned(), Vec::from_iter(list_items(readers).map(host_name)).join(",")]);
     Ok(write!(terminal.out, "{table}")?)
 }

@@ -16,6 +16,9 @@ use weave_status::render::View;
 use weave_status::samples::sample;
 
 use super::backend::{ResetItem, ResetOutcome};
+use weave_settings::Settings;
+use weave_settings::sources::Invocation;
+
 use super::*;
 
 mod documentation;
@@ -48,8 +51,12 @@ impl Backend for FakeBackend {
         true
     }
 
-    fn launch(&self, settings: Settings) -> anyhow::Result<()> {
-        self.launched.borrow_mut().push(settings);
+    fn check(&self, own: Invocation) -> anyhow::Result<Vec<String>> {
+        Ok(own.settings.notes)
+    }
+
+    fn launch(&self, own: Invocation) -> anyhow::Result<()> {
+        self.launched.borrow_mut().push(own.settings);
         if self.fails {
             return Err(anyhow::anyhow!("address in use").context("cannot listen on 0.0.0.0:6783"));
         }
@@ -447,7 +454,8 @@ fn environment_variables_of_weave_net_are_applied() {
     for part in [
         "secret_file: Some(\"/s\")",
         "ConnLimit(None)",
-        "range: 10.128.0.0/16, ipv6_prefix: None, ipv6_only: false, init: Consensus(Some(3))",
+        "range: 10.128.0.0/16, ipv6_prefix: None",
+        "ipv6_only: false, init: Consensus(Some(3))",
         "Mtu(Some(1400))",
         "no_masq_local: Some(true)",
         "expect_npc: false",

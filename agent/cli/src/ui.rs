@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use weave_proto::Names;
 use weave_settings::access_key::AccessKeyFile;
+use weave_settings::table::Setting;
 use weave_settings::{DEFAULT_HTTP_ADDR, ListenAddress, advice};
 
 use super::error::{CommandError, CommandResult, Exit};
@@ -29,11 +30,8 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     // The TCP port of the page has the same number as the UDP port of VXLAN, as in Weave Net.
-    let remedy = format!(
-        "start the agent with --http-addr 127.0.0.1:{}{}",
-        names.vxlan_port,
-        advice::HTTP_ADDR.unit_hint()
-    );
+    let setting = Setting::plain("http-addr", "WEAVE_HTTP_ADDR");
+    let remedy = setting.advice(&format!("127.0.0.1:{}", names.vxlan_port), false);
     let address = match &args.http_addr {
         ListenAddress::Tcp(address) => served_at(*address, names),
         ListenAddress::Off => {

@@ -4,7 +4,6 @@
 //! empty options, and warns if a switch has a value that is neither true nor false.
 
 use std::any::TypeId;
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::PathBuf;
 
@@ -65,15 +64,6 @@ pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<S
         })
     };
     options.filter(|arg| has_type::<bool>(arg)).filter_map(warning).collect()
-}
-
-/// Returns the options of `weave launch` that the command line or a variable sets.
-pub(super) fn explicit_options(command: &Command, launch: &ArgMatches) -> BTreeSet<String> {
-    let is_set = |arg: &&Arg| {
-        launch.value_source(arg.get_id().as_str()).is_some_and(|it| it != ValueSource::DefaultValue)
-    };
-    let options = command.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
-    options.filter(is_set).filter_map(Arg::get_long).map(str::to_owned).collect()
 }
 
 /// Refuses an empty option of `weave launch`. It usually comes from a variable of the shell that is not set.

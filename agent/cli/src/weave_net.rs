@@ -4,7 +4,7 @@
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use weave_settings::values::parse_lenient_switch;
-use weave_settings::{IpallocInit, IpamSettings};
+use weave_settings::{IpallocInit, Settings};
 
 /// What `weave launch` does if an option is set.
 #[derive(Clone, Copy)]
@@ -14,7 +14,7 @@ enum Verdict {
     Warn,
     Refuse,
     /// It refuses if this returns true for the value, and warns otherwise.
-    RefuseIf(fn(&str, &IpamSettings) -> bool),
+    RefuseIf(fn(&str, &Settings) -> bool),
 }
 
 const NO_PROXY: &str = "there is no proxy for Docker's API; run `docker network create --driver weave --ipam-driver weave weave` \
@@ -27,12 +27,12 @@ const OPTIONS: &[(&[&str], Verdict, &str)] = &[
     (&["no-multicast-route"], Verdict::Warn, "containers get this route only with --multicast"),
     (
         &["name="],
-        Verdict::RefuseIf(|_, ipam| matches!(ipam.init, IpallocInit::Seed(_))),
+        Verdict::RefuseIf(|_, settings| matches!(settings.ipam.init, IpallocInit::Seed(_))),
         "a peer's name follows from its key; use --nickname for the name in status and logs, and --ipalloc-init consensus=N",
     ),
     (
         &["ipalloc-default-subnet="],
-        Verdict::RefuseIf(|subnet, ipam| subnet.parse().ok() != Some(ipam.range)),
+        Verdict::RefuseIf(|subnet, settings| subnet.parse().ok() != Some(settings.network.range)),
         "all containers get addresses of the whole --ipalloc-range, and subnets do not isolate them",
     ),
     (
@@ -131,7 +131,7 @@ pub(super) fn with_options(command: Command) -> Command {
 ///
 /// # Errors
 /// Returns the reason if the agent must not start without an option's effect.
-pub(super) fn review(launch: &ArgMatches, ipam: &IpamSettings) -> Result<Vec<String>, String> {
+pub(super) fn review(launch: &ArgMatches, settings: &Settings) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     for (words, verdict, reason) in OPTIONS {
         for word in *words {
@@ -142,7 +142,7 @@ pub(super) fn review(launch: &ArgMatches, ipam: &IpamSettings) -> Result<Vec<Str
                 Verdict::Accept => continue,
                 Verdict::Warn => false,
                 Verdict::Refuse => true,
-                Verdict::RefuseIf(refuses) => refuses(value, ipam),
+                Verdict::RefuseIf(refuses) => refuses(value, settings),
             };
             if is_refused {
                 return Err(format!("{option} is not supported: {reason}"));

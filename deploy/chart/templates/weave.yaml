@@ -281,6 +281,7 @@ spec:
             - name: WEAVE_METRICS_ADDR
               value: ":{{ include "weave.metricsPort" . }}"
             {{- end }}
+            - {name: INSTALLED_BY_HELM, value: "true"} # The agent's advice then names values of the chart.
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys

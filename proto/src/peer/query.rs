@@ -110,6 +110,8 @@ pub enum Query {
     Version {},
     /// Requests which changes the peer's member list includes, and whether it has applied them. The answer is `null` if it has no list.
     Rollout {},
+    /// Requests the value of each option, its source, and how to change it. Secrets are left out.
+    Settings {},
     /// Requests a test of the paths from the answering peer to others ([`CheckReport`](super::check::CheckReport)).
     Check {
         /// All peers.
@@ -177,7 +179,7 @@ impl Query {
             Self::Holders { .. } => 1024 * 1024,
             Self::Clock {} | Self::Version {} => 1024,
             // The reason why a node cannot apply its policies can have many lines.
-            Self::Rollout {} => 64 * 1024,
+            Self::Rollout {} | Self::Settings {} => 64 * 1024,
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * 1024,
             // A workload can have all pods of a node, and each takes about 500 bytes.

@@ -10,6 +10,19 @@ use crate::Ipv6Range;
 /// The domain of the containers' names, unless the operator chooses another.
 pub const DEFAULT_DOMAIN: &str = "weave.local";
 
+/// A setting whose value other peers can find out from a peer's advertisement and listings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdvertisedSetting {
+    /// Whether the listing of names has groups.
+    Multicast,
+    /// See [`ListedSettings::dns_domain`].
+    DnsDomain,
+    /// See [`ListedSettings::ipv6_range`].
+    Ipv6Range,
+    /// The hash of the policies in the listing of labels.
+    Policies,
+}
+
 /// The listing of a peer. It is empty for a peer with the default settings, so most meshes send none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedSettings {

@@ -16,7 +16,7 @@ use weave_proto::peer::check::{CheckReport, Finding, FirewallDrop, PathProblem};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
-use weave_settings::advice::MTU;
+use weave_settings::table::MTU;
 use weave_status::encryption;
 use weave_status::render::Table;
 use weave_status::selection::MAX_ALL_PAIRS;
@@ -314,12 +314,9 @@ fn help_for_missing(code: FailureCode, is_silent: bool, port: u16, is_locked: bo
 fn explain(problem: PathProblem, ports: &Names, is_locked: bool) -> (&'static str, String) {
     let Names { control_port, vxlan_port, .. } = ports;
     let open_ports = format!("open UDP {control_port}, {vxlan_port} and {SLEEVE_PORT} between the nodes");
-    let set_mtu = if is_locked {
-        format!("{} with a smaller value", MTU.how_to_share("BYTES"))
-    } else {
-        format!("start the agents with a smaller --mtu{}", MTU.unit_hint())
-    };
-    let lower_mtu = format!("raise the MTU of the network between the nodes, or {set_mtu}");
+    let set_mtu = MTU.advice_for_all("BYTES", is_locked);
+    let lower_mtu =
+        format!("raise the MTU of the network between the nodes, or lower that of pods: {set_mtu}");
     let (name, help) = match problem {
         PathProblem::Readable => (
             "packets are readable, but must be encrypted",

@@ -5,10 +5,11 @@ use std::time::Duration;
 use weave_proto::PeerKey;
 use weave_proto::local::members::{LockCandidate, LockPreview, MembersRequest};
 use weave_proto::local::status::{DataEncryption, Status};
+use weave_settings::sources::Source;
 use weave_status::peers::{is_revoked, locked_membership};
 use weave_status::render::Table;
 
-use super::checks::{admin_name, admin_status, lock_preview, standalone_status};
+use super::checks::{admin_name, admin_status, lock_preview, membership, standalone_status};
 use super::rollout::{Goal, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
@@ -133,6 +134,8 @@ pub(crate) fn unlock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Ter
         "revoked nodes, old tokens and all invitations have the mesh secret, which is enough to join an unlocked mesh. \
          To keep them out, follow \"Change the mesh secret\" in docs/tasks/operate.md",
     ]);
+    let values = &membership(&status)?.settings;
+    terminal.print_notes(crate::settings::consequences(agent, &status, values, Source::UnlockedMesh)?);
     terminal.confirm("Unlock the mesh?", args.yes)?;
     agent.change_members(MembersRequest::Unlock {})?;
     writeln!(terminal.out, "The mesh is unlocked. `weave token` prints the command that adds a node.")?;

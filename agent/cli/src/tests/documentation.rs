@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use clap::error::{ContextValue, ErrorKind};
 use clap::{Arg, Command};
+use weave_settings::table::{Sharing, TABLE};
 
 use super::*;
 
@@ -79,12 +80,12 @@ fn documented(page: &str) -> String {
 
 #[test]
 fn documentation_lists_all_options_and_variables() {
-    const FIRST: &str = "## Options of `weave launch`\n";
+    const FIRST: &str = "## Rules of the settings\n";
     assert_current(&root().join("docs/reference/configuration.md"), |page| {
         let (head, _) = page.split_once(FIRST).unwrap();
         let command = command();
         let launch = command.find_subcommand("launch").unwrap();
-        let mut out = format!("{head}{FIRST}");
+        let mut out = format!("{head}{FIRST}\n{}\n## Options of `weave launch`\n", rules_of_settings());
         let mut heading = None;
         for arg in visible(launch) {
             if arg.get_help_heading() != heading {
@@ -104,6 +105,23 @@ fn documentation_lists_all_options_and_variables() {
         }
         out
     });
+}
+
+fn rules_of_settings() -> String {
+    let mut out = "| setting | all nodes must agree | in a locked mesh | protecting value | if a node loses it |\n|---|---|---|---|---|\n".to_owned();
+    for setting in TABLE {
+        let agreement = if setting.must_agree { "yes" } else { "" };
+        let sharing = match setting.sharing {
+            Sharing::Never => String::new(),
+            Sharing::Restart => "`weave set`, with a restart".to_owned(),
+            Sharing::Members(words) => format!("`weave set`: `{}` or `NODE,…`", words.join("`, `")),
+            Sharing::Policies => "`weave policy apply`".to_owned(),
+        };
+        let protection = setting.protection.map(|value| format!("`{value}`")).unwrap_or_default();
+        let loss = setting.loss.unwrap_or_default();
+        out += &format!("| `{}` | {agreement} | {sharing} | {protection} | {loss} |\n", setting.name);
+    }
+    out
 }
 
 #[test]

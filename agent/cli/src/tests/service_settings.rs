@@ -18,10 +18,7 @@ fn launched_by_systemd(file: &str) -> (String, String) {
         .1;
     let (before, rest) = settings.split_once("notes: [").unwrap();
     let (notes, after) = rest.split_once(']').unwrap();
-    // The list of given options would differ even if a value were ignored.
-    let settings = format!("{before}{after}");
-    let (before, rest) = settings.split_once("explicit: {").unwrap();
-    (format!("{before}{}", rest.split_once('}').unwrap().1), notes.to_owned())
+    (format!("{before}{after}"), notes.to_owned())
 }
 
 /// Returns a valid value that is not the default.

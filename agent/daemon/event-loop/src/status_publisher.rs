@@ -326,7 +326,13 @@ impl StatusPublisher {
     fn raised(&self, router: &Router) -> Vec<Problem> {
         let mut raised =
             Vec::from_iter(self.fixed.warnings.iter().map(|text| Problem::new(ProblemKind::Options, text)));
-        raised.extend(self.notes.borrow().iter().map(|(&kind, note)| Problem::new(kind, note)));
+        for (&kind, note) in self.notes.borrow().iter() {
+            if kind == ProblemKind::Options {
+                raised.extend(note.lines().map(|line| Problem::new(kind, line)));
+            } else {
+                raised.push(Problem::new(kind, note));
+            }
+        }
         let is_locked = membership::is_locked(router.members());
         let plaintext =
             router.plaintext_peers().as_ref().and_then(|peers| encryption::warning(peers, is_locked));

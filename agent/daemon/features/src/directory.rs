@@ -22,7 +22,7 @@ use weave_proto::local::directory::{
 };
 use weave_proto::peer::directory::{Directory, Entries, ListedPeer, NameEntry};
 use weave_router::{NodeSnapshot, Router};
-use weave_settings::advice::MULTICAST;
+use weave_settings::table::MULTICAST;
 use weave_status::complete_status;
 use weave_status::peers::locked_membership;
 
@@ -105,11 +105,7 @@ impl DirectoryAdapter {
     pub async fn groups(&self, addresses: &AllocatorAdapter) -> Result<Vec<GroupStatus>, Failure> {
         let Some(members) = &self.members else {
             let is_locked = locked_membership(&addresses.status.borrow()).is_some();
-            let remedy = if is_locked {
-                MULTICAST.how_to_share("true")
-            } else {
-                format!("start the agents with --multicast{}", MULTICAST.unit_hint())
-            };
+            let remedy = MULTICAST.advice_for_all("true", is_locked);
             let message = format!("multicast is off on this node: {remedy}");
             return Err(Failure::new(FailureCode::Refused, message));
         };

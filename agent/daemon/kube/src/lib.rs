@@ -73,7 +73,7 @@ use weave_base::data_dir::DataFile;
 use weave_base::task::{self, Task};
 use weave_policy::v1;
 use weave_proto::{Cidr, Ipv6Prefix, PeerKey, PeerName};
-use weave_settings::{IpallocInit, IpamSettings, KubernetesSettings};
+use weave_settings::{IpallocInit, KubernetesSettings, NetworkSettings};
 use weave_store::Loaded;
 
 pub(crate) use api::AccessError;
@@ -138,7 +138,8 @@ impl Cluster {
     /// Prepares access to the cluster that the settings name, and starts to watch its Nodes.
     pub fn open(
         config: &KubernetesSettings,
-        ipam: &IpamSettings,
+        network: &NetworkSettings,
+        init: &IpallocInit,
         secret_copy: Option<DataFile>,
         loaded: &Loaded,
     ) -> Result<Self, ClusterError> {
@@ -155,9 +156,9 @@ impl Cluster {
             node,
             name: loaded.identity.name(),
             key: loaded.identity.key(),
-            range: ipam.range,
-            ipv6_prefix: ipam.ipv6_prefix,
-            init: ipam.init.clone(),
+            range: network.range,
+            ipv6_prefix: network.ipv6_prefix,
+            init: init.clone(),
             has_ring: loaded.founding().is_some(),
             secret_copy,
             uses_node_targets: config.kube_peers.0.is_empty(),

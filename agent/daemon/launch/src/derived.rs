@@ -12,6 +12,7 @@ use weave_base::time::unix_time;
 use weave_dataplane::driver::DriverSettings;
 use weave_event_loop::status_publisher::StaticStatus;
 use weave_features::membership::locked;
+use weave_features::membership::trust::TrustPlan;
 use weave_ipam::Mode;
 use weave_node::spec::HostOptions;
 use weave_overlay::Method;
@@ -23,24 +24,23 @@ use weave_proto::peer::ipam::Founding;
 use weave_proto::peer::settings::DEFAULT_DOMAIN;
 use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_router::Router;
-use weave_settings::{Accelerate, IpallocInit, IpamSettings, Mtu, Settings};
+use weave_settings::table::DNS_DOMAIN;
+use weave_settings::{Accelerate, IpallocInit, Settings, Target};
 use weave_store::Loaded;
 
 /// Creates the router from the stored state. `founding` is the first split of a Kubernetes cluster. `has_tun` is true if the node
 /// has the TUN device that encrypted tunnels need.
 pub(super) fn router(
     settings: &Settings,
+    trust: &TrustPlan,
     loaded: Loaded,
     founding: Option<Founding>,
     has_tun: bool,
 ) -> Result<Router> {
     let me = loaded.identity.name();
     let members = locked::router_config(settings, &loaded);
-    let given = settings.mesh.peers.concat();
-    // In a cluster, the saved peers are used until the API server sends the Nodes.
-    let from_store = settings.mesh.resume || (settings.kubernetes.kubernetes && given.is_empty());
-    let targets = if from_store { loaded.targets.unwrap_or(given) } else { given };
-    let mode = founding.map_or_else(|| first_split_mode(&settings.ipam), Mode::Decided);
+    let targets = trust.targets.clone();
+    let mode = founding.map_or_else(|| first_split_mode(trust), Mode::Decided);
     let founders =
         if let Mode::Consensus { founders } = &mode { founders.map(NonZeroU16::get) } else { None };
     let alone = targets.is_empty();
@@ -59,15 +59,15 @@ pub(super) fn router(
             discovery: !settings.mesh.no_discovery,
             conn_limit: settings.mesh.conn_limit.0.map(NonZeroUsize::try_from).transpose()?,
             port: settings.mesh.port.get(),
-            range: Some(settings.ipam.range),
+            range: Some(settings.network.range),
             founders,
             known: loaded.peers,
         },
-        ipam: weave_ipam::Config { me, signer, range: settings.ipam.range, mode, alone },
+        ipam: weave_ipam::Config { me, signer, range: settings.network.range, mode, alone },
         restored: loaded.ipam,
         encryption: weave_overlay::EncryptionPolicy {
-            required: settings.tunnels.wants_encryption(),
-            trusted: settings.tunnels.trusted_subnets.concat(),
+            required: settings.network.encrypt,
+            trusted: settings.network.trusted_subnets.concat(),
         },
         paths: loaded.paths,
         outside: loaded.outside,
@@ -77,16 +77,16 @@ pub(super) fn router(
     let mut router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
     router.set_wall_clock(unix_time(), Instant::now());
     Ok(router
-        .with_ipv6(settings.ipam.ipv6_prefix)
+        .with_ipv6(settings.network.ipv6_prefix)
         .with_dns_domain(dns_domain(settings))
         .with_names(settings.names))
 }
 
-fn first_split_mode(ipam: &IpamSettings) -> Mode {
-    match &ipam.init {
+fn first_split_mode(trust: &TrustPlan) -> Mode {
+    match &trust.init {
         IpallocInit::Consensus(founders) => Mode::Consensus { founders: *founders },
         IpallocInit::Seed(names) => Mode::Seed(names.clone()),
-        IpallocInit::Observer => ipam.joins.map_or(Mode::Observer, Mode::Join),
+        IpallocInit::Observer => trust.joins.map_or(Mode::Observer, Mode::Join),
     }
 }
 
@@ -99,8 +99,8 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (has_tun && tunnels.allows(Method::Sleeve), Features::SLEEVE),
         (has_tun && tunnels.allows(Method::Quic), Features::QUIC),
         (has_tun && tunnels.allows_user_space(), Features::RELAY),
-        (tunnels.wants_encryption(), Features::ENCRYPT),
-        (settings.ipam.ipv6_prefix.is_some(), Features::IPV6),
+        (settings.network.encrypt, Features::ENCRYPT),
+        (settings.network.ipv6_prefix.is_some(), Features::IPV6),
         (dns_domain(settings).as_deref() == Some(DEFAULT_DOMAIN), Features::DEFAULT_DOMAIN),
         (settings.kubernetes.is_outside(), Features::OUTSIDE),
     ] {
@@ -113,7 +113,7 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
 
 /// Returns the domain of the agent's DNS server. `None` if it has no server.
 pub(super) fn dns_domain(settings: &Settings) -> Option<String> {
-    settings.serves_dns().then(|| settings.dns.dns_domain.to_string())
+    settings.serves_dns().then(|| settings.network.dns_domain.to_string())
 }
 
 pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSettings {
@@ -128,23 +128,23 @@ pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSett
 }
 
 /// Returns the options of the node's network. Those that change while the agent runs are not set yet.
-pub(super) fn host_options(settings: &Settings) -> HostOptions {
+pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOptions {
     HostOptions {
         names: settings.names,
         no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
         masqueraded_peers: BTreeSet::new(),
         keep_client_addresses: settings.keeps_client_addresses(),
-        is_gateway: !settings.node.no_gateway,
+        is_gateway: !settings.network.no_gateway,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
         control_port: settings.mesh.port.get(),
-        tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
+        tcp_port,
         tcp_listeners: BTreeSet::new(),
         http_ports: settings.watch.ports(),
         is_hidden: false,
         ipv6: None,
         unreachable_ipv6: BTreeSet::new(),
-        multicast_rate: settings.multicast.rate(),
+        multicast_rate: settings.multicast_rate(),
         old_network: settings.migration.migrate_from,
         has_flow_log: settings.node.flow_log,
     }
@@ -162,25 +162,26 @@ pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
 pub(super) fn static_status(
     settings: &Settings,
     secrets: &Secrets,
+    trust: &TrustPlan,
+    tcp_error: Option<&String>,
     tunnel_error: Option<&String>,
 ) -> StaticStatus {
     let mut warnings = secrets.warnings();
-    warnings.extend(settings.notes.iter().cloned());
-    if settings.node.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
-        warnings.push(format!("--mtu is too large for jumbo frames: set at most {}", Mtu::MAX_JUMBO));
+    for warning in trust.warning.iter().chain(tcp_error) {
+        tracing::warn!("{warning}");
+        warnings.push(warning.clone());
     }
     if settings.tunnels.allows_user_space()
         && let Some(reason) = tunnel_error
     {
         warnings.push(format!("encrypted tunnels (sleeve and quic) are not available: {reason}"));
     }
-    let data =
-        if settings.tunnels.wants_encryption() { DataEncryption::Enabled } else { DataEncryption::Disabled };
+    let data = if settings.network.encrypt { DataEncryption::Enabled } else { DataEncryption::Disabled };
     let control = if secrets.is_public() { ControlTrust::PublicSecret } else { ControlTrust::ClusterSecret };
     StaticStatus {
         names: settings.names,
         port: settings.mesh.port.get(),
-        tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
+        tcp_port: settings.network.tcp_port.map(NonZeroU16::get).filter(|_| tcp_error.is_none()),
         discovery: !settings.mesh.no_discovery,
         conn_limit: settings.mesh.conn_limit.0.map(NonZeroU32::get),
         encryption: EncryptionStatus { data, control },
@@ -188,7 +189,20 @@ pub(super) fn static_status(
     }
 }
 
+/// Returns a warning if `--host-dns` would hide a name that the agent dials. The agent would then never find its mesh.
+pub(super) fn hidden_peer_warning(settings: &Settings, targets: &[Target]) -> Option<String> {
+    let domain = settings.dns.host_dns.then_some(&settings.network.dns_domain)?;
+    let proxy = settings.tcp.proxy().address();
+    let mut names = targets.iter().chain(&proxy).filter_map(Target::name);
+    let hidden =
+        names.find(|name| domain.strip(name.to_ascii_lowercase().trim_end_matches('.')).is_some())?;
+    Some(format!(
+        "--host-dns has no effect, because the mesh's domain {domain} would hide {hidden}, which this node dials: {}",
+        DNS_DOMAIN.advice_for_all(&format!("weave.{domain}"), settings.is_locked)
+    ))
+}
+
 /// Returns the range of the pods, and the domain of their names.
 pub(super) fn pod_network(settings: &Settings) -> PodNetwork {
-    PodNetwork { range: settings.ipam.range, domain: settings.dns.dns_domain.to_string() }
+    PodNetwork { range: settings.network.range, domain: settings.network.dns_domain.to_string() }
 }

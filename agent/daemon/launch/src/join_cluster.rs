@@ -10,6 +10,7 @@ use weave_api::http::{HttpServer, MapSource};
 use weave_base::data_dir::SECRET;
 use weave_base::notes::ProblemKind;
 use weave_base::task;
+use weave_features::membership::trust::{self, TrustPlan};
 use weave_kernel::KernelError;
 use weave_kube::{Cluster, JoinResult, RemovedForGood, has_pods};
 use weave_policy::ClusterState;
@@ -43,16 +44,18 @@ pub(super) struct ClusterMembership {
     pub(super) servers: task::TaskGroup<()>,
 }
 
-/// Joins the cluster, and adds its peers and secret to the settings.
+/// Joins the cluster, and adds its peers and secret to the plan.
 pub(super) async fn join(
-    settings: &mut Settings,
+    settings: &Settings,
     loaded: &Loaded,
+    plan: &mut TrustPlan,
     control: &ControlSocket,
     map_source: &MapSource,
 ) -> Result<ClusterMembership> {
     let has_own_secret = settings.identity.secret_file.is_some();
     let secret_copy = (!has_own_secret).then(|| SECRET.at(&settings.paths.data_dir));
-    let cluster = Cluster::open(&settings.kubernetes, &settings.ipam, secret_copy, loaded)?;
+    let cluster =
+        Cluster::open(&settings.kubernetes, &settings.network, &settings.ipam.init, secret_copy, loaded)?;
     let (served_status, status) =
         watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");
@@ -77,14 +80,14 @@ pub(super) async fn join(
     let JoinResult { founding, targets, secret_file, is_unregistered } = result;
     // The store may be from a former cluster with another range, and the agent cannot start with it. A new peer has a new store.
     let has_other_range =
-        loaded.ipam.state.as_ref().is_some_and(|state| state.universe != settings.ipam.range);
+        loaded.ipam.state.as_ref().is_some_and(|state| state.universe != settings.network.range);
     if has_other_range && is_unregistered {
         restart_unless_pods_run(has_pods())?;
     }
-    settings.mesh.peers.push(settings.kubernetes.kube_peers.0.clone());
-    let given = settings.mesh.peers.concat();
-    settings.mesh.peers.push(Vec::from_iter(targets));
-    settings.identity.secret_file = secret_file.or_else(|| settings.identity.secret_file.take());
+    let kube_peers = &settings.kubernetes.kube_peers.0;
+    let given = [settings.mesh.peers.concat(), kube_peers.clone()].concat();
+    plan.targets = trust::targets(settings, loaded, kube_peers.iter().cloned().chain(targets).collect());
+    plan.secret_file = secret_file.or_else(|| plan.secret_file.take());
     let founding = loaded.founding().cloned().or(founding);
     Ok(ClusterMembership { cluster, founding, is_unregistered, given, served_status, servers })
 }

@@ -1,6 +1,6 @@
 //! Starts the agent's modules, runs them, and stops them.
 //!
-//! 1. Open the store (one agent per data directory), check the range, and open the operator's socket.
+//! 1. Open the store (one agent per data directory), decide the settings (`plan`), and open the operator's socket.
 //! 2. In a new node of a Kubernetes cluster, wait for the secret and the first split from the API server.
 //! 3. Elsewhere, find the cluster secret or create one, and likewise the member list of a locked mesh.
 //! 4. Start the tasks (`wiring`). `Agent` owns them.
@@ -12,33 +12,29 @@
 mod agent;
 mod derived;
 mod join_cluster;
+mod plan;
 mod tcp_port;
 mod wiring;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use futures_util::FutureExt as _;
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
-use weave_base::identity::Machine;
 use weave_event_loop::lookup::MAX_LOOKUPS;
 use weave_features::attachment::lost_pods;
-use weave_features::membership::locked;
-use weave_features::membership::trust;
-use weave_features::mesh_settings::forgotten_options;
 use weave_features::mesh_settings::restart::{self, Fallback, Restart};
-use weave_features::mesh_settings::shared_settings::SharedStart;
-use weave_features::migration::old_network;
-use weave_features::policy_dir::Folder;
 use weave_kube::RemovedForGood;
-use weave_node::net::{NodeNetwork, NodeSettings, overlap};
-use weave_settings::shared::RESTART_VARIABLE;
-use weave_settings::{Settings, advice};
+use weave_node::net::{NodeNetwork, NodeSettings};
+use weave_settings::advice;
+use weave_settings::sources::{Invocation, RESTART_VARIABLE};
 use weave_store::Store;
 
 use agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
+use plan::StartPlan;
+pub use plan::check;
 use wiring::{Prepared, RuleSources};
 
 /// For how long after a start the shared settings count as the cause of a failure.
@@ -51,7 +47,7 @@ const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKU
 ///
 /// # Errors
 /// Returns an error if the agent cannot start, or if one of its tasks fails.
-pub fn launch(settings: Settings) -> Result<()> {
+pub fn launch(own: Invocation) -> Result<()> {
     weave_kernel::sys::share_heap_between_threads();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -60,10 +56,10 @@ pub fn launch(settings: Settings) -> Result<()> {
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    let data_dir = settings.paths.data_dir.clone();
+    let data_dir = own.settings.paths.data_dir.clone();
     // After an update has replaced the file, the kernel would append " (deleted)" to this path.
     let program = std::env::current_exe();
-    let ended = runtime.block_on(run(settings));
+    let ended = runtime.block_on(run(own));
     if ended.as_ref().is_err_and(anyhow::Error::is::<RemovedForGood>) {
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         let program = program.context("cannot find this program to start it again")?;
@@ -94,11 +90,13 @@ fn restart_as_new_peer(program: &Path, data_dir: &Path) -> Result<()> {
     .context("cannot start this program again")
 }
 
-async fn run(settings: Settings) -> Result<()> {
+async fn run(own: Invocation) -> Result<()> {
     let mut signals = Signals::new()?;
-    let (run_dir, began, mut fallback) = (settings.paths.run_dir.clone(), Instant::now(), None);
+    let run_dir = own.settings.paths.run_dir.clone();
+    let began = Instant::now();
+    let mut fallback = None;
     let started = tokio::select! {
-        started = start(settings, &mut fallback) => started,
+        started = start(own, &mut fallback) => started,
         () = signals.any() => return Ok(()),
     };
     let (mut ended, agent) = match started {
@@ -131,49 +129,30 @@ async fn run(settings: Settings) -> Result<()> {
 /// Opens what the agent needs, and starts its tasks. If it fails, the kernel's state is unchanged.
 ///
 /// Sets `fallback` before the first step that shared settings can make fail.
-async fn start(mut settings: Settings, fallback: &mut Option<Fallback>) -> Result<Agent> {
-    settings.inherit()?;
-    settings.kubernetes.proxy = settings.tcp.proxy();
-    old_network::check_names(settings.names, &settings.paths.data_dir)?;
-    let policy_dir = settings.policies.policy_dir.as_deref();
-    let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;
-    let machine = match &settings.identity.machine_id {
-        Some(id) => Machine::named(id),
-        None => Machine::this(),
-    };
-    let (store, mut loaded) = Store::open(&settings.paths.data_dir, &machine)?;
-    let membership = locked::plan(&settings, &loaded)?;
+async fn start(own: Invocation, fallback: &mut Option<Fallback>) -> Result<Agent> {
+    let (store, mut loaded) = Store::open(&own.settings.paths.data_dir, &plan::machine(&own.settings))?;
+    let StartPlan { mut start, published, membership, mut trust, folder } =
+        StartPlan::new(own, &loaded, Restart::of_this_run())?;
+    let settings = &start.resolved.settings.clone();
     weave_base::data_dir::remove_temporary_files(&settings.paths.data_dir);
-    // Refuse a range that overlaps a route of this node. After the first split the range is fixed, so the agent only warns.
-    if loaded.founding().is_none() {
-        for range in settings.ipam.ranges() {
-            if let Some(overlap) = overlap::find(settings.names, range)? {
-                bail!(overlap);
-            }
-        }
-    }
     let control = ControlSocket::bind(&settings.paths.run_dir)?;
     let map_source = MapSource::new(&settings.paths.run_dir);
     let mut cluster = None;
     if settings.kubernetes.kubernetes {
-        cluster = Some(join_cluster::join(&mut settings, &loaded, &control, &map_source).await?);
+        cluster = Some(join_cluster::join(settings, &loaded, &mut trust, &control, &map_source).await?);
+    } else if let Some(note) = advice::manual_start_note() {
+        tracing::warn!("{note}");
     }
-    let mut shared = SharedStart::apply(&mut settings, &loaded, membership.founds);
-    let was_other_peer = lost_pods::other_peer(&loaded)?.is_some();
-    let founds_mesh = trust::complete(&mut settings, &store, &loaded, was_other_peer)?;
-    membership.save(&settings, &store, &mut loaded)?;
-    let secrets = trust::secrets(settings.identity.secret_file.as_deref(), settings.tunnels.password())?;
+    trust.save(settings, &store, &loaded)?;
+    membership.save(&start.resolved, &store, &mut loaded)?;
+    let secrets = trust.secrets(settings)?;
     let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
-    let former_peer = lost_pods::find(&settings.paths.data_dir, settings.ipam.range, &store, &mut loaded)?;
-    if !settings.kubernetes.kubernetes {
-        advice::manual_start_note().into_iter().for_each(|note| tracing::warn!("{note}"));
-        forgotten_options::warn(&mut settings, &loaded);
-    }
-    let tcp_listener = tcp_port::listen(&mut settings);
-    *fallback = shared.fallback.take();
+    let former_peer = lost_pods::find(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
+    *fallback = start.fallback.take();
+    let policies = loaded.members.policies.clone().filter(|_| settings.has_mesh_policies);
     let prepared = Prepared {
-        tcp_listener,
+        tcp_listener: tcp_port::listen(settings),
         store,
         loaded,
         secrets,
@@ -182,9 +161,10 @@ async fn start(mut settings: Settings, fallback: &mut Option<Fallback>) -> Resul
         node,
         cluster,
         former_peer,
-        founds_mesh: founds_mesh || membership.founds,
+        founds_mesh: trust.founds() || membership.founds,
         must_join: membership.must_join,
-        rules: RuleSources { folder, shared },
+        trust,
+        rules: RuleSources { folder, policies, start, published, tunnel_error: None },
     };
-    wiring::start(&settings, prepared, map_source).await
+    wiring::start(settings, prepared, map_source).await
 }

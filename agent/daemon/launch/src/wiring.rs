@@ -22,7 +22,7 @@ use weave_api::http::{HttpServer, MapSource};
 use weave_api::queries::Responder;
 use weave_base::data_dir::expire_damage_warnings;
 use weave_base::identity::Identity;
-use weave_base::notes::Notes;
+use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, Paths, pending_dels};
 use weave_dataplane::driver::DriverCommand;
@@ -41,7 +41,8 @@ use weave_features::flow_log::{FlowLogHandle, LogAccess, MeshFlows};
 use weave_features::identity::{ContainerUpdates, Identities};
 use weave_features::membership::invitation::Inviter;
 use weave_features::membership::locked::MemberCommands;
-use weave_features::mesh_settings::{differences, forgotten_options};
+use weave_features::membership::trust::TrustPlan;
+use weave_features::mesh_settings::differences;
 use weave_features::migration::{old_network, weave_net_pods};
 use weave_features::network::hidden::HiddenSetting;
 use weave_features::network::ipv6::Ipv6Gate;
@@ -60,6 +61,7 @@ use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::Hello;
 use weave_proto::peer::directory::Directory;
 use weave_router::{NodeSnapshot, Router};
+use weave_settings::resolve::Resolved;
 use weave_settings::{Accelerate, PathSettings, Settings};
 use weave_status::StatusReceiver;
 use weave_status::applied::AppliedHandle;
@@ -100,8 +102,9 @@ pub(super) struct Prepared {
     pub(super) control: ControlSocket,
     /// Empty in Kubernetes, where the servers run since the agent began to wait for its cluster.
     pub(super) http_servers: Vec<HttpServer>,
-    /// `None` without `--tcp-port`.
-    pub(super) tcp_listener: Option<tokio::net::TcpListener>,
+    /// `None` without `--tcp-port`. The error is a warning.
+    pub(super) tcp_listener: Result<Option<tokio::net::TcpListener>, String>,
+    pub(super) trust: TrustPlan,
     pub(super) node: NodeNetwork,
     /// `None` outside Kubernetes.
     pub(super) cluster: Option<ClusterMembership>,
@@ -115,29 +118,32 @@ pub(super) struct Prepared {
 
 /// Starts all tasks.
 pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: MapSource) -> Result<Agent> {
-    let Prepared { store, loaded, secrets, cluster, former_peer, mut rules, .. } = prepared;
+    let Prepared { store, loaded, secrets, cluster, former_peer, trust, mut rules, .. } = prepared;
     let identity = loaded.identity.clone();
     let name = identity.name();
     tracing::info!(%name, nickname = %settings.nickname(), uid = %identity.uid(), "starting this peer");
 
     let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
+    let tcp_error = prepared.tcp_listener.as_ref().err();
+    let static_status =
+        derived::static_status(settings, &secrets, &trust, tcp_error, tunnels.opened.as_ref().err());
     let has_tun = tunnels.opened.is_ok();
-    rules.shared.tunnel_error = tunnels.opened.as_ref().err().cloned();
+    rules.tunnel_error = tunnels.opened.as_ref().err().cloned();
     let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
-    let router = derived::router(settings, loaded, founding, has_tun)?;
+    let router = derived::router(settings, &trust, loaded, founding, has_tun)?;
     router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
-    let static_status = derived::static_status(settings, &secrets, tunnels.opened.as_ref().err());
-    let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, prepared.node);
+    let (mut wiring, channels) = Wiring::new(&mut rules, router, &identity, static_status, prepared.node);
+    wiring.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
     if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
         wiring.membership.send_replace(Membership::Unregistered);
     }
 
-    let inviter = wiring.inviter(settings, secrets.clone());
-    let members = wiring.spawn_membership(settings, &identity, &inviter, prepared.must_join);
-    let credentials = Credentials { identity, secrets, secret_file: settings.identity.secret_file.clone() };
+    let credentials = Credentials { identity, secrets, secret_file: trust.secret_file };
+    let inviter = wiring.inviter(settings, &credentials, rules.published.expects_encryption());
+    let members = wiring.spawn_membership(settings, &credentials.identity, &inviter, prepared.must_join);
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
-    peers.use_tcp(prepared.tcp_listener, settings.tcp.proxy());
+    peers.use_tcp(prepared.tcp_listener.ok().flatten(), settings.tcp.proxy());
     if !settings.names.are_second()
         && weave_net::remove_bridge().context("cannot remove the bridge of Weave Net")?
     {
@@ -152,7 +158,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.spawn_sockets(settings, prepared.control, members, rules)?;
 
     wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
-    wiring.watch_differences(settings);
+    wiring.watch_differences();
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings);
     wiring.spawn_http(prepared.http_servers, &map_source);
@@ -161,7 +167,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
         // decide when the former peer can be removed.
         let is_migrating = settings.migration.migrate_from.is_some();
         wiring.spawn_cluster(&settings.kubernetes, is_migrating, cluster, former_peer);
-        wiring.watch_kube_proxy(settings.ipam.range);
+        wiring.watch_kube_proxy(settings.network.range);
     } else if let Some(former_peer) = former_peer {
         let takeover =
             lost_pods::take_over_addresses(former_peer, wiring.event_loop.clone(), wiring.status.clone());
@@ -176,6 +182,9 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 /// The agent while its tasks are started, and the handles that several of them share.
 struct Wiring {
     agent: Agent,
+    settings: watch::Receiver<Resolved>,
+    /// `None` unless the port of `--tcp-port` is open.
+    tcp_port: Option<u16>,
     paths: Paths,
     node: NodeNetwork,
     notes: Notes,
@@ -233,17 +242,21 @@ struct NodeParts {
 
 impl Wiring {
     /// Creates all channels, and the event loop around the router.
+    #[expect(clippy::too_many_lines, reason = "one list of channels, without a branch")]
     fn new(
-        settings: &Settings,
+        rules: &mut RuleSources,
         mut router: Router,
         identity: &Identity,
         static_status: StaticStatus,
         node: NodeNetwork,
     ) -> (Self, Channels) {
+        let settings = &rules.start.resolved.settings;
+        let tcp_port = static_status.tcp_port;
         let PathSettings { run_dir, data_dir, .. } = settings.paths.clone();
         let notes = Notes::default();
-        identity::prepare_router(&mut router, settings, &notes);
-        let open_names = || NameRegistry::open(&data_dir, settings.dns.dns_domain.clone(), notes.clone());
+        rules.published.publish(&rules.start.resolved, &notes);
+        identity::prepare_router(&mut router, settings, tcp_port, &notes);
+        let open_names = || NameRegistry::open(&data_dir, settings.network.dns_domain.clone(), notes.clone());
         let dns_names = (!settings.kubernetes.kubernetes).then(open_names);
         let identities = Identities::new(settings.kubernetes.kubernetes);
         let (node_status, node_reader) = watch::channel(NodeStatus::default());
@@ -274,6 +287,8 @@ impl Wiring {
         let wiring = Self {
             shutdown: agent.shutdown.subscribe(),
             agent,
+            settings: rules.published.subscribe(),
+            tcp_port,
             hidden: HiddenSetting::load(&data_dir),
             applied: AppliedHandle::new(notes.clone()),
             paths: Paths { run_dir, data_dir, names: settings.names },
@@ -327,7 +342,7 @@ impl Wiring {
 
     /// Starts the task that enforces the policies of a cluster or of a folder. Without either, removes those of an earlier run.
     fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
-        let multicast_range = settings.multicast.rate().map(|_| settings.ipam.range);
+        let multicast_range = settings.multicast_rate().map(|_| settings.network.range);
         let domains = settings.domains.options(derived::pod_network(settings));
         if settings.kubernetes.kubernetes {
             self.spawn_policies(settings.kubernetes.expect_npc, multicast_range, domains, pods)
@@ -355,6 +370,7 @@ impl Wiring {
         let tracer = Tracer::new(status.clone(), self.node.clone());
         let responder = Responder {
             status,
+            settings: self.settings.clone(),
             applied: self.applied.clone(),
             members: self.members.clone(),
             event_loop,
@@ -409,12 +425,12 @@ impl Wiring {
             policies: self.policies.clone(),
             data_dir: settings.paths.data_dir.clone(),
             presence: parts.presence,
-            mtu: settings.node.mtu.0.map(|mtu| u32::from(mtu.get())),
-            encrypts: settings.tunnels.wants_encryption() || !settings.tunnels.allows(Method::FastDp),
+            mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
+            encrypts: settings.network.encrypt || !settings.tunnels.allows(Method::FastDp),
             has_tun: parts.has_tun,
-            ends_multicast: settings.multicast.rate().is_none()
+            ends_multicast: !settings.network.multicast
                 && weave_kernel::sys::device_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),
-            options: derived::host_options(settings),
+            options: derived::host_options(settings, self.tcp_port),
             ipv6: Ipv6Gate::new(
                 settings.paths.proc_sys.clone(),
                 &settings.paths.data_dir,
@@ -433,16 +449,16 @@ impl Wiring {
         Ok(())
     }
 
-    fn inviter(&self, settings: &Settings, secrets: Secrets) -> Inviter {
+    fn inviter(&self, settings: &Settings, credentials: &Credentials, encrypts: bool) -> Inviter {
         Inviter {
             names: settings.names,
             host: settings.mesh.host,
             port: settings.mesh.port.get(),
             is_cluster: settings.kubernetes.kubernetes || settings.kubernetes.is_outside(),
-            encrypts: settings.tunnels.wants_encryption() || forgotten_options::expects_encryption(settings),
-            options: settings.mesh_options(),
-            secrets,
-            secret_file: settings.identity.secret_file.clone(),
+            encrypts,
+            settings: self.settings.clone(),
+            secrets: credentials.secrets.clone(),
+            secret_file: credentials.secret_file.clone(),
             status: self.status.clone(),
         }
     }
@@ -468,15 +484,14 @@ impl Wiring {
         members: MemberCommands,
         rules: RuleSources,
     ) -> Result<()> {
-        let has_multicast = settings.multicast.rate().is_some();
         let addresses = AllocatorAdapter {
             event_loop: self.event_loop.clone(),
             status: self.status.clone(),
             membership: self.membership.subscribe(),
         };
         let adapter = ControlAdapter {
-            directory: self.spawn_directory(settings.serves_dns().then_some(&settings.dns), has_multicast)?,
-            range: settings.ipam.range,
+            directory: self.spawn_directory(settings)?,
+            range: settings.network.range,
             access: self.log_access.clone(),
             old_network: settings.migration.migrate_from,
             notes: self.notes.clone(),
@@ -518,9 +533,9 @@ impl Wiring {
             names: settings.names,
             node: self.node.clone(),
             policies: self.policies.clone(),
-            range: settings.ipam.range,
+            range: settings.network.range,
             is_ipv6_only: settings.ipam.ipv6_only,
-            has_multicast: settings.multicast.rate().is_some(),
+            has_multicast: settings.network.multicast,
             dns_domain: derived::dns_domain(settings),
             is_hidden: self.hidden.subscribe(),
             notes: self.notes.clone(),
@@ -529,7 +544,7 @@ impl Wiring {
         let cni = Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()));
         if !settings.kubernetes.kubernetes {
             let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), engine);
-            self.spawn_identities(settings, Arc::clone(&cni), identity_requests, policy_hash.clone());
+            self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
             self.spawn_runtimes(settings, &cni, policy_hash)?;
         }
         self.spawn_cni(cni)
@@ -550,20 +565,20 @@ impl Wiring {
     }
 
     /// Starts the task that warns of peers with other settings.
-    fn watch_differences(&mut self, settings: &Settings) {
-        let own = differences::OwnSettings {
-            has_multicast: settings.multicast.rate().is_some(),
-            has_policies: settings.policies.policy_dir.is_some() || settings.shared.has_policies,
-            dns_domain: settings.dns.dns_domain.to_string(),
-        };
-        let task = differences::watch(own, self.event_loop.clone(), self.status.clone(), self.notes.clone());
+    fn watch_differences(&mut self) {
+        let task = differences::watch(
+            self.settings.clone(),
+            self.event_loop.clone(),
+            self.status.clone(),
+            self.notes.clone(),
+        );
         self.spawn("the comparison of settings", task);
     }
 
     /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has left.
     fn watch_old_network(&mut self, settings: &Settings) {
         if let Some(old) = settings.migration.migrate_from {
-            let (proc_sys, encrypts) = (settings.paths.proc_sys.clone(), settings.tunnels.wants_encryption());
+            let (proc_sys, encrypts) = (settings.paths.proc_sys.clone(), settings.network.encrypt);
             let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
             self.spawn_endless("the watch of the old network", "it has ended", task);
             let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());

@@ -52,7 +52,7 @@ impl Domain {
     }
 
     /// Returns the part of a name before this domain. It is empty for the domain itself. `None` for names outside.
-    pub(crate) fn strip<'a>(&self, name: &'a str) -> Option<&'a str> {
+    pub fn strip<'a>(&self, name: &'a str) -> Option<&'a str> {
         let rest = name.strip_suffix(self.0.as_str())?;
         if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
     }

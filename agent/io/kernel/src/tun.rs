@@ -144,14 +144,22 @@ impl Tun {
     }
 }
 
-fn attach(name: &str) -> Result<Queue, TunError> {
-    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_MULTI_QUEUE;
-    let file = OpenOptions::new()
+/// Opens `/dev/net/tun`, which alone creates no device.
+///
+/// # Errors
+/// Returns an error if the file is missing, or if this process may not open it.
+pub fn open_clone_device() -> Result<std::fs::File, TunError> {
+    OpenOptions::new()
         .read(true)
         .write(true)
         .custom_flags(libc::O_NONBLOCK)
         .open("/dev/net/tun")
-        .map_err(TunError::Open)?;
+        .map_err(TunError::Open)
+}
+
+fn attach(name: &str) -> Result<Queue, TunError> {
+    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_MULTI_QUEUE;
+    let file = open_clone_device()?;
     sys::tun_attach(file.as_fd(), name, flags)
         .map_err(|source| TunError::Attach { name: name.to_owned(), source })?;
     Ok(Queue { file: file.into() })

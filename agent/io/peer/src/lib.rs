@@ -54,6 +54,7 @@ pub use token::{InvitationKeys, JoinToken, PREFIXES as TOKEN_PREFIXES, TokenErro
 use tokio::sync::{mpsc, watch};
 pub use watchdog::Watchdog;
 use weave_base::identity::Identity;
+use weave_base::notes::{Notes, ProblemKind};
 use weave_base::sync::lock;
 use weave_base::task::{self, Task};
 use weave_proto::PeerKey;
@@ -261,8 +262,8 @@ impl PeerNet {
 
     /// Starts a task that applies changes of the secret file within [`SECRETS_INTERVAL`]. `in_use` is the file's content
     /// at the start. If the file is unreadable or has no secret, the task logs a warning and keeps the old secrets.
-    pub fn watch_secrets(&self, path: PathBuf, in_use: Secrets) -> Task {
-        task::spawn("secret file", self.handle.clone().watch_secret_file(path, in_use))
+    pub fn watch_secrets(&self, path: PathBuf, in_use: Secrets, notes: Notes) -> Task {
+        task::spawn("secret file", self.handle.clone().watch_secret_file(path, in_use, notes))
     }
 
     /// Closes all links with code [`RefusalCode::Goodbye`], then the socket. Sends no more events after it returns.
@@ -312,18 +313,16 @@ impl PeerNetHandle {
         Ok(())
     }
 
-    async fn watch_secret_file(self, path: PathBuf, mut in_use: Secrets) {
-        let mut last_error = None;
+    async fn watch_secret_file(self, path: PathBuf, mut in_use: Secrets, notes: Notes) {
         loop {
             tokio::time::sleep(SECRETS_INTERVAL).await;
             let result = self.apply_secret_file(&path, &mut in_use).await;
-            // Log each error once, not at each read.
-            if let Err(error) = &result
-                && last_error.as_ref() != Some(error)
-            {
-                tracing::warn!(error, "cannot use the secret file, keeping the secrets in use");
-            }
-            last_error = result.err();
+            let warning = |error| {
+                format!(
+                    "the agent keeps the secrets in use, but could not start again: {error}; copy the file from another node"
+                )
+            };
+            notes.set(ProblemKind::SecretFile, result.err().map(warning));
         }
     }
 }

@@ -56,6 +56,11 @@ impl ProxySettings {
             .map_err(|error| format!("proxy {}: {error}", proxy.authority))
     }
 
+    /// Returns the address of the proxy, if there is a valid one.
+    pub fn address(&self) -> Option<Target> {
+        Proxy::parse(&self.url).ok()?.authority.parse().ok()
+    }
+
     /// Returns whether there is a proxy, and no exception names the target.
     pub fn applies_to(&self, target: &Target) -> bool {
         let mut exceptions = self.exceptions.split([',', ' ']).filter(|item| !item.is_empty());

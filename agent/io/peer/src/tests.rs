@@ -439,7 +439,7 @@ async fn changed_secret_file_is_applied() {
     let path = dir.path().join("secret");
     std::fs::write(&path, "old\n").unwrap();
     let (mut a, mut b) = (Peer::start("old").await, Peer::start("new").await);
-    let _watch = a.net.watch_secrets(path.clone(), Secrets::from_file(&path).unwrap());
+    let _watch = a.net.watch_secrets(path.clone(), Secrets::from_file(&path).unwrap(), Default::default());
 
     b.net.dial(DialId(1), a.addr());
     assert!(b.dial_failed().await.text.contains("another mesh secret"));

@@ -115,6 +115,11 @@ pub enum TokenError {
 }
 
 impl JoinToken {
+    /// Returns a text that identifies this token, and with which no node can join.
+    pub fn fingerprint(&self) -> String {
+        URL_SAFE_NO_PAD.encode(digest(&SHA256, self.to_string().as_bytes()))
+    }
+
     /// Returns whether a text contains a token, also a damaged one. Such a text must not be printed.
     pub fn is_in(text: &str) -> bool {
         // A token has no slash. So in a path, only the rest of the file's or folder's name counts.

@@ -122,8 +122,6 @@ pub fn files(data_dir: &Path) -> Vec<PathBuf> {
 /// Returns a checked copy in memory of the file at `path`. Creates the file first if it does not exist.
 pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
     match std::fs::metadata(path) {
-        // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content was lost.
-        Ok(found) if found.len() == 0 => return Err(StoreError::damaged(path, "it is empty")),
         Ok(_) => {}
         // Create the store only if nothing is at the path. A dangling symbolic link is an error for the operator to correct.
         Err(error) if error.kind() == io::ErrorKind::NotFound && path.symlink_metadata().is_err() => {
@@ -131,7 +129,17 @@ pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
         }
         Err(error) => return Err(StoreError::unusable(path, error)),
     }
-    check(path)
+    check(
+        path,
+        || tracing::info!(store = %path.display(), "store was not closed properly; no saved change is lost"),
+    )
+}
+
+/// Returns a checked copy in memory of a file that an agent may have open.
+pub(super) fn read_in_use(path: &Path) -> Result<Database, StoreError> {
+    // A commit during the read can make the copy look damaged.
+    let read = || check(path, || {});
+    read().or_else(|_| read()).or_else(|_| read())
 }
 
 /// Opens the file at `path` for writing. The inner error says why the file can only be read. This happens if an error made the
@@ -146,9 +154,13 @@ pub(super) fn open(path: &Path) -> Result<io::Result<Database>, StoreError> {
 }
 
 /// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes of a node.
-fn check(path: &Path) -> Result<Database, StoreError> {
+fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError> {
     let damaged = |error: &dyn std::fmt::Display| StoreError::damaged(path, error);
     let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
+    // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content was lost.
+    if bytes.is_empty() {
+        return Err(damaged(&"it is empty"));
+    }
     if let Some(version) = later_format(&bytes) {
         let (found, supported) = (version.into(), REDB_VERSION.into());
         return Err(StoreError::TooNew { path: path.to_owned(), layer: "file format", found, supported });
@@ -165,7 +177,7 @@ fn check(path: &Path) -> Result<Database, StoreError> {
         .create_with_backend(copy)
         .map_err(|error| damaged(&error))?;
     if crashed.load(Ordering::Relaxed) {
-        tracing::info!(store = %path.display(), "store was not closed properly; no saved change is lost");
+        on_unclosed();
         return Ok(database);
     }
     match database.check_integrity() {

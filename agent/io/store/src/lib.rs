@@ -110,6 +110,24 @@ impl Store {
         rows::save_start(store, found, machine, None)
     }
 
+    /// Returns what [`Self::open`] would load, but changes no file. An agent may be using the store.
+    ///
+    /// # Errors
+    /// Returns an error if the store is damaged, unusable or of another format.
+    pub fn preview(data_dir: &Path, machine: &Machine) -> Result<Loaded, StoreError> {
+        let path = data_dir.join(FILE_NAME);
+        if path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+            return rows::StoredRows::default().preview(machine);
+        }
+        let copy = file::read_in_use(&path)?;
+        migrations::check_schema(&copy, &path)?;
+        let writer =
+            Writer { database: Some(copy), unsaved: Changes::new(), failure: None, is_locked: false };
+        let unlocked = File::open(data_dir).map_err(|error| StoreError::unusable(data_dir, error))?;
+        let store = Self { presence: Presence::new(&path)?, writer: Mutex::new(writer), lock: unlocked };
+        rows::load(&store)?.preview(machine)
+    }
+
     /// Makes this node start as a new peer next time: renames the store's file and returns its new path.
     ///
     /// If the mesh has removed the peer, returns `None` and keeps the file. The next start creates a new identity anyway, and

@@ -9,7 +9,7 @@ use weave_proto::PeerKey;
 use weave_proto::peer::members::{MemberAction, MemberRequest, PolicyBundle};
 
 /// The rows of the table `members`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct SavedMembership {
     pub lists: StoredLists,
     pub policies: Option<Arc<PolicyBundle>>,

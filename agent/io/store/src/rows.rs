@@ -53,6 +53,7 @@ impl Loaded {
     }
 }
 
+#[derive(Default)]
 pub(super) struct StoredRows {
     pub(super) identity: Option<IdentityRow>,
     pub(super) ipam: Restored,
@@ -62,6 +63,19 @@ pub(super) struct StoredRows {
     outside: OutsideMachines,
     trust: SavedTrust,
     pub(super) members: SavedMembership,
+}
+
+impl StoredRows {
+    /// Returns the state with which an agent would start on a machine.
+    pub(super) fn preview(self, machine: &Machine) -> Result<Loaded, StoreError> {
+        let Self { identity, ipam, targets, peers, paths, outside, trust, members } = self;
+        let identity = match identity {
+            Some(row) if row.machine.may_be(machine) => row.identity()?,
+            Some(_) => return Self::default().preview(machine),
+            None => Identity::generate(PeerUid(1))?,
+        };
+        Ok(Loaded { identity, ipam, targets, peers, paths, outside, trust, members })
+    }
 }
 
 #[derive(Serialize, Deserialize)]

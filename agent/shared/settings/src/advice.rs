@@ -1,8 +1,11 @@
-//! Says how to start the agent and how to change its settings on this node: through systemd if the unit is installed.
+//! Says how to start the agent and how to change its settings on this node. All advice about a setting comes from here.
 //!
 //! `weave launch` does not read the unit's settings. So advice to run it would take encryption and policies from such a node.
 
 use std::path::Path;
+
+use crate::sources::{Decision, Source};
+use crate::table::{RANGE, SECOND_NAMES, Setting, Sharing};
 
 /// The unit's `EnvironmentFile`.
 pub const SETTINGS_FILE: &str = "/etc/weave/weave.env";
@@ -18,64 +21,126 @@ const UNIT_FOLDERS: [&str; 4] = [
     "/lib/systemd/system",
 ];
 
-/// An option of `weave launch`, and its variable.
-#[derive(Debug, Clone, Copy)]
-pub struct LaunchOption {
-    /// The name without its two hyphens.
-    pub name: &'static str,
-    pub variable: &'static str,
+/// What starts the agent on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deployment {
+    Manual,
+    /// The operator, although the unit is installed.
+    InactiveUnit,
+    Unit,
+    /// The DaemonSet with this name.
+    Manifest(&'static str),
+    Helm,
 }
 
-pub const ENCRYPT: LaunchOption = LaunchOption { name: "encrypt", variable: "WEAVE_ENCRYPT" };
-pub const POLICY_DIR: LaunchOption = LaunchOption { name: "policy-dir", variable: "WEAVE_POLICY_DIR" };
-pub const NO_POLICIES: LaunchOption = LaunchOption { name: "no-policies", variable: "WEAVE_NO_POLICIES" };
-pub const IPV6_PREFIX: LaunchOption = LaunchOption { name: "ipv6-prefix", variable: "WEAVE_IPV6_PREFIX" };
-pub const NO_GATEWAY: LaunchOption = LaunchOption { name: "no-gateway", variable: "WEAVE_NO_GATEWAY" };
-pub const TCP_PORT: LaunchOption = LaunchOption { name: "tcp-port", variable: "WEAVE_TCP_PORT" };
-pub const MULTICAST: LaunchOption = LaunchOption { name: "multicast", variable: "WEAVE_MULTICAST" };
-pub const DNS_DOMAIN: LaunchOption = LaunchOption { name: "dns-domain", variable: "WEAVE_DNS_DOMAIN" };
-pub const MTU: LaunchOption = LaunchOption { name: "mtu", variable: "WEAVE_MTU" };
-pub const HTTP_ADDR: LaunchOption = LaunchOption { name: "http-addr", variable: "WEAVE_HTTP_ADDR" };
-
-impl LaunchOption {
-    /// Returns the steps that give the running agent this value.
-    pub fn how_to_set(self, value: &str) -> String {
-        let setting = self.with_value(value);
-        if !has_unit() {
-            return format!("restart the agent with {setting}");
-        }
-        if is_unit_active() {
-            format!("set {setting} in {SETTINGS_FILE} and run `systemctl restart weave`")
+impl Deployment {
+    /// Finds that of this node. A command in the agent's pod has the variables of the agent.
+    pub fn of_this_node() -> Self {
+        let has = |variable: &str| std::env::var_os(variable).is_some();
+        if has("INSTALLED_BY_HELM") {
+            Self::Helm
+        } else if has("KUBERNETES_SERVICE_HOST") && has("NODE_NAME") {
+            Self::Manifest(if has(SECOND_NAMES.variable) { "weave-net2" } else { "weave-net" })
+        } else if !has_unit() {
+            Self::Manual
+        } else if is_unit_active() {
+            Self::Unit
         } else {
-            format!("set {setting} in {SETTINGS_FILE}, {MOVE_TO_UNIT}")
+            Self::InactiveUnit
         }
     }
 
-    /// Returns the step that gives all nodes of a locked mesh this value. An option has no effect if the mesh has a value.
-    pub fn how_to_share(self, value: &str) -> String {
-        format!("run `weave set {}={value}` on the admin node", self.name)
+    pub(crate) const fn has_unit(self) -> bool {
+        matches!(self, Self::Unit | Self::InactiveUnit)
     }
 
-    /// Returns what to append to advice that names only the option. It is empty without the unit.
-    pub fn unit_hint(self) -> String {
-        let hint = format!(
-            " (with systemd: set {} in {SETTINGS_FILE}, and run `systemctl restart weave`)",
-            self.variable
-        );
-        if has_unit() { hint } else { String::new() }
+    /// Returns the steps that give the agent its own value of a setting.
+    pub fn how_to_set(self, setting: &Setting, value: &str) -> String {
+        self.steps(setting.name, Some(setting.variable), value)
     }
 
-    /// Returns what the operator writes: a line of the unit's settings, or else an option.
-    pub fn with_value(self, value: &str) -> String {
-        let Self { name, variable } = self;
+    /// Returns the steps that change an option, whichever source has decided it.
+    pub fn how_to_change(self, name: &str, decision: &Decision, is_locked: bool) -> String {
+        let row = Setting::named(name);
+        let source = decision.chosen.source;
+        if source == Source::Password {
+            return "give the secret with --secret-file instead of --password".to_owned();
+        }
+        if source == Source::Cluster || name == RANGE.name {
+            return "only a new mesh can have another value, after `weave reset`".to_owned();
+        }
+        if let Some(setting) = row.filter(|setting| is_locked && setting.sharing != Sharing::Never) {
+            return setting.advice("VALUE", true);
+        }
+        // A variable would not overrule the option.
+        let variable = decision.variable.as_deref().filter(|_| source != Source::Option);
+        self.steps(name, variable, "VALUE")
+    }
+
+    fn steps(self, name: &str, variable: Option<&str>, value: &str) -> String {
         let value = shlex::try_quote(value).unwrap_or_default();
-        if has_unit() {
-            format!("`{variable}={value}`")
-        } else if value == "true" {
-            format!("`--{name}` (or {variable}=true)")
-        } else {
-            format!("`--{name}={value}` (or {variable}={value})")
+        let option = if value == "true" { format!("`--{name}`") } else { format!("`--{name}={value}`") };
+        let Some(variable) = variable else {
+            return match self {
+                Self::Manual | Self::InactiveUnit => format!("restart the agent with {option}"),
+                Self::Unit => format!(
+                    "set {option} with `systemctl edit --full weave`, and run `systemctl restart weave`"
+                ),
+                Self::Manifest(daemon_set) => {
+                    format!("set {option} in EXTRA_ARGS of the DaemonSet {daemon_set}")
+                }
+                Self::Helm => format!("set {option} in the chart's value env.EXTRA_ARGS"),
+            };
+        };
+        match self {
+            Self::Manual => format!("restart the agent with {option} (or {variable}={value})"),
+            Self::InactiveUnit => format!("set `{variable}={value}` in {SETTINGS_FILE}, {MOVE_TO_UNIT}"),
+            Self::Unit => {
+                format!("set `{variable}={value}` in {SETTINGS_FILE} and run `systemctl restart weave`")
+            }
+            Self::Manifest(daemon_set) => {
+                format!(
+                    "run `kubectl -n kube-system set env daemonset/{daemon_set} -c weave {variable}={value}`"
+                )
+            }
+            Self::Helm => {
+                let own_key = Setting::named(name).and_then(|setting| setting.chart_key);
+                let key = own_key.map_or_else(|| format!("env.{variable}"), str::to_owned);
+                format!("run `helm upgrade` with `--reset-then-reuse-values --set {key}={value}`")
+            }
         }
+    }
+
+    /// Returns what the operator writes to give the agent a value explicitly.
+    pub(crate) fn spell(self, setting: &Setting, value: &str) -> String {
+        let Setting { name, variable, .. } = setting;
+        match self {
+            Self::Manual if value == "true" => format!("`--{name}`"),
+            Self::Manual => format!("`--{name}={value}`"),
+            Self::Helm => format!("`--set-string env.{variable}={value}`"),
+            Self::InactiveUnit | Self::Unit | Self::Manifest(_) => format!("`{variable}={value}`"),
+        }
+    }
+}
+
+impl Setting {
+    /// Returns the steps that put a value in force. In a locked mesh, an option may have no effect.
+    pub fn advice(&self, value: &str, is_locked: bool) -> String {
+        if !is_locked || self.sharing == Sharing::Never {
+            Deployment::of_this_node().how_to_set(self, value)
+        } else if self.sharing == Sharing::Policies {
+            "run `weave policy apply FOLDER` on the admin node".to_owned()
+        } else {
+            format!("run `weave set {}={value}` on the admin node", self.name)
+        }
+    }
+
+    /// Like [`Self::advice`], for all nodes.
+    pub fn advice_for_all(&self, value: &str, is_locked: bool) -> String {
+        let is_central =
+            is_locked || matches!(Deployment::of_this_node(), Deployment::Manifest(_) | Deployment::Helm);
+        let place = if is_central { "" } else { "on each node, " };
+        format!("{place}{}", self.advice(value, is_locked))
     }
 }
 
@@ -92,10 +157,9 @@ pub fn has_unit_below(root: &Path) -> bool {
     units.find(|unit| unit.exists()).is_some_and(|unit| unit.is_file())
 }
 
-/// Returns whether the unit is installed, and cannot read a path because of `ProtectHome` or `PrivateTmp`.
-pub fn is_hidden_from_unit(path: &str) -> bool {
+/// Returns whether the unit cannot read a path because of `ProtectHome` or `PrivateTmp`.
+pub(crate) fn is_hidden_from_unit(path: &str) -> bool {
     ["/root", "/home", "/tmp", "/var/tmp"].iter().any(|folder| Path::new(path).starts_with(folder))
-        && has_unit()
 }
 
 /// Returns the command that starts the agent.

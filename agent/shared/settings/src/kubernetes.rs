@@ -85,7 +85,7 @@ pub struct KubernetesSettings {
     #[arg(long, value_name = "DIR", env = "WEAVE_CNI_CONF_DIR", default_value = "/etc/cni/net.d")]
     pub cni_conf_dir: PathBuf,
 
-    /// The proxy for an API server that does not answer directly. The agent copies it from its other settings at its start.
+    /// The proxy for an API server that does not answer directly. It is a copy of that for links.
     #[arg(skip)]
     pub proxy: ProxySettings,
 }

@@ -1,4 +1,12 @@
-//! The agent's settings, from options and environment variables.
+//! The agent's settings, and where each comes from.
+//!
+//! ```text
+//!   options, variables ─┐
+//!   join token ─────────┼─> Sources ── resolve ──> Resolved ─┬─> Settings, for the agent's parts
+//!   member list ────────┘                 ^                  ├─> decisions, for `weave settings`
+//!                                       table                └─> warnings, with advice
+//! ```
+//! A setting with only an option is a field of a group in [`Settings`]. Any other is a row of the [`table`].
 //!
 //! Values are checked while they are parsed, so a [`Settings`] never holds a malformed one (a range with host bits, port 0).
 //! Variables have the names that Weave Net gave them. An empty variable counts as not set, because manifests often pass on
@@ -13,14 +21,17 @@ mod ipalloc_init;
 mod kubernetes;
 mod listen;
 pub mod logging;
-pub mod mesh_options;
 mod migration;
+pub mod resolve;
 mod services;
-pub mod shared;
+pub mod sources;
+pub mod table;
 mod tcp;
+pub mod token_options;
 mod tunnels;
 pub mod unused_variables;
 pub mod values;
+pub mod warnings;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -33,9 +44,8 @@ use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
 use weave_node::spec::ForwardAccept;
 use weave_peer::{JoinToken, TokenError};
 use weave_proto::names::USUAL;
-use weave_proto::peer::UniverseId;
 use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT};
-use weave_proto::{Cidr, Ipv6Prefix, Names, Nickname};
+use weave_proto::{Cidr, Names, Nickname};
 
 pub(crate) use domains::DomainSettings;
 pub use ipalloc_init::IpallocInit;
@@ -45,10 +55,11 @@ pub(crate) use migration::MigrationSettings;
 pub use migration::SKIP_MIGRATION;
 pub use services::DnsSettings;
 pub(crate) use services::{MulticastSettings, PolicySettings};
+pub use table::NetworkSettings;
 pub(crate) use tcp::TcpSettings;
 use tunnels::Password;
 pub use tunnels::TunnelSettings;
-use values::{OrOff, or_off, parse_lenient_switch, parse_switch, parse_trimmed};
+use values::{parse_lenient_switch, parse_switch, parse_trimmed};
 pub use weave_topology::Target;
 
 /// The directory of the sockets.
@@ -67,6 +78,8 @@ pub const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:6784";
 pub struct Settings {
     #[command(flatten)]
     pub identity: IdentitySettings,
+    #[command(flatten)]
+    pub network: NetworkSettings,
     #[command(flatten)]
     pub mesh: MeshSettings,
     #[command(flatten)]
@@ -101,12 +114,12 @@ pub struct Settings {
     /// The names and ports: see [`Self::use_names`].
     #[arg(skip)]
     pub names: &'static Names,
-    /// The options that the operator has set, on the command line or by a variable, by their names without hyphens.
+    /// Whether the node is in a locked mesh, or is joining one.
     #[arg(skip)]
-    pub explicit: BTreeSet<String>,
-    /// What a locked mesh has decided for this node.
+    pub is_locked: bool,
+    /// Whether the policies of the member list replace those of `--policy-dir`.
     #[arg(skip)]
-    pub shared: shared::SharedState,
+    pub has_mesh_policies: bool,
 }
 
 /// Who this peer is, and whom it trusts.
@@ -128,6 +141,10 @@ pub struct IdentitySettings {
     /// The decoded token: see [`Settings::read_token`].
     #[arg(skip)]
     pub join: Option<JoinToken>,
+
+    /// Whether `WEAVE_TOKEN` exists but is empty, as after a script has failed to get a token.
+    #[arg(skip)]
+    pub has_empty_token: bool,
 
     /// Start a new mesh that admits only invited nodes, with this node as its admin node
     ///
@@ -199,25 +216,10 @@ pub struct MeshSettings {
     pub peers: Vec<values::List<Target>>,
 }
 
-/// The range of pods' addresses.
+/// How pods get their addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Addresses")]
 pub struct IpamSettings {
-    /// The range of pods' addresses. All peers need the same
-    ///
-    /// It must not overlap with a network that the hosts use.
-    #[arg(long = "ipalloc-range", value_name = "CIDR", env = "IPALLOC_RANGE", default_value = DEFAULT_RANGE,
-          value_parser = parse_range, overrides_with = "range")]
-    pub range: Cidr,
-
-    /// Also give each new pod an IPv6 address: a prefix of /96 or shorter, auto or off. All peers need the same
-    ///
-    /// The address is the prefix followed by the pod's IPv4 address. auto derives a unique local prefix from the mesh. The
-    /// network between the nodes needs no IPv6.
-    #[arg(long, value_name = "PREFIX", env = "WEAVE_IPV6_PREFIX", default_value = "off",
-          value_parser = parse_ipv6_prefix, overrides_with = "ipv6_prefix")]
-    pub ipv6_prefix: OrOff<Ipv6Prefix>,
-
     /// Give new Kubernetes pods only their IPv6 address, for a cluster without IPv4. Needs --ipv6-prefix
     #[arg(long, value_name = "SWITCH", env = "WEAVE_IPV6_ONLY", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
@@ -232,27 +234,12 @@ pub struct IpamSettings {
     /// Once the range is split, the option has no effect.
     #[arg(long = "ipalloc-init", value_name = "MODE", env = "IPALLOC_INIT", default_value = "consensus")]
     pub init: IpallocInit,
-
-    /// The mesh of the join token. A new node joins no other.
-    #[arg(skip)]
-    pub joins: Option<UniverseId>,
 }
 
 /// The node's network.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Node")]
 pub struct NodeSettings {
-    /// The largest packet of a pod; 0 derives it from the network between the nodes
-    #[arg(long, value_name = "BYTES", env = "WEAVE_MTU", default_value = "0", value_parser = parse_mtu)]
-    pub mtu: Mtu,
-
-    /// Drop packets that other hosts route to the pods' range through this node
-    ///
-    /// Use it if strangers share the node's network. Published ports and Services keep working.
-    #[arg(long, value_name = "SWITCH", env = "WEAVE_NO_GATEWAY", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
-    pub no_gateway: bool,
-
     /// Keep the client's address of connections from outside to pods of this node
     ///
     /// Services with externalTrafficPolicy: Local need it. With --kubernetes it is on by default.
@@ -355,7 +342,7 @@ pub struct Networks(pub Vec<Cidr>);
 
 impl Networks {
     /// Most networks in a list. Each is a rule that every new connection passes.
-    const MAX: usize = 64;
+    pub const MAX: usize = 64;
 }
 
 impl FromStr for Networks {
@@ -434,7 +421,7 @@ impl Settings {
         {
             return Some(format!("remove {flag}: with --kubernetes, peers and secret come from the cluster"));
         }
-        if self.kubernetes.kubernetes && self.policies.policy_dir.is_some() {
+        if self.kubernetes.kubernetes && self.network.policy_dir.is_some() {
             return Some(
                 "remove --policy-dir: with --kubernetes, the policies come from the cluster".to_owned(),
             );
@@ -447,12 +434,14 @@ impl Settings {
 
     /// Returns why the settings of addresses and tunnels contradict each other.
     fn network_refusal(&self) -> Option<String> {
-        if self.ipam.ipv6_only && self.ipam.ipv6_prefix.is_none() {
+        if self.ipam.ipv6_only && self.network.ipv6_prefix.is_none() {
             return Some(
                 "--ipv6-only (or WEAVE_IPV6_ONLY) needs --ipv6-prefix (or WEAVE_IPV6_PREFIX)".to_owned(),
             );
         }
-        self.migration.refusal(self).or_else(|| self.tunnels.refusal(self.identity.open_to_anyone))
+        self.migration
+            .refusal(self)
+            .or_else(|| self.tunnels.refusal(self.network.encrypt, self.identity.open_to_anyone))
     }
 
     /// Returns the option with which this agent cannot belong to a locked mesh.
@@ -480,7 +469,10 @@ impl Settings {
         let text = match (&identity.token_file, &identity.token) {
             (Some(path), _) => token_text(path)?,
             (None, Some(token)) => token.text().to_owned(),
-            (None, None) => return Ok(()),
+            (None, None) => {
+                identity.has_empty_token = std::env::var_os("WEAVE_TOKEN").is_some();
+                return Ok(());
+            }
         };
         identity.join = Some(text.parse()?);
         Ok(())
@@ -489,6 +481,16 @@ impl Settings {
     /// Returns whether connections from outside to pods of this node keep the client's address.
     pub fn keeps_client_addresses(&self) -> bool {
         self.node.no_masq_local.unwrap_or(self.kubernetes.kubernetes)
+    }
+
+    /// Returns how many multicast packets each pod may send per second. `None` if multicast is off.
+    pub fn multicast_rate(&self) -> Option<NonZeroU32> {
+        self.network.multicast.then_some(self.multicast.multicast_rate)
+    }
+
+    /// Returns whether the agent runs the policy engine for containers. In a locked mesh it does, so that policies need no restart.
+    pub const fn has_container_policies(&self) -> bool {
+        self.network.policy_dir.is_some() || self.is_locked || self.has_mesh_policies
     }
 
     /// Returns whether the agent answers DNS queries. Kubernetes has its own DNS.
@@ -513,7 +515,7 @@ impl Settings {
     }
 }
 
-impl IpamSettings {
+impl NetworkSettings {
     /// Returns the ranges of pods that are known before the first split: the IPv4 range, and that of a given IPv6 prefix.
     pub fn ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
         let ipv6 = self.ipv6_prefix.and_then(|prefix| prefix.range(self.range, None));
@@ -572,44 +574,12 @@ fn parse_machine_id(text: &str) -> Result<String, String> {
     if text.trim().is_empty() { Err("a machine id is not empty".to_owned()) } else { Ok(text.to_owned()) }
 }
 
-/// Parses a range. Overlaps with the node's networks are checked at the start.
-fn parse_range(text: &str) -> Result<Cidr, String> {
-    let range: Cidr = trim(text).parse().map_err(|error: weave_proto::CidrError| error.to_string())?;
-    let IpAddr::V4(first) = range.first() else {
-        return Err(
-            "the range has IPv4 addresses only, such as 10.32.0.0/12: --ipv6-prefix adds IPv6".to_owned()
-        );
-    };
-    if range.prefix() < 8 || range.prefix() > 29 {
-        return Err("the range must be between a /8 and a /29".to_owned());
-    }
-    if first.is_loopback() || first.is_multicast() || first.is_link_local() || first.octets()[0] == 0 {
-        return Err("these addresses are reserved: use private ones, such as 10.32.0.0/12".to_owned());
-    }
-    if first.octets()[0] >= 240 {
-        return Err("hosts do not accept addresses from 240.0.0.0 on: use private ones".to_owned());
-    }
-    Ok(range)
-}
-
-fn parse_ipv6_prefix(text: &str) -> Result<OrOff<Ipv6Prefix>, String> {
-    or_off(text, parse_trimmed)
-}
-
 pub fn parse_port(text: &str) -> Result<NonZeroU16, String> {
     let port = values::parse_port_of(weave_policy::Protocol::Udp, text)?;
     if [USUAL.vxlan_port, SLEEVE_PORT].contains(&port.get()) {
         return Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"));
     }
     Ok(port)
-}
-
-fn parse_mtu(text: &str) -> Result<Mtu, String> {
-    match trim(text).parse::<u16>() {
-        Ok(0) => Ok(Mtu(None)),
-        Ok(mtu) if mtu >= Mtu::MIN => Ok(Mtu(NonZeroU16::new(mtu))),
-        Ok(_) | Err(_) => Err(format!("write a number from {} to {}, or 0 to derive it", Mtu::MIN, u16::MAX)),
-    }
 }
 
 #[cfg(test)]

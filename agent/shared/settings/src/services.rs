@@ -5,10 +5,8 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
 use weave_base::text::trim;
-use weave_dns::Domain;
-use weave_proto::peer::settings::DEFAULT_DOMAIN;
 
-use super::values::{parse_lenient_switch, parse_seconds_in, parse_switch, parse_trimmed};
+use super::values::{parse_seconds_in, parse_switch};
 
 /// The names of containers, and Docker. Both are off in Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -25,11 +23,6 @@ pub struct DnsSettings {
     #[arg(long, value_name = "SWITCH", env = "WEAVE_HOST_DNS", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
     pub host_dns: bool,
-
-    /// The domain of the containers' names
-    #[arg(long, value_name = "DOMAIN", env = "WEAVE_DNS_DOMAIN", default_value = DEFAULT_DOMAIN,
-          value_parser = parse_trimmed::<Domain>, overrides_with = "dns_domain")]
-    pub dns_domain: Domain,
 
     /// How long a client may keep an answer
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = |text: &str| parse_seconds_in(text, 0..=86_400))]
@@ -48,13 +41,6 @@ pub struct DnsSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Network policies, without Kubernetes")]
 pub struct PolicySettings {
-    /// Enforce the network policies in this folder on the node's containers. Give all nodes the same files
-    ///
-    /// The folder has the manifests that `weave policy check` reads. A changed file applies within a second. While a file has
-    /// an error, the last good policies stay in force.
-    #[arg(long, value_name = "DIR", env = "WEAVE_POLICY_DIR")]
-    pub policy_dir: Option<PathBuf>,
-
     /// Confirm that this node enforces no policies, although an earlier start had --policy-dir
     #[arg(long, env = "WEAVE_NO_POLICIES", action = ArgAction::SetTrue, value_parser = parse_switch)]
     pub no_policies: bool,
@@ -72,21 +58,9 @@ pub struct DockerApi(pub Option<PathBuf>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Multicast")]
 pub struct MulticastSettings {
-    /// Carry multicast and broadcast between pods. Only nodes with this option take part
-    #[arg(long, value_name = "SWITCH", env = "WEAVE_MULTICAST", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch, overrides_with = "multicast")]
-    pub(super) multicast: bool,
-
     /// The most multicast and broadcast packets that each pod may send per second
     #[arg(long, value_name = "PACKETS", env = "WEAVE_MULTICAST_RATE", default_value = "10000", value_parser = parse_rate)]
-    multicast_rate: NonZeroU32,
-}
-
-impl MulticastSettings {
-    /// Returns the rate of each pod. `None` if multicast is off.
-    pub fn rate(self) -> Option<NonZeroU32> {
-        self.multicast.then_some(self.multicast_rate)
-    }
+    pub(super) multicast_rate: NonZeroU32,
 }
 
 fn parse_rate(text: &str) -> Result<NonZeroU32, &'static str> {

@@ -1,25 +1,15 @@
-//! Settings for networks without UDP: the TCP port for links, and the proxy for dialling.
-
-use std::num::NonZeroU16;
+//! Settings for networks without UDP: the proxy for dialling.
 
 use clap::Args;
 use weave_base::text::trim;
 use weave_peer::{ProxyLogins, ProxySettings};
-use weave_policy::Protocol;
 
 use super::tunnels::Password;
-use super::values::{OrOff, or_off, parse_port_of};
 
 /// Links over TCP.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Networks without UDP")]
 pub struct TcpSettings {
-    /// Also accept peers on this TCP port, such as 443, for nodes that cannot use UDP
-    ///
-    /// The join token then has the address. A node dials it only while UDP gets no answer.
-    #[arg(long, value_name = "PORT", env = "WEAVE_TCP_PORT", default_value = "off", value_parser = parse_tcp_port)]
-    pub tcp_port: OrOff<NonZeroU16>,
-
     /// Dial peers with tcp:// through this HTTP proxy: USER:PASSWORD@HOST:PORT
     ///
     /// The agent also uses it for a Kubernetes API server that does not answer directly. The variable https_proxy counts, too. Other users of the machine cannot see the password.
@@ -52,8 +42,4 @@ impl TcpSettings {
             logins: self.logins.clone(),
         }
     }
-}
-
-fn parse_tcp_port(text: &str) -> Result<OrOff<NonZeroU16>, String> {
-    or_off(text, |text| parse_port_of(Protocol::Tcp, text)).map_err(|advice| format!("{advice}, or off"))
 }

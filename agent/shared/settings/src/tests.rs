@@ -19,9 +19,9 @@ fn default_settings_are_those_of_weave_net() {
     let settings = parse(&[]).unwrap();
     assert_eq!(settings.mesh.port.get(), 6783);
     assert_eq!(settings.mesh.conn_limit, ConnLimit(NonZeroU32::new(200)));
-    assert_eq!(settings.ipam.range.to_string(), "10.32.0.0/12");
+    assert_eq!(settings.network.range.to_string(), "10.32.0.0/12");
     assert_eq!(settings.ipam.init, IpallocInit::Consensus(None));
-    assert_eq!(settings.node.mtu, Mtu(None));
+    assert_eq!(settings.network.mtu, Mtu(None));
     assert_eq!(settings.watch.http_addr.to_string(), "127.0.0.1:6784");
     assert_eq!(settings.watch.metrics_addr.to_string(), "127.0.0.1:6782");
     assert_eq!(settings.paths.data_dir, Path::new("/var/lib/weave"));
@@ -44,9 +44,9 @@ fn every_flag_sets_its_setting() {
     assert!(settings.mesh.resume && settings.mesh.no_discovery);
     assert_eq!(settings.mesh.conn_limit, ConnLimit(None));
     assert_eq!(settings.mesh.peers.concat(), ["10.0.0.2".parse().unwrap(), "node3:7001".parse().unwrap()]);
-    assert_eq!(settings.ipam.range.to_string(), "10.128.0.0/16");
+    assert_eq!(settings.network.range.to_string(), "10.128.0.0/16");
     assert_eq!(settings.ipam.init, IpallocInit::Consensus(NonZeroU16::new(3)));
-    assert_eq!(settings.node.mtu, Mtu(NonZeroU16::new(1400)));
+    assert_eq!(settings.network.mtu, Mtu(NonZeroU16::new(1400)));
     assert!(settings.keeps_client_addresses());
     assert_eq!(settings.node.forward_accept, ForwardAccept::Never);
     assert_eq!(settings.watch.http_addr, ListenAddress::Off);
@@ -75,7 +75,7 @@ fn errors_name_flag_value_and_remedy() {
         ("--ipalloc-range fd00::/64", vec!["IPv4 addresses only"]),
         ("--ipalloc-init consensus=0", vec!["number of founders"]),
         ("--mtu 100", vec!["--mtu", "576"]),
-        ("--mtu 70000", vec!["--mtu", "65535"]),
+        ("--mtu 70000", vec!["--mtu", "8950"]),
         ("--forward-accept maybe", vec!["auto", "never"]),
         ("--http-addr localhost", vec!["IP:PORT"]),
         ("--log-level loud", vec!["info"]),
@@ -94,11 +94,12 @@ fn errors_name_flag_value_and_remedy() {
 
 #[test]
 fn password_enables_encryption_and_is_not_printed() {
+    let encrypts = |word| resolve::tests::resolved(&["--password", word], None).settings.network.encrypt;
     let settings = parse(&["--password", "hunter2"]).unwrap();
-    assert!(settings.refusal().is_none() && settings.tunnels.wants_encryption());
+    assert!(settings.refusal().is_none() && encrypts("hunter2"));
     assert_eq!(settings.tunnels.password(), Some("hunter2"));
     assert!(!format!("{settings:?}").contains("hunter2"));
-    assert!(!parse(&["--password", ""]).unwrap().tunnels.wants_encryption());
+    assert!(!encrypts(""));
 }
 
 #[test]
@@ -125,7 +126,7 @@ fn contradictory_tunnel_settings_are_refused_with_the_remedy() {
     assert!(settings.tunnels.allows(Method::Sleeve) && !settings.tunnels.allows(Method::FastDp));
     let given = parse(&["--methods", "sleeve,fastdp", "--trusted-subnets", "10.0.0.0/8,fd00::/8"]).unwrap();
     assert!(given.tunnels.allows(Method::FastDp) && !given.tunnels.allows(Method::Quic));
-    assert_eq!(given.tunnels.trusted_subnets.concat().len(), 2);
+    assert_eq!(given.network.trusted_subnets.concat().len(), 2);
 }
 
 #[test]
@@ -207,61 +208,5 @@ fn forward_accept_means_the_same_in_capitals() {
     for (word, expected) in [("AUTO", ForwardAccept::Auto), ("Never", ForwardAccept::Never)] {
         let matches = command.clone().get_matches_from(["weave", "--forward-accept", word]);
         assert_eq!(Launch::from_arg_matches(&matches).unwrap().settings.node.forward_accept, expected);
-    }
-}
-
-fn values(words: &str) -> shared::Values {
-    let pairs = words.split(' ').filter_map(|word| word.split_once('='));
-    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
-}
-
-#[test]
-fn shared_values_replace_own_options_only_while_locked() {
-    let all = values(
-        "encrypt=true trusted-subnets=10.1.0.0/16,10.2.0.0/16 no-gateway=true multicast=true mtu=1300 ipv6-prefix=auto dns-domain=a.b",
-    );
-    let mut unlocked = parse(&["--methods=fastdp", "--mtu=1400"]).unwrap();
-    unlocked.explicit.insert("mtu".to_owned());
-    let mut locked = unlocked.clone();
-    locked.shared.is_locked = true;
-    assert!(locked.share(&all).is_empty() && locked.tunnels.allows(Method::Sleeve));
-    assert_eq!(locked.running_values(), all);
-
-    assert!(unlocked.share(&all).is_empty() && unlocked.tunnels.encrypt);
-    assert_eq!(unlocked.running_values()["mtu"], "1400");
-    assert_eq!(unlocked.first_shared_values(false), values("mtu="));
-}
-
-#[test]
-fn shared_values_that_a_node_cannot_have_are_named() {
-    let mut settings = parse(&["--password=secret", "--ipv6-prefix=auto", "--ipv6-only"]).unwrap();
-    settings.shared.is_locked = true;
-    let refusals = settings.share(&values("encrypt=false ipv6-prefix=off later=1 multicast=true"));
-    assert_eq!(refusals.len(), 3, "{refusals:?}");
-    assert_eq!(settings.shared.values, values("multicast=true"));
-}
-
-#[test]
-fn new_locked_mesh_is_protected_unless_options_say_otherwise() {
-    let mut settings = parse(&["--encrypt=false"]).unwrap();
-    settings.explicit.insert("encrypt".to_owned());
-    assert_eq!(settings.founding_values(), values("encrypt=false no-gateway=true trusted-subnets=off"));
-}
-
-#[test]
-fn released_options_of_tokens_are_all_inherited() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = weave_base::data_dir::MESH_OPTIONS;
-    for text in weave_lab::releases::stored_texts(file.name) {
-        file.at(dir.path()).write(&text).unwrap();
-        let mut settings = parse(&["--data-dir", dir.path().to_str().unwrap()]).unwrap();
-
-        settings.inherit().unwrap();
-
-        let typed = parse(&Vec::from_iter(text.split_whitespace())).unwrap();
-        assert_eq!(settings.mesh_options(), typed.mesh_options());
-        assert_eq!(settings.tunnels.encrypt, typed.tunnels.encrypt);
-        assert_eq!(settings.kubernetes.outside_cluster, typed.kubernetes.outside_cluster);
-        assert!(settings.notes.is_empty(), "{text}");
     }
 }

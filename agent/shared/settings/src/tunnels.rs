@@ -7,9 +7,8 @@ use std::str::FromStr;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use weave_overlay::Method;
-use weave_proto::Cidr;
 
-use super::values::{List, ListOf, parse_lenient_switch, parse_trimmed};
+use super::values::{List, ListOf, parse_lenient_switch};
 
 /// Methods and encryption of packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -21,19 +20,6 @@ pub struct TunnelSettings {
     /// shell's history. Best use --secret-file and --encrypt, because the secret can then be changed without a restart.
     #[arg(long, value_name = "PASSWORD", env = "WEAVE_PASSWORD", hide_env_values = true)]
     pub password: Option<Password>,
-
-    /// Encrypt packets of pods between nodes
-    ///
-    /// Packets between two peers are encrypted if at least one of the two has this option.
-    #[arg(long, value_name = "SWITCH", env = "WEAVE_ENCRYPT", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch, overrides_with = "encrypt")]
-    pub encrypt: bool,
-
-    /// Do not encrypt packets to peers in these networks: CIDR,…
-    ///
-    /// Packets between two peers are unencrypted only if both peers allow it.
-    #[arg(long, value_name = "CIDRS", value_parser = ListOf(parse_trimmed::<Cidr>))]
-    pub trusted_subnets: Vec<List<Cidr>>,
 
     /// The methods that may carry packets to other nodes, in any order
     ///
@@ -87,11 +73,6 @@ impl TunnelSettings {
         self.password.as_ref().map(Password::text).filter(|text| !text.is_empty())
     }
 
-    /// Returns whether this peer requires encryption.
-    pub fn wants_encryption(&self) -> bool {
-        self.encrypt || self.password().is_some()
-    }
-
     pub fn allows(&self, method: Method) -> bool {
         self.methods.concat().contains(&method) && !(self.no_fastdp && method == Method::FastDp)
     }
@@ -102,10 +83,10 @@ impl TunnelSettings {
     }
 
     /// Returns why these settings contradict each other, or contradict `--open-to-anyone`.
-    pub(super) fn refusal(&self, is_open_to_anyone: bool) -> Option<String> {
-        let refusal = if self.encrypt && is_open_to_anyone {
+    pub(super) fn refusal(&self, encrypts: bool, is_open_to_anyone: bool) -> Option<String> {
+        let refusal = if encrypts && is_open_to_anyone {
             "--encrypt needs a secret: remove --open-to-anyone"
-        } else if self.wants_encryption() && !self.allows_user_space() {
+        } else if (encrypts || self.password().is_some()) && !self.allows_user_space() {
             "encryption is on, but --methods allows only fastdp, which cannot encrypt: add sleeve"
         } else if !self.allows_user_space() && !self.allows(Method::FastDp) {
             "no method is left to carry packets: change --methods or remove --no-fastdp"

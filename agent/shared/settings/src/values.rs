@@ -4,6 +4,7 @@
 mod list;
 mod name;
 mod port;
+mod setting;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -22,6 +23,7 @@ pub use self::list::{List, ListOf, list_items};
 pub use self::name::{Url, did_you_mean, plain_name};
 pub use self::port::PortArg;
 pub(crate) use self::port::parse_port_of;
+pub(crate) use self::setting::{SettingValue, normalise};
 pub use self::time::{Since, parse_seconds, parse_seconds_in};
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
@@ -77,12 +79,15 @@ pub fn parse_trimmed<T: std::str::FromStr>(text: &str) -> Result<T, T::Err> {
     trim(text).parse()
 }
 
+/// The word for a setting without a value.
+pub(crate) const OFF: &str = "off";
+
 /// A value, or `None` for the word `off`. clap would take a plain `Option` for an option that is left out.
 pub(super) type OrOff<T> = Option<T>;
 
 /// Parses the word `off`, or else a value.
 pub(super) fn or_off<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrOff<T>, E> {
-    if trim(text).eq_ignore_ascii_case("off") { Ok(None) } else { parse(text).map(Some) }
+    if trim(text).eq_ignore_ascii_case(OFF) { Ok(None) } else { parse(text).map(Some) }
 }
 
 /// Returns the parser of `--forward-accept`.

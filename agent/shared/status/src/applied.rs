@@ -7,17 +7,13 @@ use tokio::sync::watch;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::members::{MemberList, PolicyHash};
-use weave_settings::shared::Values;
+use weave_settings::table::{Setting, Values};
 
 /// How long a new container waits. It covers the comparison with a peer, and the delay of a restart in a large mesh.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The problems that hold new containers. The addresses of a node that is not admitted may belong to others by now.
 const HOLDS: [ProblemKind; 2] = [ProblemKind::NotAdmitted, ProblemKind::AwaitedSettings];
-
-/// The problems that leave a setting without effect.
-const OBSTACLES: [(&str, ProblemKind); 2] =
-    [("ipv6-prefix", ProblemKind::NoIpv6), ("multicast", ProblemKind::MulticastForwarding)];
 
 /// Whether a node works with the settings and policies of a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,8 +89,8 @@ impl AppliedHandle {
             let reason = node.problems.first().map_or("the agent is starting", String::as_str);
             return Applied::Pending(reason.to_owned());
         }
-        let mut relevant = OBSTACLES.into_iter().filter(|(key, _)| list.settings.value.contains_key(*key));
-        relevant.find_map(|(_, kind)| self.note(kind)).map_or(result, Applied::Failed)
+        let mut relevant = list.settings.value.keys().filter_map(|name| Setting::named(name)?.obstacle);
+        relevant.find_map(|kind| self.note(kind)).map_or(result, Applied::Failed)
     }
 
     fn note(&self, kind: ProblemKind) -> Option<String> {

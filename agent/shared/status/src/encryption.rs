@@ -2,7 +2,7 @@
 
 use weave_proto::local::status::{DataEncryption, MethodStatus, PlaintextPeers, RouterStatus};
 use weave_proto::text::abridged;
-use weave_settings::advice::ENCRYPT;
+use weave_settings::table::ENCRYPT;
 
 /// The most trusted peers that the summary names.
 const MAX_NAMED: usize = 5;
@@ -40,8 +40,5 @@ pub fn warning(peers: &PlaintextPeers, is_locked: bool) -> Option<String> {
 }
 
 pub fn remedy(is_locked: bool) -> String {
-    if is_locked {
-        return ENCRYPT.how_to_share("true");
-    }
-    format!("on each of these nodes, {}", ENCRYPT.how_to_set("true"))
+    ENCRYPT.advice_for_all("true", is_locked)
 }

@@ -462,10 +462,16 @@ fn has_error(connection: &ConnectionStatus) -> bool {
 /// Returns whether a connection fails because its peer is unreachable, which is another problem, or has left the mesh. NAT or a
 /// network without UDP also explains that a dial gets no answer.
 fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPeers<'_>) -> bool {
-    let Some(name) = connection.peer else { return false };
-    // The operator cannot stop a stolen node from dialling.
     let locked = status.membership.iter().filter(|membership| membership.locked);
-    if locked.flat_map(|membership| &membership.revoked).any(|peer| peer.name == name) {
+    let mut revoked = locked.flat_map(|membership| &membership.revoked);
+    let Some(name) = connection.peer else {
+        // An invitation can have the address of a node that is revoked by now. A missing member is another problem.
+        let is_connected = peers.values().any(|peer| peer.is_reachable);
+        let is_silent = connection.outbound && (connection.unanswered || connection.tcp);
+        return revoked.next().is_some() && is_connected && is_silent;
+    };
+    // The operator cannot stop a stolen node from dialling.
+    if revoked.any(|peer| peer.name == name) {
         return true;
     }
     if let Some(peer) = peers.get(&name) {

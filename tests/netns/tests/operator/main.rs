@@ -18,6 +18,7 @@ mod prometheus;
 mod readme;
 mod releases;
 mod robustness;
+mod setting_sources;
 mod shared_settings;
 mod systemd;
 mod trace;

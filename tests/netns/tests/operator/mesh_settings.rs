@@ -180,15 +180,24 @@ fn nodes_that_differ_are_named_on_both_sides() {
         start(&a, &["--encrypt", "--multicast", "--dns-domain=shop.internal", "--policy-dir", &folder])?;
 
         let pair = "packets between b and c can travel unencrypted";
-        wait_advice(&a, "multicast does not reach the peers that have it off: b, c;")?;
-        wait_advice(&a, "other network policies than this one, or none: b, c;")?;
-        ensure!(wait_advice(&b, "another DNS domain: a has shop.internal;")? == ["--dns-domain=DOMAIN"]);
+        wait_advice(
+            &a,
+            "multicast does not reach the peers that have it off: this peer has it on, b has it off, c has it off;",
+        )?;
+        wait_advice(&a, ", b has none, c has none;")?;
+        ensure!(
+            wait_advice(&b, "another DNS domain: this peer has weave.local, a has shop.internal;")?
+                == ["--dns-domain=DOMAIN"]
+        );
         wait_advice(&b, pair)?;
         let advised = [
             wait_advice(&a, pair)?,
-            wait_advice(&a, "another DNS domain: b has weave.local, c has weave.local;")?,
-            wait_advice(&b, "multicast is off on this node, but other peers have it: a;")?,
-            wait_advice(&b, "this node enforces no network policies, but other peers do: a;")?,
+            wait_advice(
+                &a,
+                "another DNS domain: this peer has shop.internal, b has weave.local, c has weave.local;",
+            )?,
+            wait_advice(&b, "this peer has it off, a has it on;")?,
+            wait_advice(&b, "same files: this peer has none, a has version ")?,
         ];
         ensure!(a.weave(&["status"])?.contains("travel encrypted, but not those between b and c)"));
         crate::ui::open(&a)?.wait_text("#trouble", &["between b and c can travel unencrypted"])?;

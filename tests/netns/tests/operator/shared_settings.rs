@@ -9,6 +9,12 @@ use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+const OVERRULED: [&str; 3] = [
+    "--encrypt=false has no effect",
+    "--multicast=false has no effect",
+    "has no effect, because the mesh has the policies",
+];
+
 const DENY: &str = "\
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -24,7 +30,7 @@ spec: {podSelector: {}, ingress: [{}]}
 ";
 
 /// Waits until the warnings of a node have exactly these texts.
-fn wait_warnings(host: &Host, texts: &[&str]) -> Result<()> {
+pub(crate) fn wait_warnings(host: &Host, texts: &[&str]) -> Result<()> {
     eventually(TIMEOUT, &format!("{} warns of {texts:?}", host.name()), || {
         let all: Vec<String> = serde_json::from_value(host.status(&[])?["warnings"].take())?;
         ensure!(all.len() == texts.len() && texts.iter().all(|text| all.concat().contains(text)), "{all:#?}");
@@ -75,7 +81,7 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         flow.wait_echoes(5)?;
         ensure!(flow.finish()?.lost == 0, "the restarts have cut a connection");
         check_policies(&admin, &client, &server)?;
-        wait_warnings(&old, &["has no effect, because the mesh has the policies"])?;
+        wait_warnings(&old, &OVERRULED)?;
         wait_warnings(&admin, &[])?;
 
         // The first container of a returning node waits for its restart, and does not need the admin node.
@@ -169,7 +175,7 @@ fn check_failed_start(admin: &Host, host: &Host) -> Result<()> {
     admin.wait_connected(&[host])?;
     admin.ensure_fails(&["set", "multicast=false"], "cannot switch multicast off")?;
     host.ns()?.ip("link property del dev lo altname weave-mc")?;
-    wait_warnings(host, &["cannot switch multicast off", "has no effect"])?;
+    wait_warnings(host, &[&OVERRULED[..], &["cannot switch multicast off"]].concat())?;
     ensure!(encrypts(host)? && host.pod("later")?.ns().mtu("eth0")? == 1300, "the last good values are lost");
     admin.weave(&["set", "multicast=true"]).map(drop)
 }

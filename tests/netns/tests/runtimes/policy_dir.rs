@@ -340,7 +340,7 @@ fn check_changes_of_folder(release: Version) {
         wait_denied(&client, server.service())?;
         b.weave(&["attach", "--label=role=client", client.name()])?;
         wait_allowed(&client, server.service())?;
-        wait_warning(&a, "other network policies than this one, or none: old;", true)?;
+        wait_warning(&a, ", old has none;", true)?;
         old.wait_connected(&[&a, &b])?;
         if release == Version::Oldest {
             // Without --policy-dir, that agent sends no labels.

@@ -59,7 +59,14 @@ fn member_can_label_only_its_own_addresses() {
     let extra_addresses = world.router(2).expect("an agent").labelling_peers().into_values();
     assert_eq!(extra_addresses.collect::<Vec<_>>(), [[own]]);
     // Only the first node has no policies.
-    assert_eq!(world.router(2).expect("an agent").peers_with_other_policies().len(), 1);
+    assert_eq!(
+        world
+            .router(2)
+            .expect("an agent")
+            .peers_with_other(weave_proto::peer::settings::AdvertisedSetting::Policies)
+            .len(),
+        1
+    );
 }
 
 #[test]

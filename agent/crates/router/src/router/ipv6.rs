@@ -1,4 +1,4 @@
-//! Derives the IPv6 range of pods, and compares it with that of other peers.
+//! Derives the IPv6 range of pods, and exchanges it with other peers.
 //!
 //! Each advertisement shows by [`Features::IPV6`] whether its peer has a prefix. The directory of settings has the ranges.
 //! Neighbours also send each other their range, because agents of 0.2.0 lack that directory.
@@ -6,17 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::peer::settings::ListedSettings;
-use weave_proto::peer::{Features, Message};
-use weave_proto::text::abridged;
+use weave_proto::peer::{Advertisement, Features, Message};
 use weave_proto::{Cidr, Ipv6Prefix, Ipv6Range, PeerName};
-use weave_topology::{LinkId, PeerView};
+use weave_topology::LinkId;
 
 use super::Router;
 use super::directory::Mesh;
 use crate::Output;
-
-/// Most peers that a warning names.
-const MAX_NAMED: usize = 3;
 
 /// The setting of this peer, and what it has exchanged with its neighbours.
 #[derive(Debug, Default)]
@@ -78,33 +74,15 @@ impl Router {
         }
     }
 
-    /// Returns a warning if reachable peers have another prefix than this one, or only one side has one.
-    pub(super) fn ipv6_warning(&self) -> Option<String> {
-        let own = self.ipv6_range();
-        let mut differing = Vec::new();
-        for PeerView { advertisement: peer, reachable } in self.topology.peers() {
-            let has_prefix = peer.features.has(Features::IPV6);
-            let listed = || self.listed_settings(peer)?.ipv6_range.as_ref();
-            let range = self.ipv6.last_received.get(&peer.name).or_else(listed).filter(|_| has_prefix);
-            let has_other_range = own.zip(range).is_some_and(|(own, &other)| own != other);
-            let differs = has_prefix != self.ipv6.prefix.is_some() || has_other_range;
-            if differs && reachable && peer.name != self.me {
-                differing.push(format!("{} has {}", peer.nickname, describe(has_prefix, range)));
-            }
+    /// Describes the range of a peer. `None` if it is not known, and may be that of this peer.
+    pub(super) fn describe_ipv6_range(&self, peer: &Advertisement) -> Option<String> {
+        if !peer.features.has(Features::IPV6) {
+            return Some("none".to_owned());
         }
-        if differing.is_empty() {
-            return None;
+        let listed = || self.listed_settings(peer)?.ipv6_range.as_ref();
+        match self.ipv6.last_received.get(&peer.name).or_else(listed) {
+            Some(range) => Some(range.to_string()),
+            None => self.ipv6.prefix.is_none().then(|| "a prefix".to_owned()),
         }
-        Some(format!(
-            "peers disagree about IPv6, so their pods reach each other only by IPv4: this peer has {}, {}; start all \
-             peers with the same --ipv6-prefix",
-            describe(self.ipv6.prefix.is_some(), own.as_ref()),
-            abridged(differing, MAX_NAMED)
-        ))
     }
-}
-
-/// Describes a peer's setting. Its `range` may be unknown.
-fn describe(has_prefix: bool, range: Option<&Ipv6Range>) -> String {
-    range.map_or_else(|| if has_prefix { "a prefix" } else { "none" }.to_owned(), ToString::to_string)
 }

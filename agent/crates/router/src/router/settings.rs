@@ -1,8 +1,8 @@
-//! Compares the settings on which a mesh must agree: encryption, multicast, the DNS domain and network policies.
+//! Reads the settings of other peers from their advertisements and listings.
 
 use weave_proto::Nickname;
 use weave_proto::local::status::PlaintextPeers;
-use weave_proto::peer::settings::{DEFAULT_DOMAIN, ListedSettings};
+use weave_proto::peer::settings::{AdvertisedSetting, DEFAULT_DOMAIN, ListedSettings};
 use weave_proto::peer::{Advertisement, Features};
 
 use super::Router;
@@ -28,52 +28,51 @@ impl Router {
         PlaintextPeers::new(plaintext.map(|peer| &peer.nickname).collect())
     }
 
-    /// Returns the reachable peers that have multicast if this one has none, and the reverse.
-    pub fn peers_with_other_multicast(&self) -> Vec<Nickname> {
-        let Some(own) = self.directories.names.own() else { return Vec::new() };
-        let has_multicast = |peer: &Advertisement| {
-            self.directories
-                .names
-                .listings()
-                .get(&peer.name)
-                .is_some_and(|it| it.listing.entries.groups.is_some())
-        };
-        let differing = self.reachable_peers().filter(|peer| has_multicast(peer) != own.groups.is_some());
-        differing.map(|peer| peer.nickname.clone()).collect()
+    /// Returns how this peer shows a setting to others. `None` if it shows no value.
+    pub fn own_setting(&self, setting: AdvertisedSetting) -> Option<String> {
+        self.setting_of(self.topology.own_advertisement(), setting)
     }
 
-    /// Returns the reachable peers whose DNS server has another domain than that of this one, each with its domain.
-    pub fn peers_with_other_domain(&self) -> Vec<(Nickname, String)> {
-        let Some(own) = self.domain_of(self.topology.own_advertisement()) else { return Vec::new() };
-        let domains = self.reachable_peers().filter_map(|peer| Some((peer, self.domain_of(peer)?)));
-        let differing = domains.filter(|(_, domain)| *domain != own);
-        differing.map(|(peer, domain)| (peer.nickname.clone(), domain.to_owned())).collect()
+    /// Returns the reachable peers that show another value of a setting, each with that value.
+    pub fn peers_with_other(&self, setting: AdvertisedSetting) -> Vec<(Nickname, String)> {
+        let Some(own) = self.own_setting(setting) else { return Vec::new() };
+        let values = self.reachable_peers().filter_map(|peer| Some((peer, self.setting_of(peer, setting)?)));
+        values
+            .filter(|(_, value)| *value != own)
+            .map(|(peer, value)| (peer.nickname.clone(), value))
+            .collect()
     }
 
-    /// Returns the reachable peers with another folder of policies than this one. Having none counts as another.
-    pub fn peers_with_other_policies(&self) -> Vec<Nickname> {
-        let own = self.topology.own_advertisement();
-        let policies = |peer: &Advertisement| {
-            self.directories.labels.listings().get(&peer.name)?.listing.entries.policies
-        };
-        // The Nodes of a cluster have its policies, and cannot have the folder of an outside machine.
-        let is_outside = |peer: &Advertisement| peer.features.has(Features::OUTSIDE);
-        let comparable = self.reachable_peers().filter(|peer| is_outside(peer) == is_outside(own));
-        comparable.filter(|peer| policies(peer) != policies(own)).map(|peer| peer.nickname.clone()).collect()
+    /// Describes a peer's value. `None` if it is not known, or cannot be compared with that of this peer.
+    fn setting_of(&self, peer: &Advertisement, setting: AdvertisedSetting) -> Option<String> {
+        match setting {
+            AdvertisedSetting::Multicast => {
+                self.directories.names.own()?;
+                let names = self.directories.names.listings().get(&peer.name);
+                let is_on = names.is_some_and(|it| it.listing.entries.groups.is_some());
+                Some(if is_on { "it on" } else { "it off" }.to_owned())
+            }
+            AdvertisedSetting::DnsDomain if peer.features.has(Features::DEFAULT_DOMAIN) => {
+                Some(DEFAULT_DOMAIN.to_owned())
+            }
+            AdvertisedSetting::DnsDomain => self.listed_settings(peer)?.dns_domain.clone(),
+            AdvertisedSetting::Ipv6Range => self.describe_ipv6_range(peer),
+            AdvertisedSetting::Policies => {
+                let labels = self.directories.labels.listings().get(&peer.name);
+                let hash = labels.and_then(|it| it.listing.entries.policies);
+                // The Nodes of a cluster have its policies, and cannot have the folder of an outside machine.
+                let is_outside = self.topology.own_advertisement().features.has(Features::OUTSIDE);
+                let is_comparable = peer.features.has(Features::OUTSIDE) == is_outside;
+                is_comparable
+                    .then(|| hash.map_or_else(|| "none".to_owned(), |hash| format!("version {hash:x}")))
+            }
+        }
     }
 
     /// Returns what a peer has listed since its last start.
     pub(super) fn listed_settings(&self, peer: &Advertisement) -> Option<&ListedSettings> {
         let listing = &self.directories.settings.listings().get(&peer.name)?.listing;
         (listing.uid == peer.uid).then_some(&listing.entries)
-    }
-
-    /// Returns the domain of a peer. `None` if it has no DNS server, or if its domain is not known.
-    fn domain_of(&self, peer: &Advertisement) -> Option<&str> {
-        if peer.features.has(Features::DEFAULT_DOMAIN) {
-            return Some(DEFAULT_DOMAIN);
-        }
-        self.listed_settings(peer)?.dns_domain.as_deref()
     }
 
     /// Returns this peer, and those to which links lead.

@@ -139,10 +139,9 @@ impl Router {
         }
     }
 
-    /// Returns what is wrong with the list of founders, with the ring, and with the keys and IPv6 prefixes of other agents.
+    /// Returns what is wrong with the list of founders, with the ring, and with the keys of other agents.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.ipv6_warning());
-        warnings.extend(self.rival_warnings());
+        let mut warnings = Vec::from_iter(self.rival_warnings());
         warnings.extend(self.release_warning());
         warnings.extend(self.lockout_warning());
         warnings.extend(self.revoked_owners_warning());

@@ -29,7 +29,7 @@ use weave_proto::Cidr;
 use weave_proto::local::cni::{CniError, mac_from_text};
 use weave_proto::ports::DNS_ADDRESS;
 use weave_settings::DOCKER_SOCKET;
-use weave_settings::advice::{IPV6_PREFIX, MULTICAST};
+use weave_settings::table::{IPV6_PREFIX, MULTICAST};
 
 /// The name of both drivers, and of their address space.
 const NAME: &str = "weave";
@@ -241,9 +241,9 @@ fn check_network(request: &Value, bridge: &BridgeInfo) -> Result<()> {
     let generic = &options["com.docker.network.generic"];
     ensure!(
         bridge.has_multicast || generic.get(MULTICAST_OPTION).is_none_or(|value| value == "false"),
-        "containers of this node have no multicast: start the agents with --multicast{}; in a locked mesh, {}",
-        MULTICAST.unit_hint(),
-        MULTICAST.how_to_share("true")
+        "containers of this node have no multicast: {}; in a locked mesh, {}",
+        MULTICAST.advice_for_all("true", false),
+        MULTICAST.advice("true", true)
     );
     for (name, _) in generic.as_object().into_iter().flatten() {
         ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
@@ -289,9 +289,9 @@ fn ipv6_twin(bridge: &BridgeInfo, address: IpAddr) -> Result<IpAddr> {
 
 fn no_ipv6() -> String {
     format!(
-        "containers of this node have no IPv6: start the agents with --ipv6-prefix{}; in a locked mesh, {}",
-        IPV6_PREFIX.unit_hint(),
-        IPV6_PREFIX.how_to_share("auto")
+        "containers of this node have no IPv6: {}; in a locked mesh, {}",
+        IPV6_PREFIX.advice_for_all("auto", false),
+        IPV6_PREFIX.advice("auto", true)
     )
 }
 

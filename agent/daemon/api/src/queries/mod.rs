@@ -36,8 +36,11 @@ use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::query::SignedQuery;
 use weave_router::{QueryId, QueryResult};
+use weave_settings::advice::Deployment;
 use weave_settings::logging;
+use weave_settings::resolve::Resolved;
 use weave_status::answers::list_progress::ListProgress;
+use weave_status::answers::settings;
 use weave_status::applied::AppliedHandle;
 use weave_status::{StatusReceiver, complete_status, render, selection};
 
@@ -45,6 +48,7 @@ use weave_status::{StatusReceiver, complete_status, render, selection};
 pub struct Responder {
     pub status: StatusReceiver,
     pub members: MembersReceiver,
+    pub settings: watch::Receiver<Resolved>,
     pub applied: AppliedHandle,
     pub event_loop: EventLoopHandle,
     pub checker: Arc<Checker>,
@@ -103,6 +107,9 @@ impl Responder {
             Query::Log {} => to_json(&logging::recent_lines()),
             Query::Clock {} => to_json(&unix_time()),
             Query::Version {} => to_json(&weave_base::VERSION),
+            Query::Settings {} => {
+                to_json(&settings::describe(&self.settings.borrow(), Deployment::of_this_node()))
+            }
             Query::Rollout {} => {
                 let status = self.status.borrow().clone();
                 let view = self.members.borrow().clone();

@@ -10,6 +10,9 @@ use weave_proto::PeerUid;
 use weave_proto::names::USUAL;
 use weave_status::samples::{peer, sample};
 
+use weave_settings::resolve::resolve;
+use weave_settings::sources::{Invocation, Sources};
+
 use super::*;
 
 #[tokio::test]
@@ -23,7 +26,14 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let checker = Arc::new(Checker::new(&USUAL, receiver.clone(), ask_peer, node.clone()));
     let tracer = Tracer::new(receiver.clone(), node);
     let identity = Identity::generate(PeerUid(1)).unwrap();
+    let sources = Sources {
+        own: Invocation::parse(&[]).unwrap(),
+        token: Default::default(),
+        is_outside: false,
+        mesh: None,
+    };
     let responder = Responder {
+        settings: watch::channel(resolve(&sources).unwrap()).1,
         status: receiver,
         members: watch::channel(Default::default()).1,
         applied: AppliedHandle::default(),

@@ -14,7 +14,10 @@ use weave_router::QueryResult;
 
 /// Returns true if the answer can show with whom a node or its containers communicate.
 pub const fn shows_connections(query: &Query) -> bool {
-    matches!(query, Query::Flows(_) | Query::Log {} | Query::Status {} | Query::Watch { .. })
+    matches!(
+        query,
+        Query::Flows(_) | Query::Log {} | Query::Status {} | Query::Watch { .. } | Query::Settings {}
+    )
 }
 
 /// Asks as a reader, and checks the queries of others. Cheap to clone.
@@ -68,7 +71,8 @@ impl LogAccess {
                 "the mesh is locked, and the query has no valid signature of a member: see `weave status`";
             return Err(Failure::new(FailureCode::Denied, message));
         }
-        let setting = list.settings.value.get("flow-readers").map_or("", String::as_str);
+        let setting =
+            list.settings.value.get(weave_settings::table::FLOW_READERS.name).map_or("", String::as_str);
         let mut readers: Vec<PeerName> = setting.split(',').filter_map(|name| name.parse().ok()).collect();
         if setting == "all" || from == list.admin_node.value || readers.contains(&from) {
             return Ok(());
@@ -77,7 +81,7 @@ impl LogAccess {
         readers.push(from);
         let host_name = |peer: &PeerName| Some(list.member(*peer)?.nickname.as_str());
         let message = format!(
-            "in a locked mesh, only the admin node and the flow-readers see other nodes' connections. To allow it, run \
+            "in a locked mesh, only the admin node and the flow-readers see other nodes' connections and settings. To allow it, run \
              `weave set flow-readers={}` on {}",
             Vec::from_iter(readers.iter().filter_map(host_name)).join(","),
             host_name(&list.admin_node.value).unwrap_or("the admin node")

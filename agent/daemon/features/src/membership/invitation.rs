@@ -7,10 +7,14 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use tokio::sync::watch;
 use weave_node::net::own;
 use weave_peer::{InvitationKeys, JoinToken, Secrets};
 use weave_proto::Names;
 use weave_proto::local::status::{ConnectionState, ConnectionStatus, Obstacle, Status};
+use weave_settings::resolve::Resolved;
+use weave_settings::table::ENCRYPT;
+use weave_settings::token_options;
 use weave_status::{StatusReceiver, StatusSnapshot};
 use weave_topology::Target;
 
@@ -26,8 +30,7 @@ pub struct Inviter {
     pub is_cluster: bool,
     /// Whether this node encrypts, or did so until a start without the option.
     pub encrypts: bool,
-    /// The other options on which the nodes must agree.
-    pub options: Vec<String>,
+    pub settings: watch::Receiver<Resolved>,
     /// The secrets at the start. If there is a `secret_file`, that has the present ones.
     pub secrets: Secrets,
     pub secret_file: Option<PathBuf>,
@@ -55,29 +58,25 @@ impl Inviter {
             None => self.secrets.clone(),
         };
         // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted pair.
-        let encrypts = !secrets.is_public() && (self.encrypts || status.router.plaintext_peers.is_some());
-        let mut options = Vec::from_iter(encrypts.then(|| "--encrypt".to_owned()));
-        options.extend(self.options.iter().cloned());
+        let mut values = self.settings.borrow().token_values();
+        if !secrets.is_public() && (self.encrypts || status.router.plaintext_peers.is_some()) {
+            values.insert(ENCRYPT.name.to_owned(), "true".to_owned());
+        }
+        let options = token_options::line(&values);
 
         let mut words = vec!["weave launch".to_owned()];
         words.extend(self.is_cluster.then(|| "--outside-cluster".to_owned()));
         // The command repeats the token's options, so that the operator sees them, and an agent of 0.2.0 gets them.
         // In a locked mesh, they would stay in the node's start script after `weave set` has changed them.
-        if invitation.is_none() {
-            words.extend(options.iter().cloned());
+        if invitation.is_none() && !options.is_empty() {
+            words.push(options.clone());
         }
         if secrets.is_public() {
             words.push("--open-to-anyone".to_owned());
             words.extend(peers.iter().map(ToString::to_string));
         } else {
-            let token = JoinToken {
-                universe,
-                peers,
-                secrets,
-                is_outside: self.is_cluster,
-                options: options.join(" "),
-                invitation,
-            };
+            let token =
+                JoinToken { universe, peers, secrets, is_outside: self.is_cluster, options, invitation };
             words.push(format!("--token {token}"));
         }
         Ok(words.join(" "))

@@ -5,7 +5,7 @@
 //! | `--token` | saved secret | peers | action |
 //! |---|---|---|---|
 //! | of another mesh than this node's | any | any | refuse |
-//! | given | any | any | save the token's addresses and options and, if needed, its secret, and join |
+//! | given | any | any | join, with what the node still lacks of the token |
 //! | – | no | none | create a secret and found a mesh |
 //! | – | no | some | refuse, because no peer would accept this node |
 //! | – | yes | given | connect to them |
@@ -23,15 +23,19 @@
 //! The secret is saved in the same file as the copy of a Kubernetes cluster's Secret. The file has the form of
 //! `--secret-file` and is watched for changes.
 
-use std::path::Path;
+mod token;
 
-use anyhow::{Result, bail};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail, ensure};
 use weave_base::data_dir::{OUTSIDE, SECRET};
 use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
-use weave_settings::{IpallocInit, Settings, mesh_options};
+use weave_settings::{IpallocInit, Settings, Target};
 use weave_store::{Loaded, Store, StoreOp};
 
+pub(crate) use self::token::token_with_options;
+use self::token::{save_token, takes_secret, targets_with_token};
 use crate::membership::secret_copy;
 
 const NO_CLUSTER: &str =
@@ -56,9 +60,14 @@ const FOUNDS_TOGETHER: &str = "needs the same secret on all nodes that start the
                                --secret-file. Without --ipalloc-init, the first node starts the mesh alone, and the others \
                                join with the command that it prints";
 
-/// What a node without a configured secret does.
+const EMPTY_TOKEN: &str = "WEAVE_TOKEN is empty, so this node would start a mesh of its own: set it to the token that `weave invite` \
+                           or `weave token` prints; on the first node of a mesh, remove the variable";
+
+/// How a start gets its secret.
 enum Action {
-    /// Saves the token's addresses and options and, if needed, its secret.
+    /// Takes it from an option, or from Kubernetes.
+    UseConfigured,
+    /// Saves what the node still lacks of the token.
     Join(JoinToken),
     /// Creates a secret, and founds a mesh.
     Found,
@@ -68,80 +77,117 @@ enum Action {
     Resume,
 }
 
-/// Adds the secret and the peers to settings that have no secret. Returns true if this node founds a mesh. `has_lost_state` is
-/// true if the kernel has the tunnel device of another peer.
-pub fn complete(
-    settings: &mut Settings,
-    store: &Store,
-    loaded: &Loaded,
-    has_lost_state: bool,
-) -> Result<bool> {
-    if settings.has_secret_source() {
-        if has_lost_state && universe(loaded).is_none() && founds_alone(settings) {
-            bail!(STATE_LOST);
-        }
-        if settings.kubernetes.is_outside() && universe(loaded).is_none() && founds_alone(settings) {
-            bail!(NO_CLUSTER);
-        }
-        remember_outside(settings)?;
-        return Ok(false);
-    }
-    let file = SECRET.at(&settings.paths.data_dir);
-    let path = file.path().to_owned();
-    let token = settings.identity.join.take();
-    settings.kubernetes.outside_cluster |= token.as_ref().is_some_and(|token| token.is_outside);
-    let action = decide(token, settings, loaded, path.exists(), has_lost_state)?;
-    if let Action::Join(token) = &action
-        && universe(loaded).is_none()
-        && !Secrets::from_file(&path).is_ok_and(|saved| saved.overlaps(&token.secrets))
-    {
-        // The machine joins another mesh, and has never reached the earlier one.
-        OUTSIDE.at(&settings.paths.data_dir).remove()?;
-    }
-    remember_outside(settings)?;
-    let founds = matches!(action, Action::Found);
-    match action {
-        Action::Join(token) => {
-            // Save the secret last. After a crash in between, a node with only the secret could not find its mesh, or would
-            // not encrypt.
-            mesh_options::save(&settings.paths.data_dir, &token)?;
-            store.commit(vec![StoreOp::Targets(token.peers.clone())])?;
-            if universe(loaded).is_none() || !path.exists() {
-                secret_copy::write(&file, &token.secrets.to_lines())?;
-            } else if !Secrets::from_file(&path)?.overlaps(&token.secrets) {
-                // An old token must not bring back an old secret, and the agent cannot tell which one is newer.
-                let note = other_secret_warning(&path);
-                tracing::warn!("{note}");
-                settings.notes.push(note);
-            }
-            settings.mesh.peers.push(token.peers);
-            settings.ipam.joins = Some(token.universe);
-        }
-        Action::Found => {
-            // A stored list of targets, even an empty one, tells the next start that the secret belongs to this store.
-            store.commit(vec![StoreOp::Targets(Vec::new())])?;
-            secret_copy::write(&file, &weave_peer::random_secret())?;
-        }
-        Action::ConnectToGiven => {}
-        Action::Resume => settings.mesh.resume = true,
-    }
-    settings.identity.secret_file = Some(path);
-    // A node that knows of other peers waits for addresses from them, so that it never founds a second mesh.
-    if !settings.mesh.peers.concat().is_empty() || has_saved_peers(loaded) {
-        settings.ipam.init = IpallocInit::Observer;
-    }
-    Ok(founds)
+/// How this start enters its mesh.
+pub struct TrustPlan {
+    action: Action,
+    /// `None` with a password, and without any secret.
+    pub secret_file: Option<PathBuf>,
+    /// The addresses to dial.
+    pub targets: Vec<Target>,
+    pub init: IpallocInit,
+    /// The mesh of the token. A new node joins no other.
+    pub joins: Option<UniverseId>,
+    pub warning: Option<String>,
 }
 
-/// Saves that this machine is outside a cluster, or adds that to the settings if an earlier start has saved it.
-fn remember_outside(settings: &mut Settings) -> Result<()> {
-    let file = OUTSIDE.at(&settings.paths.data_dir);
-    if file.exists() {
-        settings.kubernetes.outside_cluster = true;
-    } else if settings.kubernetes.is_outside() {
-        file.write("")?;
+/// Decides on the secret and the peers. Changes nothing. `has_lost_state` is true if the kernel has the tunnel device of
+/// another peer.
+pub fn plan(settings: &Settings, loaded: &Loaded, has_lost_state: bool) -> Result<TrustPlan> {
+    let mut plan = TrustPlan {
+        action: Action::UseConfigured,
+        secret_file: settings.identity.secret_file.clone(),
+        targets: targets(settings, loaded, Vec::new()),
+        init: settings.ipam.init.clone(),
+        joins: None,
+        warning: None,
+    };
+    if settings.has_secret_source() || settings.kubernetes.kubernetes {
+        let founds = universe(loaded).is_none() && founds_alone(settings);
+        ensure!(!(founds && has_lost_state), STATE_LOST);
+        ensure!(!(founds && settings.kubernetes.is_outside()), NO_CLUSTER);
+        return Ok(plan);
     }
-    Ok(())
+    let file = SECRET.at(&settings.paths.data_dir);
+    plan.action = decide(settings.identity.join.clone(), settings, loaded, file.exists(), has_lost_state)?;
+    plan.secret_file = Some(file.path().to_owned());
+    match &plan.action {
+        Action::Join(token) => {
+            // An old token must not bring back an old secret, and the agent cannot tell which one is newer.
+            if !takes_secret(&file, loaded) && !Secrets::from_file(file.path())?.overlaps(&token.secrets) {
+                plan.warning = Some(other_secret_warning(file.path()));
+            }
+            plan.targets = targets(settings, loaded, targets_with_token(settings, loaded, token));
+            plan.joins = Some(token.universe);
+        }
+        Action::Resume => plan.targets = loaded.targets.clone().unwrap_or_default(),
+        Action::UseConfigured | Action::Found | Action::ConnectToGiven => {}
+    }
+    // A node that knows of other peers waits for addresses from them, so that it never founds a second mesh.
+    if !plan.targets.is_empty() || !settings.mesh.peers.is_empty() || has_saved_peers(loaded) {
+        plan.init = IpallocInit::Observer;
+    }
+    Ok(plan)
+}
+
+impl TrustPlan {
+    pub const fn founds(&self) -> bool {
+        matches!(self.action, Action::Found)
+    }
+
+    /// Returns the secrets in the file, or the password, or the public secret.
+    pub fn secrets(&self, settings: &Settings) -> Result<Secrets> {
+        match (&self.secret_file, settings.tunnels.password()) {
+            (Some(path), _) => Ok(Secrets::from_file(path)?),
+            (None, Some(password)) => Ok(Secrets::from_lines(password, "--password (or WEAVE_PASSWORD)")?),
+            (None, None) => Ok(Secrets::public()),
+        }
+    }
+
+    /// Fails if [`Self::secrets`] would fail after [`Self::save`].
+    pub fn check_secrets(&self, settings: &Settings) -> Result<()> {
+        let is_from_cluster = settings.kubernetes.kubernetes && self.secret_file.is_none();
+        if is_from_cluster || matches!(self.action, Action::Join(_) | Action::Found) {
+            return Ok(());
+        }
+        self.secrets(settings).map(drop)
+    }
+
+    /// Saves what later starts need.
+    pub fn save(&self, settings: &Settings, store: &Store, loaded: &Loaded) -> Result<()> {
+        let mark = OUTSIDE.at(&settings.paths.data_dir);
+        if !settings.kubernetes.outside_cluster {
+            mark.remove()?;
+        } else if settings.kubernetes.is_outside() && !mark.exists() {
+            mark.write("")?;
+        }
+        match &self.action {
+            Action::Join(token) => save_token(settings, store, loaded, token)?,
+            Action::Found => {
+                // A stored list of targets, even an empty one, tells the next start that the secret belongs to this store.
+                store.commit(vec![StoreOp::Targets(Vec::new())])?;
+                secret_copy::write(&SECRET.at(&settings.paths.data_dir), &weave_peer::random_secret())?;
+            }
+            Action::UseConfigured | Action::ConnectToGiven | Action::Resume => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns the addresses to dial: the operator's and the `further` ones, or else those of the last run.
+pub fn targets(settings: &Settings, loaded: &Loaded, further: Vec<Target>) -> Vec<Target> {
+    let given = [settings.mesh.peers.concat(), further].concat();
+    // In a cluster, the saved peers are used until the API server sends the Nodes.
+    let resumes = settings.mesh.resume || (settings.kubernetes.kubernetes && given.is_empty());
+    loaded.targets.clone().filter(|_| resumes).unwrap_or(given)
+}
+
+/// Returns whether a token has made this machine one outside a cluster, at this start or an earlier one.
+pub(crate) fn is_outside(own: &Settings, loaded: &Loaded) -> bool {
+    let was_outside = OUTSIDE.at(&own.paths.data_dir).exists();
+    let Some(token) = &own.identity.join else { return was_outside };
+    let saved = Secrets::from_file(SECRET.at(&own.paths.data_dir).path());
+    let is_same_mesh = universe(loaded).is_some() || saved.is_ok_and(|saved| saved.overlaps(&token.secrets));
+    token.is_outside || (was_outside && is_same_mesh)
 }
 
 /// Applies the table above. Changes nothing.
@@ -167,7 +213,17 @@ fn decide(
         Some(token) if universe.is_some_and(|own| own != token.universe) => bail!(OTHER_MESH),
         Some(token) => Action::Join(token),
         None if founds && settings.kubernetes.is_outside() => bail!(NO_CLUSTER),
+        None if founds && is_store_new && settings.identity.has_empty_token && !settings.identity.locked => {
+            bail!(EMPTY_TOKEN)
+        }
         None if founds => Action::Found,
+        None if !has_saved_secret && universe.is_some() => {
+            bail!(
+                "{} is missing: copy it from another node, or start with the command of `weave token` or `weave invite`, \
+                   or with the --secret-file, --password or --open-to-anyone of the last start",
+                SECRET.at(&settings.paths.data_dir).path().display()
+            )
+        }
         None if !has_saved_secret => bail!(NO_SECRET),
         None if has_given_peers => Action::ConnectToGiven,
         None if is_store_new => bail!(NO_ADDRESS),
@@ -212,15 +268,6 @@ fn check_init(init: &IpallocInit, founds: bool) -> Result<()> {
 fn universe(loaded: &Loaded) -> Option<UniverseId> {
     let state = loaded.ipam.state.as_ref()?;
     Some(weave_ipam::universe_id(state.universe, &state.founded()?.founding))
-}
-
-/// Returns the secrets in the file, or the password, or the public secret.
-pub fn secrets(file: Option<&Path>, password: Option<&str>) -> Result<Secrets> {
-    match (file, password) {
-        (Some(path), _) => Ok(Secrets::from_file(path)?),
-        (None, Some(password)) => Ok(Secrets::from_lines(password, "--password (or WEAVE_PASSWORD)")?),
-        (None, None) => Ok(Secrets::public()),
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Keeps this node's settings in line with those of its mesh and of its earlier starts.
 
 pub mod differences;
-pub mod forgotten_options;
+pub mod follower;
+pub mod published;
 pub mod restart;
-pub mod shared_settings;
+pub mod start;

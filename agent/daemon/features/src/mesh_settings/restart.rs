@@ -10,7 +10,8 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 use weave_cni::restart::MARKER;
-use weave_settings::shared::{RESTART_VARIABLE, Values};
+use weave_settings::sources::RESTART_VARIABLE;
+use weave_settings::table::Values;
 
 /// The error with which the agent ends for a restart, and what the next agent must know.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
@@ -42,7 +43,7 @@ impl Fallback {
 
 impl Restart {
     /// Returns the restart that has begun this run, if any.
-    pub(crate) fn of_this_run() -> Option<Self> {
+    pub fn of_this_run() -> Option<Self> {
         serde_json::from_str(std::env::var_os(RESTART_VARIABLE)?.to_str()?).ok()
     }
 

@@ -31,7 +31,7 @@ impl Wiring {
             self.identities.clone(),
             data_dir.clone(),
         )
-        .with_merged_replicas(settings.policies.policy_dir.is_some());
+        .with_merged_replicas(settings.network.policy_dir.is_some());
         let namer =
             Namer::new(local.clone(), self.event_loop.clone(), self.status.clone(), self.policies.clone());
         let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use weave_base::notes::ProblemKind;
 use weave_dns::HostDns;
 use weave_features::directory::DirectoryAdapter;
 use weave_settings::Settings;
@@ -17,9 +18,9 @@ impl Wiring {
             return;
         }
         let task = HostDns {
-            is_enabled: settings.dns.host_dns,
+            is_enabled: settings.dns.host_dns && !self.notes.has(ProblemKind::HiddenPeerName),
             server: directory.dns.as_ref().map(|dns| Arc::clone(&dns.server)),
-            domain: settings.dns.dns_domain.clone(),
+            domain: settings.network.dns_domain.clone(),
             server_resolv_conf: settings.dns.resolv_conf.clone(),
             run_dir: settings.paths.run_dir.clone(),
             notes: self.notes.clone(),

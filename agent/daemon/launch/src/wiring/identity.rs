@@ -1,6 +1,5 @@
 //! Starts the tasks that give containers their identities without Kubernetes, and the drivers for Docker.
 
-use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -24,9 +23,8 @@ use weave_status::AllocationNamer;
 use super::Wiring;
 
 /// Gives the router the listings that an agent starts with.
-pub(super) fn prepare_router(router: &mut Router, settings: &Settings, notes: &Notes) {
+pub(super) fn prepare_router(router: &mut Router, settings: &Settings, tcp_port: Option<u16>, notes: &Notes) {
     if settings.kubernetes.kubernetes {
-        let tcp_port = settings.tcp.tcp_port.map(NonZeroU16::get);
         router.set_labels(NodeLabels { tcp_port, ..NodeLabels::default() }, Instant::now());
     } else {
         let file = PEER_LABELS.at(&settings.paths.data_dir).reporting_to(notes);
@@ -60,7 +58,6 @@ impl Wiring {
     /// Starts the tasks that derive, share and save the identities.
     pub(super) fn spawn_identities(
         &mut self,
-        settings: &Settings,
         cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         requests: UpdateRequests,
         policy_hash: watch::Receiver<Option<u64>>,
@@ -76,7 +73,7 @@ impl Wiring {
             label_changes: self.label_changes.clone(),
             policy_hash,
             notes: self.notes.clone(),
-            tcp_port: settings.tcp.tcp_port.map(NonZeroU16::get),
+            tcp_port: self.tcp_port,
         };
         self.spawn("the identities of containers", tracker.run());
         let (data_dir, event_loop) = (self.paths.data_dir.clone(), self.event_loop.clone());

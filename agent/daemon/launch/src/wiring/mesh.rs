@@ -84,7 +84,7 @@ impl Wiring {
         });
         let peers = bind(addresses, data, &credentials, hello, peer_events).await?;
         if let Some(path) = credentials.secret_file {
-            let watch = peers.watch_secrets(path, credentials.secrets);
+            let watch = peers.watch_secrets(path, credentials.secrets, self.notes.clone());
             self.spawn_endless("the watch of the secret file", "it has ended", watch.finished());
         }
         let report = report_secrets(peers.mesh_trust(), self.inputs.clone());

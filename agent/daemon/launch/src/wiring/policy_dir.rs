@@ -9,18 +9,26 @@ use weave_base::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
 use weave_cni_server::Cni;
 use weave_features::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_features::identity::{ContainerUpdates, UpdateRequests};
-use weave_features::mesh_settings::shared_settings::{ListFollower, SharedStart};
+use weave_features::mesh_settings::follower::ListFollower;
+use weave_features::mesh_settings::published::PublishedSettings;
+use weave_features::mesh_settings::start::StartSettings;
 use weave_features::policy_dir::{Folder, MeshPolicies, PolicyDir};
 use weave_node::policy::table::PolicyTable;
+use weave_proto::peer::members::PolicyBundle;
 use weave_settings::Settings;
 
 use super::Wiring;
 
-/// From where a node without Kubernetes has its policies and settings.
+/// From where a node has its policies and settings.
 pub(crate) struct RuleSources {
     /// `None` without `--policy-dir`.
     pub(crate) folder: Option<Folder>,
-    pub(crate) shared: SharedStart,
+    /// The last policies that have arrived, if the mesh's policies apply. The list may name newer ones.
+    pub(crate) policies: Option<Arc<PolicyBundle>>,
+    pub(crate) start: StartSettings,
+    pub(crate) published: PublishedSettings,
+    /// Why the node has no encrypted tunnels.
+    pub(crate) tunnel_error: Option<String>,
 }
 
 /// Removes the rules and the files of an earlier run that had the policy engine.
@@ -45,10 +53,10 @@ impl Wiring {
         cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         engine: Option<(ContainerUpdates, UpdateRequests)>,
     ) -> watch::Receiver<Option<u64>> {
-        let RuleSources { folder, mut shared } = sources;
+        let RuleSources { folder, policies, start, published, tunnel_error } = sources;
         let saved_file =
             folder.is_none().then(|| FOLDER_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes));
-        let policies = MeshPolicies::open(saved_file, shared.policies.take());
+        let policies = MeshPolicies::open(saved_file, policies);
         let (policy_hash, published_hash) = watch::channel(None);
         let (engine, requests) = engine.unzip();
         if let Some(requests) = requests {
@@ -67,8 +75,18 @@ impl Wiring {
             };
             self.spawn("the folder of policies", task.start(folder, &policies));
         }
-        let (members, applied, notes) = (self.members.clone(), self.applied.clone(), self.notes.clone());
-        let follower = ListFollower { start: shared, members, policies, engine, applied, notes };
+        let follower = ListFollower {
+            me: self.status.borrow().name,
+            start,
+            published,
+            check: crate::plan::check_restart,
+            tunnel_error,
+            members: self.members.clone(),
+            policies,
+            engine,
+            applied: self.applied.clone(),
+            notes: self.notes.clone(),
+        };
         self.spawn("the settings of the mesh", follower.start());
         published_hash
     }

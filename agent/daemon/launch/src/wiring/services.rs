@@ -9,7 +9,7 @@ use weave_features::directory::{
     DirectoryAdapter, DnsParts, dns_network, follow, follow_node_names, multicast_remotes, ping_lost_nodes,
 };
 use weave_node::multicast::{self, Members, Multicast};
-use weave_settings::DnsSettings;
+use weave_settings::Settings;
 
 use super::Wiring;
 
@@ -19,19 +19,15 @@ const NAMES: &str = "the file of DNS names";
 impl Wiring {
     /// Starts the tasks for DNS names and multicast groups. Returns the adapter that connects them to the mesh's directory.
     ///
-    /// Without `dns_settings`, the names are still saved, but no DNS server runs.
-    pub(super) fn spawn_directory(
-        &mut self,
-        dns_settings: Option<&DnsSettings>,
-        has_multicast: bool,
-    ) -> Result<DirectoryAdapter> {
+    /// With `--no-dns`, the names are still saved, but no DNS server runs.
+    pub(super) fn spawn_directory(&mut self, settings: &Settings) -> Result<DirectoryAdapter> {
         let mut adapter = DirectoryAdapter { directory: self.directory.clone(), dns: None, members: None };
         if let Some(names) = self.dns_names.clone() {
             self.spawn_endless(NAMES, "it has ended", names.clone().keep_saved(self.shutdown.clone()));
             self.agent.closing.insert(NAMES);
-            adapter.dns = dns_settings.map(|settings| self.spawn_dns(settings, names));
+            adapter.dns = settings.serves_dns().then(|| self.spawn_dns(settings, names));
         }
-        if has_multicast {
+        if settings.network.multicast {
             adapter.members = Some(self.spawn_multicast());
         } else {
             multicast::remove_device().context("cannot switch multicast off")?;
@@ -41,7 +37,7 @@ impl Wiring {
         Ok(adapter)
     }
 
-    fn spawn_dns(&mut self, settings: &DnsSettings, names: NameRegistry) -> DnsParts {
+    fn spawn_dns(&mut self, settings: &Settings, names: NameRegistry) -> DnsParts {
         let (sender, network) = watch::channel(weave_dns::Network::default());
         let following = follow(self.snapshots.clone(), dns_network, sender);
         self.spawn_endless("the addresses for DNS", "the event loop has ended", following);
@@ -57,13 +53,13 @@ impl Wiring {
             nodes,
             network,
         };
-        let zone = Zone { domain: settings.dns_domain.clone(), ttl: settings.dns_ttl };
-        let resolv_conf = settings.resolv_conf.clone();
+        let zone = Zone { domain: settings.network.dns_domain.clone(), ttl: settings.dns.dns_ttl };
+        let resolv_conf = settings.dns.resolv_conf.clone();
         let server = Arc::new(Server::new(zone, resolv_conf, inputs, self.notes.clone()));
         self.spawn_endless("the DNS server", "the event loop has ended", Arc::clone(&server).run());
         let pings = ping_lost_nodes(Arc::clone(&server), self.directory.clone(), self.snapshots.clone());
         self.spawn_endless("the pings for DNS names", "the event loop has ended", pings);
-        DnsParts { domain: settings.dns_domain.clone(), names, services, server }
+        DnsParts { domain: settings.network.dns_domain.clone(), names, services, server }
     }
 
     /// Starts multicast. Returns the members of groups on this node.

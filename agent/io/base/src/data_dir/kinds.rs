@@ -47,6 +47,7 @@ files! {
     ADMIN_KEY: "admin-key", "the admin key";
     LOCKED: "locked", "the mark of a locked mesh", unsaved: Some(ProblemKind::UnsavedLockMark);
     MESH_OPTIONS: "mesh-options", "the options of the join token";
+    USED_TOKENS: "used-tokens.json", "the fingerprints of the used join tokens";
     EXPECTED_OPTIONS: "expected-options.json", "the options of the last start";
     HIDDEN: "hidden", "the mark of a hidden node";
     OUTSIDE: "outside-cluster", "the mark of an outside machine";

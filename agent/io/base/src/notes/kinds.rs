@@ -118,8 +118,6 @@ kinds! {
         UnsavedLabels: Warning,
         /// Other peers enforce other policies.
         DifferentPolicies: Warning,
-        /// The policies of a locked mesh replace those of the folder.
-        UnusedPolicyDir: Warning,
         /// The labels of some containers are unknown or unusable.
         UnlabelledContainers: Warning,
         /// Containers with policies for egress have another network, in which no policy applies.
@@ -263,13 +261,13 @@ kinds! {
         FewAddresses: FewAddresses,
         /// Packets are dropped for a reason that points at a fault.
         DroppedPackets: DroppedPackets,
-        /// An option or the secret is unsafe, or has no effect.
+        /// An option or the secret is unsafe, or has no effect. Each line of its note is a problem.
         Options: Warning,
         /// The node cannot apply settings or policies of its locked mesh.
         UnappliedSettings: Warning,
         /// Only some peers require encryption.
         PlaintextPeers: Warning,
-        /// Peers disagree on founders, the ring, keys, secrets, versions or IPv6 prefixes.
+        /// Peers disagree on founders, the ring, keys, secrets or versions.
         MeshConflict: Warning,
         /// The agent has `--locked`, but its mesh is older and not locked.
         NotLocked: Warning,
@@ -297,5 +295,11 @@ kinds! {
         DifferentMulticast: Warning,
         /// Other peers have another DNS domain.
         DifferentDomain: Warning,
+        /// Other peers have another IPv6 prefix.
+        DifferentIpv6Prefix: Warning,
+        /// The DNS domain contains a name that the agent dials.
+        HiddenPeerName: Warning,
+        /// The file with the mesh secret is unusable, so the agent could not start again.
+        SecretFile: Warning,
     }
 }

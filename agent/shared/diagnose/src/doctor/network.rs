@@ -9,7 +9,7 @@ use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::net;
 use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
 use weave_proto::local::status::NatStatus;
-use weave_settings::advice::MTU;
+use weave_settings::table::MTU;
 use weave_status::peers::locked_membership;
 
 use super::{Finding, Node, matches_pattern, or_ok};
@@ -142,11 +142,7 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     let text = format!(
         "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
     );
-    let set_mtu = if locked_membership(status).is_some() {
-        MTU.how_to_share(&smallest.to_string())
-    } else {
-        format!("start all agents with `--mtu {smallest}`{}", MTU.unit_hint())
-    };
+    let set_mtu = MTU.advice_for_all(&smallest.to_string(), locked_membership(status).is_some());
     let remedy = format!("raise the MTU of the network between the nodes, or {set_mtu}");
     vec![Finding::warning(CHECK, text, remedy)]
 }

@@ -3,3 +3,4 @@
 pub mod flows;
 pub mod list_progress;
 pub mod policies;
+pub mod settings;

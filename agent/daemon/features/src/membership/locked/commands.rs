@@ -35,7 +35,6 @@ pub struct MemberCommands {
     pub key_file: Arc<Mutex<AdminKeyFile>>,
     pub identity: Identity,
     pub inviter: Inviter,
-    /// The first settings of a mesh that this node locks follow from these.
     pub settings: Arc<Settings>,
 }
 
@@ -122,7 +121,7 @@ impl MemberCommands {
         let peers = self.event_loop.read(candidates).await.map_err(internal)?;
         Ok(LockPreview {
             kubernetes: self.inviter.is_cluster,
-            gateway: !self.settings.node.no_gateway,
+            gateway: !self.settings.network.no_gateway,
             peers,
         })
     }
@@ -137,11 +136,12 @@ impl MemberCommands {
             return Err(Failure::new(FailureCode::NotReady, message));
         }
         let candidates = self.preview().await?.peers;
-        let all_encrypt = self.settings.tunnels.wants_encryption() && status.router.plaintext_peers.is_none();
+        let all_encrypt = self.settings.network.encrypt && status.router.plaintext_peers.is_none();
         let keys = BTreeSet::from_iter(keys);
         let known = candidates.into_iter().filter_map(|peer| peer.key.zip(peer.nickname));
         let peers = known.filter(|(key, _)| keys.contains(key)).collect();
-        let change = Change::Lock { peers, settings: self.settings.first_shared_values(all_encrypt) };
+        let settings = self.inviter.settings.borrow().changes_for_lock(all_encrypt);
+        let change = Change::Lock { peers, settings };
         // The nodes of a mesh that was locked before still trust its admin key.
         match view.admin_key {
             Some(_) => self.change(change).await,

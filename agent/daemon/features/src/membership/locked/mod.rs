@@ -25,6 +25,8 @@ use weave_peer::InvitationKeys;
 use weave_proto::PeerUid;
 use weave_proto::peer::members::{Change, MemberAction};
 use weave_settings::Settings;
+use weave_settings::resolve::Resolved;
+use weave_settings::sources::Source;
 use weave_store::{Loaded, SavedRequest, Store, StoreOp};
 
 pub use self::admin_key::AdminKeyFile;
@@ -87,10 +89,10 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
 
 impl MembershipPlan {
     /// Stores the first list, or the admin key of the token and the request to join.
-    pub fn save(&self, settings: &Settings, store: &Store, loaded: &mut Loaded) -> Result<()> {
+    pub fn save(&self, resolved: &Resolved, store: &Store, loaded: &mut Loaded) -> Result<()> {
         let Loaded { identity, members, .. } = loaded;
         if self.founds {
-            members.lists = first_list(settings, identity)?.stored().clone();
+            members.lists = first_list(resolved, identity)?.stored().clone();
             return Ok(store.commit(vec![StoreOp::Members(members.lists.clone())])?);
         }
         if let Some(keys) = &self.invitation {
@@ -98,7 +100,8 @@ impl MembershipPlan {
             let invitation = Some(signer.key());
             // The invitation of an earlier start must not replace the request of a successor.
             if members.request.as_ref().is_none_or(|saved| saved.invitation != invitation) {
-                let action = MemberAction::Join { key: identity.key(), nickname: settings.nickname() };
+                let action =
+                    MemberAction::Join { key: identity.key(), nickname: resolved.settings.nickname() };
                 let saved = SavedRequest { invitation, request: sign_request(action, &signer) };
                 store.save_request(&saved)?;
                 members.request = Some(saved);
@@ -114,7 +117,8 @@ impl MembershipPlan {
 }
 
 /// Creates and saves an admin key, and returns a list with this node as the only member.
-fn first_list(settings: &Settings, identity: &Identity) -> Result<Lists> {
+fn first_list(resolved: &Resolved, identity: &Identity) -> Result<Lists> {
+    let settings = &resolved.settings;
     let key = Identity::generate(PeerUid(1))?;
     AdminKeyFile::at(&settings.paths.data_dir).write(Some(&key))?;
     let admin = Admin {
@@ -125,7 +129,7 @@ fn first_list(settings: &Settings, identity: &Identity) -> Result<Lists> {
         nickname: settings.nickname(),
     };
     let mut lists = Lists::new(Arc::new(identity.clone()), Default::default());
-    let lock = Change::Lock { peers: Vec::new(), settings: settings.first_shared_values(true) };
+    let lock = Change::Lock { peers: Vec::new(), settings: resolved.values_from(Source::Mesh) };
     lists.change(&admin, lock, unix_time())?;
     Ok(lists)
 }

@@ -1,32 +1,24 @@
-use clap::Parser;
 use tempfile::TempDir;
 use weave_base::identity::Machine;
 use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_proto::{PeerKey, PeerName};
 use weave_settings::DEFAULT_RANGE;
+use weave_settings::sources::Invocation;
 use weave_store::SavedMembership;
 
 use super::*;
-
-#[derive(Debug, Parser)]
-struct Launch {
-    #[command(flatten)]
-    settings: Settings,
-}
+use crate::mesh_settings::start::StartSettings;
 
 /// Starts an agent up to the point at which it creates the router.
 fn start(folder: &TempDir, args: &[&str]) -> Result<(Store, Loaded)> {
     let data_dir = format!("--data-dir={}", folder.path().display());
-    let mut settings = Launch::try_parse_from([&["weave", &data_dir], args].concat())?.settings;
-    if let Some(refusal) = settings.refusal() {
-        bail!(refusal);
-    }
-    settings.read_token()?;
+    let own = Invocation::parse(&[&[data_dir.as_str()], args].concat())?;
     let (store, mut loaded) = Store::open(folder.path(), &Machine::named("one"))?;
-    let plan = plan(&settings, &loaded)?;
-    trust::complete(&mut settings, &store, &loaded, false)?;
-    plan.save(&settings, &store, &mut loaded)?;
+    let plan = plan(&own.settings, &loaded)?;
+    let resolved = StartSettings::new(own, &loaded, plan.founds, None)?.resolved;
+    trust::plan(&resolved.settings, &loaded, false)?.save(&resolved.settings, &store, &loaded)?;
+    plan.save(&resolved, &store, &mut loaded)?;
     Ok((store, loaded))
 }
 

@@ -1,19 +1,14 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use clap::Parser;
 use weave_base::identity::Machine;
 use weave_peer::JoinToken;
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_settings::DEFAULT_RANGE;
+use weave_settings::sources::Invocation;
 
 use super::*;
-
-#[derive(Debug, Parser)]
-struct Launch {
-    #[command(flatten)]
-    settings: Settings,
-}
+use crate::mesh_settings::start::StartSettings;
 
 /// A node with a data folder of its own, which outlives its starts.
 struct Node {
@@ -33,6 +28,7 @@ struct Start {
     secret: String,
     notes: Vec<String>,
     joins: Option<UniverseId>,
+    has_multicast: bool,
     is_outside: bool,
 }
 
@@ -45,33 +41,33 @@ impl Node {
     fn start(&self, args: &[&str], universe: Option<Founding>) -> Result<Start, String> {
         let folder = self.folder.path();
         let data_dir = format!("--data-dir={}", folder.display());
-        let args = ["weave", &data_dir].into_iter().chain(args.iter().copied());
-        let mut settings = Launch::try_parse_from(args).map_err(|error| error.to_string())?.settings;
-        assert_eq!(settings.refusal(), None);
-        settings.read_token().map_err(|error| error.to_string())?;
+        let own =
+            Invocation::parse(&[&[data_dir.as_str()], args].concat()).map_err(|error| error.to_string())?;
         let (store, mut loaded) =
             Store::open(folder, &Machine::named(self.machine)).map_err(|error| error.to_string())?;
         loaded.ipam.state = universe.map(|founding| IpamState {
-            universe: settings.ipam.range,
+            universe: own.settings.network.range,
             phase: IpamPhase::Founded(Box::new(UniverseState {
                 founding,
                 donations: Vec::new(),
                 removals: Default::default(),
             })),
         });
-        let founds =
-            complete(&mut settings, &store, &loaded, self.was_other).map_err(|error| error.to_string())?;
-        let texts = settings.mesh.peers.iter().flatten().map(ToString::to_string);
+        let settings = StartSettings::new(own, &loaded, false, None)
+            .map_err(|error| error.to_string())?
+            .resolved
+            .settings;
+        let plan = plan(&settings, &loaded, self.was_other).map_err(|error| error.to_string())?;
+        plan.save(&settings, &store, &loaded).map_err(|error| error.to_string())?;
         Ok(Start {
-            founds,
-            peers: texts.collect(),
-            resume: settings.mesh.resume,
-            secret: secrets(settings.identity.secret_file.as_deref(), settings.tunnels.password())
-                .map_err(|error| error.to_string())?
-                .to_lines(),
-            init: settings.ipam.init,
-            notes: settings.notes,
-            joins: settings.ipam.joins,
+            founds: plan.founds(),
+            peers: plan.targets.iter().map(ToString::to_string).collect(),
+            resume: matches!(plan.action, Action::Resume),
+            secret: plan.secrets(&settings).map_err(|error| error.to_string())?.to_lines(),
+            init: plan.init,
+            notes: Vec::from_iter(plan.warning),
+            joins: plan.joins,
+            has_multicast: settings.network.multicast,
             is_outside: settings.kubernetes.is_outside(),
         })
     }
@@ -165,6 +161,29 @@ fn node_with_a_token_never_founds_and_needs_the_token_once() {
     // The note names this remedy for a node that was away during the change.
     std::fs::remove_file(node.folder.path().join(SECRET.name)).unwrap();
     assert_eq!(node.start(&["--token", &token], Some(founding(1))).unwrap().secret, "the secret\n");
+}
+
+#[test]
+fn used_token_undoes_neither_new_targets_nor_a_later_token() {
+    let node = Node::new();
+    let first = token(1, "the secret");
+    let start = |token: &str| node.start(&["--token", token], Some(founding(1))).unwrap();
+    node.start(&["--token", &first], None).unwrap();
+    let (store, _) = Store::open(node.folder.path(), &Machine::named(node.machine)).unwrap();
+    store.commit(vec![StoreOp::Targets(vec!["moved".parse().unwrap()])]).unwrap();
+    drop(store);
+    assert_eq!(start(&first).peers, ["moved"]);
+
+    // 0.3.0 has no such file.
+    weave_base::data_dir::USED_TOKENS.at(node.folder.path()).remove().unwrap();
+    assert_eq!(start(&first).peers, ["moved", "10.0.0.1:6783"]);
+
+    let peers = vec!["later".parse().unwrap()];
+    let later = JoinToken { peers, options: "--multicast".to_owned(), ..first.parse().unwrap() }.to_string();
+    for token in [&later, &first] {
+        let started = start(token);
+        assert!(started.has_multicast && started.peers == ["later"], "{started:?}");
+    }
 }
 
 #[test]

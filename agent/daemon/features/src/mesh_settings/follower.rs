@@ -1,0 +1,173 @@
+//! Makes this node follow the settings and policies in the member list.
+//!
+//! [`ListFollower`] passes new policies to the engine. For new settings it restarts the agent, once it has checked that the next
+//! one can start. New containers wait until both are done.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
+use weave_base::notes::{Notes, ProblemKind};
+use weave_base::random::random_bytes;
+use weave_event_loop::MembersReceiver;
+use weave_members::MembersView;
+use weave_proto::PeerName;
+use weave_proto::peer::members::MemberList;
+use weave_settings::sources::{Invocation, MeshValues};
+use weave_settings::table::ENCRYPT;
+use weave_status::applied::{Applied, AppliedHandle};
+
+use super::published::PublishedSettings;
+use super::restart::Restart;
+use super::start::StartSettings;
+use crate::identity::ContainerUpdates;
+use crate::policy_dir::MeshPolicies;
+
+/// The shortest delay of a restart. The agent passes the list on meanwhile, and finishes the attachments that have begun.
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(300);
+/// Agents restart at random times, so that most links stay. The period has this length for each member, up to the next limit.
+const SPREAD_PER_MEMBER: Duration = Duration::from_millis(100);
+const MAX_SPREAD_MEMBERS: usize = 100;
+/// The time until a list is tried again that the node could not apply.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Checks whether an agent could start now, and changes nothing. Returns the values of the mesh that it would find in the store.
+pub type StartCheck = fn(Invocation) -> Result<Option<MeshValues>>;
+
+/// The task that applies each new member list.
+pub struct ListFollower {
+    pub me: PeerName,
+    pub start: StartSettings,
+    pub published: PublishedSettings,
+    pub check: StartCheck,
+    /// Why the node has no encrypted tunnels.
+    pub tunnel_error: Option<String>,
+    pub members: MembersReceiver,
+    pub policies: MeshPolicies,
+    /// `None` if the policy engine does not run.
+    pub engine: Option<ContainerUpdates>,
+    pub applied: AppliedHandle,
+    pub notes: Notes,
+}
+
+impl ListFollower {
+    /// Holds new containers at once if the mesh is locked. Returns the work, which ends with the error [`Restart`].
+    pub fn start(self) -> impl Future<Output = Result<()>> {
+        if self.start.resolved.settings.is_locked {
+            self.applied.hold(Some("the agent waits for the settings of its mesh"));
+        }
+        self.run()
+    }
+
+    async fn run(mut self) -> Result<()> {
+        loop {
+            let view = self.members.borrow_and_update().clone();
+            let is_settled = match &view.list {
+                Some(list) => self.follow(list, &view).await?,
+                None => true,
+            };
+            if is_settled {
+                self.members.changed().await?;
+            } else if let Ok(changed) = timeout(RETRY_INTERVAL, self.members.changed()).await {
+                changed?;
+            }
+        }
+    }
+
+    /// Applies a list, and publishes the result. Returns false if that must be repeated.
+    async fn follow(&mut self, list: &MemberList, view: &MembersView) -> Result<bool> {
+        let mesh = MeshValues::from_list(list, self.me);
+        let wanted = self.start.with_mesh(mesh.clone())?;
+        let mut errors = wanted.refusals.clone();
+        let mut restart_error = None;
+        self.start.failure.take_if(|failure| failure.values != mesh.values);
+        if let Some(failure) = &self.start.failure {
+            errors.push(format!("the agent has failed with the new values: {}", failure.error));
+        } else if self.start.resolved.needs_restart_for(&wanted) {
+            let Err(error) = block_in_place(|| self.check_restart(&mesh)) else {
+                return self.restart(list).await;
+            };
+            restart_error =
+                Some(format!("the agent keeps its settings, because it could not start again: {error:#}"));
+        } else {
+            block_in_place(|| self.published.publish(&wanted, &self.notes));
+            self.start.running = mesh.values;
+        }
+        errors.extend(restart_error.clone());
+        if self.start.running.get(ENCRYPT.name).is_some_and(|value| value == "true") {
+            errors.extend(self.tunnel_error.iter().map(|error| format!("encrypt=true: {error}")));
+        }
+        let is_enforced = self.follow_policies(list, view, wanted.settings.has_mesh_policies, errors).await;
+        Ok(is_enforced && restart_error.is_none())
+    }
+
+    /// Fails unless the next agent would start, and would have these values.
+    fn check_restart(&self, mesh: &MeshValues) -> Result<()> {
+        let mut next = self.start.sources.own.clone();
+        next.settings.identity.join = None;
+        let stored = (self.check)(next)?;
+        // A newer list may be stored by now. The next round follows that.
+        let is_outdated = self.members.has_changed()?;
+        ensure!(
+            is_outdated || stored.as_ref() == Some(mesh),
+            "the new settings are not saved: is the disk full?"
+        );
+        Ok(())
+    }
+
+    /// Waits for this agent's turn, and returns the error [`Restart`].
+    async fn restart(&self, list: &MemberList) -> Result<bool> {
+        let restart = Restart { last_good: self.start.running.clone(), failure: None };
+        self.applied.hold(Some(&restart.to_string()));
+        let members = u32::try_from(list.members.len().min(MAX_SPREAD_MEMBERS))?;
+        let share = u32::from(u8::from_ne_bytes(random_bytes()));
+        sleep(MIN_RESTART_DELAY + SPREAD_PER_MEMBER * members * share / 256).await;
+        bail!(restart)
+    }
+
+    /// Passes the policies to the engine, and publishes the result with the `errors` of the settings. Returns false if the
+    /// engine has not confirmed them.
+    async fn follow_policies(
+        &mut self,
+        list: &MemberList,
+        view: &MembersView,
+        has_policies: bool,
+        mut errors: Vec<String>,
+    ) -> bool {
+        if has_policies && view.policies.is_none() {
+            self.applied.hold(Some("the agent waits for a peer that has the new policies of the mesh"));
+            return true;
+        }
+        let bundle = view.policies.clone().filter(|_| has_policies);
+        errors.extend(block_in_place(|| self.policies.set(bundle)).err());
+        self.applied.hold(if has_policies && (self.engine.is_none() || self.policies.is_missing()) {
+            Some("the agent cannot enforce the policies of the mesh")
+        } else {
+            (view.is_comparing && list.locked.value)
+                .then_some("the agent asks its peers for the settings of the mesh")
+        });
+        self.update_warnings(&errors);
+
+        // The engine has its own warnings.
+        let engine_error = match &self.engine {
+            Some(engine) if has_policies => engine.update().await.err(),
+            Some(_) | None => None,
+        };
+        errors.extend(engine_error.clone());
+        let result = if errors.is_empty() { Applied::Yes } else { Applied::Failed(errors.join("; ")) };
+        self.applied.publish(list, result);
+        engine_error.is_none()
+    }
+
+    fn update_warnings(&self, errors: &[String]) {
+        let unapplied = (!errors.is_empty()).then(|| {
+            format!(
+                "this node cannot follow the settings of the mesh: {}; remove the cause and restart the agent, or use `weave set` \
+                 on the admin node",
+                errors.join("; ")
+            )
+        });
+        self.notes.set(ProblemKind::UnappliedSettings, unapplied);
+    }
+}

@@ -1,0 +1,106 @@
+//! Publishes the settings of the running agent, and their warnings. Saves the values that the next start expects.
+
+use std::collections::BTreeSet;
+
+use tokio::sync::watch;
+use weave_base::data_dir::{DataFile, EXPECTED_OPTIONS, FOLDER_POLICIES, json};
+use weave_base::notes::{Notes, ProblemKind};
+use weave_overlay::{Method, Path as PeerPath};
+use weave_proto::peer::Features;
+use weave_settings::Mtu;
+use weave_settings::advice::Deployment;
+use weave_settings::resolve::Resolved;
+use weave_settings::table::{ENCRYPT, POLICY_DIR, Values};
+use weave_settings::warnings::GUESSED;
+use weave_store::Loaded;
+
+/// The values stay until the agent restarts. Their sources change with the member list.
+pub struct PublishedSettings {
+    current: watch::Sender<Resolved>,
+    file: DataFile,
+    /// The content of the file. `None` if it is missing or damaged.
+    saved: Option<Values>,
+    read_error: Option<String>,
+    expected: Values,
+    last_warnings: Vec<String>,
+}
+
+impl PublishedSettings {
+    /// Reads the expected values. Changes nothing.
+    pub fn open(resolved: &Resolved, loaded: &Loaded) -> Self {
+        let settings = &resolved.settings;
+        let file = EXPECTED_OPTIONS.at(&settings.paths.data_dir);
+        let read = file.read(json::<Values>);
+        let advice = "check that this start lacks none, and restart the agent";
+        let read_error = read.as_ref().err().map(|error| format!("{error}; {advice}"));
+        let saved = read.ok().flatten();
+        let mut expected = saved.clone().unwrap_or_default();
+        if settings.kubernetes.kubernetes {
+            expected.remove(POLICY_DIR.name);
+        } else {
+            if saved.is_none() && settings.tunnels.allows(Method::FastDp) && was_encrypted(loaded) {
+                expected.insert(ENCRYPT.name.to_owned(), GUESSED.to_owned());
+            }
+            if FOLDER_POLICIES.at(&settings.paths.data_dir).exists() {
+                // An agent of 0.2.0 has saved its policies, but not the name of their folder.
+                expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| "FOLDER".to_owned());
+            }
+        }
+        let current = watch::Sender::new(resolved.clone());
+        Self { current, file, saved, read_error, expected, last_warnings: Vec::new() }
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Resolved> {
+        self.current.subscribe()
+    }
+
+    /// Returns whether this node has encrypted, and the operator has not switched that off.
+    pub fn expects_encryption(&self) -> bool {
+        self.expected.get(ENCRYPT.name).is_some_and(|value| value != GUESSED)
+    }
+
+    /// Returns the warnings about these settings. Changes no file.
+    pub fn warnings(&mut self, resolved: &Resolved) -> Vec<String> {
+        let mut warnings = resolved.settings.notes.clone();
+        warnings.extend(self.read_error.clone());
+        warnings.extend(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
+        warnings.extend(resolved.ignored_options());
+        if resolved.settings.network.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
+            warnings.push(format!("--mtu is too large for jumbo frames: set at most {}", Mtu::MAX_JUMBO));
+        }
+        warnings
+    }
+
+    pub fn publish(&mut self, resolved: &Resolved, notes: &Notes) {
+        let mut warnings = self.warnings(resolved);
+        if self.saved.as_ref() != Some(&self.expected) {
+            match self.file.write_json(&self.expected) {
+                Ok(_) => self.saved = Some(self.expected.clone()),
+                Err(error) => warnings.push(format!(
+                    "the next start cannot warn of forgotten options: {error}; repair the disk, and restart the agent"
+                )),
+            }
+        }
+        // The command line has logged its own notes.
+        for warning in warnings.iter().skip(resolved.settings.notes.len()) {
+            if !self.last_warnings.contains(warning) {
+                tracing::warn!("{warning}");
+            }
+        }
+        notes.show(ProblemKind::Options, (!warnings.is_empty()).then(|| warnings.join("\n")));
+        self.last_warnings = warnings;
+        self.current.send_replace(resolved.clone());
+    }
+}
+
+/// Returns whether the last run encrypted its packets to all peers that have VXLAN. An agent of 0.2.0 saves no options, so this is the
+/// only sign of its `--encrypt`.
+fn was_encrypted(loaded: &Loaded) -> bool {
+    let has_vxlan =
+        |features: Features| features.has(Features::FASTDP) && !features.has(Features::BEHIND_NAT);
+    let peers: BTreeSet<_> =
+        loaded.peers.iter().filter(|it| has_vxlan(it.features)).map(|it| it.name).collect();
+    let mut paths =
+        loaded.paths.iter().filter(|it| peers.contains(&it.peer)).filter_map(|it| it.path).peekable();
+    paths.peek().is_some() && paths.all(PeerPath::is_encrypted)
+}

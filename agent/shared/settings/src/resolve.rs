@@ -1,0 +1,175 @@
+//! Decides each setting from its [`Sources`]. It reads no file, and nothing changes the result afterwards.
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeMap;
+
+use weave_overlay::Method;
+
+use crate::Settings;
+use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
+use crate::table::{
+    DNS_DOMAIN, ENCRYPT, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE, Values,
+};
+
+/// The value of [`POLICY_DIR`] while the policies of the member list replace the folder.
+pub const MESH_POLICIES: &str = "the policies of `weave policy apply`";
+
+/// The settings of an agent, and how they came about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Resolved {
+    pub settings: Settings,
+    /// All options by their names.
+    pub decisions: BTreeMap<String, Decision>,
+    /// The values of a locked mesh that this node cannot have, each with its reason.
+    pub refusals: Vec<String>,
+}
+
+/// Returns the settings. A value of the mesh that contradicts the others is left out.
+///
+/// # Errors
+/// Returns an error if the token has an invalid value, or one that contradicts the node's own options.
+pub fn resolve(sources: &Sources) -> Result<Resolved, String> {
+    let own = &sources.own.settings;
+    let mut resolved =
+        Resolved { settings: own.clone(), decisions: sources.own.options.clone(), refusals: Vec::new() };
+    resolved.settings.kubernetes.proxy = own.tcp.proxy();
+    if own.tunnels.password().is_some() {
+        resolved.offer(&ENCRYPT, "true", Source::Password)?;
+    }
+    if own.policies.no_policies && own.network.policy_dir.is_none() {
+        let source = resolved.chosen(&NO_POLICIES).source;
+        resolved.decision(&POLICY_DIR).add(POLICY_DIR.default, source);
+    }
+    resolved.add_token(&sources.token)?;
+    if sources.is_outside {
+        resolved.offer(&OUTSIDE_CLUSTER, "true", Source::Cluster)?;
+    }
+    if let Some(mesh) = &sources.mesh {
+        resolved.add_mesh(mesh);
+    }
+    Ok(resolved)
+}
+
+impl Resolved {
+    fn decision(&mut self, setting: &Setting) -> &mut Decision {
+        let chosen = self.chosen(setting);
+        let first = Decision { chosen, overruled: Vec::new(), variable: None };
+        self.decisions.entry(setting.name.to_owned()).or_insert(first)
+    }
+
+    /// Adds the value of a source, and applies it unless a stronger source has one.
+    fn offer(&mut self, setting: &Setting, text: &str, source: Source) -> Result<(), String> {
+        let value = (setting.normalise)(text)?;
+        self.decision(setting).add(&value, source);
+        if self.chosen(setting).source == source {
+            (setting.write)(&mut self.settings, &value)?;
+        }
+        Ok(())
+    }
+
+    fn add_token(&mut self, token: &Values) -> Result<(), String> {
+        for (name, value) in token {
+            let Some(setting) = Setting::named(name).filter(|setting| setting.must_agree) else {
+                let note = format!("--{name} has no effect in the join token: give it to the agent itself");
+                self.settings.notes.push(note);
+                continue;
+            };
+            self.offer(setting, value, Source::Token).map_err(|error| {
+                format!("cannot use --{name} of the join token, so start with a new token: {error}")
+            })?;
+        }
+        let Some(refusal) = self.settings.refusal() else { return Ok(()) };
+        let options = crate::token_options::line(token);
+        Err(format!("{refusal} (the join token sets {options}; an option of this node takes precedence)"))
+    }
+
+    fn add_mesh(&mut self, mesh: &MeshValues) {
+        self.settings.is_locked = mesh.source != Source::UnlockedMesh;
+        if mesh.has_policies {
+            self.decision(&POLICY_DIR).add(MESH_POLICIES, mesh.source);
+            self.settings.has_mesh_policies = self.chosen(&POLICY_DIR).source == mesh.source;
+        }
+        for (name, value) in &mesh.values {
+            match self.clone().with_shared(name, value, mesh.source) {
+                Ok(changed) => *self = changed,
+                Err(reason) => self.refusals.push(format!("{name}={value}: {reason}")),
+            }
+        }
+        if !self.settings.is_locked {
+            self.refusals.clear();
+        }
+    }
+
+    fn with_shared(mut self, name: &str, value: &str, source: Source) -> Result<Self, String> {
+        let setting = Setting::named(name).filter(|setting| setting.sharing == Sharing::Restart);
+        let setting = setting.ok_or("this agent does not know the setting, so update it")?;
+        self.offer(setting, value, source)?;
+        let chosen = self.chosen(setting);
+        if chosen.source == Source::Password && chosen.value != value {
+            return Err("--password turns encryption on, so give the secret with --secret-file".to_owned());
+        }
+        // Otherwise `--methods=fastdp` would switch encryption off.
+        if self.settings.network.encrypt && !self.settings.tunnels.allows_user_space() {
+            self.settings.tunnels.methods.push(vec![Method::Sleeve, Method::Quic]);
+            self.decision(&Setting::plain("methods", "")).add("fastdp,sleeve,quic", Source::Mesh);
+        }
+        self.settings.network_refusal().map_or(Ok(self), Err)
+    }
+
+    pub fn chosen(&self, setting: &Setting) -> SourcedValue {
+        let decision = self.decisions.get(setting.name);
+        decision.map_or_else(|| SourcedValue::new(setting.default, Source::Default), |it| it.chosen.clone())
+    }
+
+    /// Returns the values that the node has from a source, whether they are overruled or not.
+    pub fn values_from(&self, source: Source) -> Values {
+        let value = |setting: &Setting| {
+            let found = self.decisions.get(setting.name)?.all().find(|it| it.source == source)?;
+            Some((setting.name.to_owned(), found.value.clone()))
+        };
+        TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart).filter_map(value).collect()
+    }
+
+    /// Returns the values for a new node.
+    ///
+    /// Of the values of `weave set`, it gets only the protections. The member list brings the others, and can take them back.
+    pub fn token_values(&self) -> Values {
+        let mut values = Values::new();
+        for setting in TABLE.iter().filter(|setting| setting.must_agree) {
+            let Some(decision) = self.decisions.get(setting.name) else { continue };
+            let passed =
+                if setting.protection.is_some() { &decision.chosen } else { decision.without_mesh() };
+            if passed.value != setting.default {
+                values.insert(setting.name.to_owned(), passed.value.clone());
+            }
+        }
+        // The token has a line for the first. In a cluster, the second is the domain of Kubernetes' own DNS.
+        values.remove(OUTSIDE_CLUSTER.name);
+        if self.settings.kubernetes.kubernetes {
+            values.remove(DNS_DOMAIN.name);
+        }
+        values
+    }
+
+    /// Returns whether an agent with these settings must restart to have the `wanted` ones.
+    pub fn needs_restart_for(&self, wanted: &Self) -> bool {
+        let lacks_engine =
+            wanted.settings.has_container_policies() && !self.settings.has_container_policies();
+        let mut shared = TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart);
+        lacks_engine || shared.any(|setting| self.chosen(setting).value != wanted.chosen(setting).value)
+    }
+
+    /// Returns the changes of the member list with which this node locks its mesh. They change nothing on this node.
+    /// An empty value removes a key.
+    pub fn changes_for_lock(&self, all_nodes_encrypt: bool) -> Values {
+        let mut changes = self.values_from(Source::UnlockedMesh);
+        changes.retain(|name, value| self.decisions.get(name).is_some_and(|it| it.chosen.value != *value));
+        changes.values_mut().for_each(String::clear);
+        if all_nodes_encrypt {
+            changes.insert(ENCRYPT.name.to_owned(), "true".to_owned());
+        }
+        changes
+    }
+}

@@ -1,0 +1,136 @@
+mod rules;
+
+use weave_base::data_dir::{EXPECTED_OPTIONS, MESH_OPTIONS};
+use weave_lab::releases::stored_texts;
+use weave_proto::PeerName;
+
+use super::*;
+use crate::advice::Deployment;
+use crate::sources::{Invocation, options_of_member};
+use crate::table::{MTU, MULTICAST};
+use crate::token_options;
+
+fn values(words: &str) -> Values {
+    let pairs = words.split(' ').filter_map(|word| word.split_once('='));
+    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+}
+
+fn sources(options: &[&str]) -> Sources {
+    Sources { own: Invocation::parse(options).unwrap(), token: Values::new(), is_outside: false, mesh: None }
+}
+
+pub(crate) fn resolved(options: &[&str], mesh: Option<(Source, &str)>) -> Resolved {
+    let mesh = mesh.map(|(source, words)| MeshValues { source, values: values(words), has_policies: false });
+    resolve(&Sources { mesh, ..sources(options) }).unwrap()
+}
+
+#[test]
+fn shared_values_replace_own_options_only_while_locked() {
+    let all = "encrypt=true trusted-subnets=10.1.0.0/16,10.2.0.0/16 no-gateway=true multicast=true mtu=1300 ipv6-prefix=auto dns-domain=a.b";
+    let own = ["--methods=fastdp", "--mtu=1400"];
+    let locked = resolved(&own, Some((Source::Mesh, all)));
+    assert!(locked.refusals.is_empty() && locked.settings.tunnels.allows(Method::Sleeve));
+    for (name, value) in values(all) {
+        assert_eq!((Setting::named(&name).unwrap().read)(&locked.settings), value);
+    }
+    assert_eq!(locked.ignored_options().len(), own.len());
+
+    let unlocked = resolved(&own, Some((Source::UnlockedMesh, all)));
+    assert!(unlocked.refusals.is_empty() && unlocked.settings.network.encrypt);
+    assert_eq!((MTU.read)(&unlocked.settings), "1400");
+    assert_eq!(unlocked.changes_for_lock(false), values("mtu="));
+}
+
+#[test]
+fn shared_values_that_a_node_cannot_have_are_named() {
+    let own = ["--password=secret", "--ipv6-prefix=auto", "--ipv6-only"];
+    let found = resolved(&own, Some((Source::Mesh, "encrypt=false ipv6-prefix=off later=1 multicast=true")));
+    assert_eq!(found.refusals.len(), 3, "{:?}", found.refusals);
+    assert_eq!(found.values_from(Source::Mesh), values("multicast=true"));
+}
+
+#[test]
+fn new_locked_mesh_is_protected_unless_options_say_otherwise() {
+    let mesh = MeshValues::founding(&sources(&["--encrypt=false"]).own);
+    assert_eq!(mesh.values, values("encrypt=false no-gateway=true trusted-subnets=off"));
+}
+
+#[test]
+fn only_the_named_members_are_gateways() {
+    let [gateway, other] = [2, 6].map(|byte| PeerName::from_bits([byte; 6]));
+    let shared = values(&format!("no-gateway=true gateways={gateway} flow-readers=all"));
+    assert_eq!(options_of_member(&shared, gateway), values("no-gateway=false"));
+    assert_eq!(options_of_member(&shared, other), values("no-gateway=true"));
+}
+
+#[test]
+fn released_options_of_tokens_are_all_inherited() {
+    for text in stored_texts(MESH_OPTIONS.name) {
+        let inherited =
+            resolve(&Sources { token: token_options::parse(&text).unwrap(), ..sources(&[]) }).unwrap();
+        let typed = resolved(&Vec::from_iter(text.split_whitespace()), None);
+        assert_eq!(inherited.settings.network, typed.settings.network);
+        assert_eq!(inherited.token_values(), typed.token_values());
+        assert_eq!(inherited.settings.kubernetes.outside_cluster, typed.settings.kubernetes.outside_cluster);
+        assert!(inherited.settings.notes.is_empty(), "{text}");
+    }
+}
+
+#[test]
+fn plain_start_misses_each_option_that_a_release_has_saved() {
+    for text in stored_texts(EXPECTED_OPTIONS.name) {
+        let mut expected: Values = serde_json::from_str(&text).unwrap();
+        let warnings = resolved(&[], None).lost_values(&mut expected, Deployment::Manual);
+        assert_eq!(warnings.len(), expected.len(), "{text}: {warnings:#?}");
+        assert_eq!(serde_json::to_string(&expected).unwrap(), text);
+    }
+}
+
+#[test]
+fn cluster_misses_only_its_protections() {
+    let mut expected = Values::new();
+    resolved(&["--kubernetes", "--encrypt", "--tcp-port=443"], None)
+        .lost_values(&mut expected, Deployment::Helm);
+    let warnings = resolved(&["--kubernetes"], None).lost_values(&mut expected, Deployment::Helm);
+    assert!(
+        matches!(&warnings[..], [only] if only.contains("--set encryption.enabled=true")),
+        "{warnings:?}"
+    );
+}
+
+#[test]
+fn option_that_another_makes_useless_is_named() {
+    for own in [
+        ["--encrypt=false", "--password=p"],
+        ["--no-policies", "--policy-dir=/p"],
+        ["--multicast-rate=5", "--resume"],
+    ] {
+        let warnings = resolved(&own, None).ignored_options();
+        assert!(matches!(&warnings[..], [only] if only.starts_with(&own[0][..9])), "{warnings:?}");
+    }
+}
+
+#[test]
+fn decisions_have_no_secret() {
+    let own =
+        ["--password=hunter2", "--https-proxy=a:hunter2@proxy:1", "--lower-https-proxy=a:hunter2@proxy:1"];
+    assert!(!format!("{:?}", resolved(&own, None).decisions).contains("hunter2"));
+}
+
+#[test]
+fn advice_names_the_place_that_decides() {
+    let by_default = &resolved(&[], None).decisions[MULTICAST.name];
+    let by_option = &resolved(&["--multicast"], None).decisions[MULTICAST.name];
+    for (deployment, decision, is_locked, text) in [
+        (Deployment::Manual, by_default, false, "`--multicast=VALUE`"),
+        (Deployment::Unit, by_default, false, "`WEAVE_MULTICAST=VALUE` in /etc/weave/weave.env"),
+        (Deployment::Unit, by_option, false, "systemctl edit"),
+        (Deployment::Unit, by_option, true, "`weave set multicast=VALUE`"),
+        (Deployment::Manifest("weave-net"), by_default, false, "set env daemonset/weave-net"),
+        (Deployment::Helm, by_default, false, "--set multicast=VALUE"),
+        (Deployment::Helm, by_option, false, "env.EXTRA_ARGS"),
+    ] {
+        let advice = deployment.how_to_change(MULTICAST.name, decision, is_locked);
+        assert!(advice.contains(text), "{advice}");
+    }
+}

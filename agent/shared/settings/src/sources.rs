@@ -1,0 +1,235 @@
+//! The sources of settings, and their order of precedence.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+use serde::{Deserialize, Serialize};
+use weave_proto::PeerName;
+use weave_proto::peer::members::MemberList;
+
+use crate::Settings;
+use crate::table::{GATEWAYS, NO_GATEWAY, Setting, Sharing, TABLE, Values};
+use crate::values::list_items;
+
+/// The variable in which an agent that restarts in place passes its state to the next one.
+pub const RESTART_VARIABLE: &str = "_WEAVE_RESTART";
+
+/// The options whose values never leave the agent.
+const SECRETS: [&str; 3] = ["token", "password", "https-proxy"];
+
+/// Where a value comes from. A later source overrules an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Source {
+    Default,
+    /// The token or the invitation with which the node has joined.
+    Token,
+    /// The member list after `weave unlock`.
+    UnlockedMesh,
+    Variable,
+    Option,
+    /// What an invited node assumes until it has the member list.
+    Joining,
+    /// The member list of a locked mesh. An old command or unit file must not undo `weave set`.
+    Mesh,
+    /// `--password`, which turns encryption on.
+    Password,
+    /// The mesh of a Kubernetes cluster, which the node has joined from outside.
+    Cluster,
+}
+
+impl Source {
+    /// Returns whether the operator has given the value to this very agent.
+    pub const fn is_explicit(self) -> bool {
+        matches!(self, Self::Variable | Self::Option)
+    }
+
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::Default => "the default",
+            Self::Token => "the join token",
+            Self::UnlockedMesh => "the formerly locked mesh",
+            Self::Variable => "the variable",
+            Self::Option => "the option",
+            Self::Joining => "the invitation",
+            Self::Mesh => "the mesh",
+            Self::Password => "--password",
+            Self::Cluster => "the Kubernetes cluster",
+        }
+    }
+}
+
+/// The value that one source has for a setting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourcedValue {
+    pub value: String,
+    pub source: Source,
+}
+
+impl SourcedValue {
+    pub(crate) fn new(value: &str, source: Source) -> Self {
+        Self { value: value.to_owned(), source }
+    }
+}
+
+/// The value of a setting, and those that it has overruled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    #[serde(flatten)]
+    pub chosen: SourcedValue,
+    /// The strongest source is first.
+    pub overruled: Vec<SourcedValue>,
+    /// The environment variable that sets it.
+    pub variable: Option<String>,
+}
+
+impl Decision {
+    /// Adds the value of a further source.
+    pub fn add(&mut self, value: &str, source: Source) {
+        let mut weaker = SourcedValue::new(value, source);
+        if source > self.chosen.source {
+            std::mem::swap(&mut self.chosen, &mut weaker);
+        }
+        let index = self.overruled.partition_point(|other| other.source > weaker.source);
+        self.overruled.insert(index, weaker);
+    }
+
+    /// Returns the values of all sources, the strongest first.
+    pub fn all(&self) -> impl Iterator<Item = &SourcedValue> {
+        [&self.chosen].into_iter().chain(&self.overruled)
+    }
+
+    /// Returns the value that the node has if its locked mesh sets none.
+    pub fn without_mesh(&self) -> &SourcedValue {
+        self.all().find(|it| it.source != Source::Mesh).unwrap_or(&self.chosen)
+    }
+}
+
+/// What the command line and the environment give to `weave launch`.
+#[derive(Debug, Clone)]
+pub struct Invocation {
+    pub settings: Settings,
+    /// All options by their names, with their defaults.
+    pub options: BTreeMap<String, Decision>,
+}
+
+impl Invocation {
+    /// Notes where the parser of `weave launch` has found each value of the settings.
+    pub fn new(settings: Settings, launch: &Command, matches: &ArgMatches) -> Self {
+        let mut options = BTreeMap::new();
+        for arg in launch.get_arguments().filter(|arg| !arg.is_hide_set()) {
+            if let Some(name) = arg.get_long().filter(|name| !["help", "check"].contains(name)) {
+                options.insert(name.to_owned(), own_decision(&settings, arg, matches));
+            }
+        }
+        Self { settings, options }
+    }
+
+    pub fn is_explicit(&self, name: &str) -> bool {
+        self.options.get(name).is_some_and(|decision| decision.chosen.source.is_explicit())
+    }
+
+    /// Parses options of `weave launch`, and reads their token.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn parse(options: &[&str]) -> anyhow::Result<Self> {
+        use clap::{Args as _, FromArgMatches as _};
+        let mut command = Settings::augment_args(Command::new("weave").no_binary_name(true));
+        let matches = command.try_get_matches_from_mut(options)?;
+        let mut settings = Settings::from_arg_matches(&matches)?;
+        if let Some(refusal) = settings.refusal() {
+            anyhow::bail!(refusal);
+        }
+        settings.read_token()?;
+        Ok(Self::new(settings, &command, &matches))
+    }
+}
+
+/// Returns the values of one option: its default, its variable's, and that of the command line.
+fn own_decision(settings: &Settings, arg: &Arg, matches: &ArgMatches) -> Decision {
+    let name = arg.get_long().unwrap_or_default();
+    let row = Setting::named(name);
+    let declared = arg.get_default_values().first().and_then(|text| text.to_str()).unwrap_or_default();
+    let mut decision = Decision {
+        chosen: SourcedValue::new(row.map_or(declared, |row| row.default), Source::Default),
+        overruled: Vec::new(),
+        variable: arg.get_env().map(|name| name.display().to_string()),
+    };
+    let source = match matches.value_source(arg.get_id().as_str()) {
+        Some(ValueSource::CommandLine) => Source::Option,
+        Some(ValueSource::EnvVariable) => Source::Variable,
+        Some(_) | None => return decision,
+    };
+    if SECRETS.contains(&name) {
+        decision.add("(not shown)", source);
+        return decision;
+    }
+    let words = matches.get_raw(arg.get_id().as_str()).into_iter().flatten().map(OsStr::to_string_lossy);
+    decision.add(&row.map_or_else(|| Vec::from_iter(words).join(","), |row| (row.read)(settings)), source);
+    if source == Source::Option
+        && let Some(text) = arg.get_env().and_then(|name| std::env::var_os(name)?.into_string().ok())
+    {
+        let normal = row.and_then(|row| (row.normalise)(&text).ok());
+        decision.add(&normal.unwrap_or(text), Source::Variable);
+    }
+    decision
+}
+
+/// What a member list says about one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MeshValues {
+    /// [`Source::Mesh`], [`Source::UnlockedMesh`] or [`Source::Joining`].
+    pub source: Source,
+    pub values: Values,
+    pub has_policies: bool,
+}
+
+impl MeshValues {
+    pub fn from_list(list: &MemberList, member: PeerName) -> Self {
+        Self {
+            source: if list.locked.value { Source::Mesh } else { Source::UnlockedMesh },
+            values: options_of_member(&list.settings.value, member),
+            has_policies: list.policies.value.is_some(),
+        }
+    }
+
+    /// Returns the values of a new locked mesh: the founder's options, and otherwise the protections.
+    pub fn founding(founder: &Invocation) -> Self {
+        let mut values = Values::new();
+        for setting in TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart) {
+            let own = founder.is_explicit(setting.name).then(|| (setting.read)(&founder.settings));
+            let value = own.or_else(|| setting.protection.map(str::to_owned));
+            values.extend(value.map(|value| (setting.name.to_owned(), value)));
+        }
+        Self { source: Source::Mesh, values, has_policies: false }
+    }
+
+    /// Returns what an invited node assumes. Most locked meshes have this value, so it saves a restart.
+    pub fn joining() -> Self {
+        let values = [(NO_GATEWAY.name.to_owned(), "true".to_owned())].into();
+        Self { source: Source::Joining, values, has_policies: false }
+    }
+}
+
+/// Returns the options that the values of `weave set` give to a member.
+pub fn options_of_member(shared: &Values, member: PeerName) -> Values {
+    let mut options = shared.clone();
+    options.retain(|name, _| Setting::named(name).is_none_or(Setting::has_option));
+    let mut gateways = list_items(shared.get(GATEWAYS.name).map_or("", String::as_str));
+    if gateways.any(|name| name.parse().ok() == Some(member)) {
+        options.insert(NO_GATEWAY.name.to_owned(), "false".to_owned());
+    }
+    options
+}
+
+/// Everything on which the settings of an agent depend.
+#[derive(Debug, Clone)]
+pub struct Sources {
+    pub own: Invocation,
+    pub token: Values,
+    /// Whether the node has joined the mesh of a cluster from outside.
+    pub is_outside: bool,
+    /// `None` if the mesh was never locked.
+    pub mesh: Option<MeshValues>,
+}

@@ -1,0 +1,50 @@
+//! The settings in a join token, which has them as words of a command line. A node that joins saves these words.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use weave_base::data_dir::MESH_OPTIONS;
+use weave_base::text::{self, MAX_SETTINGS_MIB};
+use weave_peer::JoinToken;
+
+use crate::table::{DNS_DOMAIN, SECOND_NAMES, TABLE, Values};
+
+/// Returns values as options.
+pub fn line(values: &Values) -> String {
+    let option = |(name, value): (&String, &String)| match value.as_str() {
+        // A domain may begin with a hyphen.
+        _ if name == DNS_DOMAIN.name => format!("--{name}={value}"),
+        "true" => format!("--{name}"),
+        _ => format!("--{name} {value}"),
+    };
+    let in_order = TABLE.iter().filter_map(|setting| values.get_key_value(setting.name));
+    Vec::from_iter(in_order.map(option)).join(" ")
+}
+
+/// Returns the last value of each option in `--switch --name value --name=value`.
+pub fn parse(line: &str) -> Result<Values> {
+    let mut values = Values::new();
+    let mut words = line.split_whitespace().peekable();
+    while let Some(word) = words.next() {
+        let option = word.strip_prefix("--").context("a word is neither an option nor its value")?;
+        let (name, value) = option
+            .split_once('=')
+            .unwrap_or_else(|| (option, words.next_if(|next| !next.starts_with("--")).unwrap_or("true")));
+        values.insert(name.to_owned(), value.to_owned());
+    }
+    Ok(values)
+}
+
+/// Returns the values of the last token. `None` if the node has saved none.
+pub fn load(data_dir: &Path) -> Result<Option<Values>> {
+    let file = MESH_OPTIONS.at(data_dir);
+    let line = file.read(|reader| text::decode(text::read_bytes(reader, MAX_SETTINGS_MIB)?))?;
+    line.as_deref().map(parse).transpose().with_context(|| file.path().display().to_string())
+}
+
+/// Returns whether the agent gets `--second-names` from the token in this process's environment, or from an earlier one.
+pub fn inherits_second_names(data_dir: &Path) -> bool {
+    let token = std::env::var_os("WEAVE_TOKEN").and_then(|text| text.to_str()?.parse::<JoinToken>().ok());
+    let values = token.map_or_else(|| load(data_dir).ok().flatten(), |token| parse(&token.options).ok());
+    values.unwrap_or_default().get(SECOND_NAMES.name).is_some_and(|value| value == "true")
+}

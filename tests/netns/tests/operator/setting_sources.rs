@@ -1,0 +1,152 @@
+//! Where a node's settings come from, when a protection ends, and the check before an agent gives up settings that work.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use weave_netns::probe::ask_tcp;
+use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
+
+use crate::shared_settings::wait_warnings;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const OPEN: &str = "hosts in the node's network can reach all containers";
+
+fn setting(asker: &Host, node: &str, name: &str) -> Result<Value> {
+    Ok(serde_json::from_str::<Value>(&asker.weave(&["settings", node, "--json"])?)?[name].take())
+}
+
+fn ensure_says(host: &Host, arguments: &[&str], text: &str) -> Result<()> {
+    let finished = host.try_weave(arguments)?;
+    ensure!(finished.success() && finished.output().contains(text), "{arguments:?}: {}", finished.output());
+    Ok(())
+}
+
+#[test]
+fn one_node_is_the_gateway_and_opened_nodes_are_named() {
+    run_in_lab(|lab| {
+        let [admin, door] = lab.locked_mesh(["admin", "door"], &[])?;
+        let outside = lab.host("neighbour")?.ns()?;
+        let pod = admin.pod("pod")?;
+        let _server = pod.serve()?;
+        let ask_through = |host: &Host| {
+            outside.ip(&format!("route replace {} via {}", pod.address(), host.address()))?;
+            ask_tcp(&outside, pod.service())
+        };
+        ensure_says(&admin, &["set", "gateways=door"], &format!("on door: {OPEN}"))?;
+        eventually(TIMEOUT, "the gateway forwards", || ask_through(&door))?;
+        ensure!(ask_through(&admin).is_err(), "another node is open");
+        admin.ensure_fails(&["set", "no-gateway="], "not only the gateways")?;
+        admin.weave(&["set", "gateways="])?;
+        ensure!(ask_through(&door).is_err(), "the gateway stays open");
+
+        ensure_says(&admin, &["set", "no-gateway="], OPEN)?;
+        door.stop_agent()?;
+        door.resume()?;
+        wait_warnings(&door, &[OPEN])?;
+        admin.weave(&["set", "no-gateway=false"])?;
+        wait_warnings(&door, &[])
+    });
+}
+
+#[test]
+fn sources_are_shown_and_an_undo_reaches_a_node_invited_meanwhile() {
+    run_in_lab(|lab| {
+        let [admin] = lab.locked_mesh(["admin"], &[])?;
+        admin.weave(&["set", "dns-domain=try.internal"])?;
+        let shop = lab.host("shop")?;
+        shop.join(&admin.invite(&[])?, &["--no-gateway=false"])?;
+        wait_warnings(&shop, &["--no-gateway=false has no effect"])?;
+        let shown = eventually(TIMEOUT, "the shop answers", || setting(&admin, "shop", "no-gateway"))?;
+        ensure!(shown["source"] == "mesh" && shown["overruled"][0]["source"] == "option", "{shown}");
+        ensure_says(&shop, &["settings"], "weave set no-gateway=VALUE")?;
+        ensure!(!shop.weave(&["settings", "--json"])?.contains("weave-invite-"), "the token is shown");
+        shop.ensure_fails(&["settings", "admin"], "flow-readers")?;
+
+        admin.weave(&["set", "dns-domain="])?;
+        ensure!(shop.weave(&["dns-args"])?.contains("weave.local"), "the shop keeps the domain");
+        ensure_says(&admin, &["unlock", "--yes"], &format!("on shop: {OPEN}"))
+    });
+}
+
+#[test]
+fn agent_that_could_not_start_again_keeps_its_settings() {
+    run_in_lab(|lab| {
+        let [admin, shop] = lab.locked_mesh(["admin", "shop"], &[])?;
+        let secret = shop.data_dir().join("cluster-secret");
+        fs::remove_file(&secret)?;
+        admin.ensure_fails(&["set", "multicast=true"], "cluster-secret is missing")?;
+        wait_warnings(&shop, &["keeps its settings", "keeps the secrets in use"])?;
+        shop.pod("pod")?;
+
+        fs::copy(admin.data_dir().join("cluster-secret"), secret)?;
+        eventually(TIMEOUT, "the shop follows", || shop.weave(&["status", "multicast"]))?;
+        wait_warnings(&shop, &[])
+    });
+}
+
+#[test]
+fn check_finds_faults_next_to_a_running_agent_and_changes_nothing() {
+    run_in_lab(|lab| {
+        let host = lab.host("node")?;
+        let data_dir = format!("--data-dir={}", host.data_dir().display());
+        let check = ["launch", "--check", &data_dir];
+        host.weave(&[&check[..], &["--locked"]].concat())?;
+        ensure!(
+            fs::read_dir(host.data_dir()).into_iter().flatten().count() == 0,
+            "the check has written files"
+        );
+
+        host.launch(&AgentOptions::secured().flag("--encrypt"))?;
+        host.wait_ready()?;
+        let machine = setting(&host, "node", "machine-id")?;
+        let check = [&check[..], &["--machine-id", machine["value"].as_str().unwrap_or_default()]].concat();
+        let check_with = |option| [&check[..], &[option]].concat();
+        host.weave(&check_with("--encrypt=false"))?;
+        host.ensure_fails(&check, "this start lacks --encrypt")?;
+        host.ensure_fails(&check_with("--ipalloc-range=10.90.0.0/16"), "10.32.0.0/12")?;
+        host.ensure_fails(&check_with("--secret-file=/missing"), "/missing")?;
+        host.ensure_fails(&check_with("--host=192.0.2.77"), "cannot listen")?;
+        host.ensure_fails(
+            &[&check[..], &["--encrypt", "--host-dns", "hub.weave.local"]].concat(),
+            "would hide hub.weave.local",
+        )?;
+        host.pod("pod").map(drop)
+    });
+}
+
+#[test]
+fn empty_token_founds_no_mesh() {
+    run_in_lab(|lab| {
+        let host = lab.host("node")?;
+        let wrapper = vec!["env".to_owned(), "WEAVE_TOKEN=".to_owned()];
+        let options = AgentOptions { wrapper, ..AgentOptions::secured() };
+        host.launch(&options)?;
+        let (status, log) = host.wait_ended()?;
+        ensure!(status.code() == Some(1) && log.contains("WEAVE_TOKEN is empty"), "{status}: {log}");
+        host.launch(&options.flag("--locked"))?;
+        host.wait_ready()
+    });
+}
+
+#[test]
+fn address_of_a_revoked_node_in_an_invitation_is_no_problem() {
+    run_in_lab(|lab| {
+        let [admin, old] = lab.locked_mesh(["admin", "old"], &[])?;
+        let token = admin.invite(&[&admin.address().to_string(), &old.address().to_string()])?;
+        admin.weave(&["revoke", "--yes", "old"])?;
+        old.power_off()?;
+        let shop = lab.host("shop")?;
+        shop.join(&token, &[])?;
+        eventually(TIMEOUT, "the dial has failed without a problem", || {
+            let status = shop.status(&[])?;
+            ensure!(
+                status["router"]["connections"].to_string().contains(r#""unanswered":true"#),
+                "no dial has failed"
+            );
+            ensure!(!status["problems"].to_string().contains("connections fail"), "{}", status["problems"]);
+            Ok(())
+        })
+    });
+}
