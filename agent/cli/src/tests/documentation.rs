@@ -5,6 +5,7 @@
 //! | block `console` | the command runs against a fake agent, and the page has its output |
 //! | block `sh` in README.md and docs/start/install.md | `tests/netns/tests/operator/readme.rs` runs it on real nodes |
 //! | block `bash` in docs/start/tutorial.md | `tests/netns/tests/operator/tutorial.rs` runs it, and compares its output |
+//! | lines with `# on nodeN` on the pages about encryption, IPv6, multicast, policies and recovery | `tests/netns/tests/operator/task_pages.rs` runs them in the README's mesh |
 //! | other blocks, code in a sentence | illustrations. Each `weave` command and each target of `make` must exist |
 
 use std::collections::BTreeSet;
