@@ -126,6 +126,29 @@ fn rules_of_settings() -> String {
 }
 
 #[test]
+fn documentation_lists_all_commands() {
+    const HEADER: &str = "| command | purpose |\n|---|---|\n";
+    assert_current(&root().join("docs/reference/cli.md"), |page| {
+        let (head, rest) = page.split_once(HEADER).unwrap();
+        let (_, tail) = rest.split_once("\n\n").unwrap();
+        format!("{head}{HEADER}{}\n{tail}", command_rows(&command(), ""))
+    });
+}
+
+/// Returns a row for each visible command below `parent`, in alphabetical order.
+fn command_rows(parent: &Command, prefix: &str) -> String {
+    let mut commands: Vec<&Command> = parent.get_subcommands().filter(|below| !below.is_hide_set()).collect();
+    commands.sort_by_key(|&below| below.get_name());
+    let mut out = String::new();
+    for below in commands {
+        let name = format!("{prefix}{}", below.get_name());
+        out += &format!("| `{name}` | {} |\n", below.get_about().unwrap());
+        out += &command_rows(below, &format!("{name} "));
+    }
+    out
+}
+
+#[test]
 fn variables_for_systemd_exist() {
     let known = args::variables();
     for file in ["deploy/weave.service", "deploy/package/weave.env"] {
