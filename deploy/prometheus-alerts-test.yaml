@@ -178,6 +178,25 @@ tests:
           - {labels: '{alertname="WeavePolicyErrors", instance="node1"}', value: 1}
           - {labels: '{alertname="WeaveSecretsDiffer", instance="node1"}', value: 1}
 
+  - name: outdated policies and another network raise alerts, other causes do not
+    interval: 1m
+    input_series:
+      - series: weave_problem_causes{job="weave", instance="node1", cause="StalePolicies"}
+        values: 1x20
+      - series: weave_problem_causes{job="weave", instance="node2", cause="PolicyAccess"}
+        values: 1x20
+      - series: weave_problem_causes{job="weave", instance="node3", cause="OtherNetwork"}
+        values: 1x20
+      - series: weave_problem_causes{job="weave", instance="node4", cause="Options"}
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing", instance!=""})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="WeavePoliciesOutdated", instance="node1"}', value: 1}
+          - {labels: '{alertname="WeavePoliciesOutdated", instance="node2"}', value: 1}
+          - {labels: '{alertname="WeaveOtherNetwork", instance="node3"}', value: 1}
+
   - name: a healthy cluster has no alerts
     interval: 1m
     input_series:

@@ -115,6 +115,26 @@ groups:
             `weave status` on {{ $labels.instance }}. A warning has the kernel's error.
           runbook: docs/reference/metrics.md#weavepolicyerrors
 
+      - alert: WeavePoliciesOutdated
+        expr: max by (job, instance) (weave_problem_causes{job="weave", cause=~"StalePolicies|PolicyAccess"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} does not see changes of network policies and pods.'
+          description: Run `weave status` on {{ $labels.instance }}. A warning has the API server's error.
+          runbook: docs/reference/metrics.md#weavepoliciesoutdated
+
+      - alert: WeaveOtherNetwork
+        expr: weave_problem_causes{job="weave", cause="OtherNetwork"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: New pods on {{ $labels.instance }} get another network than weave.
+          description: Run `weave status` on {{ $labels.instance }}. A warning names that network's file.
+          runbook: docs/reference/metrics.md#weaveothernetwork
+
       - alert: WeaveSecretsDiffer
         expr: weave_other_secret_connections{job="weave"} > 0
         for: 5m

@@ -125,7 +125,7 @@ fn former_fields_have_the_values_of_their_successors() {
     assert_eq!(node.weave(&["report", "-f", "/tunnels/drops/relay without a way"]).out, "7\n");
     assert!(node.weave(&["status"]).out.contains("TunnelDrops: 7 (7 relay without a route)"));
     let status = (**node.agent.status().borrow()).clone();
-    let metrics = metrics::render(status.into(), metrics::Format::Classic).unwrap();
+    let metrics = metrics::render(status.into(), Default::default(), metrics::Format::Classic).unwrap();
     assert!(metrics.contains("weave_tunnel_drops_total{reason=\"relay without a way\"} 7\n"), "{metrics}");
     for (args, peers) in [(&["report"][..], "/router/peers"), (&["status", "peers", "--json"], "")] {
         let document: Value = serde_json::from_str(&node.weave(args).out).unwrap();

@@ -15,8 +15,9 @@ use weave_netns::{Host, Lab, Pod, cni, eventually, probe, run_in_lab};
 /// The agents read their counters every 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
-/// Metrics that have no samples here, because the mesh has no network policies and no outside machines.
-const WITHOUT_SAMPLES: [&str; 3] = ["weave_policy_", "weavenpc_", "weave_peer_outside"];
+/// Metrics that have no samples here, because the mesh has no network policies, outside machines or problems.
+const WITHOUT_SAMPLES: [&str; 4] =
+    ["weave_policy_", "weavenpc_", "weave_peer_outside", "weave_problem_causes"];
 
 /// A Prometheus server in the namespace of the underlay.
 struct Prometheus<'a> {
@@ -156,6 +157,8 @@ fn check_failing_pods(host: &Host, running: &Pod, prometheus: &Prometheus<'_>) -
         prometheus.expect_series("ALERTS{alertstate='firing', alertname='WeaveNotReady', instance='a'}")
     })?;
     host.wait_not_ready("all recent pods have failed")?;
+    let causes = prometheus.query("weave_problem_causes{instance='a', cause='FailingPods'}")?;
+    ensure!(causes.len() == 1, "{causes:?}");
     let conf = cni::weave_conf("1.1.0", host);
     let status = cni::Call::new(host.shim_program(), "STATUS", running.ns(), &conf).succeed(&*host.ns()?);
     status.context("the runtime would try no further pod")?;

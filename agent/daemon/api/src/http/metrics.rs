@@ -23,6 +23,7 @@ use prometheus_client::registry::Registry;
 use table::Metric;
 use weave_base::recorder::{Recorder, recorder};
 use weave_proto::local::status::Status;
+use weave_status::problems::Problems;
 
 /// The text format of metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,8 +48,8 @@ impl Format {
 ///
 /// # Errors
 /// Returns an error if the encoder fails. Writing to memory does not.
-pub fn render(status: Arc<Status>, format: Format) -> Result<String, fmt::Error> {
-    encode(Snapshot { status, recorder: recorder().clone(), process: Process::observe() }, format)
+pub fn render(status: Arc<Status>, problems: Problems, format: Format) -> Result<String, fmt::Error> {
+    encode(Snapshot { status, problems, recorder: recorder().clone(), process: Process::observe() }, format)
 }
 
 fn encode(snapshot: Snapshot, format: Format) -> Result<String, fmt::Error> {
@@ -88,6 +89,7 @@ fn classic(open: &str) -> String {
 #[derive(Debug)]
 struct Snapshot {
     status: Arc<Status>,
+    problems: Problems,
     recorder: Recorder,
     process: Process,
 }
@@ -96,6 +98,7 @@ impl Collector for Snapshot {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let mut out = Writer(encoder);
         out.status(&self.status)?;
+        out.causes(&self.problems)?;
         out.recorder(&self.recorder)?;
         out.process(&self.process)
     }

@@ -240,7 +240,9 @@ async fn metrics(State(receiver): State<StatusReceiver>, headers: HeaderMap) -> 
     } else {
         metrics::Format::Classic
     };
-    match metrics::render(complete_status(&receiver).await, format) {
+    let status = complete_status(&receiver).await;
+    let problems = receiver.borrow().found.clone();
+    match metrics::render(status, problems, format) {
         Ok(text) => {
             let kind = [(CONTENT_TYPE, HeaderValue::from_static(format.content_type()))];
             (kind, text).into_response()

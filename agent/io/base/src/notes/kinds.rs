@@ -2,6 +2,8 @@
 //!
 //! A line has a kind and its [`ProblemCategory`], from which the severity follows. A new kind is `NotReady` if no pod can start
 //! while it lasts, and otherwise `Warning`. The lines are grouped by the reason that a Kubernetes Node shows for them.
+//!
+//! The name of a kind is also a label in the metrics, so it must stay after a release.
 
 use weave_proto::local::status::ProblemCategory;
 
@@ -16,6 +18,13 @@ macro_rules! kinds {
         impl ProblemKind {
             /// Every kind, in order.
             pub const ALL: &[Self] = &[$($(Self::$kind,)+)+];
+
+            /// Returns the value of the label `cause` in the metrics.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $($(Self::$kind => stringify!($kind),)+)+
+                }
+            }
 
             /// Returns how the status and the metrics show this kind.
             pub const fn category(self) -> ProblemCategory {

@@ -11,6 +11,7 @@ use weave_proto::local::status::{
     NodeStatus, PeerStatus, PeerTraffic, PolicyStatus, ProblemCategory, RouterStatus, ShareStatus, Status,
     TunnelStatus,
 };
+use weave_status::problems::Problems;
 use weave_status::selection::PeerSelection;
 
 use super::process::Process;
@@ -33,6 +34,13 @@ impl Writer<'_> {
         status.ipam.iter().try_for_each(|ipam| self.addresses(ipam))?;
         self.node(&status.node)?;
         status.tunnels.iter().try_for_each(|tunnels| self.tunnels(tunnels))
+    }
+
+    /// Writes only the present causes, because all of them would nearly double an agent's series.
+    pub(super) fn causes(&mut self, problems: &Problems) -> fmt::Result {
+        let kinds: BTreeSet<_> = problems.iter().map(|problem| problem.kind).collect();
+        let samples = kinds.into_iter().map(|kind| ([kind.name(), kind.category().severity().name()], 1.0));
+        self.gauges(&table::PROBLEM_CAUSES, samples)
     }
 
     fn connections(&mut self, router: &RouterStatus) -> fmt::Result {

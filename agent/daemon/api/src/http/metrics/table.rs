@@ -38,6 +38,8 @@ macro_rules! metrics {
 metrics! {
     READY = Weave Gauge "weave_ready" [] "Whether a pod can be attached now.";
     PROBLEM_KINDS = Weave Gauge "weave_problems" ["kind", "severity"] "Number of problems that `weave status` shows.";
+    PROBLEM_CAUSES = Weave Gauge "weave_problem_causes" ["cause", "severity"]
+        "1 for each cause of a present problem, such as `StalePolicies`. Other causes have no series.";
     WARNINGS = Weave Gauge "weave_warnings" [] "Number of warnings that `weave status` shows.";
     BUILD = Weave Gauge "weave_build_info" ["version"] "The running version, as a label.";
     STARTED = Weave Gauge "weave_start_time_seconds" [] "When the agent started, in seconds since 1970.";

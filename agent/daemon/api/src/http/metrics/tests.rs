@@ -1,10 +1,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use weave_base::notes::ProblemKind;
 use weave_proto::codec::Kind as Message;
 use weave_proto::local::status::{
     ConnectionState, MethodName, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
 };
+use weave_status::problems::{Problem, ProblemTracker};
 use weave_status::samples::large::{mesh, mesh_with_faults};
 use weave_status::samples::{connection, nickname, peer, sample};
 
@@ -13,7 +15,9 @@ use super::*;
 
 fn text(status: Status, format: Format) -> String {
     let process = Process::observe();
-    encode(Snapshot { status: Arc::new(status), recorder: Recorder::default(), process }, format).unwrap()
+    let problems = Problems::default();
+    encode(Snapshot { status: Arc::new(status), problems, recorder: Recorder::default(), process }, format)
+        .unwrap()
 }
 
 /// Returns the samples, without those of the process and the recorder, whose values change.
@@ -144,6 +148,19 @@ fn names_and_values_match_the_list() {
 }
 
 #[test]
+fn each_present_cause_has_one_series() {
+    let mut status = sample();
+    let kinds = [ProblemKind::StalePolicies, ProblemKind::PolicyAccess, ProblemKind::OtherNetwork];
+    let twice = kinds.iter().chain(&kinds).map(|&kind| Problem::new(kind, "a text")).collect();
+    let problems = ProblemTracker::default().update(&mut status, twice, 0);
+    let text = render(Arc::new(status), problems, Format::Classic).unwrap();
+    for (cause, count) in [("StalePolicies", 1), ("PolicyAccess", 1), ("OtherNetwork", 1), ("KubeProxy", 0)] {
+        let line = format!("weave_problem_causes{{cause=\"{cause}\",severity=\"warning\"}} 1.0\n");
+        assert_eq!(text.matches(&line).count(), count, "{cause}: {text}");
+    }
+}
+
+#[test]
 fn series_of_5000_peers_are_bounded_and_totals_count_all() {
     let of_peers = |text: &str| text.lines().filter(|line| line.starts_with("weave_peer_")).count();
     assert_eq!(of_peers(&samples(mesh(200))), 4 * 199);
@@ -171,7 +188,12 @@ fn recorded_events_are_counted_and_measured() {
     recorder.count_cni("add", true, Duration::from_millis(80));
     recorder.count_cni("del", false, Duration::from_secs(2));
     recorder.turns.observe(0.002);
-    let snapshot = Snapshot { status: Arc::new(sample()), recorder, process: Process::default() };
+    let snapshot = Snapshot {
+        status: Arc::new(sample()),
+        problems: Problems::default(),
+        recorder,
+        process: Process::default(),
+    };
     let text = encode(snapshot, Format::Classic).unwrap();
     for line in [
         "weave_messages_sent_total{kind=\"topology\"} 2",
