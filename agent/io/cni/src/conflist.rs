@@ -341,8 +341,27 @@ pub struct Hidden(PathBuf, PathBuf);
 pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
     let (files, ours) = (networks(conf_dir), path(names, conf_dir));
     let preferred = files.first()?.clone();
-    let is_hidden = files.contains(&ours) && preferred != ours && !uses_shim(names, &preferred);
-    is_hidden.then_some(Hidden(preferred, ours))
+    if preferred == ours || !files.contains(&ours) {
+        return None;
+    }
+    let network = read(&preferred).unwrap_or_default();
+    let reaches_shim = has_shim(names, &network)
+        || plugins_of(&network).any(|plugin| delegates_to_shim(names, plugin, &files));
+    (!reaches_shim).then_some(Hidden(preferred, ours))
+}
+
+/// Returns true if the plugin is Multus, and gives each pod a network with the shim. Multus either has a copy of that network, or
+/// selects one of `files` by its path or its network's name.
+fn delegates_to_shim(names: &Names, plugin: &Value, files: &[PathBuf]) -> bool {
+    let Some(selected) = plugin["clusterNetwork"].as_str() else {
+        return has_shim(names, &plugin["delegates"][0]);
+    };
+    // The folder has another path in the container of Multus.
+    let is_selected = |file: &&PathBuf| {
+        file.file_name() == Path::new(selected).file_name()
+            || read(file).is_some_and(|network| network["name"] == selected)
+    };
+    files.iter().find(is_selected).is_some_and(|file| uses_shim(names, file))
 }
 
 /// Returns the network configurations in the order in which a container runtime prefers them.
@@ -359,9 +378,16 @@ pub fn networks(conf_dir: &Path) -> Vec<PathBuf> {
 
 /// Returns true if the file is a network configuration with the shim.
 pub fn uses_shim(names: &Names, path: &Path) -> bool {
-    let Some(found) = read(path) else { return false };
-    let uses = |plugin: &Value| plugin["type"] == names.plugin;
-    uses(&found) || found["plugins"].as_array().is_some_and(|plugins| plugins.iter().any(uses))
+    read(path).is_some_and(|network| has_shim(names, &network))
+}
+
+fn has_shim(names: &Names, network: &Value) -> bool {
+    plugins_of(network).any(|plugin| plugin["type"] == names.plugin)
+}
+
+/// Returns the plugins of a list, and the configuration itself, which may be a single plugin.
+fn plugins_of(network: &Value) -> impl Iterator<Item = &Value> {
+    network["plugins"].as_array().into_iter().flatten().chain([network])
 }
 
 /// Returns the plugin `loopback` in `bin_dir` if it is a copy of the installed shim.

@@ -231,3 +231,24 @@ fn own_loopback_is_updated_and_another_one_stays() {
     weave_files::replace_with_link(&loopback, Path::new("/only/on/the/node")).unwrap();
     assert_eq!(install("fourth"), (String::new(), false));
 }
+
+#[test]
+fn multus_hides_weave_only_if_it_delegates_to_another_network() {
+    let dir = tempfile::tempdir().unwrap();
+    for (file, name, plugin, is_hidden) in
+        [(FILE, "weave", USUAL.plugin, false), ("20-flannel.conflist", "cbr0", "flannel", true)]
+    {
+        let network = json!({ "name": name, "plugins": [{ "type": plugin }] });
+        std::fs::write(dir.path().join(file), network.to_string()).unwrap();
+        for multus in [
+            json!({ "plugins": [{ "type": "multus", "delegates": [network] }] }),
+            json!({ "type": "multus-shim", "clusterNetwork": format!("/host/etc/cni/net.d/{file}") }),
+            json!({ "type": "multus", "clusterNetwork": name }),
+        ] {
+            let first = dir.path().join("00-multus.conf");
+            std::fs::write(&first, multus.to_string()).unwrap();
+            assert_eq!(hidden_by(&USUAL, dir.path()).is_some(), is_hidden, "{multus}");
+            assert!(!uses_shim(&USUAL, &first), "{multus}");
+        }
+    }
+}
