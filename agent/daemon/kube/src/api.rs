@@ -22,6 +22,7 @@ use weave_base::random::random_bytes;
 use weave_peer::ProxySettings;
 use weave_proto::Backoff;
 use weave_settings::KubernetesSettings;
+use weave_settings::advice::Deployment;
 
 /// Maximum duration of one request. A slower API server counts as unreachable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -92,14 +93,18 @@ impl ApiError {
     /// `action` completes the sentence "cannot …".
     fn new(action: &str, error: &kube::Error) -> Self {
         let kube::Error::Api(status) = error else { return Self::unreachable(action, &with_sources(error)) };
-        let (kind, remedy) = match status.code {
-            404 => (ApiErrorKind::NotFound, ""),
-            409 => (ApiErrorKind::Conflict, ""),
-            410 => (ApiErrorKind::Gone, ""),
-            401 | 403 => {
-                (ApiErrorKind::Forbidden, "; apply the ClusterRole and Role of weave-daemonset.yaml again")
-            }
-            _ => (ApiErrorKind::Other, ""),
+        let kind = match status.code {
+            404 => ApiErrorKind::NotFound,
+            409 => ApiErrorKind::Conflict,
+            410 => ApiErrorKind::Gone,
+            401 | 403 => ApiErrorKind::Forbidden,
+            _ => ApiErrorKind::Other,
+        };
+        // With 401, the API server refuses the token itself, so no role helps.
+        let remedy = if status.code == 403 {
+            format!("; apply the ClusterRole and Role of {} again", Deployment::of_this_node().manifest())
+        } else {
+            String::new()
         };
         let seconds = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
         Self {

@@ -18,6 +18,7 @@ use weave_base::notes::ProblemKind;
 use weave_base::task;
 use weave_features::membership::secret_copy;
 use weave_manifests::mesh_secret;
+use weave_settings::advice::Deployment;
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
@@ -62,9 +63,10 @@ impl Cluster {
             Err(error) => Reaction::Warn(error.to_string()),
             Ok(Some(other)) if other != own => Reaction::Warn(format!(
                 "the ConfigMap {} names another first split than the one that this agent's addresses come from: if it is \
-                 wrong, delete it and apply weave-daemonset.yaml again; if this Node is wrong and its pods may be lost, \
+                 wrong, delete it and apply {manifest} again; if this Node is wrong and its pods may be lost, \
                  stop the agent and run `weave reset`",
-                universe::NAME
+                universe::NAME,
+                manifest = Deployment::of_this_node().manifest()
             )),
             Ok(Some(_)) if found.immutable == Some(true) => Reaction::Accept,
             // The object is empty, or has the right decision but is not immutable yet.
@@ -131,5 +133,6 @@ where
 }
 
 pub(super) fn missing(name: &str) -> String {
-    format!("{name} is missing in the namespace of the agents: apply weave-daemonset.yaml again to create it")
+    let manifest = Deployment::of_this_node().manifest();
+    format!("{name} is missing in the namespace of the agents: apply {manifest} again to create it")
 }

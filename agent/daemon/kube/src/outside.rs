@@ -18,6 +18,7 @@ use weave_proto::local::status::{ShareStatus, Status};
 use weave_proto::peer::{Message, WireVersion};
 use weave_proto::{PeerName, codec};
 use weave_router::{Roster, RosterStep};
+use weave_settings::advice::Deployment;
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
@@ -98,7 +99,8 @@ impl Cluster {
             (RosterStep::Keep, _) => {}
             (RosterStep::Behind, _) => problems.push(format!(
                 "the ConfigMap {NAME} has a ring that this agent cannot adopt, so it takes over no addresses of deleted Nodes: \
-                 connect it to the other Nodes; if all agents say this, delete the ConfigMap and apply weave-daemonset.yaml again"
+                 connect it to the other Nodes; if all agents say this, delete the ConfigMap and apply {manifest} again",
+                manifest = Deployment::of_this_node().manifest()
             )),
             // The ring of this agent may belong to another cluster.
             (RosterStep::Write(_), _) if !is_member => problems.push(unsaved("this peer is no confirmed member")),

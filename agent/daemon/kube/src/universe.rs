@@ -21,6 +21,7 @@ use weave_ipam::universe_id;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::text::abridged;
 use weave_proto::{Cidr, PeerName};
+use weave_settings::advice::Deployment;
 
 use super::nodes::{self, Nodes};
 
@@ -56,8 +57,9 @@ pub(super) enum FoundingStep {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DecisionError {
     #[error(
-        "the ConfigMap {NAME} is malformed ({0}): delete it and apply weave-daemonset.yaml again; an agent that \
-         has addresses then fills it"
+        "the ConfigMap {NAME} is malformed ({0}): delete it and apply {manifest} again; an agent that \
+         has addresses then fills it",
+        manifest = Deployment::of_this_node().manifest()
     )]
     Malformed(String),
     #[error(
@@ -67,7 +69,8 @@ pub(super) enum DecisionError {
     Range { theirs: Cidr, ours: Cidr },
     #[error(
         "the ConfigMap {NAME} names another first split than the one that the addresses of {0} come from: delete it and \
-         apply weave-daemonset.yaml again; an agent that has addresses then fills it"
+         apply {manifest} again; an agent that has addresses then fills it",
+        manifest = Deployment::of_this_node().manifest()
     )]
     Contradicted(String),
 }

@@ -54,6 +54,15 @@ impl Deployment {
         matches!(self, Self::Unit | Self::InactiveUnit)
     }
 
+    /// Returns what the operator applies to restore weave's objects in Kubernetes. The plain manifest would reset a chart's values.
+    pub fn manifest(self) -> &'static str {
+        match self {
+            Self::Helm => "the chart (`helm upgrade` with the same values)",
+            Self::Manifest("weave-net2") => "the manifest of your migration",
+            Self::Manifest(_) | Self::Manual | Self::InactiveUnit | Self::Unit => "weave-daemonset.yaml",
+        }
+    }
+
     /// Returns the steps that give the agent its own value of a setting.
     pub fn how_to_set(self, setting: &Setting, value: &str) -> String {
         self.steps(setting.name, Some(setting.variable), value)

@@ -114,6 +114,15 @@ async fn error_for_missing_permission_names_the_remedy() {
 }
 
 #[tokio::test]
+async fn error_for_a_refused_token_advises_no_role() {
+    let refused = r#"{"kind":"Status","status":"Failure","code":401,"message":"Unauthorized"}"#;
+    let server = Server::start(vec![http(401, refused)]).await;
+    let nodes = server.nodes();
+    let error = request("list nodes", nodes.list(&ListParams::default())).await.unwrap_err().to_string();
+    assert!(error.ends_with("Unauthorized (401)"), "{error}");
+}
+
+#[tokio::test]
 async fn refused_page_is_repeated_after_the_headers_delay() {
     let first = r#"{"metadata":{"resourceVersion":"20","continue":"b"},"items":[{"metadata":{"name":"b"}}]}"#;
     let page = |body: &str| Reply::Http(200, body.to_owned());

@@ -64,8 +64,8 @@ const VERIFY_PAUSE: Pause = Pause { min: Duration::from_millis(100), cost_factor
 /// Changes that are compiled together if they have queued up.
 const MAX_BATCH: usize = 1024;
 /// Why an ADD fails while no policies are known.
-const NO_LISTS: &str = "the API server has not listed the network policies yet: `weave status` shows the reason. If the \
-     agents are not allowed to list them, apply weave-daemonset.yaml of this version";
+const NO_LISTS: &str =
+    "the API server has not listed the network policies yet: `weave status` shows the reason";
 /// Why an ADD fails while the [`AttachGate`] is closed.
 const NO_PODS: &str = "the agent is still listing the pods that network policies select, which takes a while in a large \
      cluster: the kubelet tries again, and `weave status` shows errors of the list";

@@ -134,3 +134,10 @@ fn advice_names_the_place_that_decides() {
         assert!(advice.contains(text), "{advice}");
     }
 }
+
+#[test]
+fn plain_manifest_is_advised_only_where_it_was_applied() {
+    assert_eq!(Deployment::Manifest("weave-net").manifest(), "weave-daemonset.yaml");
+    assert!(Deployment::Manifest("weave-net2").manifest().contains("migration"));
+    assert!(Deployment::Helm.manifest().contains("helm upgrade"));
+}
