@@ -135,6 +135,10 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
     let (mut wiring, channels) = Wiring::new(&mut rules, router, &identity, static_status, prepared.node);
     wiring.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
+    if let Some(error) = tunnels.opened.as_ref().err().filter(|_| settings.network.encrypt) {
+        let note = format!("this node cannot encrypt: {error}; correct that, and restart the agent");
+        wiring.notes.set(ProblemKind::NoTunnels, Some(note));
+    }
     if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
         wiring.membership.send_replace(Membership::Unregistered);
     }

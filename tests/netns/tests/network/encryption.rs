@@ -1,6 +1,6 @@
 //! With encryption, nobody between the nodes can read packets of pods or inject them.
 
-use std::net::SocketAddrV4;
+use std::net::{SocketAddrV4, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -30,6 +30,20 @@ fn ensure_none(capture: Capture) -> Result<()> {
     let seen = capture.finish()?;
     ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
     Ok(())
+}
+
+#[test]
+fn agent_without_tunnels_is_ready_only_without_encryption() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let _taken_port = host.ns()?.enter(|| UdpSocket::bind("0.0.0.0:6785"))??;
+        let options = AgentOptions::founder(1, &[]).secret(SECRET);
+        host.launch(&options)?;
+        host.wait_ready()?;
+        host.stop_agent()?;
+        host.launch(&options.flag("--encrypt"))?;
+        host.wait_not_ready("this node cannot encrypt")
+    });
 }
 
 in_both_families!(packets_are_encrypted_with_a_password);

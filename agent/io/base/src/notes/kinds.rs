@@ -77,6 +77,8 @@ kinds! {
         Starting: NotReady,
         /// The agent could not configure devices, routes or firewall rules.
         NodeNotConfigured: NodeNotConfigured,
+        /// The node must encrypt, and could not open its tunnels at the start.
+        NoTunnels: NotReady,
         /// The container runtime lacks the network configuration, the CNI `.conflist` file.
         UnwrittenConflist: NotReady,
         /// The kernel refuses the rules for network policies.
