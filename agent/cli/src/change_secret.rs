@@ -13,7 +13,7 @@ use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::text::abridged;
 use weave_settings::values::parse_seconds;
-use weave_status::peers::{host_names, resolve_peer, split_lists};
+use weave_status::peers::{expected_nodes, resolve_peer, split_lists};
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
@@ -127,7 +127,7 @@ fn wait_for_agents(
     let skipped = skipped.collect::<Result<BTreeSet<_>, _>>()?;
     let (mut confirmed, mut printed) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        let names = host_names(&status);
+        let names = expected_nodes(&status);
         let peers = names
             .keys()
             .copied()

@@ -16,7 +16,7 @@ use weave_proto::local::control::{FailureCode, PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::text::abridged;
-use weave_status::peers::{host_names, resolve_peer, split_lists};
+use weave_status::peers::{expected_nodes, resolve_peer, split_lists};
 use weave_status::render::{self, View};
 use weave_status::selection::{MAX_SELECTED, PeerSelection};
 
@@ -87,7 +87,7 @@ fn write_bundle(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let own = agent.status()?;
-    let mut names = host_names(&own);
+    let mut names = expected_nodes(&own);
     let mesh_size = names.len();
     if let Some(chosen) = chosen_nodes(&own, args)? {
         names.retain(|peer, _| *peer == own.name || chosen.contains(peer));

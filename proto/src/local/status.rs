@@ -566,6 +566,9 @@ pub struct ShareStatus {
     /// Whether this agent knows no advertisement that the owner has signed. Left out if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub key_unproved: bool,
+    /// Whether the owner is unreachable, and no Kubernetes Node names it. The agents will remove it. Left out if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub node_deleted: bool,
 }
 
 /// An entry of the ring: addresses with one owner.

@@ -16,7 +16,9 @@ use weave_proto::local::control::{Failure, FailureCode, PeerAnswer, PeerQuery};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::CheckReport;
 use weave_proto::{Names, PeerName};
-use weave_status::peers::{host_names, locked_membership, resolve_peer, split_lists, unique_labels};
+use weave_status::peers::{
+    deleted_nodes, host_names, locked_membership, resolve_peer, split_lists, unique_labels,
+};
 
 use self::plan::{CheckPlan, MAX_GROUP};
 use self::summary::{Answers, Summary};
@@ -73,9 +75,13 @@ pub(super) fn check(
     if is_alone && is_locked && !status.waiting_for.is_empty() {
         return Err(CommandError::failed(format!("cannot test any path: {}", status.waiting_for.join("; "))));
     }
-    let labels = unique_labels(host_names(&status));
     let named = split_lists(&status, &args.nodes);
-    let chosen = named.iter().map(|node| resolve_peer(&status, node)).collect::<Result<_, _>>()?;
+    let chosen: BTreeSet<_> =
+        named.iter().map(|node| resolve_peer(&status, node)).collect::<Result<_, _>>()?;
+    let mut labels = unique_labels(host_names(&status));
+    for peer in deleted_nodes(&status).difference(&chosen) {
+        labels.remove(peer);
+    }
     let nodes: Vec<PeerName> = labels.keys().copied().collect();
     let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
         return Err(CommandError::usage(format!(

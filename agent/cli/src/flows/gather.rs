@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use weave_flow_log::FlowReport;
+use weave_flow_log::{FlowReport, Gap, GapKind};
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
+use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
 use weave_status::answers::flows::{FlowCollector, NODE_TIMEOUT};
-use weave_status::peers::{host_names, resolve_peer};
+use weave_status::peers::{expected_nodes, host_names, resolve_peer};
 
 use crate::client::{AgentClient, ClientError};
 use crate::error::CommandResult;
@@ -29,19 +30,31 @@ pub(crate) fn gather(
     node: Option<&str>,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<FlowReport> {
-    let nodes = nodes(agent, node)?;
+    let status = agent.status()?;
+    let nodes = select_nodes(&status, node)?;
     let show_progress = |done| terminal.progress(&format!("asked {done} of {} nodes", nodes.len()));
     let report = ask(agent, &nodes, filter, show_progress);
     terminal.progress("");
-    Ok(report?)
+    let mut report = report?;
+    if node.is_none() {
+        // Advice on policies must know that these logs are missing.
+        for (_, name) in host_names(&status).into_iter().filter(|(peer, _)| !nodes.contains_key(peer)) {
+            let message = "its Node was deleted".to_owned();
+            report.gaps.push(Gap { node: Some(name), kind: GapKind::Removed, message });
+        }
+    }
+    Ok(report)
 }
 
 /// Returns all nodes, or only the named one.
 pub(super) fn nodes(agent: &AgentClient, only: Option<&str>) -> Result<Nodes, ClientError> {
-    let status = agent.status()?;
-    let mut nodes = host_names(&status);
+    select_nodes(&agent.status()?, only)
+}
+
+fn select_nodes(status: &Status, only: Option<&str>) -> Result<Nodes, ClientError> {
+    let mut nodes = expected_nodes(status);
     if let Some(name) = only {
-        let peer = resolve_peer(&status, name).map_err(|error| ClientError::Refused(error.into()))?;
+        let peer = resolve_peer(status, name).map_err(|error| ClientError::Refused(error.into()))?;
         nodes = [(peer, nodes.remove(&peer).unwrap_or_else(|| name.to_owned()))].into();
     }
     Ok(nodes)

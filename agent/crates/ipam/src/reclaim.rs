@@ -130,6 +130,11 @@ impl Reclaimer {
         if due.is_empty() { ReclaimStep::NotDue } else { ReclaimStep::Remove(due) }
     }
 
+    /// Returns the peers that were gone at the last update.
+    pub fn gone(&self) -> BTreeSet<PeerName> {
+        self.gone_since.keys().copied().collect()
+    }
+
     /// Returns when this agent requests the removal of a gone peer.
     fn due_at(
         &self,

@@ -109,6 +109,12 @@ impl EventLoopHandle {
         let _ = self.inputs.send(Input::NodeKeys(keys)).await;
     }
 
+    /// Replaces the owners that the status shows as deleted Nodes.
+    pub async fn set_deleted_nodes(&self, peers: BTreeSet<PeerName>) {
+        // Fails only if the agent is stopping.
+        let _ = self.inputs.send(Input::DeletedNodes(peers)).await;
+    }
+
     /// Merges the cluster's roster of outside machines, and returns what to do about it. See [`Router::sync_roster`].
     pub async fn sync_roster(
         &self,

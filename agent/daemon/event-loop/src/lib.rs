@@ -89,6 +89,8 @@ pub enum Input {
     Secrets(BTreeSet<u64>),
     /// The keys that the Kubernetes Nodes list.
     NodeKeys(BTreeSet<PeerKey>),
+    /// The unreachable owners that no Kubernetes Node names.
+    DeletedNodes(BTreeSet<PeerName>),
     /// The cluster's roster of outside machines, and the peers that the Nodes name.
     Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
     /// Sends a query to a peer.
@@ -292,6 +294,7 @@ impl EventLoop {
             }
             Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
+            Input::DeletedNodes(peers) => self.status.set_deleted_nodes(peers),
             Input::Roster(stored, peers, caller) => {
                 drop(caller.send(self.router.sync_roster(stored.as_deref(), peers, now)));
                 self.status.mark_changed();

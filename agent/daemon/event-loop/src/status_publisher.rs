@@ -92,6 +92,7 @@ pub struct StatusPublisher {
     stats: Option<DataplaneStats>,
     links: LinkLists,
     last_seen: LastSeen,
+    deleted_nodes: BTreeSet<PeerName>,
     problems: ProblemTracker,
     vxlan_total: TrafficTotal,
     tunnel_total: TrafficTotal,
@@ -128,6 +129,7 @@ impl StatusPublisher {
             stats: None,
             links: LinkLists::default(),
             last_seen: LastSeen::default(),
+            deleted_nodes: BTreeSet::new(),
             problems,
             vxlan_total: TrafficTotal::default(),
             tunnel_total: TrafficTotal::default(),
@@ -165,6 +167,11 @@ impl StatusPublisher {
 
     pub(super) fn set_members(&mut self, view: &MembersView) {
         self.base.membership = membership::status(view).map(Arc::new);
+        self.changed = true;
+    }
+
+    pub(super) fn set_deleted_nodes(&mut self, peers: BTreeSet<PeerName>) {
+        self.deleted_nodes = peers;
         self.changed = true;
     }
 
@@ -376,8 +383,12 @@ impl StatusPublisher {
         let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
         node.pods =
             attached.map(|allocation| &allocation.key.container).collect::<BTreeSet<_>>().len() as u64;
+        let mut ipam = router.ipam_status(now);
+        for share in &mut ipam.shares {
+            share.node_deleted = !share.reachable && self.deleted_nodes.contains(&share.peer);
+        }
         Status {
-            ipam: Some(router.ipam_status(now)),
+            ipam: Some(ipam),
             received: self.received(&node),
             node,
             tunnels: self.stats.as_ref().map(|stats| stats.tunnels.clone()),

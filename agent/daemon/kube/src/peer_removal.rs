@@ -31,6 +31,7 @@ impl Cluster {
         let mut reclaimer = Reclaimer::new(self.name, context.former_peer, self.reclaim_after);
         // The end of the last round that did not wait for other Nodes.
         let mut waiting_since = Instant::now();
+        let mut last_sent = BTreeSet::new();
         loop {
             let last_owners = owners(&status.borrow_and_update());
             let is_informed = *has_roster.borrow_and_update();
@@ -41,6 +42,10 @@ impl Cluster {
             let registered = cache.borrow_and_update().current().map(|all| nodes::in_mesh(all, universe));
             let registered = registered.filter(|_| is_informed);
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
+            if reclaimer.gone() != last_sent {
+                last_sent = reclaimer.gone();
+                context.event_loop.set_deleted_nodes(last_sent.clone()).await;
+            }
             if let ReclaimStep::WaitForNodes(awaited) = &step {
                 if waiting_since.elapsed() >= WARNING_DELAY {
                     context

@@ -131,6 +131,18 @@ pub fn host_names(status: &Status) -> BTreeMap<PeerName, String> {
     owners.chain(peers.map(|peer| (peer.name, peer.nickname.to_string()))).collect()
 }
 
+/// Returns the owners whose Kubernetes Nodes are deleted.
+pub fn deleted_nodes(status: &Status) -> BTreeSet<PeerName> {
+    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+    shares.filter(|share| share.node_deleted).map(|share| share.peer).collect()
+}
+
+/// Returns the nodes that should answer a query: those of [`host_names`] that are not deleted.
+pub fn expected_nodes(status: &Status) -> BTreeMap<PeerName, String> {
+    let deleted = deleted_nodes(status);
+    host_names(status).into_iter().filter(|(peer, _)| !deleted.contains(peer)).collect()
+}
+
 /// Adds the peer name to each host name that several nodes have.
 pub fn unique_labels(names: BTreeMap<PeerName, String>) -> BTreeMap<PeerName, String> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();

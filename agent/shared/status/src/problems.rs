@@ -271,17 +271,18 @@ pub(crate) fn has_left(status: &Status, peer: &PeerStatus) -> bool {
     !peer.reachable && owns_nothing(status, peer.name)
 }
 
-/// Returns whether the range is split, and the peer has no share.
+/// Returns whether the range is split, and the peer has no share. That of a deleted Node does not count.
 fn owns_nothing(status: &Status, peer: PeerName) -> bool {
     let shares = status.ipam.as_ref().map(|ipam| ipam.shares.as_slice()).unwrap_or_default();
-    !shares.is_empty() && shares.iter().all(|share| share.peer != peer)
+    !shares.is_empty() && shares.iter().all(|share| share.peer != peer || share.node_deleted)
 }
 
 /// Returns the other peers that have not left.
 fn other_peers(status: &Status) -> OtherPeers<'_> {
     let mut peers = BTreeMap::new();
     // An unreachable peer is listed for a minute only, but it keeps its addresses.
-    for share in status.ipam.iter().flat_map(|ipam| &ipam.shares).filter(|share| share.peer != status.name) {
+    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+    for share in shares.filter(|share| share.peer != status.name && !share.node_deleted) {
         let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
         let owner = OtherPeer {
             label,

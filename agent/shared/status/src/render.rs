@@ -495,7 +495,8 @@ fn share_text(share: &ShareStatus, range: Cidr) -> String {
     let active = share.active.map(|active| format!(" ({active} active)")).unwrap_or_default();
     let lost = if share.reachable { "" } else { " - unreachable!" };
     let outside = if share.outside { " - outside the cluster" } else { "" };
-    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{outside}{lost}", share.addresses)
+    let deleted = if share.node_deleted { " - Node deleted" } else { "" };
+    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{outside}{deleted}{lost}", share.addresses)
 }
 
 /// Lists the node's address and the containers with theirs. `wanted` selects containers: see [`find`].

@@ -85,6 +85,7 @@ pub fn share(number: u8, addresses: u64, active: Option<u64>, reachable: bool) -
         reachable,
         outside: false,
         key_unproved: false,
+        node_deleted: false,
     }
 }
 

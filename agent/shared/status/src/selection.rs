@@ -39,7 +39,7 @@ impl PeerSelection {
         let owners: BTreeSet<_> = shares().map(|share| share.peer).collect();
         let connections = status.router.connections.iter();
         let linked: BTreeSet<_> = connections.filter_map(|connection| connection.peer).collect();
-        let lost = shares().filter(|share| !share.reachable).map(|share| share.peer);
+        let lost = shares().filter(|share| !share.reachable && !share.node_deleted).map(|share| share.peer);
         let unreachable: BTreeSet<_> =
             lost.chain(others().filter(|peer| !peer.reachable).map(|peer| peer.name)).collect();
         let (mut impaired, mut active) = (Vec::new(), Vec::new());

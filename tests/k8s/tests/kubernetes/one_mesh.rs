@@ -40,6 +40,8 @@ fn new_pool_takes_over_at_once_and_a_later_blocked_node_waits() {
             ensure!(ready == ("False".to_owned(), "WeaveUnreachableNodes".to_owned()), "{ready:?}");
             let conditions = node["status"]["conditions"].to_string();
             ensure!(conditions.contains("pool1, pool2") && conditions.contains("UDP 6783"), "{conditions}");
+            let shares = blocked.weave(&["status", "ipam"])?;
+            ensure!(shares.contains("Node deleted"), "{shares}");
             Ok(())
         })?;
         throughout(

@@ -96,6 +96,7 @@ impl Ipam {
                 reachable: self.reaches(peer),
                 outside: self.outside.contains(&peer),
                 key_unproved: false,
+                node_deleted: false,
             })
             .collect();
         shares.sort_by_key(|share| (share.peer != me, share.peer));

@@ -175,3 +175,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn unreachable_owner_is_gone_only_while_no_node_names_it() {
+    let mut reclaimer = reclaimer(1);
+    Situation::new(&[1, 2, 3], &[1], &[1, 2]).step(&mut reclaimer, start_time());
+    assert_eq!(reclaimer.gone(), peers(&[3]));
+    Situation::new(&[1, 2, 3], &[1], &[1, 2, 3]).step(&mut reclaimer, start_time());
+    assert_eq!(reclaimer.gone(), peers(&[]));
+}

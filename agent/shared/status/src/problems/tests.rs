@@ -113,6 +113,24 @@ fn unreachable_peer_is_named_with_its_last_error_although_it_is_no_longer_listed
 }
 
 #[test]
+fn deleted_node_is_no_problem_and_gets_no_query() {
+    for listed_peers in [2, 1] {
+        let found = problems_after(|status| {
+            status.router.peers[1].reachable = false;
+            status.router.peers.truncate(listed_peers);
+            let dial = connection(2, ConnectionState::Retrying, NO_ANSWER);
+            status.router.connections =
+                vec![ConnectionStatus { peer: Some(peer(2)), outbound: true, unanswered: true, ..dial }];
+            let share = &mut status.ipam.as_mut().unwrap().shares[1];
+            share.reachable = false;
+            share.node_deleted = true;
+            assert_eq!(Vec::from_iter(crate::peers::expected_nodes(status).into_keys()), [peer(1)]);
+        });
+        assert_eq!(found, [""; 0]);
+    }
+}
+
+#[test]
 fn owner_that_has_never_proved_its_key_is_named() {
     for (outside, also) in [(false, ""), (true, "outside the cluster, keeps its addresses; ")] {
         let found = problems_after(|status| {

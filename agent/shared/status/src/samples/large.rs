@@ -69,6 +69,7 @@ pub fn mesh(nodes: u16) -> Status {
         reachable: true,
         outside: false,
         key_unproved: false,
+        node_deleted: false,
     };
     ipam.shares = peers.iter().map(share).collect();
     let entry = |number: u32| {

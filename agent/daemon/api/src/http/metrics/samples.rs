@@ -97,7 +97,14 @@ impl Writer<'_> {
         self.totals(status, &owners)?;
         let selected = PeerSelection::new(status).map(PeerSelection::into_set);
         let has_series = |peer| peer != status.name && selected.as_ref().is_none_or(|it| it.contains(&peer));
-        let others = || status.router.peers.iter().filter(|peer| peer.name != status.name);
+        let deleted = weave_status::peers::deleted_nodes(status);
+        let others = || {
+            status
+                .router
+                .peers
+                .iter()
+                .filter(|peer| peer.name != status.name && !deleted.contains(&peer.name))
+        };
         // Labels are borrowed, so this list owns the names as texts.
         let listed: Vec<(&PeerStatus, String)> =
             others().filter(|peer| has_series(peer.name)).map(|peer| (peer, peer.name.to_string())).collect();
@@ -110,7 +117,9 @@ impl Writer<'_> {
         // The status lists an unreachable peer for a minute only. If that peer owns addresses, its series must stay, with 0.
         let is_listed = |share: &&ShareStatus| listed.iter().any(|(peer, _)| peer.name == share.peer);
         let lost_owners: Vec<_> = shares()
-            .filter(|share| !share.reachable && has_series(share.peer) && !is_listed(share))
+            .filter(|share| {
+                !share.reachable && !share.node_deleted && has_series(share.peer) && !is_listed(share)
+            })
             .map(|share| (share.peer.to_string(), share.nickname.as_ref().map_or("", |name| name.as_str())))
             .collect();
         let lost = lost_owners.iter().map(|(name, nickname)| ([name.as_str(), *nickname, "none", ""], 0.0));

@@ -241,6 +241,14 @@ fn offline_outside_machine_is_marked() {
 }
 
 #[test]
+fn deleted_node_has_no_series() {
+    let mut status = sample();
+    status.ipam.as_mut().unwrap().shares[2].node_deleted = true;
+    let samples = samples(status);
+    assert!(!samples.contains("node3") && samples.contains("weave_omitted_peers 0.0"), "{samples}");
+}
+
+#[test]
 fn starting_agent_has_metrics() {
     let status = Status::starting(peer(1), nickname(1), weave_proto::PeerUid(1));
     let samples = samples(status);
