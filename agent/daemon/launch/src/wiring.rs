@@ -148,6 +148,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let members = wiring.spawn_membership(settings, &credentials.identity, &inviter, prepared.must_join);
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
     peers.use_tcp(prepared.tcp_listener.ok().flatten(), settings.tcp.proxy());
+    wiring.watch_retired_secrets(settings, peers.mesh_trust());
     if !settings.names.are_second()
         && weave_net::remove_bridge().context("cannot remove the bridge of Weave Net")?
     {

@@ -308,6 +308,7 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
                 Ok(())
             })?;
         }
+        let backup = content("secret", "weave-net-secret")?;
         let patch = r#"--patch={"stringData":{"secrets":"another secret of a good length, 7f3a\n"}}"#;
         kubectl.run(&["-n", "kube-system", "patch", "secret", "weave-net-secret", patch])?;
         for host in &cluster.hosts {
@@ -320,8 +321,27 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
         for host in &cluster.hosts {
             cluster.wait_ready(host, 2)?;
         }
-        Ok(())
+        check_restored_secret(&cluster, &backup)
     });
+}
+
+/// Gives the Secret its earlier data, as a restore of etcd does.
+fn check_restored_secret(cluster: &Agents, backup: &Value) -> Result<()> {
+    let host = &cluster.hosts[0];
+    eventually(AGENT_TIMEOUT, "the agent has retired the old secret", || {
+        let history = std::fs::read_to_string(host.data_dir().join("secret-history.json"))?;
+        ensure!(!history.contains("[]"), "{history}");
+        Ok(())
+    })?;
+    host.stop_agent()?;
+    let patch = format!("--patch={}", json!({ "data": backup }));
+    cluster.plane.kubectl()?.run(&["-n", "kube-system", "patch", "secret", "weave-net-secret", &patch])?;
+    host.relaunch()?;
+    eventually(AGENT_TIMEOUT, "the status warns of the retired secret", || {
+        let warnings = host.status(&[])?["warnings"].to_string();
+        ensure!(warnings.contains("a retired mesh secret"), "{warnings}");
+        Ok(())
+    })
 }
 
 /// An attacker with an agent's token may fill the ConfigMap first, after the manifest was deleted and applied.

@@ -3,4 +3,5 @@
 pub mod invitation;
 pub mod locked;
 pub mod secret_copy;
+pub mod secret_history;
 pub mod trust;

@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::mpsc;
+use weave_base::data_dir::SECRET_HISTORY;
 use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_diagnose::doctor;
+use weave_features::membership::secret_history;
 use weave_kube::AgentContext;
 use weave_node::policy::table::PolicyTable;
 use weave_node::policy::{self, PolicyEngine};
+use weave_peer::MeshTrust;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, PeerName};
-use weave_settings::KubernetesSettings;
+use weave_settings::{KubernetesSettings, Settings};
 
 use super::Wiring;
 use crate::join_cluster::ClusterMembership;
@@ -104,6 +107,16 @@ impl Wiring {
             own_pods: self.flow_log.is_on().then(|| self.identities.own_pods().clone()),
         };
         self.spawn("the Kubernetes client", async move { Err(cluster.run(context).await.into()) });
+    }
+
+    /// Starts the task that warns if the cluster's Secret has a retired mesh secret again.
+    pub(super) fn watch_retired_secrets(&mut self, settings: &Settings, trust: MeshTrust) {
+        if !settings.kubernetes.kubernetes || settings.identity.secret_file.is_some() {
+            return;
+        }
+        let file = SECRET_HISTORY.at(&self.paths.data_dir).reporting_to(&self.notes);
+        let task = secret_history::watch(trust, file, self.notes.clone());
+        self.spawn_endless("the watch for retired secrets", "it has ended", task);
     }
 
     /// Starts the task that warns of settings of kube-proxy which break network policies.

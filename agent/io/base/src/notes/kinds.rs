@@ -101,6 +101,8 @@ kinds! {
     Some("WeaveClusterObjects") => {
         /// The Secret is missing or unusable.
         ClusterSecret: Warning,
+        /// The Secret has a mesh secret that was replaced earlier.
+        RetiredSecret: Warning,
         /// The ConfigMap with the first split is missing or unusable.
         FirstSplit: Warning,
         /// The agent may not read the objects for network policies.

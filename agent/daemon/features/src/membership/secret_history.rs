@@ -1,0 +1,71 @@
+//! Warns while the agent accepts a mesh secret that was replaced earlier, as after a restore of etcd.
+//!
+//! The agent still uses that secret. New Nodes know no other, so a refusal would split the mesh.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weave_base::data_dir::{self, DataFile};
+use weave_base::notes::{Notes, ProblemKind};
+use weave_peer::MeshTrust;
+
+const WARNING: &str = "a retired mesh secret is in use again (was etcd restored?), so its tokens admit machines: run \
+                       `kubectl weave change-secret`";
+
+/// Fingerprints of secrets.
+#[derive(Default, Serialize, Deserialize)]
+struct SecretHistory {
+    present: BTreeSet<u64>,
+    retired: BTreeSet<u64>,
+}
+
+impl SecretHistory {
+    fn update(&mut self, present: BTreeSet<u64>) {
+        let before = std::mem::replace(&mut self.present, present);
+        // A restore does not retire the newer secret, so the operator can put that one back.
+        if !self.uses_retired() {
+            self.retired.extend(before.difference(&self.present));
+        }
+    }
+
+    fn uses_retired(&self) -> bool {
+        !self.present.is_disjoint(&self.retired)
+    }
+}
+
+/// Keeps the history in `file` and the warning up to date. Never returns.
+pub async fn watch(mut trust: MeshTrust, file: DataFile, notes: Notes) {
+    let mut history: SecretHistory = file.load(data_dir::json).unwrap_or_default();
+    loop {
+        let present = trust.fingerprints();
+        if present != history.present {
+            history.update(present);
+            if let Err(error) = file.write_json_async(&history).await {
+                tracing::warn!(%error, "a restart may forget a retired mesh secret");
+            }
+        }
+        notes.set(ProblemKind::RetiredSecret, history.uses_retired().then(|| WARNING.to_owned()));
+        trust.changed().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_secret_is_reported_until_it_is_replaced() {
+        let mut history = SecretHistory::default();
+        let mut warns_of = |secrets: &[u64]| {
+            history.update(secrets.iter().copied().collect());
+            history.uses_retired()
+        };
+        assert!(!warns_of(&[1]));
+        assert!(!warns_of(&[1, 2]));
+        assert!(!warns_of(&[2]));
+        assert!(warns_of(&[1]), "after a restore");
+        assert!(!warns_of(&[2]), "the newer secret is back");
+        assert!(warns_of(&[1, 3]), "during a further change");
+        assert!(!warns_of(&[3]));
+    }
+}
