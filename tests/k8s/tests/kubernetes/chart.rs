@@ -174,7 +174,8 @@ fn check_dropped_encryption(plane: &ControlPlane, release: &[&str]) -> Result<()
         ("encryption.passwordSecret=pass", "WEAVE_PASSWORD"),
         ("env.WEAVE_ENCRYPT=true", "WEAVE_ENCRYPT"),
     ] {
-        upgrade_quietly(&["--set", setting])?;
+        let notes = upgrade(&["--set", setting])?;
+        ensure!(!notes.contains("WARNING") && notes.contains("`helm uninstall` stops"), "{setting}: {notes}");
         let notes = upgrade(&["--set=image.tag=new"])?;
         let advice = notes.lines().find_map(|line| line.strip_prefix("  helm ")).context(notes.clone())?;
         helm.run(&advice.split(' ').collect::<Vec<_>>())?;
