@@ -47,7 +47,7 @@ help: ## show this text
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo "  make demo KEEP=1            keep the nodes of the demonstration running, to explore them"
-	@echo "  make test-netns ONLY=guard  run only namespace tests whose names contain 'guard'"
+	@echo "  make test-netns ONLY=guard  run only namespace tests of both stages whose names contain 'guard'"
 	@echo "  make k8s-test ONLY=reclaim  run only Kubernetes tests whose names contain 'reclaim'"
 	@echo "  make test-netns STAGE=long  run the long stage of the namespace tests; also for test-unit and k8s-test"
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
@@ -100,7 +100,7 @@ last-release: tools
 	tests/netns/fetch-release.sh 0.3.0
 	$(if $(filter short,$(STAGE)),,tests/netns/fetch-release.sh 0.2.0)
 
-test-unit: tools ## run the unit tests, properties and simulations
+test-unit: tools ## run the unit tests, properties and simulations (root)
 	$(NEXTEST)
 
 test-netns: build downloads last-release ## run the tests in network namespaces (root)
