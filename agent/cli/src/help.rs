@@ -39,7 +39,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ),
 ];
 
-const END: &str = "
+const END: &str = "\
 Usage: weave COMMAND [OPTIONS]. Most need root. `weave COMMAND --help` has options and examples.
 Exit status: 0 success, 1 failure, 2 invalid command line, 3 agent not running, 4 agent not ready,
 5 only root can do that, 6 there are problems (only with `status --strict` and `launch --check`)";

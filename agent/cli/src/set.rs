@@ -73,7 +73,7 @@ fn parse_assignment(text: &str) -> Result<Assignment, String> {
     let Some(setting) = shared_settings().find(|setting| setting.name == key) else {
         let keys = Vec::from_iter(shared_settings().map(|setting| setting.name));
         return Err(format!(
-            "the settings of a mesh are {}{}",
+            "the settings of a mesh are {}, and `weave settings` shows those of a node{}",
             keys.join(", "),
             did_you_mean(&key, keys.clone())
         ));
@@ -96,6 +96,8 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
         {
             *text = resolve_members(&status, text)?;
         }
+        // An agent of 0.3.0 reports a key that it does not know.
+        value.take_if(|text| key == GATEWAYS.name && text == GATEWAYS.default);
         after.remove(key);
         after.extend(value.clone().map(|value| (key.to_owned(), value)));
         if changes.insert(key.to_owned(), value).is_some() {
@@ -109,7 +111,8 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
     agent.members(MembersRequest::Set { settings: changes })?;
     let changed = shared_settings().filter(|setting| after.get(setting.name) != before.get(setting.name));
     terminal.print_notes(changed.filter_map(|setting| setting.after_change));
-    if value_in(&after, &ENCRYPT) == "true" && !after.contains_key(TRUSTED_SUBNETS.name) {
+    let starts_encrypting = value_in(&before, &ENCRYPT) != "true" && value_in(&after, &ENCRYPT) == "true";
+    if starts_encrypting && !after.contains_key(TRUSTED_SUBNETS.name) {
         terminal.print_notes(["nodes keep their own --trusted-subnets, unless you set trusted-subnets=off"]);
     }
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
@@ -135,7 +138,7 @@ fn refusal(before: &Values, after: &Values, has_ipv6: bool) -> Option<String> {
     } else if list_items(value_in(after, &TRUSTED_SUBNETS)).count() > Networks::MAX {
         format!("write at most {} networks", Networks::MAX)
     } else if value_in(after, &GATEWAYS) != GATEWAYS.default && value_in(after, &NO_GATEWAY) != "true" {
-        "not only the gateways would be open: set no-gateway=true to close the other nodes, or else gateways="
+        "a mesh with gateways needs no-gateway=true: add `no-gateway=true` to open only the gateways, or `gateways=` to have none"
             .to_owned()
     } else if value_in(before, &ENCRYPT) == "true" && !after.contains_key(ENCRYPT.name) {
         // `encrypt=$UNSET` in a script must not switch encryption off.

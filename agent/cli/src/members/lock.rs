@@ -53,6 +53,7 @@ pub(crate) fn lock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Termi
         )));
     }
     terminal.print_notes(remaining_gaps(&status, &preview));
+    terminal.print_notes(returning_values(&status));
     terminal.confirm("Lock the mesh with these nodes as its members?", args.yes)?;
 
     let keys = admitted.iter().filter_map(|peer| peer.key).collect();
@@ -64,6 +65,17 @@ pub(crate) fn lock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Termi
     let result = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?.report(terminal);
     terminal.print_notes(["save the admin key with `weave admin backup FILE`. `weave invite` adds a node"]);
     result
+}
+
+/// Returns a note if the mesh still has values from an earlier lock.
+fn returning_values(status: &Status) -> Option<String> {
+    let values = status.membership.iter().flat_map(|mesh| &mesh.settings);
+    let list =
+        values.map(|(key, value)| format!("{key}={value}")).reduce(|all, next| format!("{all} {next}"))?;
+    Some(format!(
+        "the values of the earlier lock replace the nodes' options again: {list}. The lock drops gateways, values that end a \
+         protection, and values that this node's options contradict"
+    ))
 }
 
 fn host_name(peer: &LockCandidate) -> String {

@@ -130,7 +130,15 @@ async fn run(own: Invocation) -> Result<()> {
 ///
 /// Sets `fallback` before the first step that shared settings can make fail.
 async fn start(own: Invocation, fallback: &mut Option<Fallback>) -> Result<Agent> {
-    let (store, mut loaded) = Store::open(&own.settings.paths.data_dir, &plan::machine(&own.settings))?;
+    let data_dir = &own.settings.paths.data_dir;
+    let machine = plan::machine(&own.settings);
+    // A refused first start creates no store, for example in the folder of a running Weave Net.
+    if weave_store::files(data_dir).is_empty()
+        && let Ok(empty) = Store::preview(data_dir, &machine)
+    {
+        StartPlan::new(own.clone(), &empty, None)?;
+    }
+    let (store, mut loaded) = Store::open(data_dir, &machine)?;
     let StartPlan { mut start, published, membership, mut trust, folder } =
         StartPlan::new(own, &loaded, Restart::of_this_run())?;
     let settings = &start.resolved.settings.clone();

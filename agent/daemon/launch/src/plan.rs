@@ -5,6 +5,7 @@
 use std::net::UdpSocket;
 
 use anyhow::{Context as _, Result, bail};
+use weave_base::data_dir::SECRET;
 use weave_base::identity::Machine;
 use weave_features::attachment::lost_pods;
 use weave_features::membership::locked::{self, MembershipPlan};
@@ -15,8 +16,10 @@ use weave_features::mesh_settings::start::StartSettings;
 use weave_features::migration::old_network;
 use weave_features::policy_dir::Folder;
 use weave_node::net::overlap;
-use weave_settings::Settings;
+use weave_peer::Secrets;
+use weave_proto::names::USUAL;
 use weave_settings::sources::{Invocation, MeshValues};
+use weave_settings::{ListenAddress, Settings};
 use weave_store::{Loaded, Store};
 
 use crate::derived;
@@ -36,6 +39,7 @@ impl StartPlan {
         let start = StartSettings::new(own, loaded, membership.founds, restart)?;
         let settings = &start.resolved.settings;
         old_network::check_names(settings.names, &settings.paths.data_dir)?;
+        check_running_pods(settings, loaded)?;
         let policy_dir = settings.network.policy_dir.as_deref();
         let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;
         // After the first split the range is fixed, so the agent only warns of an overlap with a route.
@@ -58,15 +62,47 @@ impl StartPlan {
         let plan = Self::new(own, &loaded, None)?;
         let settings = &plan.start.resolved.settings;
         plan.trust.check_secrets(settings)?;
-        if let Some(host) = settings.mesh.host {
-            UdpSocket::bind((host, 0)).with_context(|| format!("cannot listen on --host {host}"))?;
-        }
-        if settings.network.encrypt {
-            weave_kernel::tun::open_clone_device().context("this node cannot encrypt")?;
-        }
+        check_addresses(settings)?;
         derived::router(settings, &plan.trust, loaded, None, true)?;
         Ok(plan)
     }
+}
+
+/// Refuses `--second-names` while pods use the usual bridge. They would lose their network.
+fn check_running_pods(settings: &Settings, loaded: &Loaded) -> Result<()> {
+    let is_running =
+        |name: &str| name.starts_with(USUAL.port_prefix) && weave_kernel::sys::device_index(name).is_ok();
+    let mut ports = loaded.ipam.allocations.iter().filter_map(|allocation| allocation.port.as_ref());
+    if settings.names.are_second() && ports.any(|port| is_running(&port.host_interface)) {
+        bail!(
+            "the pods of this node are on the bridge {}: remove --second-names (or WEAVE_SECOND_NAMES)",
+            USUAL.bridge
+        );
+    }
+    Ok(())
+}
+
+/// Fails unless the node has the addresses on which the agent must listen.
+fn check_addresses(settings: &Settings) -> Result<()> {
+    let mut hosts = Vec::from_iter(settings.mesh.host);
+    for address in [&settings.watch.http_addr, &settings.watch.metrics_addr] {
+        if let ListenAddress::Tcp(address) = address {
+            hosts.push(address.ip());
+        }
+    }
+    for host in hosts.into_iter().filter(|host| !host.is_unspecified()) {
+        UdpSocket::bind((host, 0)).with_context(|| format!("cannot listen on {host}"))?;
+    }
+    Ok(())
+}
+
+/// Returns a warning if an option gives another secret than the one that the node has saved.
+fn other_secret_warning(settings: &Settings, trust: &TrustPlan) -> Option<String> {
+    let file = SECRET.at(&settings.paths.data_dir);
+    let saved = Secrets::from_file(file.path()).ok().filter(|_| !settings.kubernetes.kubernetes)?;
+    let given = trust.secrets(settings).ok()?;
+    (!given.overlaps(&saved))
+        .then(|| format!("peers with the secret in {} will refuse this node", file.path().display()))
 }
 
 pub(crate) fn machine(settings: &Settings) -> Machine {
@@ -79,14 +115,20 @@ pub(crate) fn machine(settings: &Settings) -> Machine {
 /// Returns the reason why the agent would not start, or could not encrypt.
 pub fn check(own: Invocation) -> Result<Vec<String>> {
     let StartPlan { start, mut published, trust, .. } = StartPlan::rehearse(own)?;
+    if start.resolved.settings.network.encrypt {
+        weave_kernel::tun::open_clone_device().context("this node cannot encrypt")?;
+    }
     let mut warnings = published.warnings(&start.resolved);
     warnings.extend(derived::hidden_peer_warning(&start.resolved.settings, &trust.targets));
+    warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
     warnings.extend(trust.warning);
     warnings.extend(start.resolved.refusals);
     Ok(warnings)
 }
 
 /// Like [`check`], for a restart in place. Returns the stored values of the mesh.
+///
+/// A node that cannot encrypt passes, because it must stop sending unencrypted packets all the same.
 pub(crate) fn check_restart(own: Invocation) -> Result<Option<MeshValues>> {
     Ok(StartPlan::rehearse(own)?.start.sources.mesh)
 }

@@ -134,11 +134,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let router = derived::router(settings, &trust, loaded, founding, has_tun)?;
     router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
     let (mut wiring, channels) = Wiring::new(&mut rules, router, &identity, static_status, prepared.node);
-    wiring.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
-    if let Some(error) = tunnels.opened.as_ref().err().filter(|_| settings.network.encrypt) {
-        let note = format!("this node cannot encrypt: {error}; correct that, and restart the agent");
-        wiring.notes.set(ProblemKind::NoTunnels, Some(note));
-    }
+    wiring.report_obstacles(settings, &trust, rules.tunnel_error.as_deref());
     if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
         wiring.membership.send_replace(Membership::Unregistered);
     }
@@ -322,6 +318,15 @@ impl Wiring {
             node_status,
         };
         (wiring, channels)
+    }
+
+    /// Shows the settings that cannot have their effect on this node.
+    fn report_obstacles(&self, settings: &Settings, trust: &TrustPlan, tunnel_error: Option<&str>) {
+        self.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
+        if let Some(error) = tunnel_error.filter(|_| settings.network.encrypt) {
+            let note = format!("this node cannot encrypt: {error}; correct that, and restart the agent");
+            self.notes.set(ProblemKind::NoTunnels, Some(note));
+        }
     }
 
     /// Starts a task whose end stops the agent.

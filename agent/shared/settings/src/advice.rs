@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use crate::sources::{Decision, Source};
-use crate::table::{RANGE, SECOND_NAMES, Setting, Sharing};
+use crate::table::{NO_GATEWAY, OUTSIDE_CLUSTER, POLICY_DIR, RANGE, SECOND_NAMES, Setting, Sharing};
 
 /// The unit's `EnvironmentFile`.
 pub const SETTINGS_FILE: &str = "/etc/weave/weave.env";
@@ -19,6 +19,14 @@ const UNIT_FOLDERS: [&str; 4] = [
     "/usr/local/lib/systemd/system",
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
+];
+
+/// The options outside the table for which the chart has a key.
+const OTHER_CHART_KEYS: [(&str, &str); 4] = [
+    ("flow-log", "flowLog"),
+    ("no-masquerade", "noMasquerade"),
+    ("migrate-from", "migrateFrom"),
+    ("password", "encryption.passwordSecret"),
 ];
 
 /// What starts the agent on a node.
@@ -50,6 +58,10 @@ impl Deployment {
         }
     }
 
+    const fn is_in_kubernetes(self) -> bool {
+        matches!(self, Self::Manifest(_) | Self::Helm)
+    }
+
     pub(crate) const fn has_unit(self) -> bool {
         matches!(self, Self::Unit | Self::InactiveUnit)
     }
@@ -75,15 +87,22 @@ impl Deployment {
         if source == Source::Password {
             return "give the secret with --secret-file instead of --password".to_owned();
         }
-        if source == Source::Cluster || name == RANGE.name {
+        if source == Source::Cluster || [RANGE.name, SECOND_NAMES.name].contains(&name) {
             return "only a new mesh can have another value, after `weave reset`".to_owned();
         }
+        if self.is_in_kubernetes() && [POLICY_DIR.name, OUTSIDE_CLUSTER.name, "kubernetes"].contains(&name) {
+            return "it is fixed in Kubernetes".to_owned();
+        }
         if let Some(setting) = row.filter(|setting| is_locked && setting.sharing != Sharing::Never) {
-            return setting.advice("VALUE", true);
+            return setting.advice_for_member("VALUE");
         }
         // A variable would not overrule the option.
         let variable = decision.variable.as_deref().filter(|_| source != Source::Option);
-        self.steps(name, variable, "VALUE")
+        match (decision.is_flag, source) {
+            (true, Source::Option) => format!("start the agent without `--{name}`"),
+            (true, Source::Default) => self.steps(name, variable, "true"),
+            _ => self.steps(name, variable, "VALUE"),
+        }
     }
 
     fn steps(self, name: &str, variable: Option<&str>, value: &str) -> String {
@@ -114,6 +133,8 @@ impl Deployment {
             }
             Self::Helm => {
                 let own_key = Setting::named(name).and_then(|setting| setting.chart_key);
+                let own_key =
+                    own_key.or_else(|| Some(OTHER_CHART_KEYS.iter().find(|(option, _)| *option == name)?.1));
                 let key = own_key.map_or_else(|| format!("env.{variable}"), str::to_owned);
                 format!("run `helm upgrade` with `--reset-then-reuse-values --set {key}={value}`")
             }
@@ -144,12 +165,25 @@ impl Setting {
         }
     }
 
+    /// Returns the step that gives one member of a locked mesh a value, and opens no other.
+    pub(crate) fn advice_for_member(&self, value: &str) -> String {
+        if self.name == NO_GATEWAY.name {
+            return "name the open nodes with `weave set no-gateway=true gateways=NODE,…` on the admin node"
+                .to_owned();
+        }
+        format!("{}, for all nodes", self.advice(value, true))
+    }
+
     /// Like [`Self::advice`], for all nodes.
     pub fn advice_for_all(&self, value: &str, is_locked: bool) -> String {
-        let is_central =
-            is_locked || matches!(Deployment::of_this_node(), Deployment::Manifest(_) | Deployment::Helm);
-        let place = if is_central { "" } else { "on each node, " };
-        format!("{place}{}", self.advice(value, is_locked))
+        let steps = self.advice(value, is_locked);
+        if is_locked {
+            steps
+        } else if Deployment::of_this_node().is_in_kubernetes() {
+            format!("{steps}, and give machines outside Kubernetes {}={value}", self.variable)
+        } else {
+            format!("on each node, {steps}")
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use weave_overlay::Method;
 use crate::Settings;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
 use crate::table::{
-    DNS_DOMAIN, ENCRYPT, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE, Values,
+    DNS_DOMAIN, ENCRYPT, GATEWAYS, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE, Values,
 };
 
 /// The value of [`POLICY_DIR`] while the policies of the member list replace the folder.
@@ -54,8 +54,7 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, String> {
 
 impl Resolved {
     fn decision(&mut self, setting: &Setting) -> &mut Decision {
-        let chosen = self.chosen(setting);
-        let first = Decision { chosen, overruled: Vec::new(), variable: None };
+        let first = Decision::new(setting.default, Some(setting.variable));
         self.decisions.entry(setting.name.to_owned()).or_insert(first)
     }
 
@@ -161,11 +160,17 @@ impl Resolved {
         lacks_engine || shared.any(|setting| self.chosen(setting).value != wanted.chosen(setting).value)
     }
 
-    /// Returns the changes of the member list with which this node locks its mesh. They change nothing on this node.
-    /// An empty value removes a key.
-    pub fn changes_for_lock(&self, all_nodes_encrypt: bool) -> Values {
-        let mut changes = self.values_from(Source::UnlockedMesh);
-        changes.retain(|name, value| self.decisions.get(name).is_some_and(|it| it.chosen.value != *value));
+    /// Returns the changes of the member list with which this node locks its mesh. They keep this node's options, and no value that opens a node.
+    /// `shared` are the values from an earlier lock. An empty value removes a key.
+    pub fn changes_for_lock(&self, shared: Values, all_nodes_encrypt: bool) -> Values {
+        let mut changes = shared;
+        changes.retain(|name, value| {
+            let Some(setting) = Setting::named(name) else { return false };
+            let own = self.chosen(setting);
+            // Nodes may have protected themselves since.
+            let opens_nodes = name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != value);
+            opens_nodes || (own.source > Source::UnlockedMesh && own.value != *value)
+        });
         changes.values_mut().for_each(String::clear);
         if all_nodes_encrypt {
             changes.insert(ENCRYPT.name.to_owned(), "true".to_owned());

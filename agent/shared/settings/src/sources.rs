@@ -10,7 +10,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::members::MemberList;
 
 use crate::Settings;
-use crate::table::{GATEWAYS, NO_GATEWAY, Setting, Sharing, TABLE, Values};
+use crate::table::{ENCRYPT, GATEWAYS, NO_GATEWAY, Setting, Sharing, TABLE, Values};
 use crate::values::list_items;
 
 /// The variable in which an agent that restarts in place passes its state to the next one.
@@ -32,6 +32,8 @@ pub enum Source {
     Option,
     /// What an invited node assumes until it has the member list.
     Joining,
+    /// Earlier values of the member list, after the agent has failed with the present ones.
+    LastGood,
     /// The member list of a locked mesh. An old command or unit file must not undo `weave set`.
     Mesh,
     /// `--password`, which turns encryption on.
@@ -46,6 +48,10 @@ impl Source {
         matches!(self, Self::Variable | Self::Option)
     }
 
+    pub const fn is_locked_mesh(self) -> bool {
+        matches!(self, Self::LastGood | Self::Mesh)
+    }
+
     pub const fn description(self) -> &'static str {
         match self {
             Self::Default => "the default",
@@ -54,6 +60,7 @@ impl Source {
             Self::Variable => "the variable",
             Self::Option => "the option",
             Self::Joining => "the invitation",
+            Self::LastGood => "the mesh's last working state",
             Self::Mesh => "the mesh",
             Self::Password => "--password",
             Self::Cluster => "the Kubernetes cluster",
@@ -83,9 +90,17 @@ pub struct Decision {
     pub overruled: Vec<SourcedValue>,
     /// The environment variable that sets it.
     pub variable: Option<String>,
+    /// Whether the option takes no value.
+    #[serde(skip)]
+    pub(crate) is_flag: bool,
 }
 
 impl Decision {
+    pub(crate) fn new(default: &str, variable: Option<&str>) -> Self {
+        let chosen = SourcedValue::new(default, Source::Default);
+        Self { chosen, overruled: Vec::new(), variable: variable.map(str::to_owned), is_flag: false }
+    }
+
     /// Adds the value of a further source.
     pub fn add(&mut self, value: &str, source: Source) {
         let mut weaker = SourcedValue::new(value, source);
@@ -103,7 +118,7 @@ impl Decision {
 
     /// Returns the value that the node has if its locked mesh sets none.
     pub fn without_mesh(&self) -> &SourcedValue {
-        self.all().find(|it| it.source != Source::Mesh).unwrap_or(&self.chosen)
+        self.all().find(|it| !it.source.is_locked_mesh()).unwrap_or(&self.chosen)
     }
 }
 
@@ -151,11 +166,9 @@ fn own_decision(settings: &Settings, arg: &Arg, matches: &ArgMatches) -> Decisio
     let name = arg.get_long().unwrap_or_default();
     let row = Setting::named(name);
     let declared = arg.get_default_values().first().and_then(|text| text.to_str()).unwrap_or_default();
-    let mut decision = Decision {
-        chosen: SourcedValue::new(row.map_or(declared, |row| row.default), Source::Default),
-        overruled: Vec::new(),
-        variable: arg.get_env().map(|name| name.display().to_string()),
-    };
+    let mut decision =
+        Decision::new(row.map_or(declared, |row| row.default), arg.get_env().and_then(OsStr::to_str));
+    decision.is_flag = !arg.get_action().takes_values();
     let source = match matches.value_source(arg.get_id().as_str()) {
         Some(ValueSource::CommandLine) => Source::Option,
         Some(ValueSource::EnvVariable) => Source::Variable,
@@ -179,7 +192,7 @@ fn own_decision(settings: &Settings, arg: &Arg, matches: &ArgMatches) -> Decisio
 /// What a member list says about one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MeshValues {
-    /// [`Source::Mesh`], [`Source::UnlockedMesh`] or [`Source::Joining`].
+    /// The rank of the values.
     pub source: Source,
     pub values: Values,
     pub has_policies: bool,
@@ -201,6 +214,9 @@ impl MeshValues {
             let own = founder.is_explicit(setting.name).then(|| (setting.read)(&founder.settings));
             let value = own.or_else(|| setting.protection.map(str::to_owned));
             values.extend(value.map(|value| (setting.name.to_owned(), value)));
+        }
+        if founder.settings.tunnels.password().is_some() {
+            values.insert(ENCRYPT.name.to_owned(), "true".to_owned());
         }
         Self { source: Source::Mesh, values, has_policies: false }
     }

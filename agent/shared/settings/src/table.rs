@@ -143,7 +143,7 @@ table! {
         must_agree: true,
         sharing: Sharing::Restart,
         protection: Some("true"),
-        loss: Some("packets of containers can travel unencrypted"),
+        loss: Some("packets of containers can travel unencrypted and be forged"),
     }
 
     /// Do not encrypt packets to peers in these networks: CIDR,… or off
@@ -190,8 +190,7 @@ table! {
     mtu: Mtu => MTU("mtu", "WEAVE_MTU", "0") {
         sharing: Sharing::Restart,
         after_change: Some(
-            "running containers keep their MTU until they restart. Run `weave check`: if the network cannot carry this MTU, \
-             `weave set mtu=` undoes it"
+            "running containers keep their MTU until they restart. `weave check` shows whether the network carries the new one"
         ),
     }
 
@@ -294,8 +293,14 @@ pub const OUTSIDE_CLUSTER: Setting = Setting {
 };
 
 /// The members that have `no-gateway=false`, while the mesh has `no-gateway=true`.
-pub const GATEWAYS: Setting =
-    Setting { default: "none", sharing: Sharing::Members(&["none"]), ..Setting::plain("gateways", "") };
+pub const GATEWAYS: Setting = Setting {
+    default: "none",
+    after_change: Some(
+        "all other nodes close, but a former gateway stays open while its agent is stopped or cut off",
+    ),
+    sharing: Sharing::Members(&["none"]),
+    ..Setting::plain("gateways", "")
+};
 
 /// The members that may read the logs and the settings of other nodes.
 pub const FLOW_READERS: Setting = Setting {

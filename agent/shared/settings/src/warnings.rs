@@ -15,12 +15,13 @@ pub const GUESSED: &str = "guessed";
 const READABLE_FOLDER: &str = "/etc/weave/policies";
 
 /// Options that have an effect only while another one has a certain value.
-const CONDITIONS: [(&str, &str, &str); 6] = [
+const CONDITIONS: [(&str, &str, &str); 7] = [
     ("multicast-rate", "multicast", "true"),
     ("no-policies", "policy-dir", "off"),
     ("kube-peers", "kubernetes", "true"),
     ("reclaim-after", "kubernetes", "true"),
     ("api-server", "kubernetes", "true"),
+    ("dns-ttl", "no-dns", "false"),
     ("dns-ttl", "kubernetes", "false"),
 ];
 
@@ -34,7 +35,7 @@ impl Resolved {
         }
         for (name, other, needed) in CONDITIONS {
             if let Some(decision) = self.decisions.get(name).filter(|it| it.chosen.source.is_explicit())
-                && !decision.overruled.iter().any(|it| it.value == decision.chosen.value)
+                && decision.overruled.last().is_some_and(|default| default.value != decision.chosen.value)
                 && let Some(found) = self.decisions.get(other).map(|it| it.chosen.value.as_str())
                 && ![needed, MESH_POLICIES].contains(&found)
             {
@@ -50,7 +51,7 @@ impl Resolved {
         for setting in TABLE {
             let Some(effect) = setting.loss else { continue };
             let SourcedValue { value, source } = self.chosen(setting);
-            let is_from_list = matches!(source, Source::Mesh | Source::UnlockedMesh);
+            let is_from_list = source.is_locked_mesh() || source == Source::UnlockedMesh;
             // A manifest or the member list remembers the other values, and the operator removes them there.
             let is_watched = setting.protection.map_or(
                 value != setting.default && !is_from_list && !self.settings.kubernetes.kubernetes,
@@ -106,7 +107,7 @@ impl Resolved {
 /// Returns whether the operator could believe that an overruled value is in force.
 fn is_ignored(name: &str, decision: &Decision, own: &SourcedValue) -> bool {
     let is_surprising = match decision.chosen.source {
-        Source::Mesh | Source::Password | Source::Cluster => true,
+        Source::LastGood | Source::Mesh | Source::Password | Source::Cluster => true,
         // Manifests and packages set variables to defaults and paths, which an option is meant to replace.
         Source::Option => Setting::named(name).is_some_and(|setting| own.value != setting.default),
         Source::Default | Source::Token | Source::UnlockedMesh | Source::Variable | Source::Joining => false,
@@ -123,8 +124,7 @@ fn overruled_warning(name: &str, decision: &Decision, own: &SourcedValue) -> Str
     };
     let stronger = if value == MESH_POLICIES { value.clone() } else { format!("{name}={value}") };
     let shared = Setting::named(name).filter(|setting| setting.is_shared() && *source == Source::Mesh);
-    let alternative =
-        shared.map(|setting| format!(", or {} to change all nodes", setting.advice(&own.value, true)));
+    let alternative = shared.map(|setting| format!(", or {}", setting.advice_for_member(&own.value)));
     format!(
         "{given} has no effect, because {} has {stronger}: remove it{}",
         source.description(),
@@ -155,7 +155,7 @@ impl MeshChange<'_> {
         let Some(present) = present else {
             let note = match self.after.filter(|_| self.source == Source::Mesh) {
                 Some(value) => loss.filter(|_| !is_safe(value)).map(str::to_owned),
-                None => loss.map(|loss| format!("no answer; depending on the node's options, {loss}")),
+                None => loss.map(|loss| format!("settings unknown; depending on the node's options, {loss}")),
             };
             return Vec::from_iter(note);
         };

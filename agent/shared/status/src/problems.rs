@@ -466,10 +466,10 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
     let locked = status.membership.iter().filter(|membership| membership.locked);
     let mut revoked = locked.flat_map(|membership| &membership.revoked);
     let Some(name) = connection.peer else {
-        // An invitation can have the address of a node that is revoked by now. A missing member is another problem.
         let is_connected = peers.values().any(|peer| peer.is_reachable);
-        let is_silent = connection.outbound && (connection.unanswered || connection.tcp);
-        return revoked.next().is_some() && is_connected && is_silent;
+        return is_connected
+            && is_unknown_and_silent(connection)
+            && may_all_be_revoked(status, revoked.count());
     };
     // The operator cannot stop a stolen node from dialling.
     if revoked.any(|peer| peer.name == name) {
@@ -487,6 +487,21 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
     connection.outbound
         && owns_nothing(status, name)
         && (is_listed || connection.other_secret || connection.unanswered)
+}
+
+fn is_unknown_and_silent(connection: &ConnectionStatus) -> bool {
+    connection.outbound
+        && connection.peer.is_none()
+        && has_error(connection)
+        && (connection.unanswered || connection.tcp)
+}
+
+/// Returns whether revoked nodes can explain all silent targets, while another target is left. An invitation can have their
+/// addresses. A missing member is another problem.
+fn may_all_be_revoked(status: &Status, revoked_nodes: usize) -> bool {
+    let silent = Vec::from_iter(status.router.connections.iter().filter(|it| is_unknown_and_silent(it)));
+    let hosts = BTreeSet::from_iter(silent.iter().map(|it| it.address.ip()));
+    hosts.len() <= revoked_nodes && silent.len() != status.router.targets.len()
 }
 
 fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {

@@ -37,7 +37,7 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
         ensure_says(&admin, &["set", "gateways=door"], &format!("on door: {OPEN}"))?;
         eventually(TIMEOUT, "the gateway forwards", || ask_through(&door))?;
         ensure!(ask_through(&admin).is_err(), "another node is open");
-        admin.ensure_fails(&["set", "no-gateway="], "not only the gateways")?;
+        admin.ensure_fails(&["set", "no-gateway="], "needs no-gateway=true")?;
         admin.weave(&["set", "gateways="])?;
         ensure!(ask_through(&door).is_err(), "the gateway stays open");
 
@@ -60,7 +60,7 @@ fn sources_are_shown_and_an_undo_reaches_a_node_invited_meanwhile() {
         wait_warnings(&shop, &["--no-gateway=false has no effect"])?;
         let shown = eventually(TIMEOUT, "the shop answers", || setting(&admin, "shop", "no-gateway"))?;
         ensure!(shown["source"] == "mesh" && shown["overruled"][0]["source"] == "option", "{shown}");
-        ensure_says(&shop, &["settings"], "weave set no-gateway=VALUE")?;
+        ensure_says(&shop, &["settings"], "weave set multicast=VALUE")?;
         ensure!(!shop.weave(&["settings", "--json"])?.contains("weave-invite-"), "the token is shown");
         shop.ensure_fails(&["settings", "admin"], "flow-readers")?;
 
@@ -112,7 +112,9 @@ fn check_finds_faults_next_to_a_running_agent_and_changes_nothing() {
             &[&check[..], &["--encrypt", "--host-dns", "hub.weave.local"]].concat(),
             "would hide hub.weave.local",
         )?;
-        host.pod("pod").map(drop)
+        host.ensure_fails(&check_with("--password=another"), "will refuse this node")?;
+        let _pod = host.pod("pod")?;
+        host.ensure_fails(&check_with("--second-names"), "remove --second-names")
     });
 }
 

@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const OVERRULED: [&str; 3] = [
     "--encrypt=false has no effect",
     "--multicast=false has no effect",
-    "has no effect, because the mesh has the policies",
+    "has the policies of `weave policy apply`: remove it",
 ];
 
 const DENY: &str = "\

@@ -145,8 +145,7 @@ impl TrustPlan {
 
     /// Fails if [`Self::secrets`] would fail after [`Self::save`].
     pub fn check_secrets(&self, settings: &Settings) -> Result<()> {
-        let is_from_cluster = settings.kubernetes.kubernetes && self.secret_file.is_none();
-        if is_from_cluster || matches!(self.action, Action::Join(_) | Action::Found) {
+        if matches!(self.action, Action::Join(_) | Action::Found) {
             return Ok(());
         }
         self.secrets(settings).map(drop)

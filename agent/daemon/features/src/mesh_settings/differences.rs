@@ -14,7 +14,6 @@ use weave_proto::Nickname;
 use weave_proto::text::abridged;
 use weave_router::Router;
 use weave_settings::resolve::{MESH_POLICIES, Resolved};
-use weave_settings::sources::Source;
 use weave_settings::table::{Comparison, POLICY_DIR, Setting, TABLE};
 use weave_status::StatusReceiver;
 
@@ -56,7 +55,7 @@ pub async fn watch(
         for Difference { setting, comparison, own, mut peers } in event_loop.read(compare).await? {
             let resolved = settings.borrow();
             // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has its own warning.
-            if resolved.chosen(setting).source == Source::Mesh {
+            if resolved.chosen(setting).source.is_locked_mesh() {
                 peers.clear();
             }
             let found = BTreeSet::from_iter(peers.iter().map(|(peer, value)| format!("{peer} has {value}")));
@@ -86,6 +85,6 @@ fn remedy(resolved: &Resolved, setting: &Setting, placeholder: &str) -> String {
     if own == setting.default || own == MESH_POLICIES {
         format!("to use theirs here, {}", setting.advice(placeholder, is_locked))
     } else {
-        format!("to use this one there, {}", setting.advice(&own, is_locked))
+        format!("to use this one everywhere: {}", setting.advice_for_all(&own, is_locked))
     }
 }

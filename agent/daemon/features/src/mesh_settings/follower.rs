@@ -88,6 +88,10 @@ impl ListFollower {
             let Err(error) = block_in_place(|| self.check_restart(&mesh)) else {
                 return self.restart(list).await;
             };
+            // The store may have a newer list by now.
+            if self.members.has_changed()? {
+                return Ok(false);
+            }
             restart_error =
                 Some(format!("the agent keeps its settings, because it could not start again: {error:#}"));
         } else {
@@ -107,12 +111,7 @@ impl ListFollower {
         let mut next = self.start.sources.own.clone();
         next.settings.identity.join = None;
         let stored = (self.check)(next)?;
-        // A newer list may be stored by now. The next round follows that.
-        let is_outdated = self.members.has_changed()?;
-        ensure!(
-            is_outdated || stored.as_ref() == Some(mesh),
-            "the new settings are not saved: is the disk full?"
-        );
+        ensure!(stored.as_ref() == Some(mesh), "the new settings are not saved: is the disk full?");
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Error, Result};
 use weave_members::Lists;
 use weave_settings::resolve::{Resolved, resolve};
-use weave_settings::sources::{Invocation, MeshValues, Sources};
+use weave_settings::sources::{Invocation, MeshValues, Source, Sources};
 use weave_settings::table::{Setting, Values};
 use weave_settings::{Settings, token_options};
 use weave_store::Loaded;
@@ -50,7 +50,8 @@ impl StartSettings {
             last_good.retain(|name, _| Setting::named(name).is_some_and(|it| it.protection.is_some()));
             Restart { last_good, failure: None }
         });
-        let safe = self.with_mesh(MeshValues { values: last_good.clone(), ..mesh })?;
+        let source = mesh.source.min(Source::LastGood);
+        let safe = self.with_mesh(MeshValues { source, values: last_good.clone(), ..mesh })?;
         self.failure = failure.filter(|failure| failure.values == mesh.values);
         if self.failure.is_some() {
             self.resolved = safe;

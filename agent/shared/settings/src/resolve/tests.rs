@@ -38,7 +38,11 @@ fn shared_values_replace_own_options_only_while_locked() {
     let unlocked = resolved(&own, Some((Source::UnlockedMesh, all)));
     assert!(unlocked.refusals.is_empty() && unlocked.settings.network.encrypt);
     assert_eq!((MTU.read)(&unlocked.settings), "1400");
-    assert_eq!(unlocked.changes_for_lock(false), values("mtu="));
+    assert_eq!(unlocked.changes_for_lock(values(all), false), values("mtu= trusted-subnets="));
+    assert_eq!(
+        unlocked.changes_for_lock(values("gateways=a no-gateway=true encrypt=false"), false),
+        values("gateways= encrypt=")
+    );
 }
 
 #[test]

@@ -140,7 +140,8 @@ impl MemberCommands {
         let keys = BTreeSet::from_iter(keys);
         let known = candidates.into_iter().filter_map(|peer| peer.key.zip(peer.nickname));
         let peers = known.filter(|(key, _)| keys.contains(key)).collect();
-        let settings = self.inviter.settings.borrow().changes_for_lock(all_encrypt);
+        let shared = view.list.as_ref().map(|list| list.settings.value.clone()).unwrap_or_default();
+        let settings = self.inviter.settings.borrow().changes_for_lock(shared, all_encrypt);
         let change = Change::Lock { peers, settings };
         // The nodes of a mesh that was locked before still trust its admin key.
         match view.admin_key {

@@ -78,6 +78,11 @@ pub(super) fn save_token(
         MESH_OPTIONS.at(data_dir).write(format!("{}\n", token.options))?;
     }
     let targets = targets_with_token(settings, loaded, token);
+    if token.peers.iter().any(|peer| !targets.contains(peer)) {
+        tracing::info!(
+            "this node has used its token before, so it keeps its saved targets; `weave connect` changes them"
+        );
+    }
     if loaded.targets.as_ref() != Some(&targets) {
         store.commit(vec![StoreOp::Targets(targets)])?;
     }

@@ -48,8 +48,7 @@ fn add(sources: &mut Sources, setting: &Setting, offer: &SourcedValue) {
     let name = setting.name.to_owned();
     if offer.source.is_explicit() {
         (setting.write)(&mut sources.own.settings, &offer.value).unwrap();
-        let chosen = SourcedValue::new(setting.default, Source::Default);
-        let first = Decision { chosen, overruled: Vec::new(), variable: Some(setting.variable.to_owned()) };
+        let first = Decision::new(setting.default, Some(setting.variable));
         sources.own.options.entry(name).or_insert(first).add(&offer.value, offer.source);
     } else if offer.source == Source::Token {
         sources.token.insert(name, offer.value.clone());
