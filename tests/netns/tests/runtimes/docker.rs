@@ -75,7 +75,7 @@ impl Scene {
             &format!("{CREATE} --subnet 10.32.0.0/12 --ip-range 10.40.0.0/24 part"),
             "does not support --ip-range",
         )?;
-        self.ensure_refused(&format!("{CREATE} -o works.weave.multicast=true groups"), "with --multicast")
+        self.ensure_refused(&format!("{CREATE} -o works.weave.multicast=true groups"), "with `--multicast`")
     }
 
     /// Such jobs often end before Docker has reported their start.

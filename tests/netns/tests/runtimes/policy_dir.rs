@@ -351,7 +351,8 @@ fn check_changes_of_folder(release: Version) {
 
         write_policy(&a, "servers.yaml", &SERVERS.replace("role: client", "role: admin"))?;
         wait_denied(&client, server.service())?;
-        wait_warning(&b, "or none: a, old;", true)?;
+        wait_warning(&b, ", a has version ", true)?;
+        wait_warning(&b, ", old has none;", true)?;
         write_policy(&a, "servers.yaml", &SERVERS.replace("Deny", "Refuse"))?;
         let error = "servers.yaml: ClusterNetworkPolicy servers: spec.ingress[1]";
         wait_warning(&a, error, true)?;
