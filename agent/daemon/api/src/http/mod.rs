@@ -3,7 +3,7 @@
 //! The servers receive only the status document and the flow log, so they cannot change anything. Changes go through the
 //! control socket, which only root can open. A foreign web page in a browser on this machine must not read the document
 //! (DNS rebinding), so a request must name its host by an address or as `localhost`. The flow log also needs the
-//! [access key](access_key).
+//! [access key](weave_settings::access_key).
 //!
 //! Each server is one future that accepts connections until it is dropped. axum runs one task per connection. There are at
 //! most [`listener::MAX_CONNECTIONS`], and [`listener::REQUEST_TIMEOUT`] and [`listener::IDLE_TIMEOUT`] close slow ones, so
