@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use clap::Args;
 use weave_base::data_dir::{ADMIN_KEY, LOCKED};
+use weave_base::run_dir::{DERIVED_KEYS, HANDOVER};
 use weave_diagnose::weave_net::{self, WeaveNetPaths};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Request, SOCKET};
@@ -107,8 +108,10 @@ pub(super) fn reset(
     for socket in [SOCKET, "cni.sock", DOCKER_SOCKET].map(|socket| run_dir.join(socket)) {
         items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
     }
-    let key_file = AccessKeyFile::at(run_dir);
-    items.push(ResetItem::of_file(key_file.path().display().to_string(), fs::remove_file(key_file.path())));
+    let key_file = AccessKeyFile::at(run_dir).path().to_owned();
+    for file in [key_file, run_dir.join(DERIVED_KEYS), run_dir.join(HANDOVER)] {
+        items.push(ResetItem::of_file(file.display().to_string(), fs::remove_file(&file)));
+    }
     for dir in [run_dir, &args.data_dir] {
         items.extend(remove_empty(dir));
     }

@@ -6,6 +6,7 @@ pub mod listen;
 pub mod notes;
 pub mod random;
 pub mod recorder;
+pub mod run_dir;
 pub mod sync;
 pub mod task;
 pub mod text;

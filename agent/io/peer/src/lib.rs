@@ -304,7 +304,8 @@ impl PeerNetHandle {
 
     /// Reads the file, and replaces the secrets if it has others than `in_use`.
     async fn apply_secret_file(&self, path: &Path, in_use: &mut Secrets) -> Result<(), String> {
-        let found = Secrets::from_file(path).map_err(|error| error.to_string())?;
+        let mut found = Secrets::from_file(path).map_err(|error| error.to_string())?;
+        found.seed_file.clone_from(&in_use.seed_file);
         if found != *in_use {
             self.set_secrets(found.clone()).await.map_err(|error| error.to_string())?;
             tracing::info!(secrets = ?found, "mesh secret changed");

@@ -28,6 +28,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use aws_lc_rs::hmac;
 use weave_base::random::random_bytes;
 use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim as without_mark};
 
@@ -46,7 +47,7 @@ const ARGON2_LANES: u32 = 1;
 /// Blocks that are never written take no memory.
 const RESERVED_BLOCKS: usize = 33 * 1024;
 
-/// Maximum number of secrets. A replacement needs two, and each costs 100 ms at every start.
+/// Maximum number of secrets. A replacement needs two, and each costs 100 ms.
 const MAX_SECRETS: usize = 8;
 /// Maximum length of a secret in bytes. A longer line means that the file is a wrong one.
 const MAX_SECRET_LEN: usize = 1024;
@@ -115,6 +116,8 @@ pub struct Secrets {
     public: bool,
     /// Whether a byte order mark precedes a comment or an empty line. Older agents use such a line as a secret.
     has_marked_comment: bool,
+    /// The file that keeps the derived seeds for the next agent.
+    pub(crate) seed_file: Option<PathBuf>,
 }
 
 impl Secrets {
@@ -155,14 +158,32 @@ impl Secrets {
         match texts.len() {
             0 => Err(SecretError::Empty { origin: origin.to_owned() }),
             count if count > MAX_SECRETS => Err(SecretError::TooMany { origin: origin.to_owned(), count }),
-            _ => Ok(Self { texts, origin: origin.to_owned(), public: false, has_marked_comment }),
+            _ => Ok(Self {
+                texts,
+                origin: origin.to_owned(),
+                public: false,
+                has_marked_comment,
+                seed_file: None,
+            }),
         }
     }
 
     /// Returns the well-known secret of a mesh without a secret.
     pub fn public() -> Self {
         let texts = vec![PUBLIC_SECRET.to_owned()];
-        Self { texts, origin: "no secret".to_owned(), public: true, has_marked_comment: false }
+        Self {
+            texts,
+            origin: "no secret".to_owned(),
+            public: true,
+            has_marked_comment: false,
+            seed_file: None,
+        }
+    }
+
+    /// Keeps the derived keys in this file. Encrypted packets wait for a restarting agent, and Argon2id would double that time.
+    #[must_use]
+    pub fn cached_in(self, file: PathBuf) -> Self {
+        Self { seed_file: Some(file), ..self }
     }
 
     /// Returns true if this is the well-known secret.
@@ -222,6 +243,29 @@ impl Secrets {
         if self.texts == [PUBLIC_SECRET] {
             return Ok(vec![PUBLIC_SEED]);
         }
+        let Some(file) = &self.seed_file else { return self.run_argon2() };
+        if let Some(seeds) = self.read_seeds(file) {
+            return Ok(seeds);
+        }
+        let seeds = self.run_argon2()?;
+        let content = [self.seed_tag(&seeds).as_ref(), seeds.as_flattened()].concat();
+        // Without the file, the next agent derives the seeds again.
+        let _ = weave_files::replace_without_sync(file, &content, 0o600);
+        Ok(seeds)
+    }
+
+    /// Reads a file that has a tag and then the seeds. Returns `None` if it is damaged, or belongs to other secrets.
+    fn read_seeds(&self, file: &Path) -> Option<Vec<[u8; 32]>> {
+        let content = std::fs::read(file).ok()?;
+        let (tag, seeds) = content.as_chunks::<32>().0.split_first()?;
+        (self.seed_tag(seeds).as_ref() == tag).then(|| seeds.to_vec())
+    }
+
+    fn seed_tag(&self, seeds: &[[u8; 32]]) -> hmac::Tag {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, seeds.as_flattened()), self.to_lines().as_bytes())
+    }
+
+    fn run_argon2(&self) -> Result<Vec<[u8; 32]>, argon2::Error> {
         let params = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, Some(32))?;
         let mut memory = Vec::with_capacity(RESERVED_BLOCKS.max(params.block_count()));
         weave_kernel::sys::prefer_huge_pages(memory.spare_capacity_mut());

@@ -292,6 +292,8 @@ kinds! {
         UnsavedLockMark: Warning,
         /// The event loop does not answer a request for the status.
         OldStatus: Warning,
+        /// An update of the DaemonSet would cut off a node whose packets need the agent.
+        UpdateStrategy: Warning,
         /// The API server does not answer.
         ApiServer: Warning,
         /// A machine outside the cluster would lose its addresses while it is offline.

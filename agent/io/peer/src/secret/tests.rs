@@ -114,3 +114,19 @@ fn random_secrets_are_strong_and_different() {
     assert_ne!(one, random_secret());
     assert!(Secrets::from_lines(&one, "here").unwrap().warnings().is_empty());
 }
+
+#[test]
+fn cached_seeds_count_only_whole_and_for_the_same_secrets() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("seeds");
+    let cached = |text| Secrets::from_lines(text, "a test").unwrap().cached_in(file.clone());
+    let seeds = cached("one").stretch().unwrap();
+    assert_eq!(seeds, cached("one").run_argon2().unwrap());
+    assert_eq!(cached("one").read_seeds(&file), Some(seeds));
+    assert_eq!(cached("one\ntwo").read_seeds(&file), None);
+    let content = std::fs::read(&file).unwrap();
+    for length in 0..content.len() {
+        std::fs::write(&file, &content[..length]).unwrap();
+        assert_eq!(cached("one").read_seeds(&file), None);
+    }
+}
