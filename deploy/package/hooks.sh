@@ -8,6 +8,27 @@ reload_units() {
     if [ -d /run/systemd/system ]; then systemctl daemon-reload || true; fi
 }
 
+# Checks the new program with the unit's settings. The status 6 means that it can start, with warnings.
+can_start() {
+    # A drop-in may give the agent settings that this check would lack.
+    for file in /etc/systemd/system/weave.service /etc/systemd/system/weave.service.d/*.conf; do
+        if grep -qsE '^(ExecStart|Environment(File)?)=' "$file"; then return 0; fi
+    done
+    # shellcheck disable=SC2016 # systemd expands the variable.
+    systemd-run --quiet --collect --unit=weave-check --service-type=oneshot --property=SuccessExitStatus=6 \
+        --property=EnvironmentFile=-$settings /usr/bin/weave launch --check '$WEAVE_PEERS'
+}
+
+# Restarts a running agent after an update, unless the new one could not start.
+restart_agent() {
+    if systemctl is-active --quiet weave.service && ! can_start; then
+        echo "weave: THE OLD AGENT KEEPS RUNNING, because the new one could not start with $settings." >&2
+        echo "See \`journalctl -u weave-check\`, correct the cause, and run \`systemctl restart weave\`." >&2
+    else
+        systemctl try-restart weave.service || echo "weave: the agent did not restart: see \`journalctl -u weave\`" >&2
+    fi
+}
+
 # A new node must join by a token, or it begins a network of its own. So the installation does not start the agent.
 after_installation() {
     # The settings are no file of the package: dpkg would ask a question whenever the comments of an edited file change.
@@ -22,10 +43,7 @@ weave: files in /usr/local/bin or /etc/systemd/system hide those of the package.
 EOF
     fi
     reload_units
-    if [ -d /run/systemd/system ]; then
-        # After an update, a running agent restarts. Containers keep their network meanwhile.
-        systemctl try-restart weave.service || echo "weave: the agent did not restart: see \`journalctl -u weave\`" >&2
-    fi
+    if [ -d /run/systemd/system ]; then restart_agent; fi
     if ! systemctl is-enabled --quiet weave.service 2> /dev/null; then
         cat << 'EOF'
 weave is installed, but its service is not enabled.

@@ -219,6 +219,14 @@ fn purge_admin_node(node: &SystemdNode) -> Result<()> {
     node.run("rm /var/lib/weave/admin-key && rmdir /var/lib/weave").map(drop)
 }
 
+fn update_with_a_wrong_value(node: &SystemdNode) -> Result<()> {
+    let agent = node.run("pidof weave")?;
+    node.run("echo IPALLOC_RANGE=10.64.0.0/12 >> /etc/weave/weave.env")?;
+    let output = node.run("dpkg -i /packages/0.0.1.deb 2>&1")?;
+    ensure!(output.contains("KEEPS RUNNING") && node.run("pidof weave")? == agent, "{output}");
+    node.run("sed -i '$d' /etc/weave/weave.env").map(drop)
+}
+
 /// Installs the package over a manual installation, and follows the advice that it prints.
 fn replace_manual_installation(node: &SystemdNode) -> Result<()> {
     node.run(
@@ -250,6 +258,7 @@ fn debian_package_installs_updates_and_removes_the_agent() {
         node.run("test -S /run/weave/cni.sock").context("the folder of the sockets is gone")?;
         node.run("systemctl start weave")?;
         eventually(TIMEOUT, "the agent is ready again", || node.ensure_ready())?;
+        update_with_a_wrong_value(&node)?;
         update(&node, "dpkg -i /packages/0.0.2.deb", "/usr/lib/cni")?;
         remove_in_chroot(&node)?;
 
