@@ -142,7 +142,11 @@ impl AgentClient {
     }
 
     fn across_restart<T, E>(&self, attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-        restart::retry(self.socket.parent().unwrap_or(&self.socket), attempt)
+        restart::retry(self.run_dir(), attempt)
+    }
+
+    pub(crate) fn run_dir(&self) -> &Path {
+        self.socket.parent().unwrap_or(&self.socket)
     }
 
     fn unexpected(&self, answer: &Answer) -> ClientError {

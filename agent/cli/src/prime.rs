@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{ArgAction, Args};
+use weave_base::run_dir;
 use weave_proto::local::status::{ProblemCategory, Status};
-use weave_settings::values::parse_seconds;
+use weave_settings::values::{parse_lenient_switch, parse_seconds};
 
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};
@@ -14,6 +15,10 @@ pub(super) struct PrimeArgs {
     /// Give up after this many seconds, or after a duration such as 5m
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub timeout: Option<u64>,
+
+    /// Also wait until the agent of this container has taken the node over. The DaemonSet sets this
+    #[arg(long, env = "WEAVE_HANDOVER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
+    pub handover: bool,
 }
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -36,7 +41,10 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
         let is_late = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
         match answer {
             Ok(status) => {
-                let Some(awaited) = awaited_addresses(&status) else { return Ok(()) };
+                let is_other_agent = args.handover && !run_dir::is_serving(agent.run_dir());
+                let handover =
+                    is_other_agent.then_some("the agent of this container has not taken the node over");
+                let Some(awaited) = awaited_addresses(&status).or(handover) else { return Ok(()) };
                 if is_late {
                     return Err(CommandError::not_ready(format!("no addresses yet: {awaited}")));
                 }

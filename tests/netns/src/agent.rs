@@ -143,7 +143,7 @@ pub(crate) struct AgentNode {
 
 /// A running agent. It is killed when dropped, unless it is kept.
 #[derive(Debug)]
-pub(crate) struct AgentProcess {
+pub struct AgentProcess {
     child: Child,
     kept: bool,
 }
@@ -190,7 +190,7 @@ impl AgentProcess {
     }
 
     /// Sends SIGTERM and waits until the agent has ended.
-    pub(crate) fn stop(mut self) -> Result<ExitStatus> {
+    pub fn stop(mut self) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         eventually(STOP_TIMEOUT, "the agent ends after SIGTERM", || self.ended()?.context("it still runs"))
     }

@@ -248,6 +248,25 @@ impl Host {
         Ok(())
     }
 
+    /// Starts a second agent with the flags of the last start, and these. Returns the first one, which this node forgets.
+    pub fn launch_successor(&self, flags: &[&str]) -> Result<Option<AgentProcess>> {
+        let predecessor = lock(&self.agent).take();
+        let options = lock(&self.launched).clone();
+        self.launch(&options.clone().flags(flags))?;
+        *lock(&self.launched) = options;
+        Ok(predecessor)
+    }
+
+    /// Runs the DaemonSet's startup probe in the mount namespace of the agent that was started last.
+    pub fn probe_startup(&self) -> Result<()> {
+        let mut probe = command::line(&format!("nsenter --mount --target {}", self.pid()?));
+        probe
+            .arg(self.agent_program())
+            .args(["prime", "--handover", "--timeout=1", "--run-dir"])
+            .arg(self.run_dir());
+        command::succeed(probe, "").map(drop)
+    }
+
     /// Starts the agent with the flags of its last start.
     pub fn relaunch(&self) -> Result<()> {
         let options = lock(&self.launched).clone();

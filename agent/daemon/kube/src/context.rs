@@ -24,6 +24,8 @@ pub struct AgentContext {
     pub cni_conf_dir: PathBuf,
     /// Whether the cluster migrates from another network. Then only a Node with a label gets the configuration.
     pub is_migrating: bool,
+    /// Whether the packets of pods pass through the agent.
+    pub carries_packets: bool,
     /// The first split of the range, if this agent knows it.
     pub founding: Option<Founding>,
     /// The peer that this node was before it lost its store, if pods still have addresses of it.

@@ -84,6 +84,18 @@ impl Cluster {
         };
         joiner.join(on_wait).await
     }
+
+    /// Fails unless the API server shows this agent its Node.
+    pub async fn check_access(&self) -> Result<(), String> {
+        let found = self.fetch_own_node().await.map_err(|error| error.to_string())?;
+        found.map(drop).ok_or_else(|| format!("the Node {} does not exist: check NODE_NAME", self.node))
+    }
+
+    async fn fetch_own_node(&self) -> Result<Option<Node>, ApiError> {
+        let api: Api<v1::Node> = Api::all(self.client.clone());
+        let own = ListParams::default().fields(&format!("metadata.name={}", self.node));
+        Ok(api::request("read this Node", api.list(&own)).await?.items.pop().map(Node::from))
+    }
 }
 
 struct Joiner<'a> {
@@ -145,7 +157,7 @@ impl Joiner<'_> {
         // Without a path for the copy, the operator has configured a secret.
         let has_secret = secret_file.as_ref().is_none_or(|copy| copy.is_file());
         if *has_ring && has_secret {
-            let is_unregistered = self.is_unregistered().await;
+            let is_unregistered = !self.cluster.follows_ready_agent && self.is_unregistered().await;
             if is_unregistered {
                 self.cluster.needs_nodes.notify_one();
             }
@@ -170,11 +182,8 @@ impl Joiner<'_> {
 
     /// Returns true if the API server reports that the own Node is missing or does not name this peer as a member.
     async fn is_unregistered(&self) -> bool {
-        let Cluster { client, node, name, .. } = self.cluster;
-        let api: Api<v1::Node> = Api::all(client.clone());
-        let own = ListParams::default().fields(&format!("metadata.name={node}"));
-        match timeout(REMOVAL_CHECK_TIMEOUT, api.list(&own)).await {
-            Ok(Ok(list)) => list.items.into_iter().all(|node| !Node::from(node).names_member(*name)),
+        match timeout(REMOVAL_CHECK_TIMEOUT, self.cluster.fetch_own_node()).await {
+            Ok(Ok(found)) => found.is_none_or(|node| !node.names_member(self.cluster.name)),
             Ok(Err(_)) | Err(_) => false,
         }
     }

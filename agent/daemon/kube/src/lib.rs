@@ -55,6 +55,7 @@ mod service_lookup;
 mod service_range;
 mod tasks;
 mod universe;
+mod update_strategy;
 mod watcher;
 mod workloads;
 
@@ -103,6 +104,8 @@ pub struct Cluster {
     init: IpallocInit,
     /// Whether the store contains a ring.
     has_ring: bool,
+    /// Whether this agent has just replaced a ready one. Its peer has then not been away.
+    follows_ready_agent: bool,
     /// This node's copy of the Secret. `None` if the operator configured a secret.
     secret_copy: Option<DataFile>,
     /// Whether the Nodes are the targets. Otherwise the operator configured a list of peers.
@@ -160,6 +163,7 @@ impl Cluster {
             ipv6_prefix: network.ipv6_prefix,
             init: init.clone(),
             has_ring: loaded.founding().is_some(),
+            follows_ready_agent: false,
             secret_copy,
             uses_node_targets: config.kube_peers.0.is_empty(),
             reclaim_after: config.reclaim_after,
@@ -169,6 +173,12 @@ impl Cluster {
             needs_nodes,
             _node_watcher: task::spawn("node watcher", watcher),
         })
+    }
+
+    /// Sets whether this agent has just replaced a ready one. It then starts without waiting for the API server.
+    #[must_use]
+    pub fn after_ready_agent(self, follows_ready_agent: bool) -> Self {
+        Self { follows_ready_agent, ..self }
     }
 
     /// Returns access to objects in the namespace of the agents.

@@ -50,6 +50,7 @@ impl Cluster {
                 self.report(&context),
                 self.watch_policies(&context),
                 self.watch_own_pods(&context),
+                self.check_update_strategy(&context),
                 self.report_missing_plugins(&context),
             );
             // The tasks return only when the agent stops, which also ends this future.

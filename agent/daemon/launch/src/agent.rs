@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use weave_base::task::TaskGroup;
 use weave_kube::RemovedForGood;
+use weave_settings::PathSettings;
+
+use crate::handover::{self, Replaced};
 
 /// The name of the task that writes the store, and closes the links when the agent ends.
 pub(super) const EXECUTOR: &str = "the store";
@@ -58,10 +61,13 @@ impl Agent {
     }
 
     /// Waits for a signal, a request to stop, or the failure of a task.
-    pub(super) async fn run(&mut self, signals: &mut Signals) -> Result<()> {
+    pub(super) async fn run(&mut self, signals: &mut Signals, paths: &PathSettings) -> Result<()> {
         tokio::select! {
             () = signals.any() => {}
-            _ = self.stop.recv() => tracing::info!("stopping for `weave stop` or `weave reset`"),
+            _ = self.stop.recv() => {
+                ensure!(!handover::has_successor(paths), Replaced);
+                tracing::info!("stopping for `weave stop` or `weave reset`");
+            }
             Some(()) = self.rejoin.recv() => bail!(RemovedForGood),
             ended = self.tasks.next() => {
                 let Some(TaskExit { task, result }) = ended else { bail!("a task failed: see the log above") };

@@ -28,6 +28,11 @@ use weave_settings::table::DNS_DOMAIN;
 use weave_settings::{Accelerate, IpallocInit, Settings, Target};
 use weave_store::Loaded;
 
+/// Returns whether the settings make packets pass through the agent, and not only through the kernel.
+pub(super) fn carries_packets(settings: &Settings) -> bool {
+    settings.network.encrypt || !settings.tunnels.allows(Method::FastDp)
+}
+
 /// Creates the router from the stored state. `founding` is the first split of a Kubernetes cluster. `has_tun` is true if the node
 /// has the TUN device that encrypted tunnels need.
 pub(super) fn router(

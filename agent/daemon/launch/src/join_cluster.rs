@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
 use weave_api::control::{Control, ControlSocket};
 use weave_api::http::{HttpServer, MapSource};
-use weave_base::data_dir::SECRET;
 use weave_base::notes::ProblemKind;
 use weave_base::task;
 use weave_features::membership::trust::{self, TrustPlan};
@@ -46,16 +45,13 @@ pub(super) struct ClusterMembership {
 
 /// Joins the cluster, and adds its peers and secret to the plan.
 pub(super) async fn join(
+    cluster: Cluster,
     settings: &Settings,
     loaded: &Loaded,
     plan: &mut TrustPlan,
     control: &ControlSocket,
     map_source: &MapSource,
 ) -> Result<ClusterMembership> {
-    let has_own_secret = settings.identity.secret_file.is_some();
-    let secret_copy = (!has_own_secret).then(|| SECRET.at(&settings.paths.data_dir));
-    let cluster =
-        Cluster::open(&settings.kubernetes, &settings.network, &settings.ipam.init, secret_copy, loaded)?;
     let (served_status, status) =
         watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");

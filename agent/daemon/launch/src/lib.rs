@@ -1,6 +1,6 @@
 //! Starts the agent's modules, runs them, and stops them.
 //!
-//! 1. Open the store (one agent per data directory), decide the settings (`plan`), and open the operator's socket.
+//! 1. Open the store (one agent per data directory, see `handover`), decide the settings (`plan`), and open the operator's socket.
 //! 2. In a new node of a Kubernetes cluster, wait for the secret and the first split from the API server.
 //! 3. Elsewhere, find the cluster secret or create one, and likewise the member list of a locked mesh.
 //! 4. Start the tasks (`wiring`). `Agent` owns them.
@@ -11,6 +11,7 @@
 
 mod agent;
 mod derived;
+mod handover;
 mod join_cluster;
 mod plan;
 mod tcp_port;
@@ -23,6 +24,7 @@ use anyhow::{Context, Result};
 use futures_util::FutureExt as _;
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
+use weave_base::run_dir::DERIVED_KEYS;
 use weave_event_loop::lookup::MAX_LOOKUPS;
 use weave_features::attachment::lost_pods;
 use weave_features::mesh_settings::restart::{self, Fallback, Restart};
@@ -33,6 +35,7 @@ use weave_settings::sources::{Invocation, RESTART_VARIABLE};
 use weave_store::Store;
 
 use agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
+use handover::{Claim, Fitness, Replaced};
 use plan::StartPlan;
 pub use plan::check;
 use wiring::{Prepared, RuleSources};
@@ -65,6 +68,11 @@ pub fn launch(own: Invocation) -> Result<()> {
         let program = program.context("cannot find this program to start it again")?;
         return restart_as_new_peer(&program, &data_dir);
     }
+    if ended.as_ref().is_err_and(anyhow::Error::is::<Replaced>) {
+        tracing::info!("{Replaced}");
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        return handover::stand_by();
+    }
     if let Some(restart) = ended.as_ref().err().and_then(anyhow::Error::downcast_ref::<Restart>) {
         tracing::info!("{restart}");
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -92,35 +100,43 @@ fn restart_as_new_peer(program: &Path, data_dir: &Path) -> Result<()> {
 
 async fn run(own: Invocation) -> Result<()> {
     let mut signals = Signals::new()?;
-    let run_dir = own.settings.paths.run_dir.clone();
+    let paths = own.settings.paths.clone();
+    let (claim, predecessor) = tokio::select! {
+        turn = handover::take_over(&own) => turn?,
+        () = signals.any() => return Ok(()),
+    };
     let began = Instant::now();
     let mut fallback = None;
     let started = tokio::select! {
-        started = start(own, &mut fallback) => started,
+        started = start(own, claim, predecessor, &mut fallback) => started,
         () = signals.any() => return Ok(()),
     };
     let (mut ended, agent) = match started {
         Ok(mut agent) => {
-            restart::mark(&run_dir, false);
-            (agent.run(&mut signals).await, Some(agent))
+            restart::mark(&paths.run_dir, false);
+            let ended = tokio::select! {
+                ended = agent.run(&mut signals, &paths) => ended,
+                Err(error) = handover::pass_trial(&paths.run_dir, predecessor), if paths.handover => Err(error),
+            };
+            (ended, Some(agent))
         }
         Err(error) => (Err(error), None),
     };
     if let Err(error) = &ended
-        && !(error.is::<Restart>() || error.is::<RemovedForGood>())
+        && !(error.is::<Restart>() || error.is::<Replaced>() || error.is::<RemovedForGood>())
         && let Some(fallback) = fallback.filter(|_| began.elapsed() < TRIAL_PERIOD)
     {
         tracing::error!("{error:#}; trying again with the last good settings of the mesh");
         ended = Err(fallback.into_restart(error).into());
     }
-    let is_restarting = ended.as_ref().is_err_and(anyhow::Error::is::<Restart>);
-    restart::mark(&run_dir, is_restarting);
+    let is_restarting = ended.as_ref().is_err_and(|error| error.is::<Restart>() || error.is::<Replaced>());
+    restart::mark(&paths.run_dir, is_restarting);
     if let Some(agent) = agent {
         agent.end().await?;
     }
     // The next agent would not get a signal that has arrived meanwhile.
     if is_restarting && signals.any().now_or_never().is_some() {
-        restart::mark(&run_dir, false);
+        restart::mark(&paths.run_dir, false);
         return Ok(());
     }
     ended
@@ -129,7 +145,12 @@ async fn run(own: Invocation) -> Result<()> {
 /// Opens what the agent needs, and starts its tasks. If it fails, the kernel's state is unchanged.
 ///
 /// Sets `fallback` before the first step that shared settings can make fail.
-async fn start(own: Invocation, fallback: &mut Option<Fallback>) -> Result<Agent> {
+async fn start(
+    own: Invocation,
+    claim: Option<Claim>,
+    predecessor: Fitness,
+    fallback: &mut Option<Fallback>,
+) -> Result<Agent> {
     let data_dir = &own.settings.paths.data_dir;
     let machine = plan::machine(&own.settings);
     // A refused first start creates no store, for example in the folder of a running Weave Net.
@@ -139,6 +160,7 @@ async fn start(own: Invocation, fallback: &mut Option<Fallback>) -> Result<Agent
         StartPlan::new(own.clone(), &empty, None)?;
     }
     let (store, mut loaded) = Store::open(data_dir, &machine)?;
+    drop(claim);
     let StartPlan { mut start, published, membership, mut trust, folder } =
         StartPlan::new(own, &loaded, Restart::of_this_run())?;
     let settings = &start.resolved.settings.clone();
@@ -147,13 +169,15 @@ async fn start(own: Invocation, fallback: &mut Option<Fallback>) -> Result<Agent
     let map_source = MapSource::new(&settings.paths.run_dir);
     let mut cluster = None;
     if settings.kubernetes.kubernetes {
-        cluster = Some(join_cluster::join(settings, &loaded, &mut trust, &control, &map_source).await?);
+        let opened = plan::open_cluster(settings, &loaded)?.after_ready_agent(predecessor.is_ready);
+        cluster =
+            Some(join_cluster::join(opened, settings, &loaded, &mut trust, &control, &map_source).await?);
     } else if let Some(note) = advice::manual_start_note() {
         tracing::warn!("{note}");
     }
     trust.save(settings, &store, &loaded)?;
     membership.save(&start.resolved, &store, &mut loaded)?;
-    let secrets = trust.secrets(settings)?;
+    let secrets = trust.secrets(settings)?.cached_in(settings.paths.run_dir.join(DERIVED_KEYS));
     let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;

@@ -7,6 +7,7 @@ use std::net::UdpSocket;
 use anyhow::{Context as _, Result, bail};
 use weave_base::data_dir::SECRET;
 use weave_base::identity::Machine;
+use weave_base::run_dir::DERIVED_KEYS;
 use weave_features::attachment::lost_pods;
 use weave_features::membership::locked::{self, MembershipPlan};
 use weave_features::membership::trust::{self, TrustPlan};
@@ -15,6 +16,7 @@ use weave_features::mesh_settings::restart::Restart;
 use weave_features::mesh_settings::start::StartSettings;
 use weave_features::migration::old_network;
 use weave_features::policy_dir::Folder;
+use weave_kube::Cluster;
 use weave_node::net::overlap;
 use weave_peer::Secrets;
 use weave_proto::names::USUAL;
@@ -115,15 +117,42 @@ pub(crate) fn machine(settings: &Settings) -> Machine {
 /// Returns the reason why the agent would not start, or could not encrypt.
 pub fn check(own: Invocation) -> Result<Vec<String>> {
     let StartPlan { start, mut published, trust, .. } = StartPlan::rehearse(own)?;
-    if start.resolved.settings.network.encrypt {
-        weave_kernel::tun::open_clone_device().context("this node cannot encrypt")?;
-    }
+    check_tunnels(&start.resolved.settings)?;
     let mut warnings = published.warnings(&start.resolved);
     warnings.extend(derived::hidden_peer_warning(&start.resolved.settings, &trust.targets));
     warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
     warnings.extend(trust.warning);
     warnings.extend(start.resolved.refusals);
     Ok(warnings)
+}
+
+/// Like [`check`], for an agent that is about to replace a running one. It also derives its keys, while no packet waits for that.
+pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
+    let StartPlan { start, mut trust, .. } = StartPlan::rehearse(own)?;
+    let settings = &start.resolved.settings;
+    check_tunnels(settings)?;
+    if settings.kubernetes.kubernetes {
+        let loaded = Store::preview(&settings.paths.data_dir, &machine(settings))?;
+        open_cluster(settings, &loaded)?.check_access().await.map_err(anyhow::Error::msg)?;
+        trust.secret_file.get_or_insert_with(|| SECRET.at(&settings.paths.data_dir).path().to_owned());
+    }
+    if let Ok(secrets) = trust.secrets(settings) {
+        weave_peer::list_fingerprint(&secrets.cached_in(settings.paths.run_dir.join(DERIVED_KEYS)))?;
+    }
+    Ok(())
+}
+
+fn check_tunnels(settings: &Settings) -> Result<()> {
+    if derived::carries_packets(settings) {
+        weave_kernel::tun::open_clone_device().context("this node cannot encrypt")?;
+    }
+    Ok(())
+}
+
+pub(crate) fn open_cluster(settings: &Settings, loaded: &Loaded) -> Result<Cluster> {
+    let has_own_secret = settings.identity.secret_file.is_some();
+    let secret_copy = (!has_own_secret).then(|| SECRET.at(&settings.paths.data_dir));
+    Ok(Cluster::open(&settings.kubernetes, &settings.network, &settings.ipam.init, secret_copy, loaded)?)
 }
 
 /// Like [`check`], for a restart in place. Returns the stored values of the mesh.

@@ -53,7 +53,6 @@ use weave_kernel::tun::Steering;
 use weave_members::MembersView;
 use weave_node::net::{NodeNetwork, own};
 use weave_node::policy::PolicyHandle;
-use weave_overlay::Method;
 use weave_peer::{PeerNet, Secrets};
 use weave_policy::Change;
 use weave_proto::PeerName;
@@ -323,7 +322,7 @@ impl Wiring {
     /// Shows the settings that cannot have their effect on this node.
     fn report_obstacles(&self, settings: &Settings, trust: &TrustPlan, tunnel_error: Option<&str>) {
         self.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
-        if let Some(error) = tunnel_error.filter(|_| settings.network.encrypt) {
+        if let Some(error) = tunnel_error.filter(|_| derived::carries_packets(settings)) {
             let note = format!("this node cannot encrypt: {error}; correct that, and restart the agent");
             self.notes.set(ProblemKind::NoTunnels, Some(note));
         }
@@ -436,7 +435,7 @@ impl Wiring {
             data_dir: settings.paths.data_dir.clone(),
             presence: parts.presence,
             mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
-            encrypts: settings.network.encrypt || !settings.tunnels.allows(Method::FastDp),
+            encrypts: derived::carries_packets(settings),
             has_tun: parts.has_tun,
             ends_multicast: !settings.network.multicast
                 && weave_kernel::sys::device_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),

@@ -104,6 +104,11 @@ pub(super) fn lock(data_dir: &Path) -> Result<File, StoreError> {
     }
 }
 
+/// Returns whether another process has the store open.
+pub fn is_in_use(data_dir: &Path) -> bool {
+    matches!(lock(data_dir), Err(StoreError::InUse { .. }))
+}
+
 /// Returns all files of stores in `data_dir`, for `weave reset`: the one in use, archived ones and incomplete ones.
 pub fn files(data_dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(data_dir) else { return Vec::new() };

@@ -52,7 +52,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 pub use error::StoreError;
-pub use file::{Presence, files};
+pub use file::{Presence, files, is_in_use};
 pub use members::SavedMembership;
 pub use members::SavedRequest;
 use redb::Database;

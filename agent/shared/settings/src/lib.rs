@@ -316,6 +316,10 @@ pub struct PathSettings {
     #[arg(long, value_name = "DIR", env = "WEAVE_PROC_SYS", default_value = "/proc/sys")]
     pub proc_sys: PathBuf,
 
+    /// Replace a running agent after checking these settings, and stand by when replaced. The DaemonSet sets this
+    #[arg(long, env = "WEAVE_HANDOVER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
+    pub handover: bool,
+
     /// The directory of the sockets, from the option that all commands share.
     #[arg(skip)]
     pub run_dir: PathBuf,

@@ -4,6 +4,7 @@ mod check;
 mod doctor;
 mod firewalls;
 mod flow_readers;
+mod handover;
 mod installation;
 mod joining;
 mod locked_files;

@@ -98,6 +98,7 @@ impl Wiring {
             conflist: KubeletConflist { paths: self.paths.clone(), bin_dir: settings.cni_bin_dir.clone() },
             cni_conf_dir: settings.cni_conf_dir.clone(),
             is_migrating,
+            carries_packets: crate::derived::carries_packets(&self.settings.borrow().settings),
             founding,
             former_peer,
             notes: self.notes.clone(),

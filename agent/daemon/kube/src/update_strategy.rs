@@ -1,0 +1,71 @@
+//! Warns if the DaemonSet would stop an agent that carries packets before its successor is on the node.
+//!
+//! The plain manifest does that, because Kubernetes 1.20 refuses the field `maxSurge`.
+
+use std::time::Duration;
+
+use kube::Api;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use serde_json::Value;
+use weave_base::notes::ProblemKind;
+
+use crate::context::AgentContext;
+use crate::{Cluster, api};
+
+/// Time between two requests while the warning lasts.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+const PATCH: &str = r#"{"spec":{"updateStrategy":{"rollingUpdate":{"maxSurge":"10%","maxUnavailable":0}}}}"#;
+
+impl Cluster {
+    /// Warns until the DaemonSet has a safe strategy. An agent that may not read it, or has none, does not warn.
+    pub(super) async fn check_update_strategy(&self, context: &AgentContext) {
+        if !context.carries_packets {
+            return;
+        }
+        let name = if context.conflist.paths.names.are_second() { "weave-net2" } else { "weave-net" };
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", "DaemonSet"));
+        let sets: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), &self.namespace, &resource);
+        loop {
+            match api::request("read the DaemonSet", sets.get(name)).await {
+                Ok(set) if stops_old_agent_first(&set.data["spec"]["updateStrategy"]) => {
+                    context.notes.set(ProblemKind::UpdateStrategy, Some(warning(&self.namespace, name)));
+                }
+                Err(error) if error.kind == api::ApiErrorKind::Unreachable => {}
+                Ok(_) | Err(_) => break,
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+        context.notes.set(ProblemKind::UpdateStrategy, None);
+    }
+}
+
+/// An API server that supports `maxSurge` always shows it.
+fn stops_old_agent_first(strategy: &Value) -> bool {
+    let surge = &strategy["rollingUpdate"]["maxSurge"];
+    strategy["type"] == "RollingUpdate" && (surge == 0 || surge == "0%")
+}
+
+fn warning(namespace: &str, name: &str) -> String {
+    format!(
+        "an update with a wrong image or value would cut this node off, because the DaemonSet stops the old agent first: \
+         set the chart's value handover=true, or run `kubectl -n {namespace} patch daemonset {name} -p '{PATCH}'`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_rolling_update_that_could_surge_is_named() {
+        let is_named = |kind, limits| stops_old_agent_first(&json!({"type": kind, "rollingUpdate": limits}));
+        assert!(is_named("RollingUpdate", json!({"maxSurge": 0, "maxUnavailable": "10%"})));
+        assert!(!is_named("RollingUpdate", json!({"maxUnavailable": "10%"})));
+        assert!(!is_named("OnDelete", json!({"maxSurge": 0})));
+        let advised: Value = serde_json::from_str(PATCH).unwrap();
+        assert!(!is_named("RollingUpdate", advised["spec"]["updateStrategy"]["rollingUpdate"].clone()));
+    }
+}

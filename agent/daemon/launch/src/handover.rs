@@ -1,0 +1,191 @@
+//! Passes a node from a running agent, the *predecessor*, to its *successor* (`--handover`).
+//!
+//! 1. The successor checks that it can work. If it cannot, it ends, and the predecessor has noticed nothing.
+//! 2. The successor takes the [`Claim`], asks the predecessor to stop, and starts as soon as the store is free.
+//! 3. The predecessor sees the claim, and *stands by*: its process stays, and starts again whenever the store is free.
+//! 4. The successor is on trial until it works as well as the predecessor did. If that takes too long, it ends.
+//!
+//! An agent of 0.3.0 ends in step 3. docs/adr/0033-the-old-agent-stands-by.md has the reasons.
+
+use std::fs::{File, TryLockError};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::time::{sleep, timeout};
+use weave_base::run_dir;
+use weave_features::mesh_settings::restart;
+use weave_proto::local::control::{Request, SOCKET};
+use weave_settings::PathSettings;
+use weave_settings::sources::Invocation;
+
+use crate::plan;
+
+/// Is set in a process that has been replaced. It never replaces another agent.
+const STANDBY_VARIABLE: &str = "_WEAVE_STANDBY";
+/// Time limit for an answer of the other agent, and for its end.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time between two looks at the store while the predecessor stops.
+const STOP_INTERVAL: Duration = Duration::from_millis(5);
+/// Time between two looks at the store while an agent stands by.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(25);
+/// Time limit of the trial. The readiness probe of the predecessor's pod must tolerate failures for longer.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(30);
+const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The right to open the store next. It ends when it is dropped.
+pub(crate) struct Claim {
+    _locked: File,
+}
+
+impl Claim {
+    /// Returns `None` if another agent has the claim.
+    fn take(run_dir: &Path) -> Result<Option<Self>> {
+        let failed = || format!("cannot lock {}", run_dir.join(run_dir::HANDOVER).display());
+        let file = run_dir::open_handover(run_dir).with_context(failed)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(Self { _locked: file })),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error).with_context(failed),
+        }
+    }
+}
+
+/// How well an agent works. The default is that of an agent that does not run.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Fitness {
+    pub(crate) is_ready: bool,
+    /// Whether any peer answers probes. One is enough, so that the failure of other nodes ends no trial.
+    has_path: bool,
+}
+
+impl Fitness {
+    /// Reads only the needed fields, because the status may be that of a later version.
+    fn of(status: &Value) -> Self {
+        let mut peers = status["router"]["peers"].as_array().into_iter().flatten();
+        Self {
+            is_ready: status["waiting_for"].as_array().is_some_and(Vec::is_empty),
+            has_path: peers
+                .any(|peer| peer["reachable"] == true && peer["method"]["round_trip_us"].is_number()),
+        }
+    }
+
+    /// Returns in what this agent is worse than its predecessor.
+    const fn shortfall(self, predecessor: Self) -> Option<&'static str> {
+        if predecessor.is_ready && !self.is_ready {
+            Some("is not ready")
+        } else if predecessor.has_path && !self.has_path {
+            Some("reaches no other node")
+        } else {
+            None
+        }
+    }
+}
+
+/// Waits until this agent may open the store. Returns how well the agent worked that it has stopped for that.
+///
+/// # Errors
+/// Returns an error if this agent could not work in the place of a running one, or if that one does not stop.
+pub(crate) async fn take_over(own: &Invocation) -> Result<(Option<Claim>, Fitness)> {
+    let paths = &own.settings.paths;
+    if !paths.handover {
+        return Ok((None, Fitness::default()));
+    }
+    let stands_by = std::env::var_os(STANDBY_VARIABLE).is_some();
+    if !stands_by && weave_store::is_in_use(&paths.data_dir) {
+        let checked = plan::check_successor(own.clone()).await;
+        checked.context("the running agent keeps this node, because this one could not work")?;
+        return stop_predecessor(paths).await;
+    }
+    loop {
+        if let Some(claim) = Claim::take(&paths.run_dir)?
+            && !weave_store::is_in_use(&paths.data_dir)
+        {
+            return Ok((Some(claim), Fitness::default()));
+        }
+        sleep(STANDBY_INTERVAL).await;
+    }
+}
+
+async fn stop_predecessor(paths: &PathSettings) -> Result<(Option<Claim>, Fitness)> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    let mut claim = None;
+    let mut stopped = None;
+    while claim.is_none() || weave_store::is_in_use(&paths.data_dir) {
+        ensure!(Instant::now() < deadline, "the running agent does not stop: see its log");
+        if claim.is_none() {
+            claim = Claim::take(&paths.run_dir)?;
+        } else if stopped.is_none() {
+            // An agent does not answer while it starts or ends.
+            stopped = request_stop(&paths.run_dir).await.ok();
+        } else {
+            // Requests of runtimes wait while this mark exists. An agent of 0.3.0 removes it when it stops.
+            restart::mark(&paths.run_dir, true);
+        }
+        sleep(STOP_INTERVAL).await;
+    }
+    tracing::info!("taking the node over from the previous agent");
+    Ok((claim, stopped.unwrap_or_default()))
+}
+
+async fn request_stop(run_dir: &Path) -> Result<Fitness> {
+    let answer = ask(run_dir, &Request::Status {}).await?;
+    ask(run_dir, &Request::Shutdown {}).await?;
+    Ok(Fitness::of(&answer["status"]))
+}
+
+/// Sends a request to the agent that has the control socket.
+async fn ask(run_dir: &Path, request: &Request) -> Result<Value> {
+    let mut stream = UnixStream::connect(run_dir.join(SOCKET)).await?;
+    stream.write_all(&serde_json::to_vec(request)?).await?;
+    stream.shutdown().await?;
+    let mut answer = Vec::new();
+    timeout(STOP_TIMEOUT, stream.read_to_end(&mut answer)).await??;
+    // An agent may end before it has answered a request to stop.
+    Ok(serde_json::from_slice(&answer).unwrap_or_default())
+}
+
+/// Waits until this agent works as well as its predecessor. From then on, `weave prime` succeeds in its container.
+///
+/// # Errors
+/// Returns an error after [`TRIAL_TIMEOUT`]. The agent must then end, so that its predecessor returns.
+pub(crate) async fn pass_trial(run_dir: &Path, predecessor: Fitness) -> Result<()> {
+    let deadline = Instant::now() + TRIAL_TIMEOUT;
+    let mut answer = Value::Null;
+    while let Some(shortfall) = Fitness::of(&answer["status"]).shortfall(predecessor) {
+        if Instant::now() > deadline {
+            let problems = answer["status"]["problems"].as_array().into_iter().flatten();
+            let summaries: Vec<_> = problems.filter_map(|problem| problem["summary"].as_str()).collect();
+            bail!(
+                "this agent gives the node back to the previous one, because it {shortfall}: {}",
+                summaries.join("; ")
+            );
+        }
+        sleep(TRIAL_INTERVAL).await;
+        answer = ask(run_dir, &Request::Status {}).await.unwrap_or_default();
+    }
+    run_dir::mark_serving(run_dir).with_context(|| format!("cannot write to {}", run_dir.display()))
+}
+
+/// The error with which an agent ends for its successor.
+#[derive(Debug, thiserror::Error)]
+#[error("a new agent takes the node over; this one stands by")]
+pub(crate) struct Replaced;
+
+/// Returns whether a successor waits for the store.
+pub(crate) fn has_successor(paths: &PathSettings) -> bool {
+    paths.handover && matches!(Claim::take(&paths.run_dir), Ok(None))
+}
+
+/// Executes this program again, which releases all ports and devices. Returns only an error.
+pub(crate) fn stand_by() -> Result<()> {
+    let mut words = std::env::args_os();
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(words.next().unwrap_or_default()).args(words);
+    Err(command.env(STANDBY_VARIABLE, "1").exec()).context("cannot start this program again")
+}
