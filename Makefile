@@ -52,7 +52,7 @@ help: ## show this text
 	@echo "  make test-netns STAGE=long  run the long stage of the namespace tests; also for test-unit and k8s-test"
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
 	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
-	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels peers cni tables policies flows domains rest handmade"
+	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels peers cni tables policies flows domains updates rest handmade"
 
 demo: ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
 	@[ "$$(id -u)" = 0 ] || { echo "the demonstration creates network namespaces: run it as root" >&2; exit 1; }

@@ -17,6 +17,7 @@ mod policies;
 mod rows;
 mod tables;
 mod tunnels;
+mod updates;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -60,6 +61,8 @@ enum Part {
     Multicast,
     /// Tunnels in user space against fastdp.
     Tunnels(Vec<Group>),
+    /// The pause of encrypted packets at an update, against its budget.
+    Updates,
     /// Weave against wireguard-go, Nebula and Docker Swarm's overlay.
     Peers,
 }
@@ -82,6 +85,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
        flows      the flow log against agents without one; its memory and disk against budgets
        domains    DNS lookups under a policy with domain names against budgets
+       updates    the pause of encrypted packets at a restart, a handover and `weave set`
        rest       memory and processor time of an idle agent against budgets";
 
 fn main() -> ExitCode {
@@ -109,6 +113,7 @@ fn run() -> Result<()> {
             Part::Attachment => attachment::measure(&settings, plan.rounds),
             Part::Multicast => multicast::measure(&settings, plan.rounds),
             Part::Peers => peers::measure(&settings, plan.rounds),
+            Part::Updates => updates::measure(&settings, plan.rounds),
             Part::Idle => idle::measure(&settings, plan.rounds),
             Part::Tables => tables::measure(&settings, plan.rounds),
             Part::Policies => policies::measure(&settings, plan.rounds),
@@ -139,6 +144,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "cni" => plan.parts.push(Part::Attachment),
             "multicast" => plan.parts.push(Part::Multicast),
             "peers" => plan.parts.push(Part::Peers),
+            "updates" => plan.parts.push(Part::Updates),
             "rest" => plan.parts.push(Part::Idle),
             "tables" => plan.parts.push(Part::Tables),
             "policies" => plan.parts.push(Part::Policies),
@@ -161,6 +167,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             Part::Policies,
             Part::FlowLog,
             Part::Domains,
+            Part::Updates,
             Part::Idle,
         ];
     }
