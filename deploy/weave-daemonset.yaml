@@ -118,6 +118,11 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
+  # To warn of an update strategy that would stop encrypted packets.
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [weave-net]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -151,6 +156,9 @@ spec:
     type: RollingUpdate
     rollingUpdate:
       maxUnavailable: 10%
+      # With encryption, use these two lines instead (Kubernetes 1.22). An agent then runs until its successor works.
+      # maxUnavailable: 0
+      # maxSurge: 10%
   template:
     metadata:
       labels:
@@ -225,7 +233,7 @@ spec:
             # The range of pods. It must not overlap the range of Services or any network that the nodes use.
             - name: IPALLOC_RANGE
               value: 10.32.0.0/12
-            # Encrypts the packets of pods. The agent then needs a request of `cpu: 300m` below. See docs/tasks/encryption.md.
+            # Encrypts the packets of pods. The agent then needs `maxSurge` above and `cpu: 300m` below. See docs/tasks/encryption.md.
             # - name: WEAVE_ENCRYPT
             #   value: "true"
             # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
@@ -237,6 +245,9 @@ spec:
             # Switches off the log of who connects to whom. See docs/tasks/flow-log.md.
             # - name: WEAVE_FLOW_LOG
             #   value: "false"
+            # Lets this agent replace that of an older pod on the same Node.
+            - name: WEAVE_HANDOVER
+              value: "true"
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys
@@ -258,14 +269,14 @@ spec:
               # DAC_OVERRIDE writes the network's configuration into a folder of another user.
               # BPF loads the flow cache, without which packets only take longer.
               add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF]
-          # An agent that waits for others counts as alive. Its log and `weave status` say what it waits for.
+          # This probe is a command, because an older pod's agent would answer on the node's port. An agent may wait for others
+          # without a limit. `kubectl describe pod` says what it waits for.
           startupProbe:
-            httpGet:
-              host: 127.0.0.1
-              path: /healthz
-              port: 6784
+            exec:
+              command: [weave, prime, --timeout=10]
             periodSeconds: 1
-            failureThreshold: 60
+            timeoutSeconds: 15
+            failureThreshold: 1000000
           livenessProbe:
             httpGet:
               host: 127.0.0.1
@@ -281,6 +292,8 @@ spec:
               port: 6784
             periodSeconds: 3
             timeoutSeconds: 3
+            # A successor on trial answers this probe for up to 30 s. Kubernetes would delete an old pod that is not ready.
+            failureThreshold: 15
           volumeMounts:
             - name: state
               mountPath: /var/lib/weave

@@ -90,6 +90,10 @@ updateStrategy:
 # How many nodes get a new version at the same time. updateStrategy.rollingUpdate.maxUnavailable overrides it.
 maxUnavailable: 10%
 
+# Whether an old agent runs until its successor works. `auto` does that if packets pass through the agents, as with encryption.
+# It needs Kubernetes 1.22. On a full Node, the second pod evicts one of a lower priority. See docs/tasks/update.md.
+handover: auto
+
 resources:
   requests:
     # `auto` is 50m, and 300m with encryption: the agent then carries the packets, and a busy node gives it only its request.

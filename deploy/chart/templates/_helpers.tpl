@@ -9,6 +9,32 @@
   {{- if or .Values.encryption.enabled .Values.encryption.passwordSecret $env.WEAVE_PASSWORD (not $isOff) }}true{{ end }}
 {{- end }}
 
+{{- /* Prints "true" if this is an upgrade of agents that encrypt. Helm renders the chart before it changes the cluster. */}}
+{{- define "weave.encrypted" }}
+  {{- $off := list "" "0" "false" "f" "no" "n" "off" }}
+  {{- $encrypted := false }}
+  {{- range .Release.IsUpgrade | ternary (list "weave-net" "weave-net2") list }}
+    {{- $agents := lookup "apps/v1" "DaemonSet" "kube-system" . }}
+    {{- if eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $agents) $.Release.Name }}
+      {{- range (first $agents.spec.template.spec.containers).env }}
+        {{- if and (has .name (list "WEAVE_PASSWORD" "WEAVE_ENCRYPT")) (or .valueFrom (not (has (.value | default "" | lower) $off))) }}
+          {{- $encrypted = true }}
+        {{- end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+  {{- if $encrypted }}true{{ end }}
+{{- end }}
+
+{{- /* Prints "true" if an old pod runs until its successor works. Agents before 0.4.0 cannot start next to another. */}}
+{{- define "weave.handsOver" }}
+  {{- $env := .Values.env | default dict }}
+  {{- $hasTunnels := or .Values.tcpPort (pick $env "WEAVE_ENCRYPT" "WEAVE_NO_FASTDP" "WEAVE_TCP_PORT") (regexMatch "--(encrypt|methods|no-fastdp)" (toString $env.EXTRA_ARGS)) }}
+  {{- $isNeeded := or $hasTunnels (include "weave.encrypts" .) (include "weave.encrypted" .) }}
+  {{- $isPossible := and (semverCompare ">=1.22-0" .Capabilities.KubeVersion.Version) (not (regexMatch `^0\.[123]\.0` (toString .Values.image.tag))) }}
+  {{- if kindIs "bool" .Values.handover | ternary .Values.handover (and $isNeeded $isPossible) }}true{{ end }}
+{{- end }}
+
 {{- /* Prints the agent's resources, with a number in the place of `cpu: auto`. */}}
 {{- define "weave.resources" }}
   {{- $resources := deepCopy (.Values.resources | default dict) }}

@@ -130,6 +130,11 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
+  # To warn of an update strategy that would stop encrypted packets.
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [{{ $name }}]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -165,7 +170,16 @@ spec:
     {{- else }}
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: {{ ((.Values.updateStrategy).rollingUpdate).maxUnavailable | default .Values.maxUnavailable }}
+      {{- $limit := ((.Values.updateStrategy).rollingUpdate).maxUnavailable | default .Values.maxUnavailable }}
+      {{- if include "weave.handsOver" . }}
+      maxUnavailable: 0
+      maxSurge: {{ $limit }}
+      {{- else }}
+      maxUnavailable: {{ $limit }}
+      # With encryption, use these two lines instead (Kubernetes 1.22). An agent then runs until its successor works.
+      # maxUnavailable: 0
+      # maxSurge: {{ $limit }}
+      {{- end }}
     {{- end }}
   template:
     metadata:
@@ -241,7 +255,7 @@ spec:
             # The range of pods. It must not overlap the range of Services or any network that the nodes use.
             - name: IPALLOC_RANGE
               value: {{ .Values.ipallocRange }}
-            # Encrypts the packets of pods. The agent then needs a request of `cpu: 300m` below. See docs/tasks/encryption.md.
+            # Encrypts the packets of pods. The agent then needs `maxSurge` above and `cpu: 300m` below. See docs/tasks/encryption.md.
             {{- if and .Values.encryption.enabled (not (.Values.env).WEAVE_ENCRYPT) }}
             - name: WEAVE_ENCRYPT
               value: "true"
@@ -282,6 +296,9 @@ spec:
               value: ":{{ include "weave.metricsPort" . }}"
             {{- end }}
             - {name: INSTALLED_BY_HELM, value: "true"} # The agent's advice then names values of the chart.
+            # Lets this agent replace that of an older pod on the same Node.
+            - name: WEAVE_HANDOVER
+              value: "true"
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
               value: /host/proc/sys
@@ -331,14 +348,14 @@ spec:
               # DAC_OVERRIDE writes the network's configuration into a folder of another user.
               # BPF loads the flow cache, without which packets only take longer.
               add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF{{ if .Values.tcpPort }}, NET_BIND_SERVICE{{ end }}]
-          # An agent that waits for others counts as alive. Its log and `weave status` say what it waits for.
+          # This probe is a command, because an older pod's agent would answer on the node's port. An agent may wait for others
+          # without a limit. `kubectl describe pod` says what it waits for.
           startupProbe:
-            httpGet:
-              host: 127.0.0.1
-              path: /healthz
-              port: {{ $second | ternary 6786 6784 }}
+            exec:
+              command: [weave, prime, --timeout=10]
             periodSeconds: 1
-            failureThreshold: 60
+            timeoutSeconds: 15
+            failureThreshold: 1000000
           livenessProbe:
             httpGet:
               host: 127.0.0.1
@@ -354,6 +371,8 @@ spec:
               port: {{ $second | ternary 6786 6784 }}
             periodSeconds: 3
             timeoutSeconds: 3
+            # A successor on trial answers this probe for up to 30 s. Kubernetes would delete an old pod that is not ready.
+            failureThreshold: 15
           volumeMounts:
             - name: state
               mountPath: /var/lib/weave

@@ -63,7 +63,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
         ("seLinuxOptions.type=other_t", "seLinuxOptions:\n          type: other_t"),
         ("tolerations[0].key=gpu", "tolerations:\n        - key: gpu"),
         ("affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=7", "- weight: 7"),
-        ("maxUnavailable=3", "maxUnavailable: 3"),
+        ("maxUnavailable=3", "  maxUnavailable: 0\n      maxSurge: 3"),
         ("resources.requests.cpu=70m", "cpu: 70m"),
     ];
     let mut template = Command::new(&helm);
@@ -84,7 +84,8 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     );
     let refusal = unknown.err().map(|error| error.to_string()).unwrap_or_default();
     ensure!(refusal.contains("ipallocrange"), "an unknown setting is not refused: {refusal:?}");
-    Ok(())
+    check_rendered("maxUnavailable=3", "  maxUnavailable: 3")?;
+    check_rendered("handover=true", "  maxSurge: 10%")
 }
 
 #[test]
