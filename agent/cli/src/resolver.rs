@@ -17,7 +17,7 @@ use weave_proto::text::abridged_with;
 use weave_proto::{Cidr, PeerName};
 use weave_settings::values::{Url, did_you_mean};
 use weave_status::containers::{self, Match, best_matches, match_allocation};
-use weave_status::peers::{NoSuchPeer, host_names, resolve_peer};
+use weave_status::peers::{NoSuchPeer, host_names, resolve_running};
 use weave_status::render;
 
 use super::client::AgentClient;
@@ -119,7 +119,7 @@ impl Resolver<'_> {
 
     /// Returns the peer of a node, which may also be written as its DNS name.
     pub(super) fn node(&self, text: &str) -> Result<PeerName, NoSuchPeer> {
-        resolve_peer(self.status, &self.normalise(text))
+        resolve_running(self.status, &self.normalise(text))
     }
 
     /// Returns the IDs under which this node's status lists the named containers.

@@ -10,7 +10,8 @@ use weave_proto::local::members::MembersRequest;
 use weave_proto::local::status::Status;
 use weave_settings::sources::Source;
 use weave_settings::table::{
-    ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, Setting, Sharing, TABLE, TRUSTED_SUBNETS, Values,
+    ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, OFTEN_OFF, Setting, Sharing, TABLE, TRUSTED_SUBNETS,
+    Values,
 };
 use weave_settings::values::{did_you_mean, list_items};
 use weave_settings::{Mtu, Networks};
@@ -19,6 +20,7 @@ use weave_status::render::Table;
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
+use super::members::invite::require_known;
 use super::members::{Goal, admin_status, locked_status, wait_for_nodes};
 use super::settings::consequences;
 use super::terminal::{JsonArgs, Terminal};
@@ -26,7 +28,8 @@ use super::terminal::{JsonArgs, Terminal};
 pub(super) const LONG_ABOUT: &str = "\
 Show or change the settings of a locked mesh. Without arguments, the command lists the keys. Most are options of \
 `weave launch`. Their values replace the options of all nodes, and KEY= leaves one to each node again. gateways names the nodes \
-that are open to their networks despite no-gateway=true. flow-readers says who may read the logs and settings of other nodes: admin, all, or NODE,….
+that are open to their networks despite no-gateway=true. flow-readers says who may read the logs and settings of other nodes: admin, all, or NODE,…. \
+often-off names the nodes and invitations whose absence is no problem.
 
 Only the admin node can change settings. The agents restart themselves, and containers keep their connections. The command says \
 which nodes have applied the change. The exit status is 1 if a node cannot, and 4 if a connected node is late. \
@@ -94,10 +97,10 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
         if let Sharing::Members(words) = sharing
             && let Some(text) = value.as_mut().filter(|text| !words.contains(&text.as_str()))
         {
-            *text = resolve_members(&status, text)?;
+            *text = resolve_members(&status, key, text)?;
         }
         // An agent of 0.3.0 reports a key that it does not know.
-        value.take_if(|text| key == GATEWAYS.name && text == GATEWAYS.default);
+        value.take_if(|text| [GATEWAYS, OFTEN_OFF].iter().any(|it| key == it.name && text == it.default));
         after.remove(key);
         after.extend(value.clone().map(|value| (key.to_owned(), value)));
         if changes.insert(key.to_owned(), value).is_some() {
@@ -149,11 +152,13 @@ fn refusal(before: &Values, after: &Values, has_ipv6: bool) -> Option<String> {
 }
 
 /// Replaces host names with the names of peers, because a new node chooses its own host name.
-fn resolve_members(status: &Status, text: &str) -> CommandResult<String> {
+fn resolve_members(status: &Status, key: &str, text: &str) -> CommandResult<String> {
     let members = member_names(status);
+    let mesh = status.membership.clone().unwrap_or_default();
     let resolve = |item| match resolve_member(status, item) {
         Ok(peer) if members.contains_key(&peer) => Ok(peer.to_string()),
         Ok(_) => Err(CommandError::usage(format!("{item} is no member"))),
+        Err(_) if key == OFTEN_OFF.name && require_known(&mesh, item).is_ok() => Ok(item.to_owned()),
         Err(error) => Err(CommandError::usage(format!("{item} names no member, or several: {error}"))),
     };
     Ok(list_items(text).map(resolve).collect::<CommandResult<Vec<_>>>()?.join(","))

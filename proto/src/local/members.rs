@@ -30,6 +30,9 @@ pub enum MembersRequest {
         uses: u32,
         /// Addresses of this node as `host` or `host:port`. If empty, the agent finds them.
         addresses: Vec<String>,
+        /// `None` if its nodes should always be on.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        mark: Option<AbsenceMark>,
     },
     /// Ends an open invitation.
     Cancel {
@@ -69,6 +72,16 @@ pub enum MembersRequest {
         /// The public key, as the status shows it.
         key: String,
     },
+}
+
+/// How an invitation marks its nodes. The absence of a marked node is no problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AbsenceMark {
+    /// The nodes stay members.
+    OftenOff,
+    /// The admin node revokes each node after an absence of this many seconds.
+    Temporary(u32),
 }
 
 /// The answer to a [`MembersRequest`].

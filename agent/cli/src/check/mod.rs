@@ -6,22 +6,25 @@
 mod plan;
 mod summary;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
 use weave_base::sync::lock;
 use weave_diagnose::check::schedule::longest_check;
 use weave_proto::local::control::{Failure, FailureCode, PeerAnswer, PeerQuery};
+use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::check::CheckReport;
+use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
+use weave_status::absence::excused;
 use weave_status::peers::{
-    deleted_nodes, host_names, locked_membership, resolve_peer, split_lists, unique_labels,
+    host_names, is_revoked, locked_membership, resolve_running, split_lists, unique_labels,
 };
 
 use self::plan::{CheckPlan, MAX_GROUP};
-use self::summary::{Answers, Summary};
+use self::summary::{Answers, MAX_NAMES, Summary};
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
@@ -77,11 +80,11 @@ pub(super) fn check(
     }
     let named = split_lists(&status, &args.nodes);
     let chosen: BTreeSet<_> =
-        named.iter().map(|node| resolve_peer(&status, node)).collect::<Result<_, _>>()?;
-    let mut labels = unique_labels(host_names(&status));
-    for peer in deleted_nodes(&status).difference(&chosen) {
-        labels.remove(peer);
+        named.iter().map(|node| resolve_running(&status, node)).collect::<Result<_, _>>()?;
+    if let Some(peer) = chosen.iter().find(|peer| is_locked && is_revoked(&status, **peer)) {
+        return Err(CommandError::failed(format!("the node {peer} is revoked, so no path leads to it")));
     }
+    let labels = nodes_to_test(&status, &chosen, terminal);
     let nodes: Vec<PeerName> = labels.keys().copied().collect();
     let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
         return Err(CommandError::usage(format!(
@@ -105,6 +108,23 @@ pub(super) fn check(
         write!(terminal.out, "{summary}")?;
     }
     if summary.is_ok() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Returns the nodes with their labels. Leaves out and names those whose absence is normal, unless they are chosen.
+fn nodes_to_test(
+    status: &Status,
+    chosen: &BTreeSet<PeerName>,
+    terminal: &mut Terminal<'_>,
+) -> BTreeMap<PeerName, String> {
+    let mut names = host_names(status);
+    let mut absent = Vec::new();
+    for (peer, reason) in excused(status).into_iter().filter(|(peer, _)| !chosen.contains(peer)) {
+        absent.extend(names.remove(&peer).map(|name| format!("{name} ({reason})")));
+    }
+    if !absent.is_empty() {
+        terminal.print_notes([format!("absent, and not tested: {}", abridged(absent, MAX_NAMES))]);
+    }
+    unique_labels(names)
 }
 
 /// Lets the nodes of each group test the paths between them. Returns the answer of each node.

@@ -24,7 +24,7 @@ use weave_status::selection::MAX_ALL_PAIRS;
 use super::plan::{CheckPlan, SAMPLE_GROUP};
 
 /// The most nodes that one line names.
-const MAX_NAMES: usize = 4;
+pub(super) const MAX_NAMES: usize = 4;
 
 /// The most lines that name nodes with one problem. A last line counts the other paths. A mesh of 33 nodes never needs it.
 const MAX_LINES: usize = 32;

@@ -9,7 +9,7 @@ use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
 use weave_status::answers::flows::{FlowCollector, NODE_TIMEOUT};
-use weave_status::peers::{expected_nodes, host_names, resolve_peer};
+use weave_status::peers::{expected_nodes, host_names, is_revoked, resolve_peer};
 
 use crate::client::{AgentClient, ClientError};
 use crate::error::CommandResult;
@@ -38,8 +38,9 @@ pub(crate) fn gather(
     let mut report = report?;
     if node.is_none() {
         // Advice on policies must know that these logs are missing.
-        for (_, name) in host_names(&status).into_iter().filter(|(peer, _)| !nodes.contains_key(peer)) {
-            let message = "its Node was deleted".to_owned();
+        for (peer, name) in host_names(&status).into_iter().filter(|(peer, _)| !nodes.contains_key(peer)) {
+            let message =
+                if is_revoked(&status, peer) { "it was revoked" } else { "its Node was deleted" }.to_owned();
             report.gaps.push(Gap { node: Some(name), kind: GapKind::Removed, message });
         }
     }

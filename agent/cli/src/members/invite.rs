@@ -4,12 +4,13 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use weave_base::time::timestamp;
-use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus};
 use weave_proto::peer::members::InvitationId;
 use weave_proto::text::abridged;
 use weave_settings::Target;
 use weave_settings::values::{List, ListOf, parse_peer, parse_seconds_in, parse_trimmed};
+use weave_status::absence::MIN_ABSENCE_SECS;
 use weave_status::render::Table;
 
 use super::checks::{admin_status, locked_status, membership};
@@ -32,6 +33,15 @@ pub(crate) struct InviteArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
 
+    /// Its nodes are often switched off, which is then no problem
+    #[arg(long, conflicts_with_all = ["list", "cancel"])]
+    often_off: bool,
+
+    /// Revoke each of its nodes after an absence of this time, such as 1h
+    #[arg(long, value_name = "DURATION", conflicts_with_all = ["list", "cancel", "often_off"],
+          value_parser = |text: &str| parse_seconds_in(text, MIN_ABSENCE_SECS..=u32::MAX))]
+    temporary: Option<u32>,
+
     /// List the open invitations, and the latest ones that have ended
     #[arg(long, conflicts_with_all = ["lifetime", "uses", "addresses", "cancel"])]
     list: bool,
@@ -53,7 +63,7 @@ pub(crate) const LONG_ABOUT: &str = "\
 Print the command that adds one node to a locked mesh within a day. Run this on the admin node, whose agent must also run \
 when the new node joins. Keep the printed command like a password: it cannot be shown again.
 
-Invitations expire, but members never do.";
+Invitations expire, but members do so only with --temporary.";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -78,8 +88,14 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
 
 fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let uses = args.uses;
-    let request =
-        MembersRequest::Invite { seconds: args.lifetime.into(), uses, addresses: texts(&args.addresses) };
+    let mark =
+        if args.often_off { Some(AbsenceMark::OftenOff) } else { args.temporary.map(AbsenceMark::Temporary) };
+    let request = MembersRequest::Invite {
+        seconds: args.lifetime.into(),
+        uses,
+        addresses: texts(&args.addresses),
+        mark,
+    };
     let MembersAnswer::Invited { invitation, command } = agent.members(request)? else {
         return Err(agent.malformed("it sent no invitation").into());
     };
@@ -108,7 +124,7 @@ pub(super) fn is_open(membership: &MembershipStatus, id: &str) -> bool {
 }
 
 /// Refuses an ID that neither an invitation nor a member has.
-pub(super) fn require_known(membership: &MembershipStatus, id: &str) -> CommandResult {
+pub(crate) fn require_known(membership: &MembershipStatus, id: &str) -> CommandResult {
     if membership.invitations.iter().all(|it| it.id != id) && admitted_by(membership, id).is_empty() {
         return Err(CommandError::failed(format!(
             "no invitation has the ID {id}: see `weave invite --list`"

@@ -115,6 +115,7 @@ fn rules_of_settings() -> String {
         let sharing = match setting.sharing {
             Sharing::Never => String::new(),
             Sharing::Restart => "`weave set`, with a restart".to_owned(),
+            Sharing::Members([]) => "`weave invite`".to_owned(),
             Sharing::Members(words) => format!("`weave set`: `{}` or `NODE,…`", words.join("`, `")),
             Sharing::Policies => "`weave policy apply`".to_owned(),
         };

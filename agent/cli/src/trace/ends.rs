@@ -12,7 +12,7 @@ use weave_proto::local::status::Status;
 use weave_proto::peer::trace::PacketContent;
 use weave_settings::values::plain_name;
 use weave_status::containers;
-use weave_status::peers::{NoSuchPeer, host_names, resolve_peer};
+use weave_status::peers::{NoSuchPeer, host_names, resolve_running};
 
 use super::{Destination, TraceArgs};
 use crate::client::AgentClient;
@@ -160,7 +160,7 @@ fn find(
             node: host_name(status, peer),
         });
     }
-    let peer = if is_node { resolve_peer(status, text) } else { resolver.node(text) };
+    let peer = if is_node { resolve_running(status, text) } else { resolver.node(text) };
     let peer = peer.map_err(|error| match error {
         NoSuchPeer::Ambiguous { .. } => CommandError::usage(error.to_string()),
         NoSuchPeer::Unknown { .. } => unknown_end(resolver, text),

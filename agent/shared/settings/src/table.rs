@@ -128,7 +128,7 @@ macro_rules! table {
             ..Setting::plain($name, $variable)
         };)+
 
-        pub static TABLE: &[Setting] = &[$($row,)+ SECOND_NAMES, OUTSIDE_CLUSTER, GATEWAYS, FLOW_READERS];
+        pub static TABLE: &[Setting] = &[$($row,)+ SECOND_NAMES, OUTSIDE_CLUSTER, GATEWAYS, FLOW_READERS, OFTEN_OFF, TEMPORARY];
     };
 }
 
@@ -307,6 +307,18 @@ pub const FLOW_READERS: Setting = Setting {
     default: "admin",
     sharing: Sharing::Members(&["admin", "all"]),
     ..Setting::plain("flow-readers", "")
+};
+
+/// The members whose absence is no problem. The ID of an invitation stands for its members.
+pub const OFTEN_OFF: Setting =
+    Setting { default: "none", sharing: Sharing::Members(&["none"]), ..Setting::plain("often-off", "") };
+
+/// The invitations whose members are revoked after an absence, each as `ID:SECONDS`.
+pub const TEMPORARY: Setting = Setting {
+    default: "none",
+    sharing: Sharing::Members(&[]),
+    normalise: |_| Err("use `weave invite --temporary`, or temporary= to keep all nodes".to_owned()),
+    ..Setting::plain("temporary", "")
 };
 
 /// The option that gives [`POLICY_DIR`] its default explicitly.

@@ -2,6 +2,7 @@
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
+pub mod absence;
 pub mod answers;
 pub mod applied;
 pub mod containers;

@@ -38,6 +38,17 @@ pub fn resolve_peer(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer>
     resolve_among(&known_peers(status), text)
 }
 
+/// Like [`resolve_peer`], but chooses the only reachable one of several peers with a host name, as after a new installation.
+pub fn resolve_running(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer> {
+    let result = resolve_peer(status, text);
+    if let Err(NoSuchPeer::Ambiguous { peers, .. }) = &result
+        && let [only] = Vec::from_iter(peers & &reachable_peers(status))[..]
+    {
+        return Ok(only);
+    }
+    result
+}
+
 /// Like [`resolve_peer`], but also finds the members of a locked mesh that own nothing, and each member by the host name that it
 /// had at its admission. It finds a revoked peer only if no other has the name.
 pub fn resolve_member(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer> {
@@ -117,6 +128,14 @@ fn known_peers(status: &Status) -> BTreeMap<PeerName, Vec<&Nickname>> {
     for entry in status.ipam.iter().flat_map(|ipam| &ipam.entries) {
         known.entry(entry.owner).or_default();
     }
+    // A revoked node leaves its host name to the member that has replaced it.
+    if let Some(mesh) = locked_membership(status) {
+        for peer in
+            mesh.revoked.iter().filter(|peer| mesh.members.iter().any(|it| it.nickname == peer.nickname))
+        {
+            known.entry(peer.name).and_modify(Vec::clear);
+        }
+    }
     known
 }
 
@@ -131,10 +150,14 @@ pub fn host_names(status: &Status) -> BTreeMap<PeerName, String> {
     owners.chain(peers.map(|peer| (peer.name, peer.nickname.to_string()))).collect()
 }
 
-/// Returns the owners whose Kubernetes Nodes are deleted.
-pub fn deleted_nodes(status: &Status) -> BTreeSet<PeerName> {
+/// Returns the owners that are revoked, or whose Kubernetes Nodes are deleted.
+fn deleted_nodes(status: &Status) -> BTreeSet<PeerName> {
     let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
-    shares.filter(|share| share.node_deleted).map(|share| share.peer).collect()
+    let is_locked = locked_membership(status).is_some();
+    shares
+        .filter(|share| share.node_deleted || (is_locked && is_revoked(status, share.peer)))
+        .map(|share| share.peer)
+        .collect()
 }
 
 /// Returns the nodes that should answer a query: those of [`host_names`] that are not deleted.

@@ -29,6 +29,7 @@ use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
 
+use crate::absence::excused;
 use model::Affected;
 pub use model::{Problem, Problems};
 
@@ -402,7 +403,9 @@ fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> 
     let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
     let outside: BTreeSet<_> = shares.filter(|share| share.outside).map(|share| share.peer).collect();
     let mut affected = Vec::new();
-    for (&name, peer) in peers.iter().filter(|(_, peer)| !peer.is_reachable) {
+    let excused = excused(status);
+    for (&name, peer) in peers.iter().filter(|(name, peer)| !peer.is_reachable && !excused.contains_key(name))
+    {
         let failed = status.router.connections.iter().find(|it| it.peer == Some(name) && !it.info.is_empty());
         let facts = [
             outside.contains(&name).then_some("outside the cluster, keeps its addresses"),
@@ -469,7 +472,8 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
         let is_connected = peers.values().any(|peer| peer.is_reachable);
         return is_connected
             && is_unknown_and_silent(connection)
-            && may_all_be_revoked(status, revoked.count());
+            && status.membership.is_some()
+            && may_all_be_excused(status);
     };
     // The operator cannot stop a stolen node from dialling.
     if revoked.any(|peer| peer.name == name) {
@@ -496,12 +500,12 @@ fn is_unknown_and_silent(connection: &ConnectionStatus) -> bool {
         && (connection.unanswered || connection.tcp)
 }
 
-/// Returns whether revoked nodes can explain all silent targets, while another target is left. An invitation can have their
+/// Returns whether revoked and marked nodes can explain all silent targets, while another target is left. An invitation can have their
 /// addresses. A missing member is another problem.
-fn may_all_be_revoked(status: &Status, revoked_nodes: usize) -> bool {
+fn may_all_be_excused(status: &Status) -> bool {
     let silent = Vec::from_iter(status.router.connections.iter().filter(|it| is_unknown_and_silent(it)));
     let hosts = BTreeSet::from_iter(silent.iter().map(|it| it.address.ip()));
-    hosts.len() <= revoked_nodes && silent.len() != status.router.targets.len()
+    hosts.len() <= excused(status).len() && silent.len() != status.router.targets.len()
 }
 
 fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {

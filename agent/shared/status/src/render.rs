@@ -477,8 +477,10 @@ fn link_cells(link: &PeerLinkStatus) -> Vec<String> {
 fn ipam(status: &Status) -> String {
     let Some(ipam) = &status.ipam else { return "the IP allocator is disabled\n".to_owned() };
     let mut table = Table::default();
+    let excused = crate::absence::excused(status);
     for share in &ipam.shares {
-        table.row([named(share.peer, share.nickname.as_ref()), share_text(share, ipam.range)]);
+        let text = share_text(share, ipam.range, excused.get(&share.peer).copied());
+        table.row([named(share.peer, share.nickname.as_ref()), text]);
     }
     // Before the first split, nobody owns addresses: say what the agent waits for.
     let mut out =
@@ -489,14 +491,14 @@ fn ipam(status: &Status) -> String {
     out
 }
 
-fn share_text(share: &ShareStatus, range: Cidr) -> String {
+fn share_text(share: &ShareStatus, range: Cidr, excuse: Option<&str>) -> String {
     #[expect(clippy::cast_precision_loss, reason = "one decimal is shown")]
     let percentage = share.addresses as f64 * 100.0 / range.len() as f64;
     let active = share.active.map(|active| format!(" ({active} active)")).unwrap_or_default();
     let lost = if share.reachable { "" } else { " - unreachable!" };
     let outside = if share.outside { " - outside the cluster" } else { "" };
-    let deleted = if share.node_deleted { " - Node deleted" } else { "" };
-    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{outside}{deleted}{lost}", share.addresses)
+    let excuse = excuse.map(|reason| format!(" - {reason}")).unwrap_or_default();
+    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{outside}{excuse}{lost}", share.addresses)
 }
 
 /// Lists the node's address and the containers with theirs. `wanted` selects containers: see [`find`].

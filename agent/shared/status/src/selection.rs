@@ -39,9 +39,11 @@ impl PeerSelection {
         let owners: BTreeSet<_> = shares().map(|share| share.peer).collect();
         let connections = status.router.connections.iter();
         let linked: BTreeSet<_> = connections.filter_map(|connection| connection.peer).collect();
-        let lost = shares().filter(|share| !share.reachable && !share.node_deleted).map(|share| share.peer);
-        let unreachable: BTreeSet<_> =
+        let lost = shares().filter(|share| !share.reachable).map(|share| share.peer);
+        let mut unreachable: BTreeSet<_> =
             lost.chain(others().filter(|peer| !peer.reachable).map(|peer| peer.name)).collect();
+        let excused = crate::absence::excused(status);
+        unreachable.retain(|peer| !excused.contains_key(peer));
         let (mut impaired, mut active) = (Vec::new(), Vec::new());
         for peer in others().filter(|peer| peer.reachable) {
             let has_path = peer.method.as_ref().is_some_and(MethodStatus::has_path);

@@ -34,13 +34,18 @@ impl Wiring {
         if !inviter.is_cluster {
             self.spawn("joining the mesh", monitor.run());
         }
-        MemberCommands {
+        let commands = MemberCommands {
             event_loop: self.event_loop.clone(),
             members: self.members.clone(),
             key_file,
             identity: identity.clone(),
             inviter: inviter.clone(),
             settings: Arc::new(settings.clone()),
-        }
+        };
+        self.spawn(
+            "the revocation of temporary nodes",
+            commands.clone().revoke_absent_nodes(self.notes.clone()),
+        );
+        commands
     }
 }

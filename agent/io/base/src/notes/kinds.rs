@@ -262,6 +262,10 @@ kinds! {
     None => {
         /// Containers have lost their addresses to another peer.
         LostContainers: LostContainers,
+        /// Running containers of Docker or podman have lost their interface.
+        DetachedContainers: LostContainers,
+        /// The admin node cannot revoke temporary nodes.
+        TemporaryNodes: Warning,
         /// Peers are connected, but their pods cannot be reached.
         NoPath: NoPath,
         /// Known peers cannot be reached, directly or through others.

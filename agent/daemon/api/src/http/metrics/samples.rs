@@ -97,13 +97,13 @@ impl Writer<'_> {
         self.totals(status, &owners)?;
         let selected = PeerSelection::new(status).map(PeerSelection::into_set);
         let has_series = |peer| peer != status.name && selected.as_ref().is_none_or(|it| it.contains(&peer));
-        let deleted = weave_status::peers::deleted_nodes(status);
+        let excused = weave_status::absence::excused(status);
         let others = || {
             status
                 .router
                 .peers
                 .iter()
-                .filter(|peer| peer.name != status.name && !deleted.contains(&peer.name))
+                .filter(|peer| peer.name != status.name && !excused.contains_key(&peer.name))
         };
         // Labels are borrowed, so this list owns the names as texts.
         let listed: Vec<(&PeerStatus, String)> =
@@ -118,7 +118,10 @@ impl Writer<'_> {
         let is_listed = |share: &&ShareStatus| listed.iter().any(|(peer, _)| peer.name == share.peer);
         let lost_owners: Vec<_> = shares()
             .filter(|share| {
-                !share.reachable && !share.node_deleted && has_series(share.peer) && !is_listed(share)
+                !share.reachable
+                    && !excused.contains_key(&share.peer)
+                    && has_series(share.peer)
+                    && !is_listed(share)
             })
             .map(|share| (share.peer.to_string(), share.nickname.as_ref().map_or("", |name| name.as_str())))
             .collect();

@@ -49,8 +49,9 @@ impl MemberCommands {
             }
             MembersRequest::Lock { keys } => self.lock(&view, keys).await,
             _ if view.admin_key.is_none() => Err(refused(ChangeError::NotLocked)),
-            MembersRequest::Invite { seconds, uses, addresses } => {
-                return self.invite(&view, seconds, uses, &addresses).await;
+            MembersRequest::Invite { seconds, uses, addresses, mark } => {
+                let answer = self.invite(&view, seconds, uses, &addresses).await?;
+                return self.mark(answer, mark).await;
             }
             MembersRequest::Backup {} => return self.backup(&view).await,
             MembersRequest::Unlock {} => self.change(Change::Unlock).await,
@@ -89,7 +90,7 @@ impl MemberCommands {
         }
     }
 
-    async fn change(&self, change: Change) -> Result<(), Failure> {
+    pub(super) async fn change(&self, change: Change) -> Result<(), Failure> {
         self.event_loop
             .change(|router, now| router.change_members(change, now))
             .await?

@@ -9,6 +9,7 @@
 //! | no list, but the node has had one | anything | refuse, because the node would accept revoked peers |
 //! | nothing | `--locked` | create an admin key and the first list |
 
+mod absence;
 mod admin_key;
 mod commands;
 mod monitor;

@@ -1,0 +1,127 @@
+//! Marks invitations, and revokes temporary nodes after their absence.
+//!
+//! An admin node that is cut off misses all nodes. So an absence counts only while it has *witnesses* of its own connection:
+//! it reaches another member, and most of those that should always be on. For a node that was outside the private networks, it
+//! also needs a link that leaves them. Time is counted in rounds, so a suspended agent and a wrong clock add nothing.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::Result;
+use weave_base::notes::{Notes, ProblemKind};
+use weave_proto::PeerName;
+use weave_proto::local::control::Failure;
+use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
+use weave_proto::local::status::{ConnectionState, Status};
+use weave_proto::peer::members::{Change, InvitationId};
+use weave_router::Router;
+use weave_settings::table::TEMPORARY;
+use weave_status::absence::{MIN_ABSENCE_SECS, marks, with_mark};
+use weave_status::membership;
+
+use super::commands::MemberCommands;
+
+/// The time between two rounds.
+const ROUND_SECS: u32 = 5;
+
+impl MemberCommands {
+    /// Marks a new invitation. If that fails, the operator does not get its token, so it admits no node.
+    pub(super) async fn mark(
+        &self,
+        answer: MembersAnswer,
+        mark: Option<AbsenceMark>,
+    ) -> Result<MembersAnswer, Failure> {
+        let (MembersAnswer::Invited { invitation, .. }, Some(mark)) = (&answer, mark) else {
+            return Ok(answer);
+        };
+        // Two invitations at the same time must not overwrite each other's marks.
+        let _turn = self.key_file.lock().await;
+        let mesh = membership::status(&self.members.borrow()).unwrap_or_default();
+        let marked = self.change(Change::Set(with_mark(&mesh, &invitation.id, mark))).await;
+        if marked.is_err()
+            && let Ok(id) = invitation.id.parse::<InvitationId>()
+        {
+            drop(self.change(Change::Cancel(id)).await);
+        }
+        marked.map(|_| answer)
+    }
+
+    /// Revokes temporary nodes while this is the admin node. Runs until the agent stops.
+    pub async fn revoke_absent_nodes(mut self, notes: Notes) -> Result<()> {
+        let mut absences = Absences::default();
+        loop {
+            let view = self.members.borrow_and_update().clone();
+            if !view.is_admin
+                || view.list.is_none_or(|list| !list.settings.value.contains_key(TEMPORARY.name))
+            {
+                absences = Absences::default();
+                notes.set(ProblemKind::TemporaryNodes, None);
+                self.members.changed().await?;
+                continue;
+            }
+            tokio::time::sleep(Duration::from_secs(ROUND_SECS.into())).await;
+            let reachable = self.event_loop.read(reachable_peers).await?;
+            let peers = absences.count_round(&self.inviter.status.borrow(), &reachable);
+            let mut error = None;
+            if !peers.is_empty() {
+                tracing::info!(count = peers.len(), "revoking temporary nodes after their absence");
+                error = self.run(MembersRequest::Revoke { peers, keep_invitations: true }).await.err();
+            }
+            notes.set(
+                ProblemKind::TemporaryNodes,
+                error.map(|it| format!("cannot revoke temporary nodes: {it}")),
+            );
+        }
+    }
+}
+
+fn reachable_peers(router: &Router) -> BTreeSet<PeerName> {
+    router.topology().peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement.name).collect()
+}
+
+/// The seconds for which each absent temporary node may still stay away.
+#[derive(Default)]
+struct Absences(BTreeMap<PeerName, u32>);
+
+impl Absences {
+    /// Returns the nodes whose time is over.
+    fn count_round(&mut self, status: &Status, reachable: &BTreeSet<PeerName>) -> Vec<PeerName> {
+        let earlier = std::mem::take(&mut self.0);
+        let Some(mesh) = &status.membership else { return Vec::new() };
+        let marks = marks(mesh);
+        let steady = mesh.members.iter().filter(|it| it.name == status.name || !marks.contains_key(&it.name));
+        let (present, missing): (Vec<_>, Vec<_>) =
+            steady.map(|it| it.name).partition(|it| reachable.contains(it));
+        let has_witnesses = reachable.len() > 1 && present.len() > missing.len();
+        let mut links =
+            status.router.connections.iter().filter(|it| it.state == ConnectionState::Established);
+        let has_outside_link = links.any(|it| it.tcp || !is_private(it.address.ip()));
+        // The revocation of a former admin node also needs a new admin key.
+        for member in mesh.members.iter().filter(|it| !reachable.contains(&it.name) && !it.has_admin_key) {
+            let Some(&AbsenceMark::Temporary(limit)) = marks.get(&member.name) else { continue };
+            let last = status.router.absent_peers.iter().find(|peer| peer.name == member.name);
+            let was_outside = last.is_some_and(|peer| !peer.underlay.is_some_and(is_private));
+            let left = match earlier.get(&member.name) {
+                Some(left) if has_witnesses && (has_outside_link || !was_outside) => {
+                    left.saturating_sub(ROUND_SECS)
+                }
+                // The node may be back already, and needs time to find the admin node again.
+                Some(&left) => left.max(MIN_ABSENCE_SECS),
+                None => limit.max(MIN_ABSENCE_SECS),
+            };
+            self.0.insert(member.name, left);
+        }
+        self.0.iter().filter(|(_, left)| **left == 0).map(|(peer, _)| *peer).collect()
+    }
+}
+
+const fn is_private(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.is_private(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
+}

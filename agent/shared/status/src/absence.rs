@@ -1,0 +1,107 @@
+//! Says for which nodes it is normal to be unreachable.
+//!
+//! The marks of invitations are two settings of the mesh, so they travel and merge with the member list.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_proto::PeerName;
+use weave_proto::local::members::AbsenceMark;
+use weave_proto::local::status::{InvitationState, MembershipStatus, Status};
+use weave_settings::table::{OFTEN_OFF, Setting, TEMPORARY, Values};
+
+/// The shortest absence after which a temporary node is revoked. An agent repeats a failed dial after at most 38 s.
+pub const MIN_ABSENCE_SECS: u32 = 60;
+
+fn items<'a>(mesh: &'a MembershipStatus, setting: &Setting) -> Vec<&'a str> {
+    mesh.settings.get(setting.name).map(|value| value.split(',').collect()).unwrap_or_default()
+}
+
+/// Returns the marked members of a locked mesh.
+pub fn marks(mesh: &MembershipStatus) -> BTreeMap<PeerName, AbsenceMark> {
+    let often_off = BTreeSet::from_iter(items(mesh, &OFTEN_OFF));
+    let named: BTreeSet<PeerName> = often_off.iter().filter_map(|item| item.parse().ok()).collect();
+    let limits = BTreeMap::from_iter(items(mesh, &TEMPORARY).into_iter().filter_map(|it| it.split_once(':')));
+    let mut marks = BTreeMap::new();
+    for member in mesh.members.iter().filter(|_| mesh.locked) {
+        let invitation = member.invitation.as_deref().unwrap_or_default();
+        if named.contains(&member.name) || often_off.contains(invitation) {
+            marks.insert(member.name, AbsenceMark::OftenOff);
+        } else if let Some(Ok(seconds)) = limits.get(invitation).map(|text| text.parse()) {
+            marks.insert(member.name, AbsenceMark::Temporary(seconds));
+        }
+    }
+    marks
+}
+
+/// Returns the setting that marks one more invitation. It drops the items that can never apply again.
+pub fn with_mark(mesh: &MembershipStatus, invitation: &str, mark: AbsenceMark) -> Values {
+    let (setting, new) = match mark {
+        AbsenceMark::OftenOff => (OFTEN_OFF, invitation.to_owned()),
+        AbsenceMark::Temporary(seconds) => (TEMPORARY, format!("{invitation}:{seconds}")),
+    };
+    let open = mesh.invitations.iter().filter(|it| it.state == InvitationState::Open);
+    let mut in_use = BTreeSet::from_iter(open.map(|it| it.id.clone()));
+    in_use.extend(mesh.members.iter().filter_map(|member| member.invitation.clone()));
+    in_use.extend(mesh.members.iter().map(|member| member.name.to_string()));
+    let mut kept = items(mesh, &setting);
+    kept.retain(|item| {
+        in_use.contains(*item) || item.split_once(':').is_some_and(|(id, _)| in_use.contains(id))
+    });
+    kept.push(&new);
+    [(setting.name.to_owned(), kept.join(","))].into()
+}
+
+/// Returns the unreachable nodes whose absence is no problem, each with the reason.
+pub fn excused(status: &Status) -> BTreeMap<PeerName, &'static str> {
+    let mut excused = BTreeMap::new();
+    if let Some(mesh) = status.membership.as_deref().filter(|mesh| mesh.locked) {
+        for (peer, mark) in marks(mesh) {
+            excused.insert(peer, if mark == AbsenceMark::OftenOff { "often off" } else { "temporary" });
+        }
+        excused.extend(mesh.revoked.iter().map(|peer| (peer.name, "revoked")));
+    }
+    // A brief status has only the shares.
+    for share in status.ipam.iter().flat_map(|ipam| &ipam.shares) {
+        if share.reachable {
+            excused.remove(&share.peer);
+        } else if share.node_deleted {
+            excused.insert(share.peer, "Node deleted");
+        }
+    }
+    for peer in status.router.peers.iter().filter(|peer| peer.reachable) {
+        excused.remove(&peer.name);
+    }
+    excused
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_proto::local::status::MemberStatus;
+
+    use super::*;
+    use crate::samples::{nickname, peer};
+
+    #[test]
+    fn new_mark_keeps_only_those_that_are_in_use() {
+        let member = |number: u8| MemberStatus {
+            name: peer(number),
+            nickname: nickname(number),
+            admitted_at: 0,
+            invitation: Some(format!("0000000{number}")),
+            has_admin_key: false,
+        };
+        let members = (1..=4).map(member).collect();
+        let mut mesh = MembershipStatus { locked: true, members, ..MembershipStatus::default() };
+        let temporary = AbsenceMark::Temporary(90);
+        mesh.settings.insert(OFTEN_OFF.name.to_owned(), peer(1).to_string());
+        for (id, mark) in [(9, temporary), (2, temporary), (1, temporary), (3, AbsenceMark::OftenOff)] {
+            let changed = with_mark(&mesh, &format!("0000000{id}"), mark);
+            mesh.settings.extend(changed);
+        }
+        assert_eq!(mesh.settings[TEMPORARY.name], "00000002:90,00000001:90");
+        let expected = [AbsenceMark::OftenOff, temporary, AbsenceMark::OftenOff];
+        assert_eq!(Vec::from_iter(marks(&mesh).into_values()), expected);
+        mesh.locked = false;
+        assert!(marks(&mesh).is_empty());
+    }
+}
