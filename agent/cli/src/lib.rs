@@ -20,6 +20,7 @@ mod error;
 mod examine;
 mod expose;
 mod flows;
+mod health;
 mod help;
 mod launch;
 mod local_backend;

@@ -8,30 +8,31 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use weave_base::time::{timestamp, unix_time};
-use weave_proto::local::control::{FailureCode, PeerAnswer, PeerQuery};
-use weave_proto::local::status::{MethodName, Status};
-use weave_proto::peer::Query;
+use weave_proto::local::members::AbsenceMark;
+use weave_proto::local::status::{MethodName, Severity, Status};
+use weave_proto::text::{abridged, abridged_with};
 use weave_proto::{Ipv6Range, PeerName};
-use weave_status::peers::{host_names, is_revoked, locked_membership, member_names};
-use weave_status::render::Table;
+use weave_status::absence::marks;
+use weave_status::answers::health::NodeHealth;
+use weave_status::peers::{host_names, is_revoked, locked_membership, member_names, reachable_peers};
+use weave_status::render::{Table, clean_lines};
 
 use super::client::AgentClient;
-use super::error::{CommandError, CommandResult};
+use super::error::CommandResult;
+use super::health::{self, MeshHealth, SharedProblem};
 use super::terminal::{JsonArgs, Terminal};
 
-/// How long a node may take to send its version, in seconds.
-const QUERY_TIMEOUT: u32 = 3;
-/// The number of nodes that are asked at the same time.
-const PARALLEL_QUERIES: u32 = 32;
-/// A longer version is cut, so that one node cannot make the table unreadable.
-const MAX_VERSION_LENGTH: usize = 32;
+/// The most nodes that the text names for one problem, and the most problems. The JSON has all.
+const MAX_NAMED: usize = 5;
+const MAX_LINES: usize = 32;
 
 pub(super) const LONG_ABOUT: &str = "\
 List the nodes of the mesh, this one first. A node is online if this node's agent reaches its agent. PATH, ENCRYPTED and \
 ROUND-TRIP describe how packets travel from this node to that one; `weave check` tests all other pairs, too. \
-An offline node is listed until `weave rmpeer` removes it.
+Each online node is asked for its problems, which follow the table on standard error.
 
-In a locked mesh, each member is listed until `weave revoke`, with the time of its admission in UTC and its invitation.";
+An offline node is listed until `weave rmpeer` removes it, or `weave revoke` in a locked mesh. Such a mesh also shows the time of \
+each admission in UTC, and its invitation.";
 
 /// One row of the table.
 #[derive(Debug, Serialize)]
@@ -45,7 +46,8 @@ struct Node {
     last_seen: Option<u64>,
     /// `None` for this node, and if the node is offline or has no path.
     path: Option<NodePath>,
-    version: Option<String>,
+    #[serde(flatten)]
+    health: NodeHealth,
     /// `None` unless the node is a member of a locked mesh.
     member: Option<Admission>,
     revoked: bool,
@@ -57,6 +59,7 @@ struct Admission {
     /// `None` if the node was in the mesh when that was locked.
     invitation: Option<String>,
     admin: bool,
+    mark: Option<AbsenceMark>,
 }
 
 #[derive(Debug, Serialize)]
@@ -70,40 +73,33 @@ struct NodePath {
 
 pub(super) fn run(agent: &AgentClient, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.status()?;
-    let nodes = list_nodes(&status, &ask_versions(agent, &status)?);
+    let mut online = reachable_peers(&status);
+    online.remove(&status.name);
+    let mut health = health::ask(agent, Vec::from_iter(online), terminal)?;
+    let own = NodeHealth {
+        version: Some(status.version.clone()),
+        problems: Some(status.problems.clone()),
+        no_answer: None,
+    };
+    health.insert(status.name, own);
+    let nodes = list_nodes(&status, &health);
     if output.json {
         return terminal.print_json(&nodes);
     }
     write!(terminal.out, "{}", table(&nodes, unix_time()))?;
-    if !status.problems.is_empty() {
-        writeln!(terminal.err, "weave: there are problems, which `weave status` explains")?;
+    let mut lines = Vec::new();
+    for (SharedProblem { severity, text, remedy, .. }, peers) in health::by_problem(&health) {
+        let names = nodes.iter().filter(|node| peers.contains(&node.peer)).map(|node| &node.name);
+        let next = remedy.map(|remedy| format!("; next: {remedy}")).unwrap_or_default();
+        lines.push(format!("{} on {}: {text}{next}", severity.name(), abridged(names, MAX_NAMED)));
+    }
+    if !lines.is_empty() {
+        writeln!(terminal.err, "\n{}", clean_lines(&abridged_with("\n", lines, MAX_LINES)))?;
     }
     Ok(())
 }
 
-/// Returns the versions of this agent and of those that answer.
-fn ask_versions(agent: &AgentClient, status: &Status) -> Result<BTreeMap<PeerName, String>, CommandError> {
-    let mut versions = BTreeMap::from([(status.name, status.version.clone())]);
-    let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
-    let mut remaining: Vec<_> = others.map(|peer| peer.name).collect();
-    // An agent of 0.2.0 has its version only in the status, which is much longer.
-    for (query, pointer) in [(Query::Version {}, ""), (Query::Status {}, "/version")] {
-        let peers = std::mem::take(&mut remaining);
-        let query = PeerQuery { peers, query, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
-        agent.ask(query, |PeerAnswer { peer, result }| match result {
-            Ok(answer) => {
-                if let Some(version) = answer.pointer(pointer).and_then(|value| value.as_str()) {
-                    versions.insert(peer, version.chars().take(MAX_VERSION_LENGTH).collect());
-                }
-            }
-            Err(failure) if failure.code == FailureCode::Unsupported => remaining.push(peer),
-            Err(_) => {}
-        })?;
-    }
-    Ok(versions)
-}
-
-fn list_nodes(status: &Status, versions: &BTreeMap<PeerName, String>) -> Vec<Node> {
+fn list_nodes(status: &Status, health: &MeshHealth) -> Vec<Node> {
     let mut names = host_names(status);
     let mut admissions = admissions(status);
     let is_locked = locked_membership(status).is_some();
@@ -136,7 +132,7 @@ fn list_nodes(status: &Status, versions: &BTreeMap<PeerName, String>) -> Vec<Nod
                 encrypted: method.encrypted,
                 round_trip_us: method.round_trip_us,
             }),
-            version: versions.get(&peer).cloned(),
+            health: health.get(&peer).cloned().unwrap_or_default(),
             member: admissions.remove(&peer),
             revoked: is_locked && is_revoked(status, peer),
         });
@@ -147,11 +143,17 @@ fn list_nodes(status: &Status, versions: &BTreeMap<PeerName, String>) -> Vec<Nod
 
 fn admissions(status: &Status) -> BTreeMap<PeerName, Admission> {
     let Some(membership) = locked_membership(status) else { return BTreeMap::new() };
+    let marks = marks(membership);
     let admissions = membership.members.iter().map(|member| {
         let admin = membership.admin == Some(member.name);
         (
             member.name,
-            Admission { admitted_at: member.admitted_at, invitation: member.invitation.clone(), admin },
+            Admission {
+                admitted_at: member.admitted_at,
+                invitation: member.invitation.clone(),
+                admin,
+                mark: marks.get(&member.name).copied(),
+            },
         )
     });
     admissions.collect()
@@ -175,7 +177,7 @@ fn table(nodes: &[Node], now: u64) -> Table {
     if nodes.iter().any(|node| node.member.is_some()) {
         headings.extend(["ADMITTED", "INVITATION"]);
     }
-    table.row(headings.iter().map(ToString::to_string));
+    table.row(headings.iter().chain(&["PROBLEMS"]).map(ToString::to_string));
     for node in nodes {
         let addresses: Vec<_> = node.addresses.iter().map(IpAddr::to_string).collect();
         let path = node.path.as_ref();
@@ -188,24 +190,40 @@ fn table(nodes: &[Node], now: u64) -> Table {
             path.map(|path| if path.encrypted { "yes" } else { "no" }.to_owned()),
             path.and_then(|path| path.round_trip_us)
                 .map(|micros| format!("{:.1} ms", micros as f64 / 1000.0)),
-            node.version.clone(),
+            node.health.version.clone(),
             Some(admission_text(node)),
             node.member.as_ref().and_then(|member| member.invitation.clone()),
         ];
-        table.row(cells.into_iter().take(headings.len()).map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        let cells = cells.into_iter().take(headings.len()).chain([problems_text(&node.health)]);
+        table.row(cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
     }
     table
 }
 
+/// Returns the worst severity of a node's problems, or why they are unknown.
+fn problems_text(health: &NodeHealth) -> Option<String> {
+    let text = match &health.problems {
+        Some(problems) => problems.iter().map(|it| it.severity).min().map_or("none", Severity::name),
+        None if health.is_hidden() => "hidden",
+        None => health.no_answer.as_ref().and(Some("no answer"))?,
+    };
+    Some(text.to_owned())
+}
+
 fn state_text(node: &Node, now: u64) -> String {
+    let offline = match node.member.as_ref().and_then(|member| member.mark) {
+        Some(AbsenceMark::OftenOff) => "offline (often off)",
+        Some(AbsenceMark::Temporary(_)) => "offline (temporary)",
+        None => "offline",
+    };
     if node.local {
         "this node".to_owned()
     } else if node.online {
         "online".to_owned()
     } else if let Some(time) = node.last_seen {
-        format!("offline, seen {} ago", rounded_age(now.saturating_sub(time)))
+        format!("{offline}, seen {} ago", rounded_age(now.saturating_sub(time)))
     } else {
-        "offline".to_owned()
+        offline.to_owned()
     }
 }
 

@@ -156,7 +156,7 @@ fn collect(
     let node = |(&peer, nickname)| (peer, json!({ "peer": peer, "nickname": nickname }));
     let mut nodes: BTreeMap<PeerName, Value> = names.iter().map(node).collect();
     let mut missing = BTreeSet::new();
-    for (field, query) in [("status", Query::Status {}), ("log", Query::Log {})] {
+    for (field, query) in [("status", Query::Status { brief: false }), ("log", Query::Log {})] {
         let peers: Vec<_> = names.keys().copied().filter(|peer| !missing.contains(peer)).collect();
         let (mut answers, asked) = (0, peers.len());
         let query = PeerQuery { peers, query, timeout: ANSWER_TIMEOUT, parallel: PARALLEL };

@@ -101,7 +101,11 @@ pub struct SignedQuery {
 pub enum Query {
     /// Requests the status document ([`Status`](crate::local::status::Status)). Of the other peers, it has no links, because
     /// each peer reports its own. Above 200 nodes, it lists only some of the other peers.
-    Status {},
+    Status {
+        /// Whether the version and the problems are enough. Agents before 0.4.0 ignore this.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        brief: bool,
+    },
     /// Requests the newest lines of the agent's log, as a list of texts.
     Log {},
     /// Requests the time of the node's clock, in seconds since 1970.
@@ -170,7 +174,7 @@ impl Query {
     /// Returns the longest answer that the asking agent accepts, in bytes. A thousand peers may answer at the same time.
     pub const fn max_answer(&self) -> usize {
         match self {
-            Self::Status {} | Self::Unknown => 4 * 1024 * 1024,
+            Self::Status { .. } | Self::Unknown => 4 * 1024 * 1024,
             // The agent keeps 256 KiB. JSON needs up to two bytes for one.
             Self::Log {} => 1024 * 1024,
             // A log takes at most 5 MiB of memory, and less as JSON.

@@ -27,6 +27,7 @@ use self::plan::{CheckPlan, MAX_GROUP};
 use self::summary::{Answers, MAX_NAMES, Summary};
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
+use super::health;
 use super::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -35,8 +36,8 @@ small ones, packets of the largest size, and a TCP connection with data. Where p
 readable ones on the node's network devices. If pods have IPv6, it sends the packets in both families. Each node \
 also tests whether its firewall forwards packets from and to pods.
 
-The table names each problem with the nodes, the reason and what helps. The exit status is 1 if packets are lost or readable, or if an \
-agent did not answer. Warnings do not change it. A node sends at most 20 tests per second.
+The table names each problem with the nodes, the reason and what helps. It includes the problems in each node's status. \
+The exit status is 1 if packets are lost or readable, or if an agent has an error or did not answer. Warnings do not change it. A node sends at most 20 tests per second.
 
 Above 200 nodes, the default is a sample: each node tests its paths to about 15 others, and named nodes test those to each other and \
 to 200 others.";
@@ -94,9 +95,13 @@ pub(super) fn check(
     };
     let answers = ask_groups(agent, &plan, terminal);
     terminal.progress("");
+    let answers = answers?;
+    let answered = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(peer, _)| *peer);
+    let asked = answered.filter(|peer| plan.chosen.is_empty() || plan.chosen.contains(peer)).collect();
     let summary = Summary {
+        health: health::ask(agent, asked, terminal)?,
         labels,
-        answers: answers?,
+        answers,
         plan,
         plaintext: status.router.plaintext_peers,
         ports,

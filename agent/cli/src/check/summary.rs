@@ -11,7 +11,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 use weave_proto::local::control::{Failure, FailureCode};
-use weave_proto::local::status::PlaintextPeers;
+use weave_proto::local::status::{PlaintextPeers, ProblemCategory, Severity};
 use weave_proto::peer::check::{CheckReport, Finding, FirewallDrop, PathProblem};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::text::abridged;
@@ -22,6 +22,7 @@ use weave_status::render::Table;
 use weave_status::selection::MAX_ALL_PAIRS;
 
 use super::plan::{CheckPlan, SAMPLE_GROUP};
+use crate::health::{self, MeshHealth};
 
 /// The most nodes that one line names.
 pub(super) const MAX_NAMES: usize = 4;
@@ -39,6 +40,7 @@ pub(super) struct Summary {
     /// All nodes of the mesh, each with the unique name by which the table shows it.
     pub(super) labels: BTreeMap<PeerName, String>,
     pub(super) answers: Answers,
+    pub(super) health: MeshHealth,
     pub(super) plan: CheckPlan,
     /// The nodes without encryption, if other nodes have it.
     pub(super) plaintext: Option<PlaintextPeers>,
@@ -116,8 +118,29 @@ impl Summary {
             lines.extend(self.lines_by_node(problem, paths));
         }
         lines.extend(self.unencrypted_pairs());
+        lines.extend(self.problems_of_nodes());
         lines.sort_by_key(|line| line.is_warning);
         lines
+    }
+
+    /// Returns the problems that the nodes report themselves, except for those of paths, which the check has just tested.
+    fn problems_of_nodes(&self) -> Vec<Line> {
+        let tested = [
+            ProblemCategory::NoPath,
+            ProblemCategory::UnreachablePeers,
+            ProblemCategory::SlowPath,
+            ProblemCategory::FailedConnections,
+        ];
+        let mut groups = health::by_problem(&self.health);
+        groups.retain(|problem, _| !tested.contains(&problem.category));
+        let lines = groups.into_iter().take(MAX_LINES).map(|(problem, peers)| Line {
+            is_warning: problem.severity == Severity::Warning,
+            nodes: self.list(&peers),
+            problem: "its status has a problem",
+            reason: problem.text,
+            help: problem.remedy.unwrap_or_else(|| "see `weave status` there".to_owned()),
+        });
+        lines.collect()
     }
 
     fn unencrypted_pairs(&self) -> Option<Line> {

@@ -13,9 +13,14 @@ fn table_is_the_one_in_the_manual() {
     let absent =
         AbsentPeer { name: peer(3), overlay: "10.32.0.3".parse().ok(), underlay: None, last_seen: Some(0) };
     status.router.absent_peers.push(absent);
-    let versions = [(peer(1), "0.3.0".to_owned()), (peer(2), "0.2.0".to_owned())].into();
+    let answer = |version: &str| NodeHealth {
+        version: Some(version.to_owned()),
+        problems: Some(status.problems.clone()),
+        no_answer: None,
+    };
+    let health = [(peer(1), answer("0.3.0")), (peer(2), answer("0.2.0"))].into();
 
-    let printed = table(&list_nodes(&status, &versions), 11_000).to_string();
+    let printed = table(&list_nodes(&status, &health), 11_000).to_string();
     let page = include_str!("../../../../docs/reference/cli.md");
     assert!(page.contains(&format!("# weave nodes\n{printed}```")), "{printed}");
 }

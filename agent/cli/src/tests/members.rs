@@ -198,7 +198,7 @@ fn lists_show_absent_members_and_their_invitations() {
     let node = locked_node();
     let table = check(&node, "nodes", Exit::Done, &["INVITATION"]).out;
     let last = table.lines().last().unwrap();
-    assert!(last.starts_with("node4 ") && last.ends_with("2027/01/01 00:00:00 5e1f09c2"), "{table}");
+    assert!(last.starts_with("node4 ") && last.ends_with("2027/01/01 00:00:00 5e1f09c2   -"), "{table}");
     let printed = check(&node, "invite --list", Exit::Done, &[]).out;
     assert!(include_str!("../../../../docs/reference/cli.md").contains(&printed), "{printed}");
     check(&node, "invite --cancel 5e1f09c2", Exit::Done, &["Cancelled", "has admitted node3, node4"]);

@@ -256,7 +256,11 @@ fn verdict(
 /// Returns the method that carries packets from one peer to another.
 fn method(agent: &AgentClient, status: &Status, from: PeerName, to: PeerName) -> Option<MethodStatus> {
     let method_in = |status: &Status| status.router.peers.iter().find(|peer| peer.name == to)?.method.clone();
-    if from == status.name { method_in(status) } else { method_in(&ask(agent, from, Query::Status {}).ok()?) }
+    if from == status.name {
+        method_in(status)
+    } else {
+        method_in(&ask(agent, from, Query::Status { brief: false }).ok()?)
+    }
 }
 
 fn ask<T: DeserializeOwned>(agent: &AgentClient, peer: PeerName, query: Query) -> Result<T, Failure> {

@@ -21,7 +21,7 @@ fn requests_look_as_documented() {
         (
             Request::Query(PeerQuery {
                 peers: vec![PeerName::from_bits([2, 0, 0, 0, 0, 1])],
-                query: Query::Status {},
+                query: Query::Status { brief: false },
                 timeout: 5,
                 parallel: 2,
             }),

@@ -25,6 +25,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
     };
     Summary {
         plaintext: None,
+        health: MeshHealth::new(),
         ports: &USUAL,
         is_locked: false,
         labels: (1..=nodes).map(|number| (peer(number), format!("node{number}"))).collect(),
@@ -167,8 +168,31 @@ fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
     }
     answers.insert(name(7), Err(unreachable(7).1));
     let labels = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
-    let lines = Summary { labels, answers, plan, plaintext: None, ports: &USUAL, is_locked: false }.lines();
+    let lines = Summary {
+        labels,
+        answers,
+        health: MeshHealth::new(),
+        plan,
+        plaintext: None,
+        ports: &USUAL,
+        is_locked: false,
+    }
+    .lines();
     assert_eq!(lines.len(), 1 + MAX_LINES + 1);
     assert_eq!(lines[0].problem, "no answer from node and agent", "only its group has tested the node");
     assert_eq!(lines[MAX_LINES + 1].nodes, "36945 more pairs");
+}
+
+#[test]
+fn error_of_a_node_fails_the_check_and_silence_warns() {
+    use weave_status::answers::health::NodeHealth;
+
+    let mut summary = summary(3, &[], &[]);
+    summary.health.insert(peer(1), NodeHealth::from_answer(Err(unreachable(1).1)));
+    assert!(summary.is_ok() && summary.to_string().contains("has not sent its status"), "{summary}");
+    let answer = serde_json::from_value(json!({ "waiting_for": ["the disk\nis full"] }));
+    let full = NodeHealth::from_answer(Ok(answer));
+    summary.health.extend([(peer(2), full.clone()), (peer(3), full)]);
+    let line = "FAILED  node2, node3 its status has a problem no pod can be attached: the disk is full";
+    assert!(!summary.is_ok() && summary.to_string().contains(line), "{summary}");
 }

@@ -91,7 +91,7 @@ fn status_returns_the_document() {
 fn query_returns_one_line_per_peer_in_any_order() {
     let server = start(FakeAgent::new(sample()));
     let mut stream = UnixStream::connect(server.dir.path().join(SOCKET)).unwrap();
-    let query = Query::Status {};
+    let query = Query::Status { brief: false };
     let request = Request::Query(PeerQuery { peers: vec![peer(2), peer(8)], query, timeout: 5, parallel: 2 });
     stream.write_all(&[serde_json::to_vec(&request).unwrap(), b"\n".to_vec()].concat()).unwrap();
     let mut answers = String::new();

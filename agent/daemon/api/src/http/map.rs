@@ -1,7 +1,9 @@
-//! Answers `/ui/flows`: the flow log of the whole mesh, which the map of workloads draws.
+//! Answers `/ui/flows`: the flow log of the whole mesh, which the map of workloads draws. Also answers `/ui/health`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use axum::extract::{Query, State};
 use axum::http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
@@ -12,10 +14,23 @@ use tokio::sync::Mutex;
 use weave_base::time::unix_time;
 use weave_features::flow_log::MeshFlows;
 use weave_flow_log::FlowReport;
+use weave_proto::PeerName;
 use weave_proto::peer::flows::FlowFilter;
 use weave_settings::access_key::AccessKeyFile;
+use weave_status::answers::health::NodeHealth;
+use weave_status::{StatusReceiver, absence};
 
 use super::response::{json_response, plain};
+
+/// How long the answers of the nodes are used again, at least and per node. Every local user can request them.
+const MIN_HEALTH_LIFETIME: Duration = Duration::from_secs(5);
+const HEALTH_LIFETIME_PER_NODE: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Default)]
+struct HealthCache {
+    nodes: BTreeMap<PeerName, NodeHealth>,
+    expires: Option<Instant>,
+}
 
 /// Where the map gets its flows, and who may read them. Clones share the flow log.
 #[derive(Debug, Clone)]
@@ -24,12 +39,13 @@ pub struct MapSource {
     /// Empty until the event loop runs. In Kubernetes, the HTTP server starts earlier. The lock lets one request at a time
     /// query the mesh, which limits the memory and the work of all agents.
     mesh_flows: Arc<OnceLock<Mutex<MeshFlows>>>,
+    health: Arc<Mutex<HealthCache>>,
 }
 
 impl MapSource {
     /// Returns a source that has no flows yet, for the agent with its sockets in `run_dir`.
     pub fn new(run_dir: &Path) -> Self {
-        Self { key_file: AccessKeyFile::at(run_dir), mesh_flows: Arc::default() }
+        Self { key_file: AccessKeyFile::at(run_dir), mesh_flows: Arc::default(), health: Arc::default() }
     }
 
     /// Makes the flow log available. Later calls have no effect.
@@ -81,6 +97,38 @@ pub(super) async fn flows(
     let report = mesh_flows.lock().await.gather(&filter).await;
     let answer = MapReport { warnings: report.warnings(), now: unix_time(), report };
     json_response(StatusCode::OK, serde_json::to_string(&answer))
+}
+
+/// Returns the problems of the other nodes, and the nodes whose absence is normal.
+pub(super) async fn health(
+    State((source, status)): State<(MapSource, StatusReceiver)>,
+    headers: HeaderMap,
+) -> Response {
+    let mut cache = source.health.lock().await;
+    if let Some(mesh) = source.mesh_flows.get()
+        && cache.expires.is_none_or(|time| time <= Instant::now())
+    {
+        // This also holds if the client ends the request early.
+        cache.expires = Some(Instant::now() + MIN_HEALTH_LIFETIME);
+        cache.nodes = mesh.lock().await.health().await;
+        cache.expires = Some(
+            Instant::now() + MIN_HEALTH_LIFETIME.max(HEALTH_LIFETIME_PER_NODE * cache.nodes.len() as u32),
+        );
+    }
+    let mut nodes = cache.nodes.clone();
+    // The texts name containers and their destinations, as the flow log does.
+    if !bearer_token(&headers).is_some_and(|offered| source.key_file.accepts(offered)) {
+        for problem in nodes.values_mut().flat_map(|node| node.problems.iter_mut().flatten()) {
+            problem.summary = problem.category.name().replace('_', " ");
+            problem.detail = None;
+            problem.remedy = Some(
+                "for the details, run `weave nodes`, or first open the map's address of `weave ui`"
+                    .to_owned(),
+            );
+        }
+    }
+    let answer = serde_json::json!({ "nodes": nodes, "excused": absence::excused(&status.borrow()) });
+    json_response(StatusCode::OK, Ok(answer.to_string()))
 }
 
 /// Returns the value of the header `Authorization: Bearer VALUE`.

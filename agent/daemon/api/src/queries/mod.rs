@@ -40,7 +40,7 @@ use weave_settings::advice::Deployment;
 use weave_settings::logging;
 use weave_settings::resolve::Resolved;
 use weave_status::answers::list_progress::ListProgress;
-use weave_status::answers::settings;
+use weave_status::answers::{health, settings};
 use weave_status::applied::AppliedHandle;
 use weave_status::{StatusReceiver, complete_status, render, selection};
 
@@ -89,8 +89,11 @@ impl Responder {
         self.access.seal(&signed, answer)
     }
 
-    async fn status_excerpt(&self) -> Status {
+    async fn status_excerpt(&self, is_brief: bool) -> Status {
         let status = complete_status(&self.status).await;
+        if is_brief {
+            return health::brief(&status);
+        }
         selection::excerpt(&status, *self.traced.borrow())
     }
 
@@ -98,12 +101,12 @@ impl Responder {
         if shows_connections(&query)
             && let Err(denial) = self.access.check(from, signed)
         {
-            let Query::Status {} = query else { return Err(denial) };
-            return to_json(&only_paths(self.status_excerpt().await, &denial));
+            let Query::Status { brief } = query else { return Err(denial) };
+            return to_json(&only_paths(self.status_excerpt(brief).await, &denial));
         }
         match query {
             Query::Signed(_) => Err(Failure::new(FailureCode::Invalid, "the query is signed twice")),
-            Query::Status {} => to_json(&self.status_excerpt().await),
+            Query::Status { brief } => to_json(&self.status_excerpt(brief).await),
             Query::Log {} => to_json(&logging::recent_lines()),
             Query::Clock {} => to_json(&unix_time()),
             Query::Version {} => to_json(&weave_base::VERSION),
@@ -162,7 +165,7 @@ fn only_paths(status: Status, denial: &Failure) -> Status {
         router: status.router,
         omitted_peers: status.omitted_peers,
         waiting_for: status.waiting_for,
-        warnings: vec![format!("this status has only the paths to other nodes: {denial}")],
+        warnings: vec![format!("{}: {denial}", health::ONLY_PATHS)],
         ..Status::starting(status.name, status.nickname, status.uid)
     }
 }

@@ -16,7 +16,7 @@ use weave_router::QueryResult;
 pub const fn shows_connections(query: &Query) -> bool {
     matches!(
         query,
-        Query::Flows(_) | Query::Log {} | Query::Status {} | Query::Watch { .. } | Query::Settings {}
+        Query::Flows(_) | Query::Log {} | Query::Status { .. } | Query::Watch { .. } | Query::Settings {}
     )
 }
 

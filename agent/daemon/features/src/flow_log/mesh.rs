@@ -1,5 +1,6 @@
-//! Collects the flows of all nodes inside the agent, for the web page. The command line collects them itself.
+//! Collects the flows and the problems of all nodes inside the agent, for the web page. The command line collects them itself.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use weave_proto::PeerName;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
 use weave_status::answers::flows::{FlowCollector, NODE_TIMEOUT};
-use weave_status::peers::host_names;
+use weave_status::answers::health::{self, NodeHealth};
+use weave_status::peers::{host_names, reachable_peers};
 use weave_status::{StatusReceiver, complete_status};
 
 use super::access::LogAccess;
@@ -34,6 +36,25 @@ pub struct MeshFlows {
 impl MeshFlows {
     pub const fn new(event_loop: EventLoopHandle, status: StatusReceiver, access: LogAccess) -> Self {
         Self { event_loop, status, access }
+    }
+
+    /// Returns what the other reachable nodes say about themselves.
+    pub async fn health(&self) -> BTreeMap<PeerName, NodeHealth> {
+        let mut peers = reachable_peers(&*complete_status(&self.status).await);
+        peers.remove(&self.status.borrow().name);
+        let late = NodeHealth {
+            no_answer: Some("the time for all nodes is over".to_owned()),
+            ..NodeHealth::default()
+        };
+        let mut nodes = BTreeMap::from_iter(peers.iter().map(|&peer| (peer, late.clone())));
+        let timeout = Duration::from_secs(health::NODE_TIMEOUT.into());
+        let ask = |peer| async move {
+            let answer = self.access.ask(&self.event_loop, peer, &health::QUERY, timeout).await;
+            (peer, NodeHealth::from_answer(answer.map(|text| serde_json::from_str(&text))))
+        };
+        let answers = stream::iter(peers).map(ask).buffer_unordered(MAX_PARALLEL);
+        nodes.extend(answers.take_until(sleep(MESH_TIMEOUT)).collect::<Vec<_>>().await);
+        nodes
     }
 
     /// Returns the flows of all nodes that the filter selects.

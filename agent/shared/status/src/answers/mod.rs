@@ -1,6 +1,7 @@
 //! The agent's answers that the command line reads, and whose types `proto` cannot name.
 
 pub mod flows;
+pub mod health;
 pub mod list_progress;
 pub mod policies;
 pub mod settings;

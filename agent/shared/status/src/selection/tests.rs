@@ -36,7 +36,7 @@ fn documents_of_5000_peers_fit_their_limits() {
     let sizes = [&status, &overview, &excerpt].map(size);
     println!("bytes of the status, the overview and the excerpt: {sizes:?}");
     assert!(sizes[0] < MAX_ANSWER / 4 && sizes[1] < sizes[0] / 4, "{sizes:?}");
-    assert!(sizes[2] < Query::Status {}.max_answer() / 20, "{sizes:?}");
+    assert!(sizes[2] < Query::Status { brief: false }.max_answer() / 20, "{sizes:?}");
     assert_eq!((excerpt.router.peers.len(), excerpt.omitted_peers), (97, Some(4903)));
     schema::assert_valid(&excerpt);
     assert_eq!(overview.router.peers.len(), 5000);

@@ -19,7 +19,9 @@ const WIDE_PX = 600;
 /** A peer reports its free addresses again after they have changed by this fraction (`ShareStatus::free`). */
 const FREE_TOLERANCE = 1 / 8;
 /** The kinds of paths, the worst first. Each is also a CSS class. */
-const KINDS = ["down", "relay", "slow", "fast"];
+const KINDS = ["down", "relay", "slow", "fast", "off"];
+/** The most problems of other nodes that are listed. */
+const MAX_PROBLEMS = 16;
 
 /** Causes of drops that also occur in a healthy network, by reason. */
 const NORMAL_DROPS = {
@@ -64,6 +66,7 @@ const SUSPECT_DROPS = {
 };
 
 let report; // The newest status document.
+let health = { nodes: {}, excused: {} }; // What the other nodes report, and why some may be absent.
 let nodes = new Map(); // All peers and this node, by peer name.
 let selected = location.hash.slice(1); // The peer whose details are open.
 let cursor = selected; // The peer whose row the Tab key reaches.
@@ -86,6 +89,7 @@ function shorten(name, length) {
 
 function readPath({ name, reachable, method }) {
   if (name === report.name) return { kind: "own" };
+  if (!reachable && name in health.excused) return { kind: "off", state: health.excused[name] };
   if (!reachable) return { kind: "down", state: "unreachable" };
   if (!method || method.name === "none") return { kind: "down", state: "no path" };
   const path = { encryption: method.encrypted ? "encrypted" : "unencrypted", roundTrip: method.round_trip_us };
@@ -268,7 +272,7 @@ function joinShares(owners) {
 function drawRing(owners) {
   const [inner, outer, listed] = [62, 108, 5];
   const total = owners.reduce((sum, owner) => sum + owner.addresses, 0);
-  const kind = (owner) => owner.kind === "own" ? "own" : owner.reachable ? "good" : "down";
+  const kind = (owner) => owner.kind === "own" ? "own" : owner.reachable ? "good" : owner.kind ?? "down";
   let end = 0;
   const sectors = (owners.length > MAX_DRAWN ? joinShares(owners) : owners).map((owner) => {
     const size = owner.addresses / total;
@@ -343,6 +347,15 @@ function memberFacts({ name, member }) {
   ];
 }
 
+/** Returns the settings and the open invitations of a locked mesh. */
+function meshFacts() {
+  const { locked, settings, invitations } = report.membership ?? {};
+  return locked ? [
+    ["Mesh settings", withNicknames(join(Object.entries(settings).map((pair) => pair.join("="))))],
+    ["Open invitations", join(invitations.filter(({ state }) => state === "open").map(({ id }) => id))],
+  ] : [];
+}
+
 /** Returns the IPv6 address that belongs to an IPv4 address of the overlay, if pods of this node have IPv6. */
 function ipv6Twin(ipv4) {
   const range = report.node.ipv6_range;
@@ -364,6 +377,7 @@ function drawDetail() {
     ["Reason", method && withNicknames(method.reason)],
     ...(method?.rejected ?? []).map((other) => [`Not ${other.name}`, other.reason].map(withNicknames)),
     ["Connection", connection ? join([connection.state, connection.address, connection.info]) : !isOwn && "none"],
+    ["Version", health.nodes[node.name]?.version],
     ["Pods", isOwn && number(report.node.pods)],
     ["MTU", isOwn ? report.node.mtu : method?.mtu],
     ...(isOwn ? [] : trafficFacts(node.name)),
@@ -373,6 +387,7 @@ function drawDetail() {
     ["Addresses in use", node.useText],
     ["Connected to", links.length > MAX_ROWS ? plural(links.length, "peer") : join(links)],
     ...memberFacts(node),
+    ...(isOwn ? meshFacts() : []),
     ["Peer name", node.name],
   ].filter(([, value]) => value);
   show("#detail-title", node.nickname, isOwn && " (this node)");
@@ -411,10 +426,23 @@ function showHealth(severity, text) {
   document.title = join([report?.nickname, text, "weave"], " · ");
 }
 
-function drawProblems({ problems }) {
+/** Returns the problems of the other nodes. Nodes with the same problem share an entry. */
+function problemsOfPeers() {
+  const all = Object.entries(health.nodes).flatMap(([name, { problems, no_answer: detail }]) =>
+    (detail ? [{ severity: "warning", summary: "no answer", detail }] : problems ?? []).map((it) => ({ ...it, name })));
+  return [...Map.groupBy(all, (it) => join([it.severity, it.summary, it.detail])).values()].map((same) => {
+    const where = same.length > MAX_ROWS ? plural(same.length, "node") : join([...new Set(same.map((it) => nickname(it.name)))]);
+    return { ...same[0], summary: `on ${where}: ${same[0].summary}` };
+  });
+}
+
+function drawProblems() {
+  const errorsFirst = (list) => list.sort((a, b) => compare(a.severity, b.severity));
+  const problems = errorsFirst([...report.problems, ...errorsFirst(problemsOfPeers()).slice(0, MAX_PROBLEMS)]);
+  const isPartial = Object.values(health.nodes).some((node) => !node.problems);
   const groups = [...Map.groupBy(problems, ({ severity }) => severity === "error" ? "problem" : "warning")];
   const counts = groups.map(([noun, members]) => plural(members.length, noun));
-  showHealth(problems[0]?.severity ?? "good", join(counts) || "No problems");
+  showHealth(problems[0]?.severity ?? "good", join(counts) || (isPartial ? "No problems on this node" : "No problems"));
   find("#trouble").hidden = !problems.length;
   show("#trouble ul", problems.map(({ severity, summary, detail, remedy }) => html("li", { class: severity },
     html("b", { class: "tone" }, severity === "error" ? "Problem: " : "Warning: "),
@@ -447,14 +475,21 @@ async function load() {
   if (report && peer !== selected && selected && nodes.size > MAX_DETAILED) return;
   report = newest;
   readNodes();
-  drawProblems(report);
+  drawProblems();
   draw();
 }
 
-async function poll() {
-  if (!find("#pause").checked) await load().catch(reportError);
+/** Loads what the next report is drawn with. A slow node must not delay the reports. */
+async function loadHealth() {
+  const headers = { Authorization: `Bearer ${sessionStorage.accessKey ?? ""}` };
+  const newest = await fetch("ui/health", { headers }).then((answer) => answer.json()).catch(() => null);
+  if (newest?.nodes) health = newest;
+}
+
+async function poll(work) {
+  if (!find("#pause").checked) await work().catch(reportError);
   // Browsers give no frames to a hidden tab, so it causes no work for the agent.
-  setTimeout(() => requestAnimationFrame(poll), nodes.size > MAX_DRAWN ? LARGE_POLL_MS : POLL_MS);
+  setTimeout(() => requestAnimationFrame(() => poll(work)), nodes.size > MAX_DRAWN ? LARGE_POLL_MS : POLL_MS);
 }
 
 /** Opens a peer's details and moves the focus there. An empty name closes them and moves the focus to the row. */
@@ -478,4 +513,5 @@ addEventListener("resize", draw);
 find("#close").addEventListener("click", () => select(""));
 find("#find").addEventListener("input", draw);
 navigateRows(find("#peers"), (row) => cursor = row.dataset.peer);
-poll();
+poll(load);
+poll(loadHealth);
