@@ -17,6 +17,8 @@ use weave_proto::local::status::{MembershipStatus, Status};
 use weave_settings::advice::start_command;
 use weave_status::answers::policies::PolicyObjects;
 
+use crate::last_failure;
+
 /// Time limit for the agent's answer. A little longer than the agent's own limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
 
@@ -25,7 +27,7 @@ const MAX_PEERS_PER_REQUEST: usize = 2000;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
-    #[error("cannot reach the agent at {}: is it running? Start it with `{}`, then wait for it with `weave prime`", .0.display(), start_command())]
+    #[error("cannot reach the agent at {}: {}", .0.display(), why_not_running(.0))]
     NotRunning(PathBuf),
     #[error("only root can use the agent's socket {}: try sudo, or read http://127.0.0.1:6784/status", .0.display())]
     NotPermitted(PathBuf),
@@ -39,6 +41,12 @@ pub(crate) enum ClientError {
     Malformed { socket: PathBuf, error: String },
     #[error(transparent)]
     Refused(Failure),
+}
+
+fn why_not_running(socket: &Path) -> String {
+    last_failure::read(socket).unwrap_or_else(|| {
+        format!("is it running? Start it with `{}`, then wait for it with `weave prime`", start_command())
+    })
 }
 
 #[derive(Debug, Clone)]
@@ -131,6 +139,10 @@ impl AgentClient {
                 return if let Answer::Done(_) = answer { Ok(()) } else { Err(self.unexpected(&answer)) };
             }
         }
+    }
+
+    pub(crate) fn last_failure(&self) -> Option<String> {
+        last_failure::read(&self.socket)
     }
 
     pub(crate) fn is_running(&self) -> bool {

@@ -89,7 +89,9 @@ pub(super) fn run(
     let paths = WeaveNetPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
     let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
     let root = PathBuf::from("/");
-    let node = Node { root, proc_sys, paths, range, names, control_port, status, agent_error, clocks };
+    let last_failure = agent.last_failure();
+    let node =
+        Node { root, last_failure, proc_sys, paths, range, names, control_port, status, agent_error, clocks };
     let mut findings = backend.examine(&node);
     if fix && findings.iter().any(|finding| finding.fix.is_some()) {
         repair(&findings, terminal);

@@ -22,6 +22,7 @@ mod expose;
 mod flows;
 mod health;
 mod help;
+mod last_failure;
 mod launch;
 mod local_backend;
 mod members;
@@ -85,11 +86,15 @@ pub fn run(launch: Launch, check: Check) -> ExitCode {
         return Exit::Usage.into();
     };
     let is_interactive = out.is_terminal();
-    let exit = run_on(
-        words,
-        &LocalBackend { launch, check },
-        &mut Terminal { out: &mut out, err: &mut err, shows_progress, is_interactive },
-    );
+    let launch_dir = last_failure::launch_dir(&words);
+    let backend = LocalBackend { launch, check };
+    let run = |err: &mut dyn Write| {
+        run_on(words, &backend, &mut Terminal { out: &mut out, err, shows_progress, is_interactive })
+    };
+    let exit = match launch_dir {
+        Some(run_dir) => last_failure::keep(&run_dir, &mut err, run),
+        None => run(&mut err),
+    };
     exit.into()
 }
 

@@ -53,6 +53,8 @@ impl Backend for LocalBackend {
 fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     let mut items = kernel(paths.names);
     items.extend(host_dns(paths));
+    let failure = paths.run_dir.join(crate::last_failure::FILE);
+    items.push(ResetItem::of_file(failure.display().to_string(), fs::remove_file(&failure)));
     for file in weave_store::files(&paths.data_dir) {
         items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
     }

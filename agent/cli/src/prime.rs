@@ -23,7 +23,8 @@ pub(super) struct PrimeArgs {
 
 pub(super) const LONG_ABOUT: &str = "\
 Wait until the range is split and pods of this node can get addresses. This is for scripts that start one peer after the \
-other. If no agent runs yet, the command waits for it too: as long as --timeout allows, or else 10 seconds.";
+other. If no agent runs yet, the command waits for it too: as long as --timeout allows, or else 10 seconds. If the agent \
+keeps failing, the command then prints the reason.";
 
 /// Time between two requests while `weave prime` waits.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,6 +37,7 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
     let timeout = args.timeout.map(Duration::from_secs);
     let started = Instant::now();
     let mut last_running = started;
+    let mut first_failure = None;
     loop {
         let answer = agent.status();
         let is_late = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
@@ -50,8 +52,13 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
                 }
                 last_running = Instant::now();
             }
-            Err(error @ ClientError::NotRunning(_)) => {
-                if is_late || (timeout.is_none() && last_running.elapsed() >= START_TIMEOUT) {
+            Err(error @ (ClientError::NotRunning(_) | ClientError::Broken { .. })) => {
+                // A service manager starts a failed agent again and again, and each may answer for a moment.
+                let since = match agent.last_failure() {
+                    Some(_) => *first_failure.get_or_insert(last_running),
+                    None => last_running,
+                };
+                if is_late || (timeout.is_none() && since.elapsed() >= START_TIMEOUT) {
                     return Err(error.into());
                 }
             }

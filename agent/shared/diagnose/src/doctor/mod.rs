@@ -66,6 +66,8 @@ pub struct Node {
     pub status: Option<Status>,
     /// Why a running agent has sent no status.
     pub agent_error: Option<String>,
+    /// The error with which the last agent has ended.
+    pub last_failure: Option<String>,
     /// The clocks of the peers that have answered.
     pub clocks: Vec<PeerClock>,
 }
@@ -230,6 +232,9 @@ fn agent(node: &Node) -> Vec<Finding> {
         return vec![Finding::problem(CHECK, error, "read its log, and restart it. Pods keep their network")];
     }
     let Some(status) = &node.status else {
+        if let Some(failure) = &node.last_failure {
+            return vec![Finding::problem(CHECK, failure, "remove this cause, and start the agent again")];
+        }
         let text = "the agent is not running, so nothing is known about other nodes";
         return vec![Finding::warning(
             CHECK,

@@ -34,6 +34,7 @@ fn node(files: &[(&str, &str)]) -> (TempDir, Node) {
             names: &weave_proto::names::USUAL,
             control_port: weave_proto::ports::DEFAULT_PORT,
             agent_error: None,
+            last_failure: None,
             clocks: Vec::new(),
         },
     )
