@@ -12,6 +12,7 @@
 
 mod api;
 mod compose;
+pub mod detached;
 pub mod docker;
 pub mod podman;
 mod registry;

@@ -23,6 +23,8 @@ const SHORT_ID_LEN: usize = 12;
 pub enum Unidentified {
     #[error("Docker or podman has not reported its labels")]
     Unreported,
+    #[error("its labels were lost with the agent's state (restart it, or use `weave attach --label`)")]
+    Lost,
     #[error("its namespace must have 1 to 63 small letters, digits and hyphens")]
     InvalidNamespace,
     #[error("it has more than {MAX_LABELS} labels, or more than {MAX_LABEL_BYTES} bytes in them")]
@@ -70,6 +72,9 @@ impl LocalContainer {
 fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidentified> {
     let mut labels = match &container.description {
         Some(description) => description.labels.clone(),
+        None if container.runtime() == Runtime::Other && is_recovered(container) => {
+            return Err(Unidentified::Lost);
+        }
         None if container.runtime() == Runtime::Other => ContainerLabels::new(),
         None => return Err(Unidentified::Unreported),
     };
@@ -89,6 +94,11 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
         return Err(Unidentified::TooManyLabels);
     }
     Ok(LabelledContainer { address, namespace, name: name(container), labels })
+}
+
+/// Returns whether the agent has found a container only in the kernel, which does not have the path of its network namespace.
+pub(super) const fn is_recovered(container: &AttachedContainer) -> bool {
+    container.port.netns.is_empty()
 }
 
 /// Returns the namespace and the name that a runtime has passed as those of a pod.

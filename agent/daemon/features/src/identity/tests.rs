@@ -13,7 +13,7 @@ pub(crate) fn container(number: u8, name: &str, labels: &[(&str, &str)]) -> Loca
             host_interface: format!("veth{number}"),
             mac: [2; 6],
             address: [10, 32, 0, number].into(),
-            netns: String::new(),
+            netns: "/run/netns/test".to_owned(),
             pod: None,
         },
         description: Some(ContainerDescription { name: Some(name.to_owned()), labels }),

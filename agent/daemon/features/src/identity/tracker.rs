@@ -20,7 +20,7 @@ use weave_router::{NodeSnapshot, Router};
 
 use super::compose;
 use super::registry::{Identities, LocalContainers};
-use super::rules::{LocalContainer, Unidentified, merged_projects_warning};
+use super::rules::{LocalContainer, Unidentified, is_recovered, merged_projects_warning};
 use super::updates::UpdateRequests;
 
 /// How long an identity is pending at most. The time includes the start of the container, which is slow on a busy node.
@@ -101,7 +101,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         {
             return known.attached.description.clone();
         }
-        if container.runtime() != Runtime::Other || container.port.pod.is_some() {
+        if container.runtime() != Runtime::Other || container.port.pod.is_some() || is_recovered(container) {
             return None;
         }
         // Without --policy-dir, version 0.2.0 has stored the name of a container without labels only for DNS.

@@ -13,7 +13,7 @@ use weave_dns::NameRegistry;
 use weave_features::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_features::identity::docker::DockerWatch;
 use weave_features::identity::podman::PodmanWatch;
-use weave_features::identity::{Identities, IdentityTracker, UpdateRequests, keep_listings};
+use weave_features::identity::{Identities, IdentityTracker, UpdateRequests, detached, keep_listings};
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::NodeLabels;
 use weave_router::Router;
@@ -117,6 +117,10 @@ impl Wiring {
             policy_hash,
             notes: self.notes.clone(),
         };
+        let docker_api = settings.dns.docker_api.0.clone();
+        let search =
+            detached::watch(self.identities.clone(), docker_api, podman.socket.clone(), self.notes.clone());
+        self.spawn("the search for detached containers", search);
         self.spawn_endless("the watch of podman", "it has ended", podman.run());
         Ok(())
     }
