@@ -22,6 +22,11 @@ pub(crate) trait Backend {
     /// Removes the agent's kernel state and files while no agent runs. Continues after failures.
     fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem>;
 
+    /// Returns the number of containers that have an interface of weave.
+    fn attached_containers(&self) -> usize {
+        0
+    }
+
     /// Finds what Weave Net left, and removes it if `remove` is set. Continues after failures.
     ///
     /// # Errors

@@ -40,6 +40,10 @@ impl Backend for LocalBackend {
         reset(paths)
     }
 
+    fn attached_containers(&self) -> usize {
+        weave_cni_server::running_pods::running_pods().map_or(0, |pods| pods.len())
+    }
+
     fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
         weave_net(paths, remove)
     }

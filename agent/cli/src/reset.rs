@@ -104,6 +104,7 @@ pub(super) fn reset(
         .or_else(|| Store::mesh_member(&args.data_dir).map(|name| removal_advice(name, is_locked)));
     let mut items = cni_files::remove(names, &args.cni, &args.netavark);
     items.extend(args.docker.remove(run_dir));
+    terminal.print_notes(detachment_note(backend.attached_containers()));
     items.extend(backend.reset(paths));
     for socket in [SOCKET, "cni.sock", DOCKER_SOCKET].map(|socket| run_dir.join(socket)) {
         items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
@@ -133,6 +134,12 @@ fn is_admin_of_others(agent: &AgentClient, data_dir: &Path) -> bool {
     };
     // Without a list, nothing shows that the key is no longer needed.
     members != Some(1)
+}
+
+fn detachment_note(containers: usize) -> Option<String> {
+    (containers > 0).then(|| {
+        format!("running containers lose their network ({containers} in all): restart them when an agent runs again. Without one, Docker needs a minute to remove each")
+    })
 }
 
 /// Removes what Weave Net left, or shows it.

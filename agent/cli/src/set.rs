@@ -10,8 +10,8 @@ use weave_proto::local::members::MembersRequest;
 use weave_proto::local::status::Status;
 use weave_settings::sources::Source;
 use weave_settings::table::{
-    ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, OFTEN_OFF, Setting, Sharing, TABLE, TRUSTED_SUBNETS,
-    Values,
+    ENCRYPT, FLOW_READERS, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, OFTEN_OFF, Setting, Sharing, TABLE,
+    TRUSTED_SUBNETS, Values,
 };
 use weave_settings::values::{did_you_mean, list_items};
 use weave_settings::{Mtu, Networks};
@@ -165,7 +165,8 @@ fn resolve_members(status: &Status, key: &str, text: &str) -> CommandResult<Stri
 }
 
 fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let values = status.membership.clone().unwrap_or_default().settings.clone();
+    let mut values = status.membership.clone().unwrap_or_default().settings.clone();
+    values.entry(FLOW_READERS.name.to_owned()).or_insert_with(|| FLOW_READERS.default.to_owned());
     if output.json {
         return terminal.print_json(&values);
     }

@@ -4,13 +4,17 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use weave_base::time::timestamp;
+use weave_proto::local::control::{FailureCode, PeerQuery};
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
-use weave_proto::local::status::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus};
+use weave_proto::local::status::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus, Status};
+use weave_proto::peer::Query;
 use weave_proto::peer::members::InvitationId;
 use weave_proto::text::abridged;
 use weave_settings::Target;
 use weave_settings::values::{List, ListOf, parse_peer, parse_seconds_in, parse_trimmed};
 use weave_status::absence::MIN_ABSENCE_SECS;
+use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
+use weave_status::peers::{member_names, reachable_peers};
 use weave_status::render::Table;
 
 use super::checks::{admin_status, locked_status, membership};
@@ -82,8 +86,35 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
     let status = admin_status(agent, IN_KUBERNETES)?;
     match args.cancel {
         Some(id) => cancel(agent, membership(&status)?, &id.to_string(), terminal),
-        None => create(agent, args, terminal),
+        None => {
+            if args.often_off || args.temporary.is_some() {
+                refuse_old_agents(agent, &status)?;
+            }
+            create(agent, args, terminal)
+        }
     }
+}
+
+/// Refuses a mark while an agent of 0.3.0 is connected, which would warn of the unknown setting. It does not know this query either.
+fn refuse_old_agents(agent: &AgentClient, status: &Status) -> CommandResult {
+    let peers = Vec::from_iter(reachable_peers(status));
+    let mut names = member_names(status);
+    let mut old = Vec::new();
+    agent.ask(
+        PeerQuery { peers, query: Query::Settings {}, timeout: NODE_TIMEOUT, parallel: MAX_PARALLEL },
+        |answer| {
+            if answer.result.is_err_and(|failure| failure.code == FailureCode::Unsupported) {
+                old.extend(names.remove(&answer.peer));
+            }
+        },
+    )?;
+    if old.is_empty() {
+        return Ok(());
+    }
+    Err(CommandError::failed(format!(
+        "to mark nodes, first update the agents of {}",
+        abridged(old, MAX_NAMED)
+    )))
 }
 
 fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -101,8 +132,10 @@ fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -
     };
     let InvitationStatus { id, expires_at, .. } = invitation;
     if args.output.json {
-        return terminal
-            .print_json(&json!({ "id": id, "command": command, "uses": uses, "expires_at": expires_at }));
+        let token = command.0.split_whitespace().skip_while(|word| *word != "--token").nth(1);
+        return terminal.print_json(
+            &json!({ "id": id, "command": command, "token": token, "uses": uses, "expires_at": expires_at }),
+        );
     }
     terminal.print_line(&command.0)?;
     let noun = if uses == 1 { "node" } else { "nodes" };

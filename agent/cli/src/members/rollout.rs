@@ -23,6 +23,8 @@ use crate::terminal::Terminal;
 
 /// How long a list may take to reach all connected nodes.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this time, a node that has never answered and is unreachable counts as offline. All restarts are over by then.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between two rounds of queries. An agent accepts about six per second from one peer.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Seconds for one node's answer. A lost query is repeated after one second.
@@ -84,8 +86,20 @@ pub(crate) fn wait_for_nodes(
     let names = unique_labels(member_names(&status));
     let mut waiting: BTreeSet<_> = names.keys().copied().filter(|peer| online.contains(peer)).collect();
     let mut states = BTreeMap::new();
+    let mut silent = waiting.clone();
     loop {
         let mut answers = ask(agent, waiting.iter().copied().collect());
+        silent.retain(|peer| !answers.contains_key(peer));
+        // A node that had just lost its power still counted as connected. One that the change has ended has answered before.
+        if !silent.is_empty()
+            && start.elapsed() >= SILENCE_TIMEOUT
+            && let Ok(now) = agent.status()
+        {
+            for peer in &silent - &reachable_peers(&now) {
+                waiting.remove(&peer);
+                states.remove(&peer);
+            }
+        }
         waiting.retain(|peer| {
             let answer = answers.remove(peer);
             // Such a node needs `weave admin trust`, unless the operator has run that a moment ago.

@@ -253,7 +253,13 @@ fn described(cluster: &ClusterState, pod: &Pod) -> Value {
 }
 
 fn overview(cluster: &ClusterState, status: &Status) -> String {
-    let PolicyStatus { policies: count, pods, denied, .. } = status.node.policies.clone().unwrap_or_default();
+    let PolicyStatus { denied, .. } = status.node.policies.clone().unwrap_or_default();
+    // The figures in the status can be older than the table.
+    let count = cluster.policies.len();
+    let has_policy = |pod: &&Pod| {
+        [Direction::Ingress, Direction::Egress].iter().any(|it| !policies(cluster, pod, *it).is_empty())
+    };
+    let pods = local_pods(cluster, status).filter(has_policy).count();
     let mut out = format!(
         "{count} network policies. They apply to {pods} of the {} pods of this node.\n",
         status.node.pods

@@ -131,7 +131,7 @@ fn status_lists_the_policies_of_the_nodes_pods_and_what_they_denied() {
     assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));
     assert_eq!(
         output.out,
-        "3 network policies. They apply to 1 of the 2 pods of this node.\n\
+        "1 network policies. They apply to 0 of the 2 pods of this node.\n\
          \n\
          POD      CONNECTIONS TO IT CONNECTIONS FROM IT\n\
          shop/web all allowed       all allowed\n\

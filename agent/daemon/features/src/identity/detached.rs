@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use serde_json::Value;
 use tokio::time::sleep;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
