@@ -11,6 +11,7 @@ mod args;
 mod check;
 mod domains;
 mod ends;
+mod isolation;
 mod live;
 mod observed;
 mod question;

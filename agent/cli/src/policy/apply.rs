@@ -28,6 +28,9 @@ pub(crate) fn apply(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Termin
     let bundle = pack(&args.folder, terminal)?;
     if let MembersAnswer::Policies(Some(applied)) = agent.members(MembersRequest::ShowPolicies {})? {
         refuse_emptied_files(&args.folder, &applied)?;
+        if args.dry_run && applied == bundle {
+            return terminal.print_line("Nothing would change: the mesh has these policies.");
+        }
     }
     // A file may have changed meanwhile, so the trial reads what the nodes will read.
     let manifests = without_errors(Manifests::parse_all(&bundle.files))?.cluster;
@@ -37,13 +40,22 @@ pub(crate) fn apply(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Termin
             "{folder} has no policy: to remove all policies, add --allow-empty"
         )));
     }
-    print_changes(&agent.policies(PodSelection::Workloads(Vec::new()))?.cluster, &manifests, terminal);
-    match Observations::request(agent, None, None, terminal) {
-        Ok(Observations { report, cluster, .. }) => {
+    let before = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster;
+    print_changes(&before, &manifests, terminal);
+    let isolates = !manifests.policies.is_empty() && super::isolation::report(agent, &status, terminal)?;
+    match Observations::request(agent, None, args.since, terminal) {
+        Ok(Observations { mut report, whole_log, cluster }) => {
+            if args.since.is_some() {
+                report.flows = whole_log;
+            }
             let trial = Trial::of_replacement(&report, &cluster, &manifests);
             terminal.print_notes(&trial.notes);
             let _ = writeln!(terminal.out, "{}", to_text(&trial, &report, "These policies"));
-            if args.dry_run {
+            if args.dry_run && isolates && before.policies.is_empty() {
+                return Err(CommandError::failed(
+                    "the first policy would isolate the containers named above",
+                ));
+            } else if args.dry_run {
                 return to_result(&trial, "the lines above");
             }
         }

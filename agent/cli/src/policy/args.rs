@@ -44,6 +44,10 @@ pub(crate) struct ApplyArgs {
     #[arg(long)]
     pub dry_run: bool,
 
+    /// Ignore gaps of the flow log before this period, such as 2d
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    pub since: Option<Since>,
+
     /// Accept a folder without policies, which removes all
     #[arg(long)]
     pub allow_empty: bool,
@@ -128,7 +132,7 @@ Replace the policies of all nodes of a locked mesh with those in a folder. Only 
 The command checks the files, lists the changed policies and the flows of the flow log that they would deny, and asks. Then it says \
 which nodes enforce them. Absent and new nodes get them from any peer before they attach a container.
 
-With --dry-run, the exit status is that of `weave policy check --observed`.";
+With --dry-run, the exit status is that of `weave policy check --observed`, or 0 if nothing would change.";
 
 const POLICY_CHECK: &str = "\
 List the connections that the network policies in manifests allow. This needs no agent.
