@@ -4,6 +4,7 @@ mod admin;
 mod fleet;
 mod invitations;
 mod locking;
+mod overview;
 mod revocation;
 
 use std::net::{Ipv4Addr, UdpSocket};

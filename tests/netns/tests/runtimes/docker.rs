@@ -228,6 +228,33 @@ fn containers_outlast_restarts_of_the_agent_and_of_docker() {
 }
 
 #[test]
+fn long_container_without_its_interface_is_named_until_it_restarts() {
+    run_in_lab(|lab| {
+        let Scene { docker, host, other, .. } = &Scene::new(lab, &[])?;
+        let wait_named = |is_expected: bool| {
+            eventually(TIMEOUT, "the nodes' problems are as expected", || {
+                let shown = other.try_weave(&["nodes"])?.output() + &host.try_weave(&["status"])?.stdout;
+                ensure!(shown.contains("their interface of weave: till;") == is_expected, "{shown}");
+                Ok(())
+            })
+        };
+        docker.run(&format!("{CREATE} net"))?;
+        docker.run(&format!("{RUN} -d --network net --name till {IMAGE}"))?;
+        docker.ns("till")?.ip("link del eth0")?;
+        wait_named(true)?;
+        other.ensure_fails(&["check"], "till")?;
+        docker.run("docker restart till")?;
+        wait_named(false)?;
+
+        host.stop_agent()?;
+        host.reset()?;
+        host.setup_cni()?;
+        host.relaunch()?;
+        wait_named(true)
+    });
+}
+
+#[test]
 fn services_of_a_compose_file_are_found_from_other_nodes() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[])?;
