@@ -151,6 +151,7 @@ impl Field {
     pub const SOURCE_PORT: Self = Self::payload(Layer::Transport, 0, 2);
     /// The destination port of TCP, UDP and SCTP.
     pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
+    pub(crate) const TCP_FLAGS: Self = Self::payload(Layer::Transport, 13, 1);
     /// The protocol family (IPv4 or IPv6).
     pub const FAMILY: Self = Self::meta(15, 1);
     pub const PROTOCOL: Self = Self::meta(16, 1);
@@ -316,6 +317,8 @@ pub enum Expression {
     SetFrameDestination([u8; 6]),
     /// Replaces the labels of the packet's connection.
     SetLabels([u8; 16]),
+    /// Lowers the TCP option MSS to what the routes to both ends carry. The kernel never raises it.
+    ClampMss,
     /// Counts the packet in the counter with this name.
     Count(String),
     /// Counts the packet in the rule itself, as iptables does.
@@ -459,6 +462,13 @@ impl Rule {
 
     pub fn set_labels(self, labels: [u8; 16]) -> Self {
         self.with(Expression::SetLabels(labels))
+    }
+
+    /// Lowers the MSS in both segments that open a TCP connection.
+    pub fn clamp_mss(self) -> Self {
+        const SYN: u8 = 0x02;
+        const RST: u8 = 0x04;
+        self.tcp().equals(Field::TCP_FLAGS.masked([SYN | RST]), [SYN]).with(Expression::ClampMss)
     }
 
     pub fn count(self, counter: &str) -> Self {

@@ -50,7 +50,6 @@ const UNTRACKED: u32 = 1 << 6;
 /// The numbers of TCP, UDP and SCTP.
 const PROTOCOLS_WITH_PORTS: [u8; 3] = [6, 17, 132];
 const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
-const TCP_FLAGS: Field = Field::payload(Layer::Transport, 13, 1);
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
@@ -204,7 +203,7 @@ pub fn chains(families: &[IpFamily], packets: Packets) -> Vec<Chain> {
     with_ports.extend([
         is_portless.goto(PORTLESS_CHAIN),
         // The kernel also takes a stray segment for a new connection, and may then confuse client and server.
-        Rule::new().tcp().differs(TCP_FLAGS.masked([SYN | ACK]), [SYN]).verdict(Verdict::Return),
+        Rule::new().tcp().differs(Field::TCP_FLAGS.masked([SYN | ACK]), [SYN]).verdict(Verdict::Return),
     ]);
     if packets == Packets::Dropped {
         for &family in families {
@@ -268,7 +267,7 @@ pub fn untracked() -> Rule {
 
 /// Matches the segment by which a server accepts a TCP connection.
 pub fn accepts_connection() -> Rule {
-    Rule::new().tcp().equals(TCP_FLAGS.masked([SYN | ACK]), [SYN | ACK])
+    Rule::new().tcp().equals(Field::TCP_FLAGS.masked([SYN | ACK]), [SYN | ACK])
 }
 
 /// Returns the rules that count a packet for its key, or else for the excess of its share.

@@ -1,5 +1,6 @@
 //! The largest packet between pods follows the MTU of the network between the nodes.
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -83,6 +84,39 @@ fn jumbo_frames_are_used_with_fastdp(family: Family) {
 in_both_families!(jumbo_frames_are_used_with_sleeve);
 fn jumbo_frames_are_used_with_sleeve(family: Family) {
     family.run_in_lab(|lab| fits(lab, PathKind::Sleeve, JUMBO));
+}
+
+in_both_families!(too_large_mss_is_lowered_for_hosts_without_icmp);
+fn too_large_mss_is_lowered_for_hosts_without_icmp(family: Family) {
+    family.run_in_lab(|lab| {
+        let host = lab.single_node()?;
+        let pod = host.pod("runner")?;
+        let other = lab.host("outside")?;
+        let outside = other.ns()?;
+        let (gateway, address): (IpAddr, IpAddr) = match family {
+            Family::Ipv4 => (host.address().into(), other.address().into()),
+            Family::Ipv6 => {
+                host.ns()?.ip(&format!("addr add 2001:db8::1/64 dev {UPLINK} nodad"))?;
+                outside.ip(&format!("addr add 2001:db8::2/64 dev {UPLINK} nodad"))?;
+                ("2001:db8::1".parse()?, "2001:db8::2".parse()?)
+            }
+        };
+        outside.ip(&format!("route add {} via {gateway}", pod.ip()))?;
+        outside.nft(
+            "table inet balancer { chain input { type filter hook input priority 0; \
+             icmp type destination-unreachable drop; icmpv6 type packet-too-big drop; }; }",
+        )?;
+        // A container of Docker inside the pod announces this MSS.
+        let route = pod.ns().ip(&format!("route get {address}"))?;
+        let mut words = route.split_whitespace().skip_while(|word| *word != "via");
+        let router = words.nth(1).context("the pod has no router")?;
+        pod.ns().ip(&format!("route add {address} via {router} dev eth0 onlink advmss 1460"))?;
+
+        let download = (address, probe::PORT).into();
+        let _servers = [probe::Server::start_at(&outside, "outside", download)?, pod.serve()?];
+        probe::transfer(pod.ns(), download, 300_000)?;
+        probe::transfer(&outside, pod.service(), 300_000)
+    });
 }
 
 fn fits(lab: &Lab, path: PathKind, underlay: u32) -> Result<()> {

@@ -44,6 +44,7 @@ impl Expression {
             }),
             Self::SetFrameDestination(mac) => set_frame_destination(list, *mac),
             Self::SetLabels(labels) => set_labels(list, labels),
+            Self::ClampMss => clamp_mss(list),
             Self::Count(counter) => append(list, "objref", |data| {
                 data.number(1, COUNTER); // NFTA_OBJREF_IMM_TYPE
                 data.text(2, counter); // NFTA_OBJREF_IMM_NAME
@@ -146,6 +147,27 @@ fn set_labels(list: &mut Message, labels: &[u8; 16]) {
     append(list, "ct", |data| {
         data.number(2, CT_LABELS); // NFTA_CT_KEY
         data.number(4, FIRST_REGISTER); // NFTA_CT_SREG
+    });
+}
+
+fn clamp_mss(list: &mut Message) {
+    append(list, "rt", |data| {
+        data.number(1, FIRST_REGISTER); // NFTA_RT_DREG
+        data.number(2, 3); // NFTA_RT_KEY: the MSS
+    });
+    append(list, "byteorder", |data| {
+        data.number(1, FIRST_REGISTER); // NFTA_BYTEORDER_SREG
+        data.number(2, FIRST_REGISTER); // NFTA_BYTEORDER_DREG
+        data.number(3, 1); // NFTA_BYTEORDER_OP: to network byte order
+        data.number(4, 2); // NFTA_BYTEORDER_LEN
+        data.number(5, 2); // NFTA_BYTEORDER_SIZE
+    });
+    append(list, "exthdr", |data| {
+        data.bytes(2, &[2]); // NFTA_EXTHDR_TYPE: the option MSS
+        data.number(3, 2); // NFTA_EXTHDR_OFFSET
+        data.number(4, 2); // NFTA_EXTHDR_LEN
+        data.number(6, 1); // NFTA_EXTHDR_OP: an option of TCP
+        data.number(7, FIRST_REGISTER); // NFTA_EXTHDR_SREG
     });
 }
 

@@ -41,6 +41,8 @@
 //!   the first packet of a connection, before DNAT. So replies to the node's own connections do not pass it.
 //! - Packets from pods arrive by the bridge, after the guard. If a port is removed from the bridge, packets that arrive
 //!   directly by that port are dropped.
+//! - TCP segments that leave the overlay announce no larger MSS than their pod can receive. A container inside a pod assumes
+//!   an MTU of 1,500, and many servers never get the ICMP error about their large packets.
 //! - A pod's ICMP errors must be about packets that were sent to it ([`icmp`]).
 //! - Packets from pods to addresses outside the overlay are masqueraded, after priority 100. So rules of the
 //!   administrator or of other plugins come first.
@@ -174,10 +176,13 @@ impl SkeletonInputs {
     }
 
     /// Drops packets to the mesh's range that would leave by another device than the overlay's, and pods' errors about the MTU
-    /// between nodes.
+    /// between nodes. Lowers the MSS.
     fn containment(&self) -> Chain {
         let ours = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
-        let mut rules = vec![rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept()];
+        let mut rules = vec![
+            rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept(),
+            rule().equals(Field::INPUT_NAME, DEVICE_PREFIX).clamp_mss(),
+        ];
         for family in self.families() {
             let around_overlay = leaving_overlay(self.names, family.sent_to_range(rule()));
             rules.push(count_and_drop(around_overlay, DropReason::AroundOverlay));
