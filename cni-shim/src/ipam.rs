@@ -72,5 +72,7 @@ fn del(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
 fn check(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
     let result = conf.prev_result.as_ref().map(CniResult::read).transpose()?.unwrap_or_default();
     let addresses = result.ips.iter().map(address).collect::<Result<_, CniError>>()?;
-    perform(&conf.run_dir, Call::Verify(Verify { key: environment.key.clone(), addresses }), &[])
+    let call = Call::Verify(Verify { key: environment.key.clone(), addresses });
+    // A stopped agent keeps its addresses.
+    request(&conf.run_dir, call, &[]).map_or(Ok(()), expect_done)
 }

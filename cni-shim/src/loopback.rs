@@ -24,7 +24,7 @@ pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, 
             let earlier = conf.prev_result.as_ref().map(CniResult::read).transpose()?;
             Ok(Some(earlier.unwrap_or_else(|| result(netns)).to_json(conf.version)))
         }
-        Verb::Check => match PodNetns::open(netns)?.is_loopback_up() {
+        Verb::Check => match PodNetns::open(netns)?.is_up("lo") {
             Ok(true) => Ok(None),
             Ok(false) => Err(failed("is down".to_owned())),
             Err(error) => Err(failed(format!("cannot be read: {error}"))),

@@ -81,11 +81,11 @@ impl PodNetns {
         exchange(&self.netlink, &request).map(drop)
     }
 
-    /// Returns whether the pod's loopback interface is up.
-    pub fn is_loopback_up(&self) -> std::io::Result<bool> {
-        let reply = exchange(&self.netlink, &device_request(RTM_GETLINK, LOOPBACK))?;
+    /// Returns whether an interface exists and is up. For a veth pair, both ends must be up.
+    pub fn is_up(&self, interface: &str) -> std::io::Result<bool> {
+        let reply = exchange(&self.netlink, &device_request(RTM_GETLINK, interface))?;
         let flags = reply.get(FLAGS_OFFSET..).and_then(<[u8]>::first_chunk);
-        Ok(flags.is_some_and(|flags| u32::from_ne_bytes(*flags) & IFF_UP != 0))
+        Ok(flags.is_some_and(|flags| u32::from_ne_bytes(*flags) & IFF_LOWER_UP != 0))
     }
 
     /// Removes the attachment's veth pair from the pod. An interface with the same name but another MAC address stays:
@@ -138,6 +138,7 @@ const ATTRIBUTE_HEADER: usize = 4;
 /// Offset of `ifi_flags` in a message. Only `ifi_change` follows it in the headers.
 const FLAGS_OFFSET: usize = HEADERS - 8;
 const IFF_UP: u32 = 1;
+const IFF_LOWER_UP: u32 = 1 << 16;
 const LOOPBACK: &str = "lo";
 
 /// Encodes a request for a device (rtnetlink(7)): header, empty `ifinfomsg`, and the device's name as an attribute.

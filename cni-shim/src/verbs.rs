@@ -209,7 +209,12 @@ fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>
     }
     let expected = expected(&result, environment)?;
     let call = Check { key: environment.key.clone(), network: conf.network.clone(), expected };
-    perform(&conf.run_dir, Call::Check(call), &netns.descriptors())
+    match request(&conf.run_dir, Call::Check(call), &netns.descriptors()) {
+        Ok(answer) => expect_done(answer),
+        // The pod keeps its network without the agent, and Nomad would destroy that network after any error.
+        Err(_) if netns.is_up(&environment.key.interface).unwrap_or(false) => Ok(()),
+        Err(unavailable) => Err(unavailable.into()),
+    }
 }
 
 /// Returns the part of the runtime's result that describes this attachment. Other plugins of the chain may have added

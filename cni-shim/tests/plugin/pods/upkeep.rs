@@ -52,6 +52,23 @@ fn check_succeeds_after_add_and_names_each_difference() {
 }
 
 #[test]
+fn check_without_an_agent_needs_only_a_working_interface() {
+    let mut node = Node::new();
+    let conf = node.conf("1.0.0");
+    let pod = TempNetns::new();
+    let result = node.cni("ADD", "pod", &pod.path(), &conf).result();
+    let check = with(conf, "prevResult", &result);
+    node.stop();
+    node.cni("CHECK", "pod", &pod.path(), &check).silent_success();
+    node.ipam("CHECK", "pod", &check).silent_success();
+    let port = result["interfaces"][1]["name"].as_str().unwrap();
+    for damage in [format!("link set {port} down"), format!("link del {port}")] {
+        node.host.ip(&damage);
+        assert_error(&node.cni("CHECK", "pod", &pod.path(), &check), 11, "does not answer");
+    }
+}
+
+#[test]
 fn check_compares_the_prev_result_and_allows_additions() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
