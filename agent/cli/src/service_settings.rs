@@ -212,6 +212,14 @@ mod tests {
     }
 
     #[test]
+    fn manual_lets_nomad_find_the_plugin_of_the_package() {
+        let folder =
+            intended_value(include_str!("../../../deploy/package/weave.env"), "WEAVE_CNI_PLUGIN_DIR");
+        let searched = intended_value(include_str!("../../../docs/tasks/containers.md"), "cni_path").unwrap();
+        assert!(searched.split(':').any(|it| Some(it) == folder.as_deref()), "{searched}");
+    }
+
+    #[test]
     fn protection_that_a_manual_start_lacks_is_named() {
         let file = ServiceSettings("WEAVE_ENCRYPT=1\nWEAVE_POLICY_DIR=/p\nWEAVE_NO_GATEWAY=false\n".into());
         let warnings = file.unapplied_protections(|name| name == "policy-dir");
