@@ -1,8 +1,9 @@
 //! Lets the programs of the node itself resolve the mesh's names (`--host-dns`).
 //!
 //! ```text
-//!   program ── systemd-resolved, only for the domain ──┬──> listener ── a name of the domain ──> Server
-//!   program ── first server of /etc/resolv.conf ───────┘        └────── any other name ──> the file's other servers
+//!   program ── systemd-resolved, only for the domain ──────────────────────────────────┬──> Server
+//!   program ── first server of /etc/resolv.conf ──> listener ─┬─ a name of the domain ─┘
+//!                                                             └─ any other name ──> the file's other servers
 //! ```
 //! The listener has an address of the loopback device. Without an agent, the kernel refuses a query at once, and the program asks
 //! its next server. A container that has a copy of the file does the same.
@@ -95,9 +96,9 @@ impl HostDns {
         let mut has_failed = false;
         loop {
             // Before the node has an address, it has neither devices nor names.
-            if self.server_address().is_some() {
-                let routed = routing.apply(&self.domain).await;
-                let failure = routed.and(self.configure_file(listener).await).err();
+            if let Some(server) = self.server_address() {
+                let routed = routing.apply(&self.domain, server).await;
+                let failure = routed.and(self.configure_file(listener, &mut routing).await).err();
                 // A single failure is normal while another program restarts.
                 let lasting = failure.as_ref().filter(|_| has_failed);
                 self.notes.set(ProblemKind::HostDns, lasting.map(|reason| self.warning(reason)));
@@ -108,7 +109,7 @@ impl HostDns {
     }
 
     /// Adds the listener to `/etc/resolv.conf`, unless that file names a resolver on this node.
-    async fn configure_file(&self, listener: &Listener) -> Result<(), String> {
+    async fn configure_file(&self, listener: &Listener, routing: &mut RoutingDomain) -> Result<(), String> {
         let text = resolv_conf::read().map_err(|error| format!("cannot read {RESOLV_CONF}: {error}"))?;
         let servers = resolv_conf::other_servers(&text);
         // Such a resolver may take its own servers from the file. The two would then pass queries to each other.
@@ -121,6 +122,10 @@ impl HostDns {
             )),
             Some(resolved::STUB_ADDRESS) if !resolved::is_running() => {
                 Err(format!("{RESOLV_CONF} names systemd-resolved, which does not run; start it"))
+            }
+            Some(resolved::STUB_ADDRESS) if !routing.confirm(&self.domain).await => {
+                Err("systemd-resolved gets no answer from the agent; see `journalctl -u systemd-resolved`"
+                    .to_owned())
             }
             Some(local)
                 if local != resolved::STUB_ADDRESS && !listener::knows_domain(local, &self.domain).await =>

@@ -2,6 +2,8 @@
 //!
 //! The settings belong to the VXLAN device, and end with it. The bridge would not do: it has no carrier on a node without
 //! containers, and systemd-resolved then ignores it.
+//!
+//! The server is the node's address on that device. systemd 248 to 251 would send queries for a loopback address out of the device.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,8 +14,7 @@ use weave_kernel::names::VXLAN;
 use weave_kernel::sys::device_index;
 use weave_proto::ports::DNS_ADDRESS;
 
-use super::{program, resolv_conf};
-use crate::client::HOST_ADDRESS;
+use super::{listener, program, resolv_conf};
 use crate::domain::Domain;
 
 /// The file in the agent's run directory which shows that the routing domain is the agent's, and not the operator's.
@@ -26,17 +27,19 @@ const DIRECTORY: &str = "/run/systemd/resolve";
 /// The agent's settings in systemd-resolved.
 pub(super) struct RoutingDomain {
     marker: PathBuf,
-    /// The device's index, and when systemd-resolved saved the agent's last change.
-    applied: Option<(u32, SystemTime)>,
+    /// The device's index, the server, and when systemd-resolved saved the agent's last change.
+    applied: Option<(u32, IpAddr, SystemTime)>,
+    /// Whether a lookup has succeeded since that change.
+    is_confirmed: bool,
 }
 
 impl RoutingDomain {
     pub(super) fn new(run_dir: &Path) -> Self {
-        Self { marker: run_dir.join(ROUTING_MARKER), applied: None }
+        Self { marker: run_dir.join(ROUTING_MARKER), applied: None, is_confirmed: false }
     }
 
     /// Sets the routing domain if systemd-resolved runs, and the device or its settings have changed.
-    pub(super) async fn apply(&mut self, domain: &Domain) -> Result<(), String> {
+    pub(super) async fn apply(&mut self, domain: &Domain, server: IpAddr) -> Result<(), String> {
         if !is_running() {
             self.applied = None;
             return Ok(());
@@ -44,26 +47,35 @@ impl RoutingDomain {
         let index =
             device_index(VXLAN).map_err(|error| format!("cannot find the device {VXLAN}: {error}"))?;
         // Each change replaces a file in this directory, which only systemd-resolved may read.
-        let saved = || Some((index, fs::metadata(format!("{DIRECTORY}/netif")).ok()?.modified().ok()?));
+        let saved =
+            || Some((index, server, fs::metadata(format!("{DIRECTORY}/netif")).ok()?.modified().ok()?));
         if self.applied.is_some() && self.applied == saved() {
             return Ok(());
         }
         fs::write(&self.marker, "")
             .map_err(|error| format!("cannot write {}: {error}", self.marker.display()))?;
         // The server comes last, because a device with a server and no routing domain gets queries for all names.
-        let (domain, server) = (format!("~{domain}"), HOST_ADDRESS.to_string());
+        let domain = format!("~{domain}");
+        let address = server.to_string();
         let settings = [
             ("default-route", "no"),
             ("domain", domain.as_str()),
             ("dnssec", "no"),
             ("dnsovertls", "no"),
-            ("dns", server.as_str()),
+            ("dns", address.as_str()),
         ];
         for (setting, value) in settings {
             program::run("resolvectl", &[setting, VXLAN, value]).await?;
         }
         self.applied = saved();
+        self.is_confirmed = false;
         Ok(())
+    }
+
+    /// Returns whether systemd-resolved finds the domain. Asks only until it has done so with the present settings.
+    pub(super) async fn confirm(&mut self, domain: &Domain) -> bool {
+        self.is_confirmed = self.is_confirmed || listener::knows_domain(STUB_ADDRESS, domain).await;
+        self.is_confirmed
     }
 
     /// Removes the settings that an agent has made since the node's start.

@@ -115,13 +115,22 @@ fn node_finds_names_through_resolv_conf() {
 
 #[test]
 fn node_finds_names_through_systemd_resolved() {
-    const IS_UNDONE: &str =
-        "resolvectl status > /run/shown && ! grep -e weave.local -e 127.0.67.83 /run/shown";
+    const IS_UNDONE: &str = "resolvectl status > /run/shown && ! grep -e weave.local -e 10.32.0.1 /run/shown";
     run_in_lab(|lab| {
         let host = lab.host("node")?;
         let (node, packages) = start(lab, &host, INSTALL_RESOLVED)?;
-        node.run("! grep -e 127.0.67.83 -e weave /run/systemd/resolve/resolv.conf /etc/resolv.conf")
-            .context("the files that containers copy have changed")?;
+        node.run(
+            "! grep -e 127.0.67.83 -e 10.32.0.1 -e weave /run/systemd/resolve/resolv.conf /etc/resolv.conf",
+        )
+        .context("the files that containers copy have changed")?;
+        node.run(
+            "resolvectl dns weave-vx | grep -w 10.32.0.1 && ip address show weave-vx | grep -w 10.32.0.1",
+        )
+        .context("systemd 249 reaches a server of this node only at an address of the device")?;
+        node.run("ip rule add pref 1 lookup local && ip rule del pref 0 && ip rule add pref 0 dport 53 to 10.32.0.1 prohibit")?;
+        node.run("resolvectl revert weave-vx")?;
+        wait_for_warning(&node, "gets no answer from the agent")?;
+        node.run("ip rule del pref 0 && ip rule add pref 0 lookup local && ip rule del pref 1")?;
         for event in
             ["systemctl restart systemd-resolved", "resolvectl revert weave-vx", "ip link delete weave-vx"]
         {
