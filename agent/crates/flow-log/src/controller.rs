@@ -3,6 +3,7 @@
 //! A pod names only its direct owner, and agents may not read that object. So the controller is recognised by the names that it
 //! gives to its ReplicaSets, Jobs or other runs.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use weave_policy::{Labels, Pod};
@@ -27,6 +28,10 @@ const VOLATILE_ENDINGS: [&str; 5] = [
 const JOB_NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
 /// The kinds of which each object is one run: of Kubernetes, Argo Workflows, Tekton and Spark.
 const RUN_KINDS: [&str; 4] = ["Job", "Workflow", "TaskRun", "SparkApplication"];
+const PIPELINE_RUN: &str = "tekton.dev/pipelineRun";
+/// The labels that name one run of a Tekton pipeline.
+const PIPELINE_RUN_LABELS: [&str; 3] =
+    [PIPELINE_RUN, "tekton.dev/taskRun", "triggers.tekton.dev/triggers-eventid"];
 /// Airflow's pods have no owner. Their names end in eight random characters, and their label `run_id` names the run.
 const AIRFLOW_KIND: &str = "AirflowTask";
 /// A CronJob appends the minutes since 1970 to the names of its Jobs. These are the years 2019 to 2046. A date such as
@@ -37,7 +42,26 @@ const RANDOM_CHARACTERS: &str = "bcdfghjklmnpqrstvwxz2456789";
 const MIN_SUFFIX_LEN: usize = 5;
 
 /// Returns the name and kind of the object that the operator has created.
-pub fn controller(pod: &Pod) -> (&str, &str) {
+pub fn controller(pod: &Pod) -> (Cow<'_, str>, &str) {
+    let (name, kind) = controller_by_owner(pod);
+    (pipeline_task(pod).map_or(Cow::Borrowed(name), Cow::Owned), kind)
+}
+
+/// Returns `PIPELINE-TASK` for a pod of a Tekton pipeline. Its owner's name has a random part in the middle, and may be hashed.
+fn pipeline_task(pod: &Pod) -> Option<String> {
+    let run = pod.labels.get(PIPELINE_RUN).filter(|_| direct_owner(pod).1 == "TaskRun")?;
+    // A pipeline that is written into its run has the name of that run.
+    let pipeline = pod.labels.get("tekton.dev/pipeline").filter(|pipeline| *pipeline != run);
+    let stem = split_run(run).map_or(run, |(stem, _)| stem);
+    Some(format!("{}-{}", pipeline.unwrap_or(stem), pod.labels.get("tekton.dev/pipelineTask")?))
+}
+
+/// Splits the name of a PipelineRun before its generated suffix.
+fn split_run(run: &str) -> Option<(&str, &str)> {
+    run.rsplit_once('-').filter(|(_, suffix)| is_generated(suffix) || may_be_random(suffix))
+}
+
+fn controller_by_owner(pod: &Pod) -> (&str, &str) {
     let (owner, kind) = direct_owner(pod);
     let (stem, suffix) = owner.rsplit_once('-').unwrap_or((owner, ""));
     match kind {
@@ -73,9 +97,10 @@ pub fn may_be_random(part: &str) -> bool {
 
 /// Returns the labels of a pod without those that tell its revision or run from the next one.
 pub(crate) fn lasting_labels(pod: &Pod) -> Labels {
-    let (name, kind) = controller(pod);
+    let (name, kind) = controller_by_owner(pod);
     let suffix = direct_owner(pod).0.strip_prefix(name).and_then(|rest| rest.strip_prefix('-'));
     let run = suffix.filter(|_| RUN_KINDS.contains(&kind));
+    let pipeline_run = pipeline_task(pod).and_then(|_| pod.labels.get(PIPELINE_RUN));
     let is_dropped = |key: &str| {
         VOLATILE_ENDINGS.iter().any(|ending| key.ends_with(ending))
             || (kind == "CronJob" && JOB_NAME_LABELS.contains(&key))
@@ -84,8 +109,12 @@ pub(crate) fn lasting_labels(pod: &Pod) -> Labels {
     };
     let kept = pod.labels.iter().filter(|(key, _)| !is_dropped(key));
     kept.map(|(key, value)| {
-        let names_run = run
-            .is_some_and(|run| value.contains(run) || key.to_ascii_lowercase().ends_with("uid"))
+        let is_uid = || key.to_ascii_lowercase().ends_with("uid");
+        let names_pipeline_run = pipeline_run.is_some_and(|run| {
+            PIPELINE_RUN_LABELS.contains(&key) || is_uid() || (value == run && split_run(run).is_some())
+        });
+        let names_run = names_pipeline_run
+            || run.is_some_and(|run| value.contains(run) || is_uid())
             || (kind == AIRFLOW_KIND && key == "run_id");
         (key, if names_run { VARYING_VALUE } else { value })
     })

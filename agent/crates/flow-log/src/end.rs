@@ -98,7 +98,7 @@ impl From<&Pod> for Workload {
         let (name, kind) = controller(pod);
         let workload = Self {
             namespace: pod.namespace.to_string(),
-            name: name.to_owned(),
+            name: name.into_owned(),
             kind: kind.to_owned(),
             labels: lasting_labels(pod),
             ports: pod.ports.to_vec(),

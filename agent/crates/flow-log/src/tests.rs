@@ -262,6 +262,21 @@ fn pods_of_all_rollouts_and_runs_are_one_workload() {
         named("p", "etl-x7k2p[Workflow]", &[("run", "etl-x7k2p")]),
         r#"Workflow etl {"run": "*"} false"#
     );
+    for pipeline in [Some("ci"), None] {
+        let task = |run: &str, owner: &str| {
+            let labels = [
+                ("tekton.dev/pipeline", pipeline.unwrap_or(run)),
+                ("tekton.dev/pipelineTask", "test"),
+                ("tekton.dev/pipelineRun", run),
+                ("tekton.dev/pipelineRunUID", &run[3..]),
+                ("tekton.dev/taskRun", owner),
+            ];
+            named("p", &format!("{owner}[TaskRun]"), &labels)
+        };
+        let first = task("ci-x7k2p", "ci-x7k2p-test");
+        assert!(first.starts_with("TaskRun ci-test ") && first.contains(r#"Task": "test""#), "{first}");
+        assert_eq!(first, task("ci-bcdfg", "ci0f3a9c-test"));
+    }
     assert_eq!(named("proxy-a", "a[Node]", &[]), "Pod proxy-a {} false");
     assert_eq!(named("p", "p[Pod]", &[("note", &"x".repeat(5000))]), "Pod p {} true");
 }

@@ -89,7 +89,7 @@ pub fn match_names(text: &str, namespace: &str, names: &[&str]) -> Option<Match>
 /// Rates a text for a pod as network policies know it.
 pub fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
     let (controller, kind) = weave_flow_log::controller(pod);
-    let names = [&*pod.name, &*pod.workload, without_kind(&pod.workload), controller];
+    let names = [&*pod.name, &*pod.workload, without_kind(&pod.workload), &*controller];
     let (namespace, name) = split_name(text);
     if namespace == &*pod.namespace && names.contains(&name) {
         return Some(Match::Exact);
