@@ -13,7 +13,14 @@ fn flow(name: &str, last: u64) -> Flow {
     let source = Arc::new(End::Container { name: name.to_owned(), workload: None });
     let destination = Arc::new(End::Node { name: "a".to_owned(), address: None });
     let key = FlowKey { source, destination, protocol: Protocol::Udp, port: 53, denied_by: None };
-    Flow { key, connections: 7, first: NOW - 3 * 86_400, last, nodes: ["a".to_owned()].into() }
+    Flow {
+        key,
+        connections: 7,
+        first: NOW - 3 * 86_400,
+        last,
+        nodes: ["a".to_owned()].into(),
+        has_late_replies: false,
+    }
 }
 
 #[test]

@@ -116,4 +116,7 @@ pub struct Flow {
     pub last: u64,
     /// The nodes that have counted the connections, or eight of them.
     pub nodes: BTreeSet<String>,
+    /// Whether a UDP reply came after the kernel had forgotten its request. Network policies take it for a new connection.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_late_replies: bool,
 }

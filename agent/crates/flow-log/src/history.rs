@@ -12,6 +12,9 @@ const MAX_BUCKETS: usize = 99;
 pub(crate) struct History {
     /// When the flow entered the log.
     pub(crate) first: u64,
+    /// When a UDP reply last came after the kernel had forgotten its request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) late_reply: Option<u64>,
     /// The oldest first.
     buckets: Vec<Bucket>,
 }
@@ -27,7 +30,7 @@ struct Bucket {
 
 impl History {
     pub(crate) const fn new(first: u64) -> Self {
-        Self { first, buckets: Vec::new() }
+        Self { first, late_reply: None, buckets: Vec::new() }
     }
 
     /// Adds connections that began at `time`. With 0 connections, it only notes that the flow was in use.
@@ -40,6 +43,7 @@ impl History {
     /// Adds all connections of another history.
     pub(crate) fn absorb(&mut self, other: Self, now: u64) {
         self.first = self.first.min(other.first);
+        self.late_reply = self.late_reply.max(other.late_reply);
         self.buckets.extend(other.buckets);
         self.join_buckets(now);
         self.buckets.shrink_to_fit();
@@ -65,6 +69,7 @@ impl History {
 
     pub(crate) fn shift(&mut self, shift: ClockShift) {
         self.first = shift.apply(self.first);
+        self.late_reply = self.late_reply.map(|time| shift.apply(time));
         for bucket in &mut self.buckets {
             bucket.last = shorten(shift.apply(bucket.last.into()));
         }

@@ -183,6 +183,13 @@ impl FlowLog {
     /// Adds connections. Open ones count only if the log cannot have counted them before. An unknown source with a known
     /// protocol and destination stands for outside hosts.
     pub fn add(&mut self, key: &FlowKey, observation: Observation, now: u64) {
+        if observation.is_late_reply {
+            // The nodes of both ends see the reply, and one of them has the flow.
+            if self.has(key) {
+                self.flow(key, now).history.late_reply = Some(observation.time_ms / 1000);
+            }
+            return;
+        }
         if *key.source == End::Many && *key.destination != End::Many && !key.is_plain_remainder() {
             let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None });
             return self.add(&FlowKey { source, ..key.clone() }, observation, now);
@@ -240,14 +247,19 @@ impl FlowLog {
         let groups: BTreeSet<_> =
             recent().map(|flow| &flow.key).filter(|key| !lists_hosts && key.is_folded()).collect();
         let shown = |end: Arc<End>| if filter.details { end } else { Arc::new(end.without_details()) };
-        let flows = recent().filter_map(|LoggedFlow { key, history, .. }| {
+        let mut flows = Vec::new();
+        let mut late_replies = BTreeSet::new();
+        for LoggedFlow { key, history, .. } in recent() {
             let key = host_group(key).filter(|group| groups.contains(group)).unwrap_or_else(|| key.clone());
             if !selects(filter, &key) {
-                return None;
+                continue;
             }
             let key = FlowKey { source: shown(key.source), destination: shown(key.destination), ..key };
-            Some((key, Sum(history.connections_since(since), history.first, history.last())))
-        });
+            if history.late_reply >= Some(since) {
+                late_replies.insert(flows.len());
+            }
+            flows.push((key, Sum(history.connections_since(since), history.first, history.last())));
+        }
 
         let mut losses = self.coverage.losses(since, filter.namespace.as_deref(), now);
         let in_any_namespace = FlowFilter { namespace: None, ..filter.clone() };
@@ -259,7 +271,8 @@ impl FlowLog {
         let start = self.coverage.known_since.unwrap_or(self.started).max(retained_since);
         NodeFlows {
             started: start.saturating_add(self.coverage.downtime(start, now)).min(now),
-            flows: flows.collect(),
+            flows: flows.into_iter().collect(),
+            late_replies,
             pending: 0,
             now: Some(now),
             losses,

@@ -27,6 +27,9 @@ pub struct NodeFlows {
     /// The time to which its log reaches back, plus the time in which it has seen nothing.
     pub(crate) started: u64,
     pub(crate) flows: FlowTable<Sum>,
+    /// The positions of the flows with [`Flow::has_late_replies`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) late_replies: BTreeSet<usize>,
     /// Number of connections that are in no flow yet, because they wait for the name of an end.
     pub pending: u64,
     /// The clock to which all times refer. `None` from version 0.2.0, which does not note its losses either.
@@ -158,6 +161,7 @@ impl FlowReport {
             if let Some(other) = merged.remove(&flow.key) {
                 flow.connections = flow.connections.saturating_add(other.connections);
                 (flow.first, flow.last) = (flow.first.min(other.first), flow.last.max(other.last));
+                flow.has_late_replies |= other.has_late_replies;
                 flow.nodes = flow.nodes.union(&other.nodes).take(MAX_NAMED_NODES).cloned().collect();
             }
             merged.insert(flow.key.clone(), flow);
@@ -203,6 +207,7 @@ pub struct ReportBuilder {
 struct MergedFlow {
     sum: Sum,
     nodes: Vec<String>,
+    has_late_replies: bool,
 }
 
 impl ReportBuilder {
@@ -222,7 +227,7 @@ impl ReportBuilder {
 
     /// Adds the answer of a node, or the reason why there is none.
     pub fn add(&mut self, node: &str, answer: Result<NodeFlows, Failure>) {
-        let NodeFlows { started, flows, pending, now, losses } = match answer {
+        let NodeFlows { started, flows, late_replies, pending, now, losses } = match answer {
             Ok(answer) => answer,
             Err(Failure { code: FailureCode::Unsupported, message }) => {
                 return self.add_gap(node, GapKind::NoLog, message);
@@ -250,8 +255,8 @@ impl ReportBuilder {
                            --policy-dir: update the agent";
             self.add_gap(node, GapKind::OldAgent, message.to_owned());
         }
-        for (key, sum) in flows {
-            self.add_flow(node, key, sum);
+        for (position, (key, sum)) in flows.into_iter().enumerate() {
+            self.add_flow(node, key, sum, late_replies.contains(&position));
         }
     }
 
@@ -269,10 +274,11 @@ impl ReportBuilder {
         self.report.gaps.push(Gap { node: Some(node.to_owned()), kind, message });
     }
 
-    fn add_flow(&mut self, node: &str, key: FlowKey, sum: Sum) {
+    fn add_flow(&mut self, node: &str, key: FlowKey, sum: Sum, has_late_replies: bool) {
         if let Some(flow) = self.flows.get_mut(&key) {
             let (Sum(connections, first, last), Sum(added, other_first, other_last)) = (flow.sum, sum);
             flow.sum = Sum(connections.saturating_add(added), first.min(other_first), last.max(other_last));
+            flow.has_late_replies |= has_late_replies;
             if flow.nodes.len() < MAX_NAMED_NODES && !flow.nodes.iter().any(|named| named == node) {
                 flow.nodes.push(node.to_owned());
             }
@@ -281,7 +287,7 @@ impl ReportBuilder {
             let (source, destination) = (self.ends.share(&key.source), self.ends.share(&key.destination));
             self.flows.insert(
                 FlowKey { source, destination, ..key },
-                MergedFlow { sum, nodes: vec![node.to_owned()] },
+                MergedFlow { sum, nodes: vec![node.to_owned()], has_late_replies },
             );
         } else {
             self.left_out += 1;
@@ -306,10 +312,10 @@ impl ReportBuilder {
                 format!("up to {} further flows are left out: select fewer with a filter", self.left_out);
             report.gaps.push(Gap { node: None, kind: GapKind::Incomplete, message });
         }
-        let flows =
-            self.flows.into_iter().map(|(key, MergedFlow { sum: Sum(connections, first, last), nodes })| {
-                Flow { key, connections, first, last, nodes: BTreeSet::from_iter(nodes) }
-            });
+        let flows = self.flows.into_iter().map(|(key, merged)| {
+            let MergedFlow { sum: Sum(connections, first, last), nodes, has_late_replies } = merged;
+            Flow { key, connections, first, last, nodes: BTreeSet::from_iter(nodes), has_late_replies }
+        });
         FlowReport { flows: flows.collect(), ..report }
     }
 }

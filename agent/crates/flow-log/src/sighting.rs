@@ -44,6 +44,9 @@ pub struct Observation {
     pub is_new: bool,
     /// Whether the connections are unlike a scan, because they are repeated or were accepted and stay open.
     pub is_sustained: bool,
+    /// True for a UDP reply that came after the kernel had forgotten its request. It is no connection.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_late_reply: bool,
 }
 
 /// Connections between two addresses.
@@ -52,6 +55,23 @@ pub struct Observation {
 pub struct Sighting {
     pub key: SightingKey,
     pub observation: Observation,
+}
+
+impl Sighting {
+    /// Returns the sighting for a counter of late replies, the last of which came at `time_ms`.
+    pub const fn late_reply(counter: &FlowCounter, time_ms: u64) -> Self {
+        let FlowCounter { source, destination, port, .. } = *counter;
+        Self {
+            key: SightingKey { source, destination, protocol: Protocol::Udp, port, is_denied: false },
+            observation: Observation {
+                connections: 0,
+                time_ms,
+                is_new: false,
+                is_sustained: false,
+                is_late_reply: true,
+            },
+        }
+    }
 }
 
 /// The kernel's counters at the last reading. It is saved with the log, because the kernel counts on while the agent restarts.
@@ -112,8 +132,13 @@ impl Baseline {
             Some(_) | None => 0,
         };
         let is_sustained = connections >= MIN_REPEATS;
-        let observation =
-            Observation { connections: connections - counted, time_ms, is_new: true, is_sustained };
+        let observation = Observation {
+            connections: connections - counted,
+            time_ms,
+            is_new: true,
+            is_sustained,
+            is_late_reply: false,
+        };
         (connections > counted).then_some(Sighting { key, observation })
     }
 }
@@ -166,7 +191,8 @@ impl OpenConnections {
     /// Adds a connection whose last packet passed at `time_ms`. `is_sustained` is true if both ends use it.
     pub fn add(&mut self, key: SightingKey, origin: Origin, time_ms: u64, is_sustained: bool) {
         let key = if self.sums.contains_key(&key) { key } else { self.admit(key, origin) };
-        let empty = Observation { connections: 0, time_ms, is_new: false, is_sustained };
+        let empty =
+            Observation { connections: 0, time_ms, is_new: false, is_sustained, is_late_reply: false };
         let sum = self.sums.entry(key).or_insert(empty);
         sum.connections += 1;
         sum.time_ms = sum.time_ms.max(time_ms);

@@ -34,7 +34,17 @@ fn tcp(source: &Arc<End>, destination: &Arc<End>, port: u16) -> FlowKey {
 }
 
 fn add(log: &mut FlowLog, key: &FlowKey, connections: u64, now: u64) {
-    log.add(key, Observation { connections, time_ms: now * 1000, is_new: true, is_sustained: false }, now);
+    log.add(
+        key,
+        Observation {
+            connections,
+            time_ms: now * 1000,
+            is_new: true,
+            is_sustained: false,
+            is_late_reply: false,
+        },
+        now,
+    );
 }
 
 fn report(logs: &[&FlowLog], filter: &FlowFilter, now: u64) -> FlowReport {
@@ -123,7 +133,13 @@ fn connections_are_forgotten_after_seven_days_unless_they_stay_open() {
     let (web, db, mut log) = (workload("shop", "web"), workload("shop", "db"), FlowLog::new(START));
     add(&mut log, &tcp(&web, &db, 80), 3, START);
     add(&mut log, &tcp(&web, &db, 5432), 2, START);
-    let open = |now| Observation { connections: 2, time_ms: now * 1000, is_new: false, is_sustained: true };
+    let open = |now| Observation {
+        connections: 2,
+        time_ms: now * 1000,
+        is_new: false,
+        is_sustained: true,
+        is_late_reply: false,
+    };
     for port in [5432, 6379] {
         log.add(&tcp(&web, &db, port), open(START + 86_400), START + 86_400);
     }
@@ -155,8 +171,13 @@ fn scan_becomes_one_flow_and_displaces_nothing() {
             now + u64::from(probe / 100),
         );
     }
-    let repeated =
-        Observation { connections: 3, time_ms: (now + 200) * 1000, is_new: true, is_sustained: true };
+    let repeated = Observation {
+        connections: 3,
+        time_ms: (now + 200) * 1000,
+        is_new: true,
+        is_sustained: true,
+        is_late_reply: false,
+    };
     log.add(&tcp(&scanner, &web, 80), repeated, now + 200);
     let expected = [
         "shop/scanner shop/db 5432 1",
@@ -348,7 +369,13 @@ fn open_connections_of_folded_flows_do_not_count_again() {
     let keys: Vec<_> = (0..600).map(|number| tcp(&crawler, &outside(number), number as u16)).collect();
     keys.iter().for_each(|key| add(&mut log, key, 3, START));
     let now = START + 60;
-    let open = Observation { connections: 3, time_ms: now * 1000, is_new: false, is_sustained: true };
+    let open = Observation {
+        connections: 3,
+        time_ms: now * 1000,
+        is_new: false,
+        is_sustained: true,
+        is_late_reply: false,
+    };
     keys.iter().for_each(|key| log.add(key, open, now));
     let flows = report(&[&log], &FlowFilter::default(), now).flows;
     assert_eq!(flows.iter().map(|flow| flow.connections).sum::<u64>(), 600 * 3);
@@ -377,10 +404,47 @@ fn replicas_of_a_service_are_summed_by_workload() {
     let flow = |name: &str, time| {
         let source = End::Container { name: name.to_owned(), workload: Some(Box::new(workload.clone())) };
         let key = FlowKey::between(Arc::new(source), Arc::new(End::Many), false);
-        Flow { key, connections: 2, first: time, last: time, nodes: [name.to_owned()].into() }
+        Flow {
+            key,
+            connections: 2,
+            first: time,
+            last: time,
+            nodes: [name.to_owned()].into(),
+            has_late_replies: false,
+        }
     };
     let report = FlowReport { flows: vec![flow("web-1", 5), flow("web-2", 9)], ..FlowReport::default() };
     let [sum] = <[_; 1]>::try_from(report.by_workload().flows).unwrap();
     assert_eq!(*sum.key.source, End::Workload(workload));
     assert_eq!((sum.connections, sum.first, sum.last, sum.nodes.len()), (4, 5, 9, 2));
+}
+
+#[test]
+fn late_reply_marks_only_its_flow_and_survives_a_restart() {
+    let key = |port| FlowKey {
+        protocol: Protocol::Udp,
+        ..tcp(&workload("shop", "web"), &workload("shop", "db"), port)
+    };
+    let reply = Observation {
+        connections: 0,
+        time_ms: START * 1000,
+        is_new: false,
+        is_sustained: false,
+        is_late_reply: true,
+    };
+    let mut log = FlowLog::new(START);
+    add(&mut log, &key(1), 1, START);
+    add(&mut log, &key(2), 1, START);
+    log.add(&key(2), reply, START);
+    log.add(&key(3), reply, START);
+    let saved = serde_json::to_string(&log.to_saved(START)).unwrap();
+    let mut log = FlowLog::from_saved(serde_json::from_str(&saved).unwrap(), START).unwrap();
+    let now = START + 600;
+    add(&mut log, &key(2), 1, now);
+    let marks = |seconds| {
+        let flows = report(&[&log], &since(seconds), now).flows;
+        Vec::from_iter(flows.iter().map(|flow| (flow.connections, flow.has_late_replies)))
+    };
+    assert_eq!(marks(900), [(1, false), (2, true)]);
+    assert_eq!(marks(60), [(1, false)]);
 }

@@ -79,6 +79,8 @@ pub enum CounterSet {
     PortExcess,
     /// The untracked packets of each pod, which is the counter's source. They are no connections.
     Untracked,
+    /// The UDP replies that came after the kernel had forgotten their request, by the key of that request.
+    LateReplies,
 }
 
 /// The value of a counter. An excess has only one address.
@@ -110,6 +112,7 @@ impl CounterSet {
             Self::DestinationExcess => "flow_destination_excess",
             Self::PortExcess => "flow_port_excess",
             Self::Untracked => "flow_untracked",
+            Self::LateReplies => "flow_late_replies",
         };
         set_name(name, family)
     }
@@ -138,10 +141,10 @@ impl CounterSet {
         match self {
             Self::SourceExcess | Self::Untracked => counter.source = Some(address_from(key)?),
             Self::DestinationExcess => counter.destination = Some(address_from(key)?),
-            Self::Keys | Self::PortExcess => {
+            Self::Keys | Self::LateReplies | Self::PortExcess => {
                 // Protocol and port are each padded to four bytes.
                 let (addresses, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk()?;
-                let source_len = if self == Self::Keys { addresses.len() / 2 } else { 0 };
+                let source_len = if self == Self::PortExcess { 0 } else { addresses.len() / 2 };
                 let (source, destination) = addresses.split_at(source_len);
                 counter.source = address_from(source);
                 counter.destination = Some(address_from(destination)?);
@@ -189,6 +192,12 @@ pub fn sets(families: &[IpFamily], packets: Packets) -> Vec<Set> {
         if packets == Packets::Dropped {
             sets.push(set(set_name(ATTEMPTS, family), vec![address, Port, address, Port], MAX_SHARES));
             sets.push(set(CounterSet::Untracked.name(family), vec![address], MAX_SHARES));
+        } else {
+            sets.push(set(
+                CounterSet::LateReplies.name(family),
+                vec![address, address, Protocol, Port],
+                MAX_SHARES,
+            ));
         }
     }
     sets

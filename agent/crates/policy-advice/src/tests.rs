@@ -37,7 +37,14 @@ fn outside(address: &str) -> End {
 fn flow(source: End, destination: End, protocol: Protocol, port: u16) -> Flow {
     let (source, destination) = (Arc::new(source), Arc::new(destination));
     let key = FlowKey { source, destination, protocol, port, denied_by: None };
-    Flow { key, connections: 1, first: 10, last: 20, nodes: ["node1".to_owned()].into() }
+    Flow {
+        key,
+        connections: 1,
+        first: 10,
+        last: 20,
+        nodes: ["node1".to_owned()].into(),
+        has_late_replies: false,
+    }
 }
 
 fn tcp(source: &Pod, destination: &Pod, port: u16) -> Flow {

@@ -122,12 +122,19 @@ impl CounterReader {
         self.read_table(&netfilter, TABLE, families)?;
         self.read_table(&netfilter, POLICY_TABLE, families)?;
         self.baseline.iter_mut().for_each(Baseline::end_reading);
+        let time_if_new = |counter: &FlowCounter| {
+            // The second allows for the time that this reading takes.
+            let is_new = counter.idle <= pause.saturating_add(Duration::from_secs(1));
+            is_new.then(|| now_ms().saturating_sub(counter.idle.as_millis().try_into().unwrap_or(0)))
+        };
         for &family in families {
             for_each_counter(&netfilter, POLICY_TABLE, CounterSet::Untracked, family, |counter| {
-                // The second allows for the time that this reading takes.
-                let is_new = counter.idle <= pause.saturating_add(Duration::from_secs(1));
-                let time_ms = now_ms().saturating_sub(counter.idle.as_millis().try_into().unwrap_or(0));
-                self.findings.untracked.extend(counter.source.filter(|_| is_new).map(|pod| (pod, time_ms)));
+                self.findings.untracked.extend(counter.source.zip(time_if_new(&counter)));
+            })?;
+            for_each_counter(&netfilter, TABLE, CounterSet::LateReplies, family, |counter| {
+                if let Some(time_ms) = time_if_new(&counter) {
+                    self.findings.push(Sighting::late_reply(&counter, time_ms), &self.policies);
+                }
             })?;
         }
         self.netfilter = Some(netfilter);

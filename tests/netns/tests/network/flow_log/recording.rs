@@ -172,7 +172,11 @@ impl Scene {
         // An agent lists the open connections at its start.
         self.a.stop_agent()?;
         self.a.relaunch().and_then(|()| self.a.wait_ready())?;
-        wait_flows(&self.a, &[], &self.traffic.made)
+        wait_flows(&self.a, &[], &self.traffic.made)?;
+        let flows = self.a.weave(&["flows", "--json"])?;
+        let marked = Vec::from_iter(flows.lines().filter(|line| line.contains("has_late_replies")));
+        ensure!(matches!(marked[..], [only] if only.contains("UDP") && only.contains(":6000")), "{flows}");
+        Ok(())
     }
 
     /// More clients use a published port than the kernel has keys for.

@@ -73,7 +73,13 @@ pub(super) fn record(day: &Day<'_>, fault: Option<Fault>) -> FlowReport {
 /// Returns the log of a node that has seen each of these connections once, at noon.
 fn keep_log(keys: &[FlowKey], fault: Option<Fault>) -> FlowLog {
     let mut log = FlowLog::new(MORNING);
-    let once = Observation { connections: 1, time_ms: NOON * 1000, is_new: true, is_sustained: false };
+    let once = Observation {
+        connections: 1,
+        time_ms: NOON * 1000,
+        is_new: true,
+        is_sustained: false,
+        is_late_reply: false,
+    };
     let is_running = |now: &u64| fault != Some(Fault::StoppedAgent) || now.abs_diff(NOON) > 600;
     for now in (MORNING..=EVENING).step_by(READING_INTERVAL).filter(is_running) {
         match (now, fault) {

@@ -8,6 +8,7 @@
 //!
 //! The kernel takes a UDP reply for a first packet if it has forgotten the request. So the nodes of both ends note the *requests*
 //! of pods for longer. A request goes from a port for clients to a lower one. Between other ports, either end may be the client.
+//! Such a *late reply* marks the flow of its request, because network policies take it for a new connection.
 //!
 //! No nat chain sees untracked packets, such as those of node-local DNS. If the node itself is the server, its answers are counted.
 
@@ -86,9 +87,14 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
             .differs(client_bit(SOURCE_PORT), [0; 2])
             .equals(client_bit(PORT), [0; 2]);
         let to_client = rule().differs(client_bit(PORT), [0; 2]);
+        let is_reply =
+            to_client.ip(family).within([family.destination(), family.source(), SOURCE_PORT], &name);
+        let request = [family.destination(), family.source(), Field::PROTOCOL, SOURCE_PORT];
         rules.extend([
             is_request.ip(family).add_to_set([family.source(), family.destination(), PORT], &name),
-            to_client.ip(family).within([family.destination(), family.source(), SOURCE_PORT], &name).accept(),
+            // A full set ends its rule, so the verdict has its own.
+            is_reply.clone().add_to_set(request, &CounterSet::LateReplies.name(family)),
+            is_reply.accept(),
         ]);
         let set = Set::new(name, vec![address, address, KeyField::Port]);
         table.sets.push(Set { size: Some(MAX_REQUESTS), lifetime: Some(REQUEST_LIFETIME), ..set });
