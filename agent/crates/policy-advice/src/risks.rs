@@ -20,6 +20,9 @@ const MAX_EXAMPLES: usize = 3;
 /// An address that stands for the private ones among many outside hosts.
 const PRIVATE_HOST: [u8; 4] = [10, 255, 255, 254];
 
+/// The lowest port that Linux gives to a program that asks for any free one.
+pub(crate) const FIRST_EPHEMERAL_PORT: u16 = 32768;
+
 const OTHER_NODE: &str = "if a pod moves or a node is added";
 const OTHER_ADDRESS: &str = "if the outside host has another address";
 const OTHER_NAME: &str = "if the client uses another of the names that share the address";
@@ -48,6 +51,27 @@ pub(crate) fn doubts_about_flows(flows: &[Flow], before: &Cluster, after: &Clust
         format!("{policies} would cut these flows {condition}: {}", examples(flows.iter()))
     });
     sentences.collect()
+}
+
+/// Returns a sentence if the change would deny UDP replies that come after the kernel has forgotten their request.
+pub(crate) fn doubt_about_late_replies(flows: &[Flow], before: &Cluster, after: &Cluster) -> Option<String> {
+    let loses_reply = |flow: &&Flow| {
+        let mut reply = Flow::clone(flow);
+        std::mem::swap(&mut reply.key.source, &mut reply.key.destination);
+        reply.key.port = FIRST_EPHEMERAL_PORT;
+        is_subject_to_policies(&reply)
+            && before.decide(&reply).is_allowed()
+            && !after.decide(&reply).is_allowed()
+    };
+    let late = flows.iter().filter(|flow| flow.has_late_replies);
+    let cut: BTreeSet<_> = late.filter(loses_reply).map(FlowName::from).collect();
+    (!cut.is_empty()).then(|| {
+        format!(
+            "late replies of these flows count as new connections, and would be denied: {}. Let the server reach the \
+             client's UDP ports from {FIRST_EPHEMERAL_PORT} to 65535",
+            examples(cut.iter())
+        )
+    })
 }
 
 /// Returns the first few flows as a part of a sentence.

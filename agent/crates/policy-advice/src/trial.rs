@@ -7,7 +7,7 @@ use crate::blind_spots;
 use crate::cluster::{Cluster, has_rules};
 use crate::host_network::host_network_notes;
 use crate::replay::{Replay, replay};
-use crate::risks::{doubts_about_flows, doubts_about_policy, examples};
+use crate::risks::{doubt_about_late_replies, doubts_about_flows, doubts_about_policy, examples};
 use crate::suggest::{Mark, Suggestion};
 
 /// What applying the policies would mean.
@@ -106,6 +106,7 @@ impl Trial {
         let mut trial = Self { replay, notes: report.warnings(), is_complete, doubt: None };
         trial.add_doubts(Mark::Unsure, blind_spots::silent_namespaces(&report.flows, manifests));
         trial.add_doubts(Mark::Unsure, blind_spots::multicast(before, manifests));
+        trial.add_doubts(Mark::Unsure, doubt_about_late_replies(&report.flows, before, after));
         trial
     }
 

@@ -13,12 +13,11 @@ use super::Mark;
 use super::applications::{ApplicationId, Applications};
 use crate::cluster::{Cluster, domains_of, is_behind_gateway, is_subject_to_policies};
 use crate::replay::FlowName;
+use crate::risks::FIRST_EPHEMERAL_PORT;
 use crate::roles::{
     Lookups, NodeRole, bare_address, is_lookup, node_role, private_network, usual_dns_server,
 };
 
-/// The lowest port that Linux gives to a program that asks for any free one.
-const FIRST_EPHEMERAL_PORT: u16 = 32768;
 /// A resolver repeats a question by TCP if the answer is large. That is rare, so the log may have only UDP.
 const DNS_PORTS: [Port; 2] =
     [Port { protocol: Protocol::Tcp, number: DNS_PORT }, Port { protocol: Protocol::Udp, number: DNS_PORT }];
@@ -49,6 +48,7 @@ pub(super) enum Reason {
     ManyServers,
     UnnamedServers,
     GuessedDns,
+    LateReplies,
 }
 
 impl Reason {
@@ -72,6 +72,10 @@ impl Reason {
             Self::UnnamedServers => {
                 (Mark::Unsure, "these addresses may change. If they have domain names, allow those instead")
             }
+            Self::LateReplies => (
+                Mark::Unsure,
+                "some replies come too late for this rule. They need rules for the client's ports at both ends",
+            ),
             Self::GuessedDns => (
                 Mark::Unsure,
                 "the log has no DNS lookup, so these are the usual servers. Compare the nameserver of a pod",
@@ -119,7 +123,10 @@ pub(super) fn collect(
         for server in &presumed.servers {
             let (destination, protocol) = (Arc::new(server.clone()), weave_flow_log::Protocol::Udp);
             let key = FlowKey { destination, protocol, port: DNS_PORT, ..flow.key.clone() };
-            collector.add(&Flow { key, ..flow.clone() }, presumed.is_guess.then_some(Reason::GuessedDns));
+            collector.add(
+                &Flow { key, has_late_replies: false, ..flow.clone() },
+                presumed.is_guess.then_some(Reason::GuessedDns),
+            );
         }
     }
     collector.find_changing_ports(flows);
@@ -213,7 +220,7 @@ impl Collector<'_> {
     fn servers(&self, flow: &Flow) -> (Option<Reason>, Vec<Peer>) {
         let end = &*flow.key.destination;
         if let Some(id) = self.application(end) {
-            return (None, vec![Peer::Application(id)]);
+            return (flow.has_late_replies.then_some(Reason::LateReplies), vec![Peer::Application(id)]);
         }
         match (bare_address(end), end) {
             (Some(address), _) => self.servers_at(flow, address),

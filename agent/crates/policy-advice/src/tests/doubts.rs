@@ -225,3 +225,21 @@ fn gap_is_marked_at_the_top_of_the_file() {
     report.gaps.push(Gap { node: None, kind: GapKind::NoAnswer, message: String::new() });
     assert!(suggestion.text(&report).starts_with("# UNSURE"));
 }
+
+#[test]
+fn late_replies_are_in_doubt_until_the_clients_ports_are_open() {
+    let prompt = flow(end(&web()), end(&pod("shop/sensor", "app=sensor")), Protocol::Udp, 5683);
+    let late = Flow { has_late_replies: true, ..prompt.clone() };
+    assert_eq!(advise(vec![prompt]).1, Outcome::Safe);
+    let (suggestion, outcome) = advise(vec![late.clone()]);
+    assert_eq!(outcome, Outcome::Uncertain);
+    assert_eq!(suggestion.policies.concat().matches("# UNSURE: some replies").count(), 1, "{suggestion:?}");
+
+    let log = log_of(late);
+    let allow_up_to = |port: u16| {
+        let policy = OPEN.replace("port: 80", &format!("protocol: UDP, port: 5683, endPort: {port}"));
+        Trial::of_manifests(&log, &shop(), &state(&[], &[policy]))
+    };
+    assert_one_doubt(&allow_up_to(5684), "shop/web => shop/sensor UDP 5683");
+    assert_eq!(allow_up_to(65535).outcome(), Outcome::Safe);
+}
