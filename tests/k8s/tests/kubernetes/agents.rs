@@ -337,11 +337,24 @@ fn check_restored_secret(cluster: &Agents, backup: &Value) -> Result<()> {
     let patch = format!("--patch={}", json!({ "data": backup }));
     cluster.plane.kubectl()?.run(&["-n", "kube-system", "patch", "secret", "weave-net-secret", &patch])?;
     host.relaunch()?;
-    eventually(AGENT_TIMEOUT, "the status warns of the retired secret", || {
-        let warnings = host.status(&[])?["warnings"].to_string();
-        ensure!(warnings.contains("a retired mesh secret"), "{warnings}");
-        Ok(())
-    })
+    let wait_warning = |text: &str, is_shown: bool| {
+        eventually(AGENT_TIMEOUT, text, || {
+            let warnings = host.status(&[])?["warnings"].to_string();
+            ensure!(warnings.contains(text) == is_shown, "{warnings}");
+            Ok(())
+        })
+    };
+    wait_warning("a retired mesh secret", true)?;
+
+    // No file can replace a folder.
+    let file = host.data_dir().join("secret-history.json");
+    host.stop_agent()?;
+    std::fs::remove_file(&file)?;
+    std::fs::create_dir(&file)?;
+    host.relaunch()?;
+    wait_warning("cannot save the fingerprints", true)?;
+    std::fs::remove_dir(&file)?;
+    wait_warning("cannot save the fingerprints", false)
 }
 
 /// An attacker with an agent's token may fill the ConfigMap first, after the manifest was deleted and applied.

@@ -3,6 +3,7 @@
 //! The agent still uses that secret. New Nodes know no other, so a refusal would split the mesh.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weave_base::data_dir::{self, DataFile};
@@ -11,6 +12,9 @@ use weave_peer::MeshTrust;
 
 const WARNING: &str = "a retired mesh secret is in use again (was etcd restored?), so its tokens admit machines: run \
                        `kubectl weave change-secret`";
+
+/// Time until a failed write is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fingerprints of secrets.
 #[derive(Default, Serialize, Deserialize)]
@@ -36,16 +40,19 @@ impl SecretHistory {
 /// Keeps the history in `file` and the warning up to date. Never returns.
 pub async fn watch(mut trust: MeshTrust, file: DataFile, notes: Notes) {
     let mut history: SecretHistory = file.load(data_dir::json).unwrap_or_default();
+    let mut is_saved = true;
     loop {
         let present = trust.fingerprints();
-        if present != history.present {
+        if present != history.present || !is_saved {
             history.update(present);
-            if let Err(error) = file.write_json_async(&history).await {
-                tracing::warn!(%error, "a restart may forget a retired mesh secret");
-            }
+            // The file reports its own failure.
+            is_saved = file.write_json_async(&history).await.is_ok();
         }
         notes.set(ProblemKind::RetiredSecret, history.uses_retired().then(|| WARNING.to_owned()));
-        trust.changed().await;
+        tokio::select! {
+            () = trust.changed() => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if !is_saved => {}
+        }
     }
 }
 

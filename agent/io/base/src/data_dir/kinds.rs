@@ -44,7 +44,8 @@ macro_rules! files {
 
 files! {
     SECRET: "cluster-secret", "the mesh secret";
-    SECRET_HISTORY: "secret-history.json", "the fingerprints of present and retired mesh secrets";
+    SECRET_HISTORY: "secret-history.json", "the fingerprints of present and retired mesh secrets",
+        unsaved: Some(ProblemKind::UnsavedSecretHistory);
     ADMIN_KEY: "admin-key", "the admin key";
     LOCKED: "locked", "the mark of a locked mesh", unsaved: Some(ProblemKind::UnsavedLockMark);
     MESH_OPTIONS: "mesh-options", "the options of the join token";

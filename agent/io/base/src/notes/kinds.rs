@@ -103,6 +103,8 @@ kinds! {
         ClusterSecret: Warning,
         /// The Secret has a mesh secret that was replaced earlier.
         RetiredSecret: Warning,
+        /// The fingerprints of retired mesh secrets cannot be saved.
+        UnsavedSecretHistory: Warning,
         /// The ConfigMap with the first split is missing or unusable.
         FirstSplit: Warning,
         /// The agent may not read the objects for network policies.
