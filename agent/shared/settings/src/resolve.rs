@@ -10,7 +10,8 @@ use weave_overlay::Method;
 use crate::Settings;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
 use crate::table::{
-    DNS_DOMAIN, ENCRYPT, GATEWAYS, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE, Values,
+    DNS_DOMAIN, ENCRYPT, GATEWAYS, LOCKED, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE,
+    Values,
 };
 
 /// The value of [`POLICY_DIR`] while the policies of the member list replace the folder.
@@ -98,6 +99,7 @@ impl Resolved {
         }
         if !self.settings.is_locked {
             self.refusals.clear();
+            self.decision(&LOCKED).add("false", Source::Mesh);
         }
     }
 

@@ -323,3 +323,6 @@ pub const TEMPORARY: Setting = Setting {
 
 /// The option that gives [`POLICY_DIR`] its default explicitly.
 pub(crate) const NO_POLICIES: Setting = Setting::plain("no-policies", "WEAVE_NO_POLICIES");
+
+/// The option that founds a locked mesh. `weave unlock` overrules it.
+pub(crate) const LOCKED: Setting = Setting::plain("locked", "WEAVE_LOCKED");

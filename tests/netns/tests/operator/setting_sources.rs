@@ -66,7 +66,8 @@ fn sources_are_shown_and_an_undo_reaches_a_node_invited_meanwhile() {
 
         admin.weave(&["set", "dns-domain="])?;
         ensure!(shop.weave(&["dns-args"])?.contains("weave.local"), "the shop keeps the domain");
-        ensure_says(&admin, &["unlock", "--yes"], &format!("on shop: {OPEN}"))
+        ensure_says(&admin, &["unlock", "--yes"], &format!("on shop: {OPEN}"))?;
+        wait_warnings(&admin, &["--locked=true has no effect"])
     });
 }
 

@@ -115,6 +115,13 @@ fn option_that_another_makes_useless_is_named() {
 }
 
 #[test]
+fn locked_option_is_named_only_after_an_unlock() {
+    let warnings = |source| resolved(&["--locked"], Some((source, ""))).ignored_options().concat();
+    assert_eq!(warnings(Source::Mesh), "");
+    assert!(warnings(Source::UnlockedMesh).starts_with("--locked=true has no effect"));
+}
+
+#[test]
 fn decisions_have_no_secret() {
     let own =
         ["--password=hunter2", "--https-proxy=a:hunter2@proxy:1", "--lower-https-proxy=a:hunter2@proxy:1"];

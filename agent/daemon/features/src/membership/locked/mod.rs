@@ -79,11 +79,6 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     if founds && (token.is_some() || !trust::founds_alone(settings) || trust::has_saved_peers(loaded)) {
         bail!(FOUNDS_ALONE);
     }
-    if settings.identity.locked && has_list && !loaded.members.is_locked() {
-        tracing::warn!(
-            "--locked has no effect after `weave unlock`: run `weave lock` to lock the mesh again"
-        );
-    }
     let must_join = awaits_list || (is_new && !has_list && !founds);
     Ok(MembershipPlan { founds, must_join, has_token: token.is_some(), invitation })
 }
