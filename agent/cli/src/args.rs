@@ -1,12 +1,11 @@
 //! The list of commands, and the parser of the command line. Each command has its options and help texts in its own module.
 
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, Command, CommandFactory, Id, Parser, Subcommand};
+use clap::{Arg, Args, Command, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use weave_base::text::trim;
 use weave_settings::values::{list_items, parse_switch};
@@ -252,30 +251,6 @@ pub(crate) fn with_extra(mut words: Vec<OsString>, extra: &str) -> Option<Vec<Os
         words.extend(shlex::split(&trim(extra).replace("\r\n", "\n"))?.into_iter().map(OsString::from));
     }
     Some(words)
-}
-
-/// Returns the options that were set, for the log. Secrets are left out.
-pub(crate) fn given(matches: &ArgMatches) -> String {
-    let Some((name, matches)) = matches.subcommand() else { return String::new() };
-    let command = command();
-    let is_group = |id: &Id| {
-        let groups = command.find_subcommand(name).into_iter().flat_map(Command::get_groups);
-        groups.into_iter().any(|group| group.get_id() == id)
-    };
-    let mut words = Vec::new();
-    let is_secret =
-        |id: &Id| ["password", "token", "https_proxy", "lower_https_proxy"].contains(&id.as_str());
-    for id in matches.ids().filter(|id| !is_secret(id) && !is_group(id)) {
-        let is_given = matches!(
-            matches.value_source(id.as_str()),
-            Some(ValueSource::CommandLine | ValueSource::EnvVariable)
-        );
-        if let (true, Ok(Some(values))) = (is_given, matches.try_get_raw(id.as_str())) {
-            let values: Vec<_> = values.map(OsStr::to_string_lossy).collect();
-            words.push(format!("{}={}", id.as_str().replace('_', "-"), values.join(",")));
-        }
-    }
-    if words.is_empty() { "none".to_owned() } else { words.join(" ") }
 }
 
 /// Returns a note for an invalid value that comes from an environment variable.

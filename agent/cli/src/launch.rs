@@ -44,7 +44,7 @@ pub(super) fn run(
     }
     logging::install(own.settings.log);
     tracing::info!("weave {VERSION}");
-    tracing::info!("Command line options: {}", args::given(matches));
+    tracing::info!("Command line options: {}", own.summary());
     for note in &own.settings.notes {
         tracing::warn!("{note}");
     }
@@ -60,10 +60,10 @@ fn review(
 ) -> Result<Invocation, String> {
     let found = parser.find_subcommand("launch").zip(matches.subcommand_matches("launch"));
     let (launch, options) = found.ok_or("the command is not `weave launch`")?;
-    values::refuse_empty(parser, options)?;
+    values::refuse_empty(launch, options)?;
     let mut own = Invocation::new(settings, launch, options);
     let variables = args::variables();
-    let mut notes = values::unclear_switches(parser, matches);
+    let mut notes = values::unclear_switches(launch, options);
     notes.extend(weave_net::review(options, &own.settings)?);
     notes.extend(file.notes(launch, &variables, own.settings.kubernetes.kubernetes));
     notes.extend(file.unapplied_protections(|name| own.is_explicit(name)));

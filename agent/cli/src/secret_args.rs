@@ -10,12 +10,7 @@ use std::process::Command;
 
 use weave_base::text::trim;
 use weave_peer::{JoinToken, TOKEN_PREFIXES, TokenError};
-
-/// Options that hold a secret, and the environment variable for each.
-const SECRETS: [(&str, &str); 3] =
-    [("--token", TOKEN), ("--password", PASSWORD), ("--https-proxy", "HTTPS_PROXY")];
-const TOKEN: &str = "WEAVE_TOKEN";
-const PASSWORD: &str = "WEAVE_PASSWORD";
+use weave_settings::sources::{PASSWORD, SECRETS, TOKEN, option_marker};
 
 /// Returns why the secrets of a command line or of the environment cannot be used. This must precede the parser, whose
 /// errors repeat the words. The text has no part of a secret.
@@ -118,6 +113,7 @@ pub(super) fn hide() {
     }
     let mut words = words.into_iter();
     let mut command = Command::new("/proc/self/exe");
+    command.envs(variables.iter().map(|(variable, _)| (option_marker(variable), "1")));
     command.arg0(words.next().unwrap_or_default()).args(words).envs(variables);
     // `exec` returns only if it fails, for example because /proc is missing. Then the secrets stay visible.
     let _error = command.exec();

@@ -138,8 +138,8 @@ fn refusal(before: &Values, after: &Values, has_ipv6: bool) -> Option<String> {
         format!("mtu={mtu} is too large even for jumbo frames: set at most {}", Mtu::MAX_JUMBO)
     } else if has_ipv6 && (1..IPV6_MIN_MTU).contains(&mtu) {
         format!("mtu={mtu} is too small for IPv6: set at least {IPV6_MIN_MTU}, or ipv6-prefix=off")
-    } else if list_items(value_in(after, &TRUSTED_SUBNETS)).count() > Networks::MAX {
-        format!("write at most {} networks", Networks::MAX)
+    } else if let Err(refusal) = value_in(after, &TRUSTED_SUBNETS).parse::<Networks>() {
+        refusal
     } else if value_in(after, &GATEWAYS) != GATEWAYS.default && value_in(after, &NO_GATEWAY) != "true" {
         "a mesh with gateways needs no-gateway=true: add `no-gateway=true` to open only the gateways, or `gateways=` to have none"
             .to_owned()

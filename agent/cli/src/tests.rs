@@ -388,10 +388,7 @@ fn launch_passes_settings_and_run_dir_to_the_backend() {
 
 #[test]
 fn logged_options_contain_no_password() {
-    let given = |args: &[&str]| {
-        let args = ["weave", "launch"].iter().chain(args);
-        args::given(&command().try_get_matches_from(args).unwrap())
-    };
+    let given = |args: &[&str]| Invocation::parse(args).unwrap().summary();
     let line = given(&["--resume", "--conn-limit", "7", "--password", "hunter2", "10.0.0.2", "node3"]);
     for part in ["resume=true", "conn-limit=7", "peers=10.0.0.2,node3"] {
         assert!(line.contains(part), "{line}");

@@ -51,10 +51,8 @@ pub(super) fn has_type<T: 'static>(arg: &Arg) -> bool {
     arg.get_value_parser().type_id() == TypeId::of::<T>()
 }
 
-/// Returns a warning for each switch of the subcommand that an unknown word has turned on.
+/// Returns a warning for each switch of the command that an unknown word has turned on.
 pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<String> {
-    let Some((name, matches)) = matches.subcommand() else { return Vec::new() };
-    let options = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
     let warning = |arg: &Arg| {
         let value = matches.get_raw(arg.get_id().as_str())?.next()?.to_str()?;
         let (flag, variable) = (arg.get_long()?, arg.get_env()?.to_str()?);
@@ -63,7 +61,7 @@ pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<S
             format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false")
         })
     };
-    options.filter(|arg| has_type::<bool>(arg)).filter_map(warning).collect()
+    command.get_arguments().filter(|arg| has_type::<bool>(arg)).filter_map(warning).collect()
 }
 
 /// Refuses an empty option of `weave launch`. It usually comes from a variable of the shell that is not set.
@@ -73,7 +71,7 @@ pub(super) fn refuse_empty(command: &Command, launch: &ArgMatches) -> Result<(),
         launch.value_source(id) == Some(ValueSource::CommandLine)
             && launch.get_raw(id).into_iter().flatten().any(|it| trim(&it.to_string_lossy()).is_empty())
     };
-    let options = command.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
+    let options = command.get_arguments();
     // The hidden options are those of Weave Net, whose script passes empty ones.
     let mut empty = options.filter(|arg| !arg.is_hide_set()).filter(is_blank).filter_map(Arg::get_long);
     match empty.find(|flag| !MAY_BE_EMPTY.contains(flag)) {

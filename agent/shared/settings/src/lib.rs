@@ -59,7 +59,7 @@ pub use table::NetworkSettings;
 pub(crate) use tcp::TcpSettings;
 use tunnels::Password;
 pub use tunnels::TunnelSettings;
-use values::{parse_lenient_switch, parse_switch, parse_trimmed};
+use values::{List, SettingValue as _, parse_lenient_switch, parse_switch, parse_trimmed};
 pub use weave_topology::Target;
 
 /// The directory of the sockets.
@@ -213,7 +213,7 @@ pub struct MeshSettings {
     /// One peer is enough, because it reports the others. Without any peer, this one starts a new mesh. tcp://HOST:PORT names the
     /// --tcp-port of a peer, which is dialled if UDP gets no answer.
     #[arg(value_name = "PEER", value_parser = values::ListOf(values::parse_peer))]
-    pub peers: Vec<values::List<Target>>,
+    pub peers: Vec<List<Target>>,
 }
 
 /// How pods get their addresses.
@@ -353,8 +353,7 @@ impl FromStr for Networks {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parse = |item: &str| item.parse::<Cidr>().map_err(|error| format!("{item:?}: {error}"));
-        let networks: Vec<_> = values::list_items(text).map(parse).collect::<Result<_, _>>()?;
+        let networks = List::<Cidr>::parse_value(text)?;
         if networks.len() > Self::MAX {
             return Err(format!("write at most {} networks", Self::MAX));
         }

@@ -16,8 +16,16 @@ use crate::values::list_items;
 /// The variable in which an agent that restarts in place passes its state to the next one.
 pub const RESTART_VARIABLE: &str = "_WEAVE_RESTART";
 
-/// The options whose values never leave the agent.
-const SECRETS: [&str; 3] = ["token", "password", "https-proxy"];
+/// The options whose values never leave the agent, and their variables.
+pub const SECRETS: [(&str, &str); 3] =
+    [("--token", TOKEN), ("--password", PASSWORD), ("--https-proxy", "HTTPS_PROXY")];
+pub const TOKEN: &str = "WEAVE_TOKEN";
+pub const PASSWORD: &str = "WEAVE_PASSWORD";
+
+/// Returns the variable which shows that a secret was an option, before the program has hidden it in `variable`.
+pub fn option_marker(variable: &str) -> String {
+    format!("_{variable}_WAS_OPTION")
+}
 
 /// Where a value comes from. A later source overrules an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -96,7 +104,7 @@ pub struct Decision {
 }
 
 impl Decision {
-    pub(crate) fn new(default: &str, variable: Option<&str>) -> Self {
+    pub fn new(default: &str, variable: Option<&str>) -> Self {
         let chosen = SourcedValue::new(default, Source::Default);
         Self { chosen, overruled: Vec::new(), variable: variable.map(str::to_owned), is_flag: false }
     }
@@ -135,7 +143,8 @@ impl Invocation {
     pub fn new(settings: Settings, launch: &Command, matches: &ArgMatches) -> Self {
         let mut options = BTreeMap::new();
         for arg in launch.get_arguments().filter(|arg| !arg.is_hide_set()) {
-            if let Some(name) = arg.get_long().filter(|name| !["help", "check"].contains(name)) {
+            let name = arg.get_long().unwrap_or_else(|| arg.get_id().as_str());
+            if !["help", "check"].contains(&name) {
                 options.insert(name.to_owned(), own_decision(&settings, arg, matches));
             }
         }
@@ -144,6 +153,13 @@ impl Invocation {
 
     pub fn is_explicit(&self, name: &str) -> bool {
         self.options.get(name).is_some_and(|decision| decision.chosen.source.is_explicit())
+    }
+
+    /// Returns the options that are set, for the log.
+    pub fn summary(&self) -> String {
+        let given = self.options.iter().filter(|(_, it)| it.chosen.source.is_explicit());
+        let words = Vec::from_iter(given.map(|(name, it)| format!("{name}={}", it.chosen.value)));
+        if words.is_empty() { "none".to_owned() } else { words.join(" ") }
     }
 
     /// Parses options of `weave launch`, and reads their token.
@@ -174,8 +190,9 @@ fn own_decision(settings: &Settings, arg: &Arg, matches: &ArgMatches) -> Decisio
         Some(ValueSource::EnvVariable) => Source::Variable,
         Some(_) | None => return decision,
     };
-    if SECRETS.contains(&name) {
-        decision.add("(not shown)", source);
+    if let Some((_, variable)) = SECRETS.iter().find(|(option, _)| option.strip_prefix("--") == Some(name)) {
+        decision
+            .add("(not shown)", std::env::var_os(option_marker(variable)).map_or(source, |_| Source::Option));
         return decision;
     }
     let words = matches.get_raw(arg.get_id().as_str()).into_iter().flatten().map(OsStr::to_string_lossy);

@@ -62,6 +62,7 @@ fn sources_are_shown_and_an_undo_reaches_a_node_invited_meanwhile() {
         ensure!(shown["source"] == "mesh" && shown["overruled"][0]["source"] == "option", "{shown}");
         ensure_says(&shop, &["settings"], "weave set multicast=VALUE")?;
         ensure!(!shop.weave(&["settings", "--json"])?.contains("weave-invite-"), "the token is shown");
+        ensure!(setting(&shop, "shop", "token")?["source"] == "option", "--token counts as a variable");
         shop.ensure_fails(&["settings", "admin"], "flow-readers")?;
 
         admin.weave(&["set", "dns-domain="])?;
