@@ -22,7 +22,7 @@ use crate::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
 Show the settings with which a node's agent runs: each value, its source, what it has overruled, and how to change it on that \
-node. The text has the settings of the network and the options that are set. The JSON has all options. Secrets are not shown.";
+node. The JSON has all options. Secrets are not shown.";
 
 /// Seconds for one node's answer.
 const QUERY_TIMEOUT: u32 = 5;
@@ -34,6 +34,10 @@ const MAX_NAMED: usize = 50;
 pub(super) struct SettingsArgs {
     /// The node, by host name or peer name [default: this one]
     node: Option<String>,
+
+    /// Also show the options that are not set
+    #[arg(long)]
+    all: bool,
 
     #[command(flatten)]
     output: JsonArgs,
@@ -52,7 +56,7 @@ pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Termi
     table.row(["SETTING", "VALUE", "SOURCE", "TO CHANGE IT"].map(str::to_owned));
     for (name, SettingStatus { decision, change }) in settings {
         let Decision { chosen, overruled, .. } = decision;
-        if chosen.source == Source::Default && Setting::named(&name).is_none() {
+        if !args.all && chosen.source == Source::Default && Setting::named(&name).is_none() {
             continue;
         }
         table.row([name, chosen.value.clone(), chosen.source.description().to_owned(), change]);

@@ -35,6 +35,11 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
             ask_tcp(&outside, pod.service())
         };
         ensure_says(&admin, &["set", "gateways=door"], &format!("on door: {OPEN}"))?;
+        for (name, value) in [("gateways", "door"), ("flow-readers", "admin")] {
+            let shown = setting(&admin, "admin", name)?;
+            ensure!(shown["value"] == value, "{name}: {shown}");
+        }
+        ensure_says(&admin, &["settings", "--all"], "WEAVE_FORWARD_ACCEPT=VALUE")?;
         eventually(TIMEOUT, "the gateway forwards", || ask_through(&door))?;
         ensure!(ask_through(&admin).is_err(), "another node is open");
         admin.ensure_fails(&["set", "no-gateway="], "needs no-gateway=true")?;

@@ -111,7 +111,12 @@ impl Responder {
             Query::Clock {} => to_json(&unix_time()),
             Query::Version {} => to_json(&weave_base::VERSION),
             Query::Settings {} => {
-                to_json(&settings::describe(&self.settings.borrow(), Deployment::of_this_node()))
+                let list = self.members.borrow().list.clone();
+                to_json(&settings::describe(
+                    &self.settings.borrow(),
+                    list.as_deref(),
+                    Deployment::of_this_node(),
+                ))
             }
             Query::Rollout {} => {
                 let status = self.status.borrow().clone();

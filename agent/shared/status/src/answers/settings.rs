@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weave_proto::peer::members::MemberList;
 use weave_settings::advice::Deployment;
 use weave_settings::resolve::Resolved;
-use weave_settings::sources::Decision;
+use weave_settings::sources::{Decision, Source};
+use weave_settings::table::TABLE;
 
 /// The settings of a node, by the names of their options.
 pub type NodeSettings = BTreeMap<String, SettingStatus>;
@@ -18,11 +20,26 @@ pub struct SettingStatus {
     pub change: String,
 }
 
-pub fn describe(resolved: &Resolved, deployment: Deployment) -> NodeSettings {
+pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Deployment) -> NodeSettings {
     let mut settings = NodeSettings::new();
     for (name, decision) in resolved.decisions.clone() {
         let change = deployment.how_to_change(&name, &decision, resolved.settings.is_locked);
         settings.insert(name, SettingStatus { decision, change });
+    }
+    let Some(list) = list.filter(|list| list.locked.value) else { return settings };
+    for setting in TABLE.iter().filter(|setting| !setting.has_option()) {
+        let mut decision = Decision::new(setting.default, None);
+        if let Some(value) = list.settings.value.get(setting.name) {
+            let names = value.split(',').map(|item| {
+                let member = item.parse().ok().and_then(|peer| list.member(peer));
+                member.map_or(item, |member| member.nickname.as_str())
+            });
+            decision.add(&Vec::from_iter(names).join(","), Source::Mesh);
+        }
+        settings.insert(
+            setting.name.to_owned(),
+            SettingStatus { decision, change: setting.advice("NODE,…", true) },
+        );
     }
     settings
 }
