@@ -1,5 +1,13 @@
+{{- /* Removes the variables of `--set env.NAME=null`. Helm does that only for keys that the chart or the last release has. */}}
+{{- define "weave.removeNullVariables" }}
+  {{- range $name, $value := .Values.env }}
+    {{- if kindIs "invalid" $value }}{{ $_ := unset $.Values.env $name }}{{ end }}
+  {{- end }}
+{{- end }}
+
 {{- /* Prints "true" if the values switch encryption on, in any of the four ways. */}}
 {{- define "weave.encrypts" }}
+  {{- include "weave.removeNullVariables" . }}
   {{- $env := .Values.env | default dict }}
   {{- $switch := get $env "WEAVE_ENCRYPT" | toString | lower }}
   {{- $isOff := has $switch (list "" "0" "false" "f" "no" "n" "off") }}
@@ -29,7 +37,7 @@
 {{- /* Prints "true" if an old pod runs until its successor works. Agents before 0.4.0 cannot start next to another. */}}
 {{- define "weave.handsOver" }}
   {{- $env := .Values.env | default dict }}
-  {{- $hasTunnels := or .Values.tcpPort (pick $env "WEAVE_ENCRYPT" "WEAVE_NO_FASTDP" "WEAVE_TCP_PORT") (regexMatch "--(encrypt|methods|no-fastdp)" (toString $env.EXTRA_ARGS)) }}
+  {{- $hasTunnels := or (int .Values.tcpPort) (pick $env "WEAVE_ENCRYPT" "WEAVE_NO_FASTDP" "WEAVE_TCP_PORT") (regexMatch "--(encrypt|methods|no-fastdp)" (toString $env.EXTRA_ARGS)) }}
   {{- $isNeeded := or $hasTunnels (include "weave.encrypts" .) (include "weave.encrypted" .) }}
   {{- $isPossible := and (semverCompare ">=1.22-0" .Capabilities.KubeVersion.Version) (not (regexMatch `^0\.[123]\.0` (toString .Values.image.tag))) }}
   {{- if kindIs "bool" .Values.handover | ternary .Values.handover (and $isNeeded $isPossible) }}true{{ end }}
@@ -91,6 +99,7 @@ the agents refuse can be corrected. `helm template` cannot read the cluster, and
 
 {{- /* Prints the port at which Prometheus reaches the agents. */}}
 {{- define "weave.metricsPort" }}
+  {{- include "weave.removeNullVariables" . }}
   {{- $address := dig "WEAVE_METRICS_ADDR" ":6782" (.Values.env | default dict) | toString }}
   {{- $port := regexFind ":[0-9]+$" $address | trimPrefix ":" }}
   {{- if or (not $port) (regexMatch `^(http://)?(127\.|\[::1\])` $address) }}

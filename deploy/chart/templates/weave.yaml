@@ -1,4 +1,5 @@
 {{- /* With --reuse-values, the values that an older chart lacks have no default. `(.Values.a).b` accepts a missing `a`. */ -}}
+{{- include "weave.removeNullVariables" . -}}
 {{- $name := include "weave.name" . -}}
 {{- $second := eq $name "weave-net2" -}}
 {{- if and (eq .Values.migrateFrom "weave-net") (eq .Values.ipallocRange "10.32.0.0/12") -}}
@@ -347,7 +348,7 @@ spec:
               # NET_ADMIN configures the node's network. NET_RAW sends probes between nodes, and through other firewalls.
               # DAC_OVERRIDE writes the network's configuration into a folder of another user.
               # BPF loads the flow cache, without which packets only take longer.
-              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF{{ if .Values.tcpPort }}, NET_BIND_SERVICE{{ end }}]
+              add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF{{ if int .Values.tcpPort }}, NET_BIND_SERVICE{{ end }}]
           # This probe is a command, because an older pod's agent would answer on the node's port. An agent may wait for others
           # without a limit. `kubectl describe pod` says what it waits for.
           startupProbe:

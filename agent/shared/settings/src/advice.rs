@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use crate::sources::{Decision, Source};
-use crate::table::{NO_GATEWAY, OUTSIDE_CLUSTER, POLICY_DIR, RANGE, SECOND_NAMES, Setting, Sharing};
+use crate::table::{LOCKED, NO_GATEWAY, RANGE, SECOND_NAMES, Setting, Sharing};
 
 /// The unit's `EnvironmentFile`.
 pub const SETTINGS_FILE: &str = "/etc/weave/weave.env";
@@ -28,6 +28,9 @@ const OTHER_CHART_KEYS: [(&str, &str); 4] = [
     ("migrate-from", "migrateFrom"),
     ("password", "encryption.passwordSecret"),
 ];
+
+/// The options that the DaemonSet decides, or that an agent in Kubernetes refuses.
+const FIXED_IN_KUBERNETES: &str = "kubernetes handover node-name proc-sys peers token token-file locked open-to-anyone outside-cluster policy-dir no-policies";
 
 /// What starts the agent on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,8 +93,15 @@ impl Deployment {
         if source == Source::Cluster || [RANGE.name, SECOND_NAMES.name].contains(&name) {
             return "only a new mesh can have another value, after `weave reset`".to_owned();
         }
-        if self.is_in_kubernetes() && [POLICY_DIR.name, OUTSIDE_CLUSTER.name, "kubernetes"].contains(&name) {
+        if self.is_in_kubernetes() && FIXED_IN_KUBERNETES.split(' ').any(|fixed| fixed == name) {
             return "it is fixed in Kubernetes".to_owned();
+        }
+        if name == LOCKED.name {
+            return "run `weave lock` or `weave unlock`".to_owned();
+        }
+        if name == "peers" {
+            let place = if self == Self::Unit { "WEAVE_PEERS" } else { "the PEERs of `weave launch`" };
+            return format!("run `weave connect` or `weave forget`, and change {place} for the next start");
         }
         if let Some(setting) = row.filter(|setting| is_locked && setting.sharing != Sharing::Never) {
             return setting.advice_for_member("VALUE");
@@ -132,11 +142,10 @@ impl Deployment {
                 )
             }
             Self::Helm => {
-                let own_key = Setting::named(name).and_then(|setting| setting.chart_key);
-                let own_key =
-                    own_key.or_else(|| Some(OTHER_CHART_KEYS.iter().find(|(option, _)| *option == name)?.1));
-                let key = own_key.map_or_else(|| format!("env.{variable}"), str::to_owned);
-                format!("run `helm upgrade` with `--reset-then-reuse-values --set {key}={value}`")
+                format!(
+                    "run `helm upgrade` with `--reset-then-reuse-values {}`",
+                    helm_options(name, variable, &value)
+                )
             }
         }
     }
@@ -147,10 +156,29 @@ impl Deployment {
         match self {
             Self::Manual if value == "true" => format!("`--{name}`"),
             Self::Manual => format!("`--{name}={value}`"),
-            Self::Helm => format!("`--set-string env.{variable}={value}`"),
+            Self::Helm => format!("`{}`", helm_options(name, variable, value)),
             Self::InactiveUnit | Self::Unit | Self::Manifest(_) => format!("`{variable}={value}`"),
         }
     }
+}
+
+/// Returns the options of Helm that give an agent a value, whether the release has used the chart's key or `env` so far.
+fn helm_options(name: &str, variable: &str, value: &str) -> String {
+    let row = Setting::named(name);
+    let other_key = OTHER_CHART_KEYS.iter().find(|(option, _)| *option == name).map(|(_, key)| *key);
+    let Some(key) = row.and_then(|setting| setting.chart_key).or(other_key) else {
+        // `--set` would split a list at its commas.
+        return format!("--set-literal env.{variable}={value}");
+    };
+    // The chart passes no default on, and only an explicit value confirms the end of a protection.
+    let ends_protection = row.is_some_and(|setting| setting.protection.is_some() && setting.default == value);
+    let in_env = if ends_protection { value } else { "null" };
+    let value = match name {
+        "no-masquerade" => &format!("'{{{value}}}'"),
+        "password" => "NAME-OF-SECRET",
+        _ => value,
+    };
+    format!("--set {key}={value},env.{variable}={in_env}")
 }
 
 impl Setting {

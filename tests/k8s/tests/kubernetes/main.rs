@@ -3,6 +3,7 @@
 mod agents;
 mod anywhere;
 mod chart;
+mod chart_advice;
 mod cluster;
 mod control_plane;
 mod failures;
