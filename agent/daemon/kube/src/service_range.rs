@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use weave_base::notes::ProblemKind;
 use weave_policy::v1::Service;
 use weave_proto::Cidr;
+use weave_settings::table::{IPV6_PREFIX, RANGE};
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind};
@@ -61,8 +62,11 @@ impl Cluster {
 /// Returns why the range for pods cannot be used, with the remedy. `None` if it contains no Service. `api_server` is
 /// the Service `kubernetes`.
 fn overlap(range: Cidr, api_server: Option<&Service>, cidrs: &[ServiceCIDR]) -> Option<String> {
-    let variable = if range.first().is_ipv4() { "IPALLOC_RANGE" } else { "WEAVE_IPV6_PREFIX" };
-    let remedy = format!("choose another {variable}, outside of the API server's --service-cluster-ip-range");
+    let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
+    let remedy = format!(
+        "choose one outside of the API server's --service-cluster-ip-range, and {}",
+        setting.advice("CIDR", false)
+    );
     let texts = cidrs.iter().filter_map(|found| found.spec.as_ref()?.cidrs.as_ref()).flatten();
     if let Some(services) = texts.filter_map(|text| text.parse::<Cidr>().ok()).find(|it| it.overlaps(range)) {
         return Some(format!(

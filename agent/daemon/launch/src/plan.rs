@@ -21,6 +21,7 @@ use weave_node::net::overlap;
 use weave_peer::Secrets;
 use weave_proto::names::USUAL;
 use weave_settings::sources::{Invocation, MeshValues};
+use weave_settings::table::{IPV6_PREFIX, RANGE};
 use weave_settings::{ListenAddress, Settings};
 use weave_store::{Loaded, Store};
 
@@ -48,7 +49,8 @@ impl StartPlan {
         if loaded.founding().is_none() {
             for range in settings.network.ranges() {
                 if let Some(overlap) = overlap::find(settings.names, range)? {
-                    bail!(overlap);
+                    let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
+                    bail!("{overlap}. For another range, {}", setting.advice("CIDR", false));
                 }
             }
         }

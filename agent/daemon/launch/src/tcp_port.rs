@@ -6,6 +6,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use rustix::net::SocketType;
 use tokio::net::TcpListener;
 use weave_settings::Settings;
+use weave_settings::table::TCP_PORT;
 
 /// Number of connections that wait until the agent accepts them.
 const BACKLOG: i32 = 256;
@@ -21,8 +22,8 @@ pub(super) fn listen(settings: &Settings) -> Result<Option<TcpListener>, String>
         SocketAddr::new(settings.mesh.host.unwrap_or_else(|| Ipv6Addr::UNSPECIFIED.into()), port.get());
     let listener = open(address).map_err(|error| {
         format!(
-            "nodes without UDP cannot join through this one, because TCP port {port} cannot be opened: {error}; choose a free \
-             --tcp-port, and give the agent the capability NET_BIND_SERVICE for one below 1024"
+            "nodes without UDP cannot join through this one, because TCP port {port} cannot be opened: {error}; a port below \
+             1024 needs the capability NET_BIND_SERVICE; to choose another, {}", TCP_PORT.advice("PORT", settings.is_locked)
         )
     })?;
     tracing::info!("Listening for peers on TCP {address}");

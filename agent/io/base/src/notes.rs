@@ -8,6 +8,9 @@ mod kinds;
 
 pub use kinds::ProblemKind;
 
+/// Follows advice to change a setting, where the text's module cannot know the steps for this node.
+pub const HOW_TO_SET: &str = "(`weave settings --all` shows how)";
+
 /// The current notes by kind. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Notes {

@@ -9,6 +9,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use weave_base::notes::HOW_TO_SET;
 use weave_proto::Cidr;
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU};
 use weave_proto::local::cni::{Address, CniError, DelegatedAddress, ErrorCode, Route, Settings};
@@ -33,12 +34,12 @@ pub(super) fn check_settings(settings: &Settings, bridge: &BridgeInfo) -> Result
     }
     if let Some(subnet) = settings.subnet.filter(|&subnet| subnet != bridge.range) {
         let msg = format!("ipam.subnet: the configuration wants {subnet}, the network's is {}", bridge.range);
-        return refuse(msg, "leave it out, or start the agents with this --ipalloc-range");
+        return refuse(msg, "leave it out: only a new mesh can have another range");
     }
     if let Some(wanted) = settings.ipv6_address {
         let Some(range) = bridge.ipv6 else {
             let msg = format!("cannot use the requested address {wanted}: pods of this node have no IPv6");
-            return refuse(msg, "request an IPv4 address, or start the agents with --ipv6-prefix");
+            return refuse(msg, &format!("request an IPv4 address, or set --ipv6-prefix {HOW_TO_SET}"));
         };
         if !range.cidr().contains(wanted) {
             let msg = format!("cannot use the requested address {wanted}: the IPv6 range of pods is {range}");

@@ -20,7 +20,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::{Notes, ProblemKind};
+use weave_base::notes::{HOW_TO_SET, Notes, ProblemKind};
 use weave_base::random::random_bytes;
 use weave_base::task::TaskGroup;
 use weave_proto::identity::IdentityTable;
@@ -490,6 +490,6 @@ fn bind_warning(address: IpAddr, error: &io::Error) -> String {
         "let the program that `ss -tulpn sport = 53` shows listen only at other addresses"
     };
     format!(
-        "containers of this node find no names: cannot listen on {address} port {PORT}: {error}; {remedy}, or use --no-dns"
+        "containers of this node find no names: cannot listen on {address} port {PORT}: {error}; {remedy}, or use --no-dns {HOW_TO_SET}"
     )
 }

@@ -19,7 +19,7 @@ mod model;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use weave_base::notes::ProblemKind;
+use weave_base::notes::{HOW_TO_SET, ProblemKind};
 use weave_node::firewall::DropReason;
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, MethodName, MethodStatus, NodeStatus, PeerStatus, ProblemCategory,
@@ -60,11 +60,12 @@ fn faulty_drops(names: &Names) -> [(&'static str, &'static str, String); 8] {
     let port = names.vxlan_port;
     let check_senders =
         format!("check that no NAT is between the nodes, and that no other program uses UDP {port}");
+    let raise_rate = format!("raise --multicast-rate on this node {HOW_TO_SET}, or let the pod send less");
     let drops = [
         (
             DropReason::MulticastRate.name(),
             "a pod's multicast and broadcast packets are dropped, because it sends too many",
-            "raise --multicast-rate on this node, or let the pod send less",
+            raise_rate.as_str(),
         ),
         (
             DropReason::ForgedAddress.name(),

@@ -10,7 +10,7 @@ use weave_proto::peer::Features;
 use weave_settings::Mtu;
 use weave_settings::advice::Deployment;
 use weave_settings::resolve::Resolved;
-use weave_settings::table::{ENCRYPT, POLICY_DIR, Values};
+use weave_settings::table::{ENCRYPT, MTU, POLICY_DIR, Values};
 use weave_settings::warnings::GUESSED;
 use weave_store::Loaded;
 
@@ -66,7 +66,8 @@ impl PublishedSettings {
         warnings.extend(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
         warnings.extend(resolved.ignored_options());
         if resolved.settings.network.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
-            warnings.push(format!("--mtu is too large for jumbo frames: set at most {}", Mtu::MAX_JUMBO));
+            let remedy = MTU.advice(&Mtu::MAX_JUMBO.to_string(), resolved.settings.is_locked);
+            warnings.push(format!("--mtu is too large for jumbo frames: {remedy}"));
         }
         warnings
     }

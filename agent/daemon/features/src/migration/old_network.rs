@@ -13,6 +13,7 @@ use weave_diagnose::weave_net;
 use weave_node::net::{overlap, own};
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 use weave_proto::names::{self, Names};
+use weave_settings::table::{ENCRYPT, SECOND_NAMES};
 
 /// Time between two checks. The old network creates its devices again after a reboot.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,8 +32,9 @@ pub fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
     }
     ensure!(
         !weave_net::has_second_bridge(),
-        "the pods of this node are on the bridge {}: add --second-names (or WEAVE_SECOND_NAMES, in the chart secondNames)",
-        names::SECOND.bridge
+        "the pods of this node are on the bridge {}, so it needs --second-names: {}",
+        names::SECOND.bridge,
+        SECOND_NAMES.advice("true", false)
     );
     Ok(weave_net::ensure_stopped(data_dir)?)
 }
@@ -49,7 +51,8 @@ pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes
         // This warning stays when the old network is removed, until the agent restarts.
         if !encrypts && is_encrypted(old.kind).await {
             let warning = format!(
-                "{old} encrypts the packets of pods, but weave does not: set the chart's encryption.enabled, or --encrypt"
+                "{old} encrypts the packets of pods, but weave does not: {}",
+                ENCRYPT.advice("true", false)
             );
             notes.set(ProblemKind::OldNetworkEncryption, Some(warning));
         }

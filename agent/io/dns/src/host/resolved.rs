@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use weave_base::notes::HOW_TO_SET;
 use weave_kernel::names::VXLAN;
 use weave_kernel::sys::device_index;
 use weave_proto::ports::DNS_ADDRESS;
@@ -106,7 +107,7 @@ pub(super) fn loop_warning(server_resolv_conf: &Path, own: IpAddr) -> Option<Str
     let agent = servers.into_iter().find(|&server| server == own || server == DNS_ADDRESS)?;
     resolv_conf::other_servers(&fs::read(server_resolv_conf).ok()?).contains(&STUB_ADDRESS).then(|| {
         format!(
-            "outside names are slow or fail, because systemd-resolved and the agent pass queries to each other in a loop; remove the server {agent} from systemd-resolved, for example with `resolvectl revert weave`, and start the agent with --host-dns"
+            "outside names are slow or fail, because systemd-resolved and the agent pass queries to each other in a loop; remove the server {agent} from systemd-resolved, for example with `resolvectl revert weave`, and set --host-dns {HOW_TO_SET}"
         )
     })
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use weave_base::notes::HOW_TO_SET;
 use weave_proto::{Cidr, Names};
 
 use super::foreign::{ForeignChain, Manager};
@@ -158,8 +159,8 @@ pub fn open_ports(
 pub(crate) fn override_warning(rule: &str, blockages: &[Blockage]) -> String {
     format!(
         "the agent's rules weave-forward-accept let packets of pods pass before the firewall's rule \"{rule}\" can deny them. To \
-         let it hold, keep it first, and {}. Accept published ports, too. Then restart the agent with \
-         `WEAVE_FORWARD_ACCEPT=never` (with systemd: add that line to /etc/weave/weave.env, and run systemctl restart weave)",
+         let it hold, keep it first, and {}. Accept published ports, too. Then set \
+         `WEAVE_FORWARD_ACCEPT=never` {HOW_TO_SET}",
         blockages.iter().map(Blockage::remedy).collect::<Vec<_>>().join(". Also ")
     )
 }

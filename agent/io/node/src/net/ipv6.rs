@@ -16,6 +16,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use weave_base::notes::HOW_TO_SET;
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU, next_hop};
 use weave_proto::{Cidr, Ipv6Range, Names};
 
@@ -85,6 +86,6 @@ pub fn obstacle(sysctl_root: &Path, mtu: u32) -> Option<String> {
         return Some("IPv6 is disabled: set net.ipv6.conf.all.disable_ipv6 to 0".to_owned());
     }
     (mtu < IPV6_MIN_MTU).then(|| {
-        format!("the MTU of pods is {mtu}, and IPv6 needs {IPV6_MIN_MTU}: raise --mtu or the MTU between the nodes")
+        format!("the MTU of pods is {mtu}, and IPv6 needs {IPV6_MIN_MTU}: raise --mtu {HOW_TO_SET} or the MTU between the nodes")
     })
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_base::data_dir::{DataFile, RESOLUTIONS};
-use weave_base::notes::Notes;
+use weave_base::notes::{HOW_TO_SET, Notes};
 use weave_base::sync::lock;
 use weave_policy::{
     Compiler, Connection, Direction, MAX_RESOLUTIONS, PodNetwork, Resolutions, Ruleset, allowing_domains,
@@ -182,12 +182,12 @@ impl Domains {
         if self.reader.is_some() && self.resolvers(compiler).is_empty() {
             let text = "domain names in network policies match nothing, because no DNS server is known as trusted: \
                         set WEAVE_POLICY_RESOLVERS to the addresses that pods ask";
-            found.push(text.to_owned());
+            found.push(format!("{text} {HOW_TO_SET}"));
         } else if let (Some(_), Some(pod)) = (&self.reader, &self.unanswered_pod) {
             let trusted = Vec::from_iter(self.resolvers(compiler).iter().map(ToString::to_string)).join(",");
             found.push(format!(
                 "domain names allow nothing for {pod} yet, because no trusted DNS server ({trusted}) has answered it: let \
-                 it ask one of them (Docker: --dns), or list them and its server in WEAVE_POLICY_RESOLVERS"
+                 it ask one of them (Docker: --dns), or list them and its server in WEAVE_POLICY_RESOLVERS {HOW_TO_SET}"
             ));
         }
         let since = uptime().saturating_sub(WARNING_SECONDS);

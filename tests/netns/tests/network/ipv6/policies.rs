@@ -240,7 +240,8 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
 fn automatic_prefix_is_compared_with_the_services() {
     run_in_lab(|lab| {
         let (api, first, second) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
-        let overlap = "overlaps with the addresses of Services, fd00::/8: choose another WEAVE_IPV6_PREFIX";
+        let overlap = "overlaps with the addresses of Services, fd00::/8: choose one outside of the API server's \
+                       --service-cluster-ip-range, and restart the agent with `--ipv6-prefix=CIDR`";
         api.put("servicecidrs", json!({ "metadata": { "name": "all" }, "spec": { "cidrs": ["fd00::/8"] } }));
         let without = options(&api, &first)?;
         first.launch(&without)?;
