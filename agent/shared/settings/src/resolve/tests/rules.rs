@@ -1,9 +1,12 @@
 //! Tries each setting with all combinations of its sources, and each change from one combination to another.
 //! The seed chooses the values of all other settings.
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 
 use super::*;
+use crate::table::NO_GATEWAY;
 use crate::warnings::MeshChange;
 
 /// Each setting accepts one of these texts, which is not its default.
@@ -16,97 +19,194 @@ fn sample(setting: &Setting) -> String {
 /// The values of one setting, from the weakest source to the strongest.
 type Offers = Vec<SourcedValue>;
 
+/// The ranks that the values of a mesh can have. A node has one of them at a time.
+const OF_MESH: [Source; 4] = [Source::UnlockedMesh, Source::Joining, Source::LastGood, Source::Mesh];
+const PRECEDENCE: [Source; 9] = [
+    Source::Token,
+    Source::UnlockedMesh,
+    Source::Variable,
+    Source::Option,
+    Source::Joining,
+    Source::LastGood,
+    Source::Mesh,
+    Source::Password,
+    Source::Cluster,
+];
+
+/// One combination of sources, and its result.
+struct Case {
+    offers: Offers,
+    /// The offers that no command for the mesh changes.
+    own: Offers,
+    mesh: Option<SourcedValue>,
+    found: Resolved,
+}
+
+/// Returns the values that a source can have for a setting.
+fn choices(setting: &Setting, source: Source) -> Vec<String> {
+    let both = vec![sample(setting), setting.default.to_owned()];
+    match source {
+        Source::Variable | Source::Option => both,
+        Source::Token if setting.must_agree => both,
+        Source::Password if setting.name == ENCRYPT.name => vec![sample(setting)],
+        Source::Cluster if setting.name == OUTSIDE_CLUSTER.name => vec![sample(setting)],
+        Source::Joining => Vec::from_iter(MeshValues::joining().values.remove(setting.name)),
+        Source::UnlockedMesh | Source::LastGood | Source::Mesh => match setting.sharing {
+            Sharing::Restart => both,
+            Sharing::Policies => vec![MESH_POLICIES.to_owned()],
+            Sharing::Never | Sharing::Members(_) => Vec::new(),
+        },
+        Source::Default | Source::Token | Source::Password | Source::Cluster => Vec::new(),
+    }
+}
+
+fn is_no_policies(setting: &Setting, value: &str) -> bool {
+    setting.name == POLICY_DIR.name && value == setting.default
+}
+
 fn combinations(setting: &Setting) -> Vec<Offers> {
-    let is_shared = setting.sharing == Sharing::Restart;
-    let precedence = [
-        (Source::Token, setting.must_agree),
-        (Source::UnlockedMesh, is_shared),
-        (Source::Variable, true),
-        (Source::Option, true),
-        (Source::Mesh, is_shared),
-    ];
-    let mut choices = vec![sample(setting)];
-    // No folder stands for the default.
-    choices.extend((setting.name != POLICY_DIR.name).then(|| setting.default.to_owned()));
     let mut all = vec![Offers::new()];
-    for (source, _) in precedence.into_iter().filter(|(_, is_possible)| *is_possible) {
-        for offers in all.clone() {
+    for source in PRECEDENCE {
+        let earlier = all.clone();
+        for value in choices(setting, source) {
             all.extend(
-                choices.iter().map(|value| [offers.clone(), vec![SourcedValue::new(value, source)]].concat()),
+                earlier
+                    .iter()
+                    .map(|offers| [offers.clone(), vec![SourcedValue::new(&value, source)]].concat()),
             );
         }
     }
-    all.retain(|offers| offered(offers, Source::Mesh).zip(offered(offers, Source::UnlockedMesh)).is_none());
+    all.retain(|offers| offers.iter().filter(|it| OF_MESH.contains(&it.source)).count() <= 1);
+    // `--no-policies` is an option of its own, and no rival of a folder.
+    all.retain(|offers| {
+        let explicit = offers.iter().filter(|it| it.source.is_explicit()).count();
+        explicit == 1 || !offers.iter().any(|it| is_no_policies(setting, &it.value))
+    });
     all
-}
-
-fn offered(offers: &Offers, source: Source) -> Option<&str> {
-    offers.iter().find(|it| it.source == source).map(|it| it.value.as_str())
 }
 
 fn add(sources: &mut Sources, setting: &Setting, offer: &SourcedValue) {
     let name = setting.name.to_owned();
-    if offer.source.is_explicit() {
-        (setting.write)(&mut sources.own.settings, &offer.value).unwrap();
-        let first = Decision::new(setting.default, Some(setting.variable));
-        sources.own.options.entry(name).or_insert(first).add(&offer.value, offer.source);
-    } else if offer.source == Source::Token {
-        sources.token.insert(name, offer.value.clone());
-    } else {
-        let values = [(name, offer.value.clone())].into();
-        sources.mesh = Some(MeshValues { source: offer.source, values, has_policies: false });
+    let SourcedValue { value, source } = offer.clone();
+    match source {
+        Source::Default => {}
+        Source::Variable | Source::Option if is_no_policies(setting, &value) => {
+            sources.own.settings.policies.no_policies = true;
+            sources.own.options.get_mut(NO_POLICIES.name).unwrap().add("true", source);
+        }
+        Source::Variable | Source::Option => {
+            (setting.write)(&mut sources.own.settings, &value).unwrap();
+            let first = Decision::new(setting.default, Some(setting.variable));
+            sources.own.options.entry(name).or_insert(first).add(&value, source);
+        }
+        Source::Token => drop(sources.token.insert(name, value)),
+        Source::Password => {
+            sources.own.settings.tunnels = Invocation::parse(&["--password=p"]).unwrap().settings.tunnels
+        }
+        Source::Cluster => sources.is_outside = true,
+        Source::Joining => sources.mesh = Some(MeshValues::joining()),
+        Source::UnlockedMesh | Source::LastGood | Source::Mesh => {
+            let has_policies = value == MESH_POLICIES;
+            let values = if has_policies { Values::new() } else { [(name, value)].into() };
+            sources.mesh = Some(MeshValues { source, values, has_policies });
+        }
     }
 }
 
-fn check_precedence(setting: &Setting, offers: &Offers, found: &Resolved) {
-    let all = [vec![SourcedValue::new(setting.default, Source::Default)], offers.clone()].concat();
-    assert_eq!((setting.read)(&found.settings), all.last().unwrap().value, "{offers:?}");
+fn check_precedence(setting: &Setting, Case { offers, mesh, found, .. }: &Case) {
+    let mut all = [vec![SourcedValue::new(setting.default, Source::Default)], offers.clone()].concat();
+    let strongest = all.last().unwrap().clone();
+    let refused =
+        mesh.as_ref().filter(|it| strongest.source == Source::Password && it.value != strongest.value);
+    all.retain(|it| Some(it) != refused);
+    assert_eq!(found.refusals.is_empty(), refused.is_none_or(|it| !it.source.is_locked_mesh()), "{offers:?}");
+    let in_force = if found.settings.has_mesh_policies {
+        MESH_POLICIES.to_owned()
+    } else {
+        (setting.read)(&found.settings)
+    };
+    assert_eq!(in_force, strongest.value, "{offers:?}");
     assert!(offers.is_empty() || found.decisions[setting.name].all().eq(all.iter().rev()), "{offers:?}");
 }
 
-/// The first rule: an explicit option that has no effect is named.
+/// Checks that `gateways` gives a node the same result as `no-gateway` does. So the rules hold for that setting, too.
+fn check_gateways(mut sources: Sources, found: &Resolved) {
+    let Some(mesh) = &mut sources.mesh else { return };
+    let Some(value) = mesh.values.get(NO_GATEWAY.name) else { return };
+    let [first, second, closed] = [2, 6, 10].map(|byte| PeerName::from_bits([byte; 6]));
+    let node = if value == "true" { closed } else { second };
+    mesh.values = options_of_member(&values(&format!("no-gateway=true gateways={first},{second}")), node);
+    assert_eq!(resolve(&sources).unwrap().decisions, found.decisions);
+}
+
+/// The first rule: an explicit option that has no effect is named. A joining node knows that only with the member list.
 fn check_ignored(setting: &Setting, offers: &Offers, found: &Resolved) {
     let chosen = found.chosen(setting);
     let warnings = found.ignored_options().concat();
     for SourcedValue { value, source } in offers.iter().filter(|it| it.source.is_explicit()) {
         let name = if *source == Source::Option { setting.name } else { setting.variable };
+        let given = if is_no_policies(setting, value) {
+            NO_POLICIES.name.to_owned()
+        } else {
+            format!("{name}={value}")
+        };
         let only_repeats_default = chosen.source == Source::Option && value == setting.default;
-        let is_named = warnings.contains(&format!("{name}={value} has no effect"));
-        assert_eq!(is_named, *value != chosen.value && !only_repeats_default, "{offers:?}: {warnings}");
+        let is_ignored = *value != chosen.value && !only_repeats_default && chosen.source != Source::Joining;
+        assert_eq!(
+            warnings.contains(&format!("{given} has no effect")),
+            is_ignored,
+            "{offers:?}: {warnings}"
+        );
     }
 }
 
-/// The second rule: a protection ends by the node's own option, by a command that names the node, or with a lasting warning.
-fn check_protection(setting: &Setting, before: &(Offers, Resolved), after: &(Offers, Resolved)) {
-    let Some(loss) = setting.loss else { return };
-    let safe = setting.protection.map_or_else(|| sample(setting), str::to_owned);
-    if before.1.chosen(setting).value != safe {
-        return;
+fn is_safe(setting: &Setting, case: &Case) -> bool {
+    let value = case.found.chosen(setting).value;
+    setting.protection.map_or(value != setting.default, |safe| value == safe)
+}
+
+/// The second rule, for commands: `weave set` and `weave unlock` name the nodes on which a protection ends.
+fn check_commands(setting: &Setting, loss: &str, cases: &[Case]) {
+    let rank = |case: &Case| case.mesh.as_ref().map_or(Source::Mesh, |it| it.source);
+    for before in cases.iter().filter(|it| rank(it).is_locked_mesh() && is_safe(setting, it)) {
+        let results = cases.iter().filter(|it| matches!(rank(it), Source::Mesh | Source::UnlockedMesh));
+        for after in results.filter(|it| it.own == before.own) {
+            let change = MeshChange {
+                before: before.mesh.as_ref().map(|it| it.value.as_str()),
+                after: after.mesh.as_ref().map(|it| it.value.as_str()),
+                source: rank(after),
+            };
+            let is_named = |present| change.notes(setting, present).concat().contains(loss);
+            let ends = !is_safe(setting, after);
+            let context = format!("{}: from {:?} to {:?}", setting.name, before.offers, after.offers);
+            assert_eq!(is_named(before.found.decisions.get(setting.name)), ends, "{context}");
+            assert!(!ends || is_named(None), "an absent node; {context}");
+        }
     }
-    let chosen = after.1.chosen(setting);
-    let ends = chosen.value != safe;
-    let context = format!("{}: from {:?} to {:?}", setting.name, before.0, after.0);
-    let is_own = |it: &&SourcedValue| ![Source::Mesh, Source::UnlockedMesh].contains(&it.source);
-    let is_command = before.0.iter().filter(is_own).eq(after.0.iter().filter(is_own))
-        && offered(&before.0, Source::UnlockedMesh).is_none();
-    if is_command && setting.protection.is_some() {
-        let source = offered(&after.0, Source::UnlockedMesh).map_or(Source::Mesh, |_| Source::UnlockedMesh);
-        let change =
-            MeshChange { before: offered(&before.0, Source::Mesh), after: offered(&after.0, source), source };
-        assert_eq!(
-            change.notes(setting, before.1.decisions.get(setting.name)).concat().contains(loss),
-            ends,
-            "{context}"
-        );
-        assert!(!ends || change.notes(setting, None).concat().contains(loss), "an absent node; {context}");
+}
+
+/// The second rule, for starts: a protection that ends without the operator's choice leaves a lasting warning.
+fn check_losses(setting: &Setting, loss: &str, cases: &[Case]) {
+    let mut files = BTreeSet::new();
+    for before in cases.iter().filter(|it| is_safe(setting, it)) {
+        let source = before.found.chosen(setting).source;
+        // A joining node has no containers yet.
+        if source != Source::Joining && (setting.protection.is_some() || !OF_MESH.contains(&source)) {
+            let mut expected = Values::new();
+            before.found.lost_values(&mut expected, Deployment::Manual);
+            files.insert(expected);
+        }
     }
-    if setting.protection.is_some() || is_own(&&before.1.chosen(setting)) {
-        let mut expected = Values::new();
-        before.1.lost_values(&mut expected, Deployment::Manual);
-        let is_unchosen = [Source::Default, Source::Token].contains(&chosen.source);
-        for _ in 0..2 {
-            let warnings = after.1.lost_values(&mut expected, Deployment::Manual).concat();
-            assert_eq!(warnings.contains(loss), ends && is_unchosen, "{context}");
+    for file in files {
+        for after in cases {
+            let source = after.found.chosen(setting).source;
+            let is_lost = !is_safe(setting, after) && [Source::Default, Source::Token].contains(&source);
+            let mut expected = file.clone();
+            for _ in 0..2 {
+                let warnings = after.found.lost_values(&mut expected, Deployment::Manual).concat();
+                assert_eq!(warnings.contains(loss), is_lost, "from {file:?} to {:?}", after.offers);
+            }
+            assert!(source != Source::Joining || expected == file, "an invitation confirms no loss");
         }
     }
 }
@@ -116,7 +216,7 @@ fn check_token(setting: &Setting, offers: &Offers, found: &Resolved) {
     assert!(found.chosen(setting).source != Source::Token || offers.len() == 1, "{offers:?}");
     let passed = token_options::parse(&token_options::line(&found.token_values())).unwrap();
     if let Some(value) = passed.get(setting.name).filter(|_| setting.protection.is_none()) {
-        assert!(offers.iter().any(|it| it.value == *value && it.source != Source::Mesh), "{offers:?}");
+        assert!(offers.iter().any(|it| it.value == *value && !it.source.is_locked_mesh()), "{offers:?}");
     }
 }
 
@@ -137,13 +237,18 @@ proptest! {
                 let mut all = others.clone();
                 offers.iter().for_each(|offer| add(&mut all, setting, offer));
                 let found = resolve(&all).unwrap();
-                check_precedence(setting, &offers, &found);
                 check_ignored(setting, &offers, &found);
                 check_token(setting, &offers, &found);
-                cases.push((offers, found));
+                check_gateways(all, &found);
+                let (mut mesh, own): (Offers, Offers) = offers.iter().cloned().partition(|it| OF_MESH.contains(&it.source));
+                let case = Case { offers, own, mesh: mesh.pop(), found };
+                check_precedence(setting, &case);
+                cases.push(case);
             }
-            for before in &cases {
-                cases.iter().for_each(|after| check_protection(setting, before, after));
+            let Some(loss) = setting.loss else { continue };
+            check_losses(setting, loss, &cases);
+            if setting.protection.is_some() || setting.sharing == Sharing::Policies {
+                check_commands(setting, loss, &cases);
             }
         }
     }
