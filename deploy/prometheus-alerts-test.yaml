@@ -187,6 +187,8 @@ tests:
         values: 1x20
       - series: weave_problem_causes{job="weave", instance="node3", cause="OtherNetwork"}
         values: 1x20
+      - series: weave_problem_causes{job="weave", instance="node5", cause="StalledUpdate"}
+        values: 1x20
       - series: weave_problem_causes{job="weave", instance="node4", cause="Options"}
         values: 1x20
     promql_expr_test:
@@ -196,6 +198,7 @@ tests:
           - {labels: '{alertname="WeavePoliciesOutdated", instance="node1"}', value: 1}
           - {labels: '{alertname="WeavePoliciesOutdated", instance="node2"}', value: 1}
           - {labels: '{alertname="WeaveOtherNetwork", instance="node3"}', value: 1}
+          - {labels: '{alertname="WeaveUpdateStalled", instance="node5"}', value: 1}
 
   - name: a healthy cluster has no alerts
     interval: 1m

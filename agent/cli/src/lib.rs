@@ -28,6 +28,7 @@ mod local_backend;
 mod members;
 mod migrate;
 mod netavark;
+mod node_report;
 mod nodes;
 mod peers;
 mod policy;
@@ -66,6 +67,7 @@ use weave_settings::token_options;
 use weave_status::render;
 
 pub use local_backend::{Check, Launch};
+pub use node_report::ReportEnd;
 
 use args::{Action, CommandLine, command};
 use backend::{Backend, ResetPaths};
@@ -75,26 +77,28 @@ use local_backend::LocalBackend;
 use policy::PolicyAction;
 use terminal::Terminal;
 
-/// Runs the command of this process. `weave launch` calls `launch` or `check`.
-pub fn run(launch: Launch, check: Check) -> ExitCode {
+/// Runs the command of this process. `weave launch` calls `launch` or `check`, and in Kubernetes finally `report_end`.
+pub fn run(launch: Launch, check: Check, report_end: ReportEnd) -> ExitCode {
     secret_args::hide();
-    let (mut out, mut err) = (io::stdout(), io::stderr());
-    let shows_progress = err.is_terminal();
-    let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
-    let Some(words) = args::with_extra(std::env::args_os().collect(), &extra.to_string_lossy()) else {
-        let _ = writeln!(err, "weave: EXTRA_ARGS has a quote that is not closed: write it as for a shell");
-        return Exit::Usage.into();
-    };
+    let mut out = io::stdout();
     let is_interactive = out.is_terminal();
-    let launch_dir = last_failure::launch_dir(&words);
+    let shows_progress = io::stderr().is_terminal();
+    let given = Vec::from_iter(std::env::args_os());
+    let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
+    let extended = args::with_extra(given.clone(), &extra.to_string_lossy());
+    let words = extended.clone().unwrap_or(given);
     let backend = LocalBackend { launch, check };
     let run = |err: &mut dyn Write| {
+        let Some(words) = extended else {
+            let _ =
+                writeln!(err, "weave: EXTRA_ARGS has a quote that is not closed: write it as for a shell");
+            return Exit::Usage;
+        };
         run_on(words, &backend, &mut Terminal { out: &mut out, err, shows_progress, is_interactive })
     };
-    let exit = match launch_dir {
-        Some(run_dir) => last_failure::keep(&run_dir, &mut err, run),
-        None => run(&mut err),
-    };
+    let Some(run_dir) = last_failure::launch_dir(&words) else { return run(&mut io::stderr()).into() };
+    let exit = last_failure::keep(&run_dir, &mut io::stderr(), run);
+    node_report::after_launch(&words, &run_dir, exit, report_end);
     exit.into()
 }
 

@@ -135,6 +135,16 @@ groups:
           description: Run `weave status` on {{ $labels.instance }}. A warning names that network's file.
           runbook: docs/reference/metrics.md#weaveothernetwork
 
+      - alert: WeaveUpdateStalled
+        expr: weave_problem_causes{job="weave", cause="StalledUpdate"} > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The new agent on {{ $labels.instance }} does not take over.
+          description: The old agent still works. Run `kubectl describe pod` for the new one, and correct or undo the update.
+          runbook: docs/reference/metrics.md#weaveupdatestalled
+
       - alert: WeaveSecretsDiffer
         expr: weave_other_secret_connections{job="weave"} > 0
         for: 5m

@@ -111,8 +111,22 @@ struct NamespaceStatus {
 pub struct Node {
     #[serde(default, deserialize_with = "or_default")]
     pub metadata: ObjectMeta,
-    spec: Option<Unread>,
+    pub spec: Option<NodeSpec>,
     pub status: Option<NodeStatus>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct NodeSpec {
+    pub taints: Option<Vec<Taint>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct Taint {
+    #[serde(default, deserialize_with = "or_default")]
+    pub key: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub effect: String,
+    value: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]

@@ -34,9 +34,11 @@
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
+mod agent_end;
 mod api;
 mod condition;
 mod context;
+mod cut_off;
 mod join;
 mod list_delay;
 mod membership;
@@ -50,9 +52,11 @@ mod plugins;
 mod policies;
 mod problems;
 mod report;
+mod scheduling;
 mod secret;
 mod service_lookup;
 mod service_range;
+mod stalled_update;
 mod tasks;
 mod universe;
 mod update_strategy;
@@ -64,7 +68,6 @@ use std::time::Duration;
 
 use api::{ApiError, random_delay};
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource};
 use list_delay::{MAX_NODE_LIST_DELAY, watch_nodes};
 use serde_json::Value;
@@ -72,11 +75,11 @@ use tokio::sync::{Notify, watch};
 use watcher::ObjectCache;
 use weave_base::data_dir::DataFile;
 use weave_base::task::{self, Task};
-use weave_policy::v1;
 use weave_proto::{Cidr, Ipv6Prefix, PeerKey, PeerName};
 use weave_settings::{IpallocInit, KubernetesSettings, NetworkSettings};
 use weave_store::Loaded;
 
+pub use agent_end::report_end;
 pub(crate) use api::AccessError;
 pub use context::AgentContext;
 pub use join::JoinResult;
@@ -193,9 +196,6 @@ impl Cluster {
 
     /// Changes annotations or conditions of this Node.
     async fn patch_node(&self, patch: &Value) -> Result<(), ApiError> {
-        let nodes: Api<v1::Node> = Api::all(self.client.clone());
-        // A strategic patch merges lists by their keys, so that it changes one condition and keeps the others.
-        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
-        api::request("change this Node", nodes.patch_status(&self.node, &params, &patch)).await.map(drop)
+        nodes::patch(&self.client, &self.node, patch).await
     }
 }

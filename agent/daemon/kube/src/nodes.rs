@@ -10,8 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client};
 use serde_json::{Value, json};
 use weave_base::identity::name_of;
+use weave_base::notes::ProblemKind;
 use weave_ipam::reclaim::{RegisteredNode, RegisteredNodes};
 use weave_policy::OVERLAY_ANNOTATION as OVERLAY;
 use weave_policy::v1;
@@ -19,7 +22,8 @@ use weave_proto::peer::UniverseId;
 use weave_proto::{PeerKey, PeerName};
 use weave_topology::Target;
 
-use super::condition::{NETWORK_UNAVAILABLE, WEAVE_READY};
+use super::api::{self, ApiError};
+use super::condition::{NETWORK_UNAVAILABLE, WEAVE_IS_DOWN, WEAVE_READY};
 
 /// Annotation with the name of a Node's peer.
 pub(super) const PEER: &str = "weave-net/peer";
@@ -27,6 +31,19 @@ pub(super) const PEER: &str = "weave-net/peer";
 const KEY: &str = "weave-net/key";
 /// Annotation with the universe of a Node's peer.
 pub(super) const UNIVERSE: &str = "weave-net/universe";
+/// The taint that Kubernetes derives from the condition `NetworkUnavailable`.
+const NETWORK_TAINT: &str = "node.kubernetes.io/network-unavailable";
+
+/// What the condition `NetworkUnavailable` says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Network {
+    /// The condition is missing, or another program has made it true.
+    #[default]
+    Unconfirmed,
+    Available,
+    /// An agent has made it true.
+    Closed,
+}
 
 /// The parts of a Node that the agent uses. A whole Node has about 16 kB.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -40,8 +57,11 @@ pub(super) struct Node {
     pub(super) overlay: Option<IpAddr>,
     /// The kubelet reports the condition `Ready`, as true or false. Kubernetes makes it unknown when the reports end.
     pub(super) is_running: bool,
-    /// The condition `NetworkUnavailable` exists and is false.
-    pub(super) is_network_available: bool,
+    /// The kubelet has reported once, and no longer does.
+    pub(super) is_silent: bool,
+    /// A taint other than [`NETWORK_TAINT`] keeps ordinary pods away, as on a control plane or a drained Node.
+    pub(super) is_reserved: bool,
+    pub(super) network: Network,
     /// Whether the condition `WeaveReady` is true, and its reason.
     pub(super) weave_ready: Option<(bool, String)>,
     /// The parts that network policies select.
@@ -55,6 +75,16 @@ impl Node {
     pub(super) fn names_member(&self, peer: PeerName) -> bool {
         self.peer == Some(peer) && self.universe.is_some()
     }
+
+    /// Returns whether the condition `WeaveReady` is true. That of a silent Node is outdated.
+    pub(super) fn is_weave_ready(&self) -> bool {
+        !self.is_silent && matches!(self.weave_ready, Some((true, _)))
+    }
+
+    /// Returns whether the condition `WeaveReady` has the reason of this kind.
+    pub(super) fn reports(&self, kind: ProblemKind) -> bool {
+        self.weave_ready.as_ref().is_some_and(|(_, reason)| kind.node_reason() == Some(reason.as_str()))
+    }
 }
 
 impl From<v1::Node> for Node {
@@ -67,6 +97,7 @@ impl From<v1::Node> for Node {
             addresses.iter().filter(move |it| it.type_ == kind).filter_map(|it| it.address.parse().ok())
         };
         let condition = |kind: &str| conditions.iter().find(|it| it.type_ == kind);
+        let taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
         let mut annotations = node.metadata.annotations.unwrap_or_default();
         Self {
             address: of_kind("InternalIP").chain(of_kind("ExternalIP")).min_by_key(IpAddr::is_ipv6),
@@ -75,7 +106,13 @@ impl From<v1::Node> for Node {
             universe: annotations.remove(UNIVERSE),
             overlay: annotations.get(OVERLAY).and_then(|address| address.parse().ok()),
             is_running: condition("Ready").is_some_and(|it| it.status != "Unknown"),
-            is_network_available: condition(NETWORK_UNAVAILABLE).is_some_and(|it| it.status == "False"),
+            is_silent: condition("Ready").is_some_and(|it| it.status == "Unknown"),
+            is_reserved: taints.iter().any(|it| it.key != NETWORK_TAINT && it.effect != "PreferNoSchedule"),
+            network: match condition(NETWORK_UNAVAILABLE) {
+                Some(it) if it.status == "False" => Network::Available,
+                Some(it) if it.reason.as_deref() == Some(WEAVE_IS_DOWN) => Network::Closed,
+                Some(_) | None => Network::Unconfirmed,
+            },
             weave_ready: condition(WEAVE_READY)
                 .map(|it| (it.status == "True", it.reason.clone().unwrap_or_default())),
             selectable,
@@ -154,6 +191,44 @@ pub(super) fn registration_patch(
     let annotations =
         json!({ PEER: name.to_string(), KEY: key_text(key), UNIVERSE: universe, OVERLAY: overlay });
     (!is_correct).then(|| json!({ "metadata": { "annotations": annotations } }))
+}
+
+/// Changes annotations or conditions of the own Node.
+pub(super) async fn patch(client: &Client, own: &str, patch: &Value) -> Result<(), ApiError> {
+    let nodes: Api<v1::Node> = Api::all(client.clone());
+    // A strategic patch merges lists by their keys, so that it changes one condition and keeps the others.
+    let patch = Patch::Strategic(patch);
+    api::request("change this Node", nodes.patch_status(own, &PatchParams::default(), &patch)).await.map(drop)
+}
+
+#[cfg(test)]
+pub(super) mod samples {
+    use super::*;
+
+    /// Returns one Node per word: `up`, `cut`, `failed`, `off` or `control`. Their names and peers count from 0.
+    pub(crate) fn cluster(states: &str) -> Nodes {
+        let node = |(number, state): (u8, &str)| {
+            let (status, reason) = match state {
+                "cut" => ("False", "WeaveCutOff"),
+                "failed" => ("False", "WeaveAgentFailed"),
+                _ => ("True", "WeaveIsUp"),
+            };
+            let taint =
+                if state == "control" { "node-role.kubernetes.io/control-plane" } else { NETWORK_TAINT };
+            let ready = if state == "off" { "Unknown" } else { "True" };
+            let document = json!({
+                "metadata": { "annotations": { PEER: weave_status::samples::peer(number).to_string() } },
+                "spec": { "taints": [{ "key": taint, "effect": "NoSchedule" }] },
+                "status": { "conditions": [
+                    { "type": "Ready", "status": ready },
+                    { "type": NETWORK_UNAVAILABLE, "status": "False" },
+                    { "type": WEAVE_READY, "status": status, "reason": reason },
+                ] },
+            });
+            (number.to_string(), Node::from(serde_json::from_value::<v1::Node>(document).unwrap()))
+        };
+        (0..).zip(states.split(' ')).map(node).collect()
+    }
 }
 
 #[cfg(test)]

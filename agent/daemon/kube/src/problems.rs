@@ -1,5 +1,6 @@
 //! Shows the agent's problems as Kubernetes does: by reason. `report` writes them as Events and in the condition `WeaveReady`.
 
+use weave_base::notes::ProblemKind;
 use weave_status::problems::Problems;
 
 use super::condition::Condition;
@@ -19,18 +20,25 @@ pub(super) fn by_reason(problems: &Problems) -> Vec<ReasonMessage> {
     messages.collect()
 }
 
-/// Returns the condition `WeaveReady`: whether pods can be attached, and the most important problem.
+/// Returns the condition `WeaveReady`: whether new pods get a working network, and the most important problem.
 pub(super) fn ready_condition(problems: &Problems) -> Condition {
-    let first = by_reason(problems).into_iter().next();
+    let is_blocked = problems.blocking().next().is_some();
+    let is_cut_off = problems.iter().any(|problem| problem.kind == ProblemKind::CutOff);
+    let mut reasons = by_reason(problems).into_iter();
+    // The other agents read this reason, so no warning may hide it.
+    let first = if is_cut_off && !is_blocked {
+        reasons.find(|(reason, _)| Some(*reason) == ProblemKind::CutOff.node_reason())
+    } else {
+        reasons.next()
+    };
     let (reason, message) = first.unwrap_or_else(|| ("WeaveIsUp", "pods can be attached".to_owned()));
-    Condition { is_true: problems.blocking().next().is_none(), reason, message }
+    Condition { is_true: !is_blocked && !is_cut_off, reason, message }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use weave_base::notes::ProblemKind;
     use weave_proto::local::status::{RemovalState, RemovedStatus, Status};
 
     use super::*;
@@ -105,7 +113,8 @@ mod tests {
         for &kind in ProblemKind::ALL {
             let mut status = sample();
             let Condition { is_true, reason, .. } = condition(&mut status, &[kind]);
-            assert_eq!([is_true, status.is_ready()], [!kind.category().blocks_pods(); 2], "{kind:?}");
+            assert_eq!(status.is_ready(), !kind.category().blocks_pods(), "{kind:?}");
+            assert_eq!(is_true, status.is_ready() && kind != ProblemKind::CutOff, "{kind:?}");
             assert_eq!(reason, kind.node_reason().unwrap_or("WeaveIsUp"));
             assert!(is_true || kind.node_reason().is_some(), "{kind:?} blocks pods, so it needs a reason");
             assert!(status.problems.iter().any(|line| line.category == kind.category()), "{kind:?}");

@@ -7,8 +7,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::Resource;
 use kube::api::{ObjectMeta, PostParams, Request};
+use kube::{Client, Resource};
 use tokio::time::{sleep, timeout};
 use weave_base::notes::ProblemKind;
 
@@ -74,10 +74,10 @@ impl Cluster {
         for (reason, message) in
             problems.iter().filter(|(reason, _)| before.iter().all(|(old, _)| old != reason))
         {
-            self.create_event("Warning", reason, message).await?;
+            create_event(&self.client, &self.node, "Warning", reason, message).await?;
         }
         if problems.is_empty() && !before.is_empty() && condition.is_true {
-            self.create_event("Normal", condition.reason, &condition.message).await?;
+            create_event(&self.client, &self.node, "Normal", condition.reason, &condition.message).await?;
         }
         Ok(())
     }
@@ -93,45 +93,56 @@ impl Cluster {
         let problem = ProblemKind::NotInCluster.node_reason().unwrap_or_default();
         let condition = Condition { is_true: false, reason: problem, message: reason.to_owned() };
         self.set_weave_ready(&condition).await?;
-        self.create_event("Warning", problem, reason).await
+        create_event(&self.client, &self.node, "Warning", problem, reason).await
     }
 
     /// Reports the removal of this peer in the log and, if the API server answers soon, in an Event.
     pub(super) async fn report_removal(&self, message: &str) {
         tracing::warn!("{message}");
-        let event =
-            self.create_event("Warning", ProblemKind::Removed.node_reason().unwrap_or_default(), message);
+        let event = create_event(
+            &self.client,
+            &self.node,
+            "Warning",
+            ProblemKind::Removed.node_reason().unwrap_or_default(),
+            message,
+        );
         let _ = timeout(REMOVAL_REPORT_TIMEOUT, event).await;
     }
+}
 
-    /// Creates an Event about this Node with the same fields as the kubelet's, so that they are shown together.
-    async fn create_event(&self, kind: &str, reason: &str, message: &str) -> Result<(), ApiError> {
-        let (node, now) = (Some(self.node.clone()), Time(Timestamp::now()));
-        let event = Event {
-            metadata: ObjectMeta { generate_name: Some(format!("{}.", self.node)), ..ObjectMeta::default() },
-            involved_object: ObjectReference {
-                api_version: Some("v1".to_owned()),
-                kind: Some("Node".to_owned()),
-                name: node.clone(),
-                uid: node.clone(),
-                ..ObjectReference::default()
-            },
-            type_: Some(kind.to_owned()),
-            reason: Some(reason.to_owned()),
-            message: Some(truncate(message)),
-            source: Some(EventSource { component: Some("weave-net".to_owned()), host: node }),
-            first_timestamp: Some(now.clone()),
-            last_timestamp: Some(now),
-            count: Some(1),
-            ..Event::default()
-        };
-        // `Api::create` would compile a deserialiser for the answer, which is not read.
-        let response = async {
-            let body = serde_json::to_vec(&event).map_err(kube::Error::SerdeError)?;
-            let events = Request::new(Event::url_path(&(), Some("default")));
-            let request = events.create(&PostParams::default(), body).map_err(kube::Error::BuildRequest)?;
-            self.client.request_text(request).await
-        };
-        api::request("create an Event", response).await.map(drop)
-    }
+/// Creates an Event about this Node with the same fields as the kubelet's, so that they are shown together.
+pub(super) async fn create_event(
+    client: &Client,
+    own: &str,
+    kind: &str,
+    reason: &str,
+    message: &str,
+) -> Result<(), ApiError> {
+    let (node, now) = (Some(own.to_owned()), Time(Timestamp::now()));
+    let event = Event {
+        metadata: ObjectMeta { generate_name: Some(format!("{own}.")), ..ObjectMeta::default() },
+        involved_object: ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Node".to_owned()),
+            name: node.clone(),
+            uid: node.clone(),
+            ..ObjectReference::default()
+        },
+        type_: Some(kind.to_owned()),
+        reason: Some(reason.to_owned()),
+        message: Some(truncate(message)),
+        source: Some(EventSource { component: Some("weave-net".to_owned()), host: node }),
+        first_timestamp: Some(now.clone()),
+        last_timestamp: Some(now),
+        count: Some(1),
+        ..Event::default()
+    };
+    // `Api::create` would compile a deserialiser for the answer, which is not read.
+    let response = async {
+        let body = serde_json::to_vec(&event).map_err(kube::Error::SerdeError)?;
+        let events = Request::new(Event::url_path(&(), Some("default")));
+        let request = events.create(&PostParams::default(), body).map_err(kube::Error::BuildRequest)?;
+        client.request_text(request).await
+    };
+    api::request("create an Event", response).await.map(drop)
 }

@@ -11,14 +11,10 @@ use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist;
 use weave_proto::local::control::Failure;
 use weave_settings::Target;
-use weave_status::StatusReceiver;
 
-use super::api::ApiBackoff;
-use super::condition::{Condition, NETWORK_UNAVAILABLE};
 use super::context::AgentContext;
-use super::nodes::{self, Node, Nodes};
-use super::watcher::ObjectCache;
-use super::{Cluster, PATCH_INTERVAL, migration};
+use super::nodes::{self, Nodes};
+use super::{Cluster, migration};
 
 /// Interval between checks of the conflist. A node without it starts no pods.
 const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
@@ -40,7 +36,9 @@ impl Cluster {
                 self.sync_keys(&context),
                 self.sync_registration(&context),
                 self.sync_conflist(&context),
-                self.clear_network_unavailable(context.status.clone()),
+                self.sync_network_unavailable(&context),
+                self.watch_cut_off(&context),
+                Box::pin(self.watch_stalled_update(&context)),
                 self.watch_api_server(&context),
                 self.sync_secret(&context),
                 self.sync_universe(&context),
@@ -139,27 +137,6 @@ impl Cluster {
                 )
             });
             context.notes.set(ProblemKind::UnwrittenConflist, problem);
-        }
-    }
-
-    /// Clears the condition NetworkUnavailable while pods can be attached. A cloud provider may set it after the agent's start.
-    async fn clear_network_unavailable(&self, mut status: StatusReceiver) {
-        // The reason and the message are Weave Net's.
-        let message = "Weave pod has set this".to_owned();
-        let condition = Condition { is_true: false, reason: "WeaveIsUp", message };
-        let (mut cache, mut backoff) = (self.nodes.clone(), ApiBackoff::default());
-        let is_unavailable =
-            |cache: &ObjectCache<Node>| self.own_node(cache).is_some_and(|node| !node.is_network_available);
-        while cache.wait_for(is_unavailable).await.is_ok()
-            && status.wait_for(|it| it.is_ready()).await.is_ok()
-        {
-            match self.patch_node(&condition.patch(NETWORK_UNAVAILABLE, None)).await {
-                Ok(()) => sleep(PATCH_INTERVAL).await,
-                Err(error) => {
-                    tracing::debug!(%error, "cannot clear the condition NetworkUnavailable");
-                    sleep(error.retry_delay(&mut backoff)).await;
-                }
-            }
         }
     }
 

@@ -29,6 +29,7 @@ use weave_event_loop::lookup::MAX_LOOKUPS;
 use weave_features::attachment::lost_pods;
 use weave_features::mesh_settings::restart::{self, Fallback, Restart};
 use weave_kube::RemovedForGood;
+pub use weave_kube::report_end;
 use weave_node::net::{NodeNetwork, NodeSettings};
 use weave_settings::advice;
 use weave_settings::sources::{Invocation, RESTART_VARIABLE};

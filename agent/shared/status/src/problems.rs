@@ -317,6 +317,17 @@ fn other_peers(status: &Status) -> OtherPeers<'_> {
     peers
 }
 
+/// Returns the other peers whose pods this node reaches.
+pub fn reached_peers(status: &Status) -> BTreeSet<PeerName> {
+    let mut peers = other_peers(status);
+    peers.retain(|_, peer| peer.is_reachable);
+    // A brief status has only the methods of linked peers. If all of those lack a path, so do the others.
+    let mut methods = peers.values().filter_map(|peer| peer.method).peekable();
+    let is_path_likely = methods.peek().is_none() || methods.any(MethodStatus::has_path);
+    peers.retain(|_, peer| peer.method.map_or(is_path_likely, MethodStatus::has_path));
+    peers.into_keys().collect()
+}
+
 /// Returns the problem unless no object is affected.
 fn if_affected(
     kind: ProblemKind,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::agents::{AGENT_TIMEOUT, Agents, RECOVERY_TIMEOUT, condition};
+use weave_k8s::cluster;
 use weave_k8s::wait::eventually;
 use weave_netns::run_in_lab;
 use weave_netns::wait::eventually_true;
@@ -214,6 +215,86 @@ fn unwritten_conflist_makes_the_agent_unready() {
         std::fs::remove_file(host.cni_conf_dir())?;
         wait_for_report(&agents, "node1", "WeaveIsUp", "True")
     });
+}
+
+#[test]
+fn node_without_an_agent_is_closed_unless_it_is_needed() {
+    run_in_lab(|lab| {
+        let agents = Agents::start(lab, &["node1", "node2"])?;
+        launch_workers(&agents)?;
+        let kubectl = agents.plane.kubectl()?;
+        let host = &agents.hosts[0];
+        host.stop_agent()?;
+        wait_for_report(&agents, "node1", "WeaveAgentStopped", "False")?;
+        wait_for_closed_nodes(&agents, &["node1"])?;
+
+        host.launch(&agents.options(0)?.flag("--mtu=huge"))?;
+        host.wait_ended()?;
+        wait_for_report(&agents, "node1", "WeaveAgentFailed", "False")?;
+        let node = kubectl.get(&["node", "node1"])?.to_string();
+        ensure!(node.contains("huge"), "the Node lacks the cause: {node}");
+
+        agents.hosts[1].stop_agent()?;
+        wait_for_report(&agents, "node2", "WeaveAgentStopped", "False")?;
+        wait_for_closed_nodes(&agents, &["node1"])?;
+        agents.launch(0)?;
+        agents.launch(1)?;
+        wait_all_up(&agents)?;
+
+        kubectl.run(&["-n", "kube-system", "delete", "daemonset", "weave-net"])?;
+        host.stop_agent()?;
+        wait_for_report(&agents, "node1", "WeaveAgentStopped", "False")?;
+        wait_for_closed_nodes(&agents, &[])
+    });
+}
+
+#[test]
+fn long_cut_off_node_is_closed_until_all_are_cut_off() {
+    run_in_lab(|lab| {
+        let agents = Agents::start(lab, &["node1", "node2", "node3"])?;
+        launch_workers(&agents)?;
+        let hosts = &agents.hosts;
+        lab.cut(&[&hosts[0]], &[&hosts[1], &hosts[2]])?;
+        wait_for_report(&agents, "node1", "WeaveCutOff", "False")?;
+        wait_for_closed_nodes(&agents, &["node1"])?;
+        hosts[0]
+            .ns()?
+            .run("curl -sf http://127.0.0.1:6784/readyz")
+            .context("the agent's pod is not ready")?;
+
+        lab.add_rules("no_udp", "meta l4proto udp drop")?;
+        for host in hosts {
+            wait_for_report(&agents, host.name(), "WeaveCutOff", "False")?;
+        }
+        wait_for_closed_nodes(&agents, &[])?;
+        lab.remove_rules("no_udp")?;
+        lab.heal()?;
+        wait_all_up(&agents)
+    });
+}
+
+/// Starts all agents, and removes the taint of new Nodes, as the controller manager would.
+fn launch_workers(agents: &Agents) -> Result<()> {
+    agents.launch_all()?;
+    agents.plane.kubectl()?.run(&["taint", "nodes", "--all", "node.kubernetes.io/not-ready-"])?;
+    wait_all_up(agents)
+}
+
+fn wait_all_up(agents: &Agents) -> Result<()> {
+    let wait = ["wait", "nodes", "--all", "--for=condition=WeaveReady", "--timeout=90s"];
+    agents.plane.kubectl()?.run(&wait)?;
+    wait_for_closed_nodes(agents, &[])
+}
+
+/// Waits until the condition `NetworkUnavailable` is true on exactly these Nodes.
+fn wait_for_closed_nodes(agents: &Agents, expected: &[&str]) -> Result<()> {
+    eventually(STALE_TIMEOUT, &format!("the closed Nodes are {expected:?}"), || {
+        let mut nodes = agents.plane.kubectl()?.list(&["nodes"])?;
+        nodes.retain(|node| cluster::condition(node, "NetworkUnavailable") == Some("True"));
+        let closed = Vec::from_iter(nodes.iter().map(cluster::name));
+        ensure!(closed == expected, "{closed:?}");
+        Ok(())
+    })
 }
 
 fn wait_for_condition(agents: &Agents, kind: &str, status: &str) -> Result<()> {

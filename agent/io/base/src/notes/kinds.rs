@@ -98,6 +98,10 @@ kinds! {
         /// All recent pods have failed, and no other kind explains that.
         FailingPods: NotReady,
     }
+    Some("WeaveCutOff") => {
+        /// The pods of this node reach those of no other Node, or only of a minority.
+        CutOff: Warning,
+    }
     Some("WeaveClusterObjects") => {
         /// The Secret is missing or unusable.
         ClusterSecret: Warning,
@@ -260,6 +264,14 @@ kinds! {
         /// The agent has not joined its Kubernetes cluster yet.
         NotInCluster: NotReady,
     }
+    Some("WeaveAgentFailed") => {
+        /// The agent has ended with an error. Only its Node shows this.
+        AgentFailed: NotReady,
+    }
+    Some("WeaveAgentStopped") => {
+        /// The agent was stopped, and no other has started. Only its Node shows this.
+        AgentStopped: NotReady,
+    }
     // Many nodes have these at the same time. One bad policy or one lost peer must not change every Node.
     None => {
         /// Containers have lost their addresses to another peer.
@@ -302,6 +314,8 @@ kinds! {
         UpdateStrategy: Warning,
         /// The API server does not answer.
         ApiServer: Warning,
+        /// A new pod of the DaemonSet does not replace this agent.
+        StalledUpdate: Warning,
         /// A machine outside the cluster would lose its addresses while it is offline.
         OutsideMachines: Warning,
         /// Files of the data directory could not be read, and the agent fills them again.
