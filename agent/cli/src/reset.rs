@@ -209,11 +209,12 @@ fn removal_advice(name: PeerName, is_locked: bool) -> String {
     )
 }
 
-/// Removes a directory, unless it contains files of others.
+/// Removes a directory, unless it contains files of others, or is mounted into this container.
 fn remove_empty(dir: &Path) -> Option<ResetItem> {
+    use io::ErrorKind::{DirectoryNotEmpty, ReadOnlyFilesystem, ResourceBusy};
     let result = fs::remove_dir(dir);
     match &result {
-        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => None,
+        Err(error) if [DirectoryNotEmpty, ReadOnlyFilesystem, ResourceBusy].contains(&error.kind()) => None,
         Ok(()) | Err(_) => Some(ResetItem::of_file(dir.display().to_string(), result)),
     }
 }

@@ -263,6 +263,8 @@ fn commands_in(line: &str) -> impl Iterator<Item = Vec<&str>> {
 fn arguments_of_weave<'a>(words: &'a [&'a str]) -> Option<&'a [&'a str]> {
     let start = match words {
         ["ssh", _, rest @ ..] | ["sudo", rest @ ..] => rest,
+        // Only the plugin has this command.
+        ["kubectl", "weave", "uninstall", ..] => return None,
         // The plugin takes `--on` out of the arguments.
         ["kubectl", "weave", ..] => words[1..].split(|word| *word == "--on").next()?,
         _ => words.iter().position(|word| *word == "--").map_or(words, |end| &words[end + 1..]),

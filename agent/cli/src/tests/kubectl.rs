@@ -55,3 +55,11 @@ fn reset_is_refused_unless_it_leaves_the_agent_running() {
         assert!(output.ends_with(&format!("|weave|{}|", typed.replace(' ', "|"))), "{typed}: {output}");
     }
 }
+
+#[test]
+fn uninstall_refuses_one_node_and_unknown_options() {
+    for typed in ["uninstall --yes --on node2", "uninstall --dry-run"] {
+        let output = shell(&format!("kubectl-weave {typed} 2>&1; echo $?"));
+        assert!(output.starts_with("kubectl weave: ") && output.ends_with("\n2\n"), "{typed}: {output}");
+    }
+}

@@ -157,12 +157,12 @@ fn check_removal(cluster: &Cluster, initial: &[BTreeSet<String>]) -> Result<()> 
     for node in NODES {
         eventually(CLUSTER_TIMEOUT, "the pods are detached", || check_no_address_is_left(cluster, node))?;
     }
-    cluster.uninstall()?;
-    let annotations = ["weave-net/peer-", "weave-net/key-", "weave-net/universe-", "weave-net/address-"];
-    kubectl.run(&[&["annotate", "node", "--all"], &annotations[..]].concat())?;
+    let unconfirmed = kubectl.finish(&["weave", "uninstall"])?;
+    ensure!(unconfirmed.stderr.contains("nothing was changed"), "{}", unconfirmed.output());
+    kubectl.run(&["weave", "uninstall", "--yes"]).with_context(|| cluster.diagnosis())?;
+    let nodes = kubectl.run(&["get", "nodes", "--output=jsonpath={..annotations}{..conditions}"])?;
+    ensure!(!nodes.to_lowercase().contains("weave"), "left at the Nodes: {nodes}");
     for (node, initial) in cluster.nodes().iter().zip(initial) {
-        let output = node.reset(image::WEAVE)?;
-        ensure!(output.contains("removed bridge weave"), "{output}");
         let after = node.host().fingerprint()?;
         let left: Vec<_> = after.difference(initial).filter(|line| line.contains("weave")).collect();
         ensure!(left.is_empty(), "left on {}: {left:?}", node.name());
