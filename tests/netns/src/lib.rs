@@ -57,6 +57,7 @@ pub mod pod;
 pub mod podman;
 pub mod probe;
 pub mod program;
+pub mod prometheus;
 pub mod proxy;
 pub mod raw_link;
 pub mod recording;

@@ -8,74 +8,21 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use weave_netns::command::{self, ChildGuard};
-use weave_netns::ns::Netns;
-use weave_netns::{Host, Lab, Pod, cni, eventually, probe, run_in_lab};
+use weave_netns::prometheus::Prometheus;
+use weave_netns::{Host, Pod, cni, command, eventually, probe, run_in_lab};
 
 /// The agents read their counters every 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const ALERT_DELAY: Duration = Duration::from_secs(1);
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 /// Metrics that have no samples here, because the mesh has no network policies, outside machines or problems.
 const WITHOUT_SAMPLES: [&str; 4] =
     ["weave_policy_", "weavenpc_", "weave_peer_outside", "weave_problem_causes"];
 
-/// A Prometheus server in the namespace of the underlay.
-struct Prometheus<'a> {
-    namespace: &'a Netns,
-    _server: ChildGuard,
-}
-
-impl<'a> Prometheus<'a> {
-    /// Starts a server that reads the agents' metrics and evaluates the alerts every second. Alerts fire after one second.
-    fn start(lab: &'a Lab, programs: &Path, hosts: &[&Host]) -> Result<Self> {
-        let folder = lab.scratch().join("prometheus");
-        fs::create_dir_all(&folder)?;
-        let alerts = fs::read_to_string(Path::new(DEPLOY).join("prometheus-alerts.yaml"))?;
-        let is_delay = |line: &&str| line.trim_start().starts_with("for: ");
-        let delay = alerts.lines().find(is_delay).context("no alert has a delay")?;
-        let delay = delay.replace(delay.trim(), "for: 1s");
-        let alerts: Vec<&str> =
-            alerts.lines().map(|line| if is_delay(&line) { delay.as_str() } else { line }).collect();
-        fs::write(folder.join("alerts.yaml"), alerts.join("\n"))?;
-        let target = |host: &&Host| {
-            format!("{{targets: ['{}:6782'], labels: {{instance: {}}}}}", host.address(), host.name())
-        };
-        let targets: Vec<String> = hosts.iter().map(target).collect();
-        let config = format!(
-            "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [alerts.yaml]\n\
-             scrape_configs: [{{job_name: weave, static_configs: [{}]}}]\n",
-            targets.join(", ")
-        );
-        fs::write(folder.join("prometheus.yml"), config)?;
-        let arguments = [
-            format!("--config.file={}", folder.join("prometheus.yml").display()),
-            format!("--storage.tsdb.path={}", folder.join("data").display()),
-            "--web.listen-address=127.0.0.1:9090".to_owned(),
-            "--log.level=error".to_owned(),
-        ];
-        let namespace = lab.underlay();
-        let server = namespace.start(command::words(programs.join("prometheus"), arguments))?;
-        Ok(Self { namespace, _server: ChildGuard(server) })
-    }
-
-    /// Returns the result of an expression, one value per series.
-    fn query(&self, expression: &str) -> Result<Vec<Value>> {
-        let query = format!("query={expression}");
-        let url = "http://127.0.0.1:9090/api/v1/query";
-        let answer =
-            self.namespace.succeed(command::words("curl", ["-sSG", "--data-urlencode", &query, url]), "")?;
-        let mut answer: Value = serde_json::from_str(&answer).with_context(|| answer.clone())?;
-        ensure!(answer["status"] == "success", "{expression}: {answer}");
-        serde_json::from_value(answer["data"]["result"].take()).context("the result is no list")
-    }
-
-    fn expect_series(&self, expression: &str) -> Result<()> {
-        if WITHOUT_SAMPLES.iter().any(|start| expression.contains(start)) {
-            return self.query(expression).map(drop);
-        }
-        ensure!(!self.query(expression)?.is_empty(), "no series: {expression}");
-        Ok(())
-    }
+fn expect_series(prometheus: &Prometheus<'_>, expression: &str) -> Result<()> {
+    let may_be_empty = WITHOUT_SAMPLES.iter().any(|start| expression.contains(start));
+    ensure!(!prometheus.query(expression)?.is_empty() || may_be_empty, "no series: {expression}");
+    Ok(())
 }
 
 /// Returns the expressions of a dashboard, with values for its variables.
@@ -116,9 +63,9 @@ fn packets_and_drops_are_counted_for_their_peer() {
             "no_vxlan",
             &format!("ip saddr {0} udp dport 6784 drop\nip daddr {0} udp dport 6784 drop", c.address()),
         )?;
-        let prometheus = Prometheus::start(lab, &lab.settings().cache.join("weave-prometheus"), &[a, b, c])?;
+        let prometheus = Prometheus::start(lab, &[a, b, c], ALERT_DELAY)?;
         let expect =
-            |expression: &str| eventually(TIMEOUT, "the value", || prometheus.expect_series(expression));
+            |expression: &str| eventually(TIMEOUT, "the value", || expect_series(&prometheus, expression));
         let (server, clients) = (a.pod("server")?, [b.pod("client")?, c.pod("client")?]);
         for (host, method) in [(b, "fastdp"), (c, "sleeve")] {
             host.wait_path_alive(a, method, TIMEOUT)?;
@@ -154,7 +101,7 @@ fn check_failing_pods(host: &Host, running: &Pod, prometheus: &Prometheus<'_>) -
     eventually(TIMEOUT, "the alert fires", || {
         number += 1;
         ensure!(start(&format!("refused{number}")).is_err(), "a pod has started");
-        prometheus.expect_series("ALERTS{alertstate='firing', alertname='WeaveNotReady', instance='a'}")
+        expect_series(prometheus, "ALERTS{alertstate='firing', alertname='WeaveNotReady', instance='a'}")
     })?;
     host.wait_not_ready("all recent pods have failed")?;
     let causes = prometheus.query("weave_problem_causes{instance='a', cause='FailingPods'}")?;
@@ -183,7 +130,7 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
         )?;
 
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag("--metrics-addr=0.0.0.0:6782"))?;
-        let prometheus = Prometheus::start(lab, &programs, &[&hosts[0], &hosts[1]])?;
+        let prometheus = Prometheus::start(lab, &[&hosts[0], &hosts[1]], ALERT_DELAY)?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         eventually(TIMEOUT, "the pods connect", || probe::ping(one.ns(), other.address()))?;
 
@@ -204,7 +151,7 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
         ensure!(metrics.len() > 5, "the alerts use only these metrics: {metrics:?}");
         expressions.extend(metrics.into_iter().map(str::to_owned));
         eventually(TIMEOUT, "all expressions return series", || {
-            expressions.iter().try_for_each(|expression| prometheus.expect_series(expression))
+            expressions.iter().try_for_each(|expression| expect_series(&prometheus, expression))
         })?;
         // A single scrape that takes longer than its interval raises an alert until the next one.
         eventually(Duration::from_secs(5), "a healthy mesh has no alerts", || {
@@ -220,7 +167,7 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
             "ALERTS{alertstate='firing', alertname='WeavePeerUnreachable', nickname='b'}",
             "ALERTS{alertstate='firing', alertname='WeaveAgentAbsent', instance='b'}",
         ] {
-            eventually(TIMEOUT, "the alert fires", || prometheus.expect_series(alert))?;
+            eventually(TIMEOUT, "the alert fires", || expect_series(&prometheus, alert))?;
         }
         Ok(())
     });
