@@ -93,6 +93,7 @@ downloads: tools
 k8s-downloads: tools
 	tests/k8s/fetch-kubernetes.sh
 	tests/k8s/fetch-node.sh
+	$(if $(filter short,$(STAGE)),,tests/k8s/fetch-kubeadm.sh && tests/netns/fetch-prometheus.sh)
 	tests/netns/fetch-runtimes.sh
 
 # Only long tests run the oldest release whose agents a mesh accepts.

@@ -251,26 +251,7 @@ impl Cluster {
 
     /// Returns the state and the logs for the message of a failed test.
     pub fn diagnosis(&self) -> String {
-        let run = |arguments: &[&str]| {
-            self.kubectl
-                .finish(arguments)
-                .map_or_else(|error| format!("{error:#}"), |it| it.stdout + &it.stderr)
-        };
-        let mut parts = vec![
-            run(&["get", "nodes,pods", "-A", "-o", "wide"]),
-            run(&["get", "events", "-A", "--sort-by=.lastTimestamp"]),
-            run(&[
-                "logs",
-                "-n",
-                "kube-system",
-                "-l",
-                "name=weave-net",
-                "--all-containers",
-                "--prefix",
-                "--tail=30",
-            ]),
-            self.plane.diagnosis(),
-        ];
+        let mut parts = vec![self.kubectl.diagnosis(), self.plane.diagnosis()];
         parts.extend(self.nodes.iter().map(Node::diagnosis));
         parts.join("\n")
     }

@@ -88,6 +88,20 @@ impl Kubectl {
         self.raw("replace", path, document)
     }
 
+    /// Returns the Nodes, the pods, the Events and the ends of the agents' logs.
+    pub fn diagnosis(&self) -> String {
+        let run = |line: &str| {
+            let finished = self.finish(&Vec::from_iter(line.split(' ')));
+            finished.map_or_else(|error| format!("{error:#}"), |it| it.stdout + &it.stderr)
+        };
+        let lines = [
+            "get nodes,pods -A -o wide",
+            "get events -A --sort-by=.lastTimestamp",
+            "logs -n kube-system -l name=weave-net --all-containers --prefix --tail=30",
+        ];
+        lines.map(run).join("\n")
+    }
+
     fn raw(&self, verb: &str, path: &str, document: &Value) -> Result<Value> {
         let command = self.command(&[verb, "--raw", path, "-f", "-"]);
         let response = self.netns.succeed(command, &document.to_string())?;

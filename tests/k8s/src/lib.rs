@@ -22,6 +22,7 @@ pub mod control_plane;
 mod daemon;
 pub mod http_client;
 pub mod image;
+pub mod kubeadm;
 pub mod kubectl;
 pub mod node;
 pub mod programs;

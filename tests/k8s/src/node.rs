@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use weave_netns::Host;
 use weave_netns::agent::SYSTEM_PATH;
 use weave_netns::ns::Netns;
@@ -143,12 +143,7 @@ impl Node {
 
     /// Opens the network namespace of the pod with this address.
     pub fn pod_namespace(&self, address: &str) -> Result<Netns> {
-        let find = r#"for ns in /run/netns/*; do nsenter --net="$ns" ip -o address | grep -q " $1/" && echo "$ns"; done; true"#;
-        let path = self.run("bash", &["-c", find, "find", address])?;
-        Netns::at(
-            &self.lock().as_ref().context("the node is off")?.userland.machine_path(path.trim())?,
-            address,
-        )
+        pod_namespace(&self.lock().as_ref().context("the node is off")?.userland, address)
     }
 
     /// Runs `weave reset` from an image, on a node without an agent. Returns its output.
@@ -225,59 +220,17 @@ impl Node {
 
     fn boot(&self) -> Result<()> {
         self.families.configure(&self.host)?;
-        let userland = programs::userland(&self.host)?;
-        let (disk, group) = (path_text(self.host.folder()), userland.cgroup());
-        let machine = format!("{:032x}", u128::from(u32::from(self.host.address())));
-        userland.run("bash", &["-c", PREPARE_NODE, "prepare", &disk, &group, &machine])?;
-        let containerd = self.containerd(&userland)?;
+        let userland = prepare(&self.host)?;
+        let containerd = start_containerd(&self.host, &userland, &self.images)?;
         let kubelet = Some(self.kubelet(&userland)?);
         let proxy = Some(self.proxy(&userland, self.mode, &[])?);
         *self.lock() = Some(Running { kubelet, proxy, containerd, userland });
         Ok(())
     }
 
-    fn containerd(&self, userland: &Userland) -> Result<Daemon> {
-        let config = self.host.folder().join("containerd.toml");
-        fs::write(&config, containerd_configuration()).context("writing containerd's configuration")?;
-        let arguments = ["--config".to_owned(), path_text(&config)];
-        let mut daemon = Daemon::start(userland, self.host.folder(), "containerd", "containerd", &arguments)?;
-        eventually(CONTAINERD_TIMEOUT, "containerd responds", || {
-            daemon.ensure_running()?;
-            userland.run("ctr", &["version"])
-        })?;
-        for archive in &self.images {
-            userland.run("ctr", &["-n", "k8s.io", "images", "import", "--local", &path_text(archive)])?;
-        }
-        Ok(daemon)
-    }
-
     fn kubelet(&self, userland: &Userland) -> Result<Daemon> {
         let config = self.host.folder().join("kubelet.json");
-        let document = json!({
-            "apiVersion": "kubelet.config.k8s.io/v1beta1",
-            "kind": "KubeletConfiguration",
-            "authentication": {"anonymous": {"enabled": true}, "webhook": {"enabled": false}},
-            "authorization": {"mode": "AlwaysAllow"},
-            "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
-            "failCgroupV1": false,
-            "cgroupDriver": "cgroupfs",
-            "cgroupRoot": userland.cgroup(),
-            "enforceNodeAllocatable": [],
-            "failSwapOn": false,
-            "evictionHard": {"memory.available": "1Mi", "nodefs.available": "1%", "imagefs.available": "1%"},
-            "imageGCHighThresholdPercent": 100,
-            "clusterDomain": "cluster.local",
-            "clusterDNS": ["10.96.0.10"],
-            // Pods get nothing from the machine's resolver.
-            "resolvConf": "",
-            // The default is in /usr, which all tests share.
-            "volumePluginDir": "/run/volume-plugins",
-            // Start many pods at the same time.
-            "serializeImagePulls": false,
-            "registryPullQPS": 0,
-            "eventRecordQPS": 0,
-            "syncFrequency": "10s",
-        });
+        let document = kubelet_configuration(userland);
         fs::write(&config, document.to_string()).context("writing the kubelet's configuration")?;
         let addresses: Vec<_> = self.families.addresses(&self.host).iter().map(ToString::to_string).collect();
         let mut arguments = vec![format!("HTTPS_PROXY={}", self.https_proxy), format!("{PROGRAMS}/kubelet")];
@@ -316,6 +269,65 @@ impl Node {
     fn lock(&self) -> MutexGuard<'_, Option<Running>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Opens the network namespace of the pod with this address.
+pub fn pod_namespace(userland: &Userland, address: &str) -> Result<Netns> {
+    let find = r#"for ns in /run/netns/*; do nsenter --net="$ns" ip -o address | grep -q " $1/" && echo "$ns"; done; true"#;
+    let path = userland.run("bash", &["-c", find, "find", address])?;
+    Netns::at(&userland.machine_path(path.trim())?, address)
+}
+
+/// Starts a userland with the folders and control groups of a node.
+pub(crate) fn prepare(host: &Host) -> Result<Userland> {
+    let userland = programs::userland(host)?;
+    let (disk, group) = (path_text(host.folder()), userland.cgroup());
+    let machine = format!("{:032x}", u128::from(u32::from(host.address())));
+    userland.run("bash", &["-c", PREPARE_NODE, "prepare", &disk, &group, &machine])?;
+    Ok(userland)
+}
+
+pub(crate) fn start_containerd(host: &Host, userland: &Userland, images: &[PathBuf]) -> Result<Daemon> {
+    let config = host.folder().join("containerd.toml");
+    fs::write(&config, containerd_configuration()).context("writing containerd's configuration")?;
+    let arguments = ["--config".to_owned(), path_text(&config)];
+    let mut daemon = Daemon::start(userland, host.folder(), "containerd", "containerd", &arguments)?;
+    eventually(CONTAINERD_TIMEOUT, "containerd responds", || {
+        daemon.ensure_running()?;
+        userland.run("ctr", &["version"])
+    })?;
+    for archive in images {
+        userland.run("ctr", &["-n", "k8s.io", "images", "import", "--local", &path_text(archive)])?;
+    }
+    Ok(daemon)
+}
+
+pub(crate) fn kubelet_configuration(userland: &Userland) -> Value {
+    json!({
+        "apiVersion": "kubelet.config.k8s.io/v1beta1",
+        "kind": "KubeletConfiguration",
+        "authentication": {"anonymous": {"enabled": true}, "webhook": {"enabled": false}},
+        "authorization": {"mode": "AlwaysAllow"},
+        "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
+        "failCgroupV1": false,
+        "cgroupDriver": "cgroupfs",
+        "cgroupRoot": userland.cgroup(),
+        "enforceNodeAllocatable": [],
+        "failSwapOn": false,
+        "evictionHard": {"memory.available": "1Mi", "nodefs.available": "1%", "imagefs.available": "1%"},
+        "imageGCHighThresholdPercent": 100,
+        "clusterDomain": "cluster.local",
+        "clusterDNS": ["10.96.0.10"],
+        // Pods get nothing from the machine's resolver.
+        "resolvConf": "",
+        // The default is in /usr, which all tests share.
+        "volumePluginDir": "/run/volume-plugins",
+        // Start many pods at the same time.
+        "serializeImagePulls": false,
+        "registryPullQPS": 0,
+        "eventRecordQPS": 0,
+        "syncFrequency": "10s",
+    })
 }
 
 fn containerd_configuration() -> String {

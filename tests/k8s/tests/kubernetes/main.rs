@@ -17,3 +17,4 @@ mod push;
 mod services;
 mod settings;
 mod token;
+mod updates;
