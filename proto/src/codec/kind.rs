@@ -91,6 +91,7 @@ kinds! {
     // The most members with the longest nicknames take 3.3 MiB.
     Members = 32, "members", 4 * MIB;
     Admission = 33, "admission", KIB;
+    Reachability = 34, "reachability", 64;
 }
 
 impl Kind {

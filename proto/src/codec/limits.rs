@@ -45,6 +45,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
         Message::Handshake(_)
         | Message::Terms(_)
         | Message::Introduction(_)
+        | Message::Reachability(_)
         | Message::RosterCheck(_)
         | Message::Members(_)
         | Message::Admission(_)

@@ -14,6 +14,7 @@ pub fn encode_routed(body: RoutedBody) -> Result<Vec<u8>, EncodeError> {
     let message = match body {
         RoutedBody::Handshake(handshake) => Message::Handshake(handshake),
         RoutedBody::Introduction(introduction) => Message::Introduction(introduction),
+        RoutedBody::Reachability(message) => Message::Reachability(message),
         RoutedBody::RosterCheck(check) => Message::RosterCheck(check),
         RoutedBody::Admission(message) => Message::Admission(message),
     };
@@ -27,6 +28,7 @@ pub fn decode_routed(frame: &[u8]) -> Option<RoutedBody> {
         Ok(Some(Message::Introduction(introduction))) => Some(RoutedBody::Introduction(introduction)),
         Ok(Some(Message::RosterCheck(check))) => Some(RoutedBody::RosterCheck(check)),
         Ok(Some(Message::Admission(message))) => Some(RoutedBody::Admission(message)),
+        Ok(Some(Message::Reachability(message))) => Some(RoutedBody::Reachability(message)),
         Ok(_) | Err(_) => None,
     }
 }

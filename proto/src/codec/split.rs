@@ -61,6 +61,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Routed(_)
         | Message::Handshake(_)
         | Message::Introduction(_)
+        | Message::Reachability(_)
         | Message::RosterCheck(_)
         | Message::Members(_)
         | Message::Admission(_)

@@ -29,6 +29,8 @@ pub mod topology;
 pub mod trace;
 pub mod tunnel;
 
+use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
+
 use serde::{Deserialize, Serialize};
 
 use crate::codes::numbered_codes;
@@ -191,6 +193,32 @@ pub enum Message {
     Members(MembersMessage),
     /// A request to the admin node of a locked mesh, or its denial. It is always sent inside [`Message::Routed`].
     Admission(AdmissionMessage),
+    /// How a peer can be reached. It is always sent inside [`Message::Routed`].
+    Reachability(Reachability),
+}
+
+/// What advertisements cannot say about the ways to a peer (docs/adr/0028).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reachability {
+    /// The sender, a neighbour, gets no answer from the receiver outside of their link.
+    PortClosed,
+    /// Withdraws [`Self::PortClosed`].
+    PortOpen,
+    /// The sender, a neighbour, sees the receiver at these addresses.
+    ReceiverAt(DualAddress),
+    /// The sender has these addresses. An [`Introduction`] follows.
+    SenderAt(DualAddress),
+}
+
+/// The addresses of one peer in both families.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DualAddress(pub SocketAddrV4, pub SocketAddrV6);
+
+impl DualAddress {
+    /// Returns both addresses, that of IPv4 first.
+    pub const fn both(self) -> [SocketAddr; 2] {
+        [SocketAddr::V4(self.0), SocketAddr::V6(self.1)]
+    }
 }
 
 /// One step of the exchange by which two peers open their NATs for each other (docs/adr/0028).
@@ -256,6 +284,8 @@ pub enum RoutedBody {
     Handshake(MeshHandshake),
     /// For the receiver's topology.
     Introduction(Introduction),
+    /// For the receiver's topology.
+    Reachability(Reachability),
     /// For the receiver's router.
     RosterCheck(RosterCheck),
     /// For the receiver's member list.

@@ -68,6 +68,8 @@ impl Features {
     pub const QUIET: Self = Self(524_288);
     /// Keeps and enforces the list of [`members`](super::members), and passes it on.
     pub const MEMBERS: Self = Self(1_048_576);
+    /// A neighbour in another subnet sees the peer at its own address, but cannot dial it. Only advertisements have this bit.
+    pub const BEHIND_FIREWALL: Self = Self(2_097_152);
 
     /// What every agent since 0.2.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS

@@ -52,13 +52,18 @@ impl World {
 
     /// Returns an encrypted mesh at rest. Its first node is a public hub, and the others are sites of all kinds.
     pub fn with_sites(peers: usize, seed: u64) -> Self {
-        let mut world = Self::large(seed);
-        world.access = |node| match node % 5 {
+        Self::with_access(peers, seed, |node| match node % 5 {
             _ if node == 0 => Access::Public,
             3 => Access::RandomPorts,
             4 => Access::TcpOnly,
             _ => Access::Nat,
-        };
+        })
+    }
+
+    /// Returns an encrypted mesh at rest, whose nodes know only the first one.
+    pub fn with_access(peers: usize, seed: u64, access: fn(NodeIndex) -> Access) -> Self {
+        let mut world = Self::large(seed);
+        world.access = access;
         for _ in 0..peers {
             let encryption = EncryptionPolicy { required: true, trusted: Vec::new() };
             world.start_next(Setup { encryption, ..default_setup() });

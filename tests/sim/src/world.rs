@@ -29,7 +29,7 @@ use weave_router::{
 };
 pub use weave_simnet::NodeIndex;
 use weave_simnet::{Conditions, Named, Network, Stream};
-use weave_topology::{DialId, LinkId, Reason, Target};
+use weave_topology::{DialId, LinkId, PortState, Reason, Target};
 
 pub use self::faults::Fault;
 pub(crate) use self::paths::probe_bytes;
@@ -95,6 +95,8 @@ enum Event {
     Message { link: u64, to: NodeIndex, message: Box<Message> },
     /// The reply to a probe arrives.
     ProbeReply { at: NodeIndex, incarnation: u64, reply: ProbeReply },
+    /// The port test of a link ends.
+    PortTested { link: LinkId, at: NodeIndex, state: PortState },
     /// An end of a link detects that the link is dead.
     Dead { link: LinkId, at: NodeIndex, reason: Reason },
 }
@@ -102,6 +104,7 @@ enum Event {
 /// A working link with its ids at both ends.
 struct Link {
     ends: [(NodeIndex, LinkId); 2],
+    is_ipv6: bool,
     /// The stream from each end.
     streams: [Stream; 2],
     /// What encodes the messages of each end, and what decodes them at the other.
@@ -562,6 +565,9 @@ impl World {
         config.members.is_enabled = !(self.is_old_release)(at);
         if !(self.is_old_release)(at) {
             config.topology.features = config.topology.features.with(Features::QUIET);
+        }
+        if (self.access)(at).has_ipv6_firewall() {
+            config.topology.targets.extend(machine.targets.iter().filter_map(sites::ipv6_target));
         }
         if (self.access)(at) == Access::TcpOnly {
             config.topology.targets.extend(machine.targets.iter().map(|target| target.with_tcp_port(PORT)));

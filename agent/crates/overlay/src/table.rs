@@ -35,6 +35,8 @@ pub struct PeerInfo {
     pub is_distant: bool,
     /// What is between the two nodes. With any obstacle, `fastdp` is unlikely to work.
     pub obstacle: Option<Obstacle>,
+    /// Whether the internet is between the two nodes, although there may be no obstacle.
+    pub is_in_other_network: bool,
 }
 
 impl PeerInfo {

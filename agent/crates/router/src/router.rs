@@ -38,7 +38,7 @@ use weave_proto::peer::{
     SpaceMessage, Summary,
 };
 use weave_proto::{Cidr, PeerName};
-use weave_topology::{DialId, LinkId, LinkUp, Reason, Target, Topology};
+use weave_topology::{DialId, LinkId, LinkUp, PortState, Reason, Target, Topology};
 
 use self::directories::Directories;
 use self::directory::Mesh;
@@ -176,6 +176,12 @@ impl Router {
     /// Handles an inbound connection that was refused.
     pub fn handle_inbound_refused(&mut self, addr: SocketAddr, reason: Reason, now: Instant) {
         self.topology.handle_inbound_refused(addr, reason, now);
+        self.run_until_idle(now);
+    }
+
+    /// Handles the result of a link's port test.
+    pub fn handle_port_test(&mut self, link: LinkId, state: PortState, now: Instant) {
+        self.topology.handle_port_test(link, state, now);
         self.run_until_idle(now);
     }
 

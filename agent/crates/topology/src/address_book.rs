@@ -69,6 +69,8 @@ pub(crate) struct DialIntent {
     pub(crate) priority: DialPriority,
     /// The operator named this address.
     pub(crate) is_target: bool,
+    /// This is a target in the family that no link with a hub uses. The site may lack that family.
+    pub(crate) is_second_family: bool,
     /// The peer that others have seen at this address.
     pub(crate) peer: Option<PeerName>,
     /// The time to wait before the first attempt.
@@ -85,6 +87,7 @@ impl DialIntent {
         Self {
             priority,
             is_target: false,
+            is_second_family: false,
             peer,
             delay: Duration::ZERO,
             needs_introduction: false,

@@ -244,6 +244,18 @@ pub enum Watch {
     Quietly,
     /// Test the link once.
     ProbeNow,
+    /// Find out whether the other end answers outside of the link. Call
+    /// [`Topology::handle_port_test`](crate::Topology::handle_port_test) with the result, and when it changes.
+    TestPort,
+}
+
+/// Whether a peer's port answers a sender that the peer has not contacted before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortState {
+    /// It has answered.
+    Open,
+    /// Several requests have had no answer.
+    Closed,
 }
 
 /// An empty UDP datagram that opens this node's NAT.

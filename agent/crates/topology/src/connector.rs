@@ -22,16 +22,18 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
-use weave_proto::peer::{RefusalCode, is_large_mesh};
+use weave_proto::peer::{Features, RefusalCode, is_large_mesh};
 use weave_proto::{PeerName, RateLimit, TokenBucket};
 
 use crate::address_book::{AddressBook, AddressEntry, DialIntent, DialPriority};
 use crate::backoff::Backoff;
 use crate::demand::{LONG_REST, SHORT_REST, UNKNOWN_REST, is_hidden};
+use crate::families::Families;
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
 use crate::rounds::{QUIET_TIME, Rounds};
 use crate::sparse::{self, Sparse};
+use crate::subnets::is_same_family;
 use crate::target_resolver::TargetResolver;
 use crate::tcp_targets::TcpTargets;
 use crate::{Config, DialId, Direction, Notice, Output, Reason, SavedPeer, Target, link_limit};
@@ -60,9 +62,9 @@ pub(crate) struct Connector {
     exempt: BTreeSet<Target>,
     pub(crate) addresses: AddressBook,
     discovery: bool,
-    /// Whether this peer is behind NAT or uses TCP.
+    /// Whether this peer is behind NAT or a firewall, or uses TCP.
     pub(crate) is_hidden: bool,
-    /// The peers on this side of the NAT. Empty unless this peer is behind NAT or uses TCP.
+    /// The peers on this side of the NAT. Empty unless this peer is hidden.
     pub(crate) own_network: BTreeSet<PeerName>,
     limit: Option<NonZeroUsize>,
     pub(crate) sparse: Sparse,
@@ -81,6 +83,7 @@ pub(crate) struct Connector {
     pub(crate) introductions: BTreeSet<PeerName>,
     introduction_limit: TokenBucket,
     pub(crate) rounds: Rounds,
+    pub(crate) families: Families,
 }
 
 /// An address that waits to be dialled. Candidates are dialled in the order of these fields.
@@ -115,6 +118,7 @@ impl Connector {
             introductions: BTreeSet::new(),
             introduction_limit: TokenBucket::new(INTRODUCTION_LIMIT),
             rounds: Rounds::default(),
+            families: Families::default(),
         };
         connector.connect(config.targets.clone(), false, now);
         connector
@@ -201,6 +205,9 @@ impl Connector {
     /// Notes that the last link with a peer has ended.
     pub(crate) fn on_link_lost(&mut self, link: &Link, reason: &Reason, rng: &mut impl Rng, now: Instant) {
         self.invalidate();
+        if self.leads_to_target(link) {
+            self.families.last_checked = None;
+        }
         self.addresses.on_link_lost(link, reason, rng, now);
     }
 
@@ -241,6 +248,8 @@ impl Connector {
             self.optional_after = now + self.optional_backoff.next(rng) * FULL_PEER_FACTOR;
         }
         let intent = self.addresses.entry(addr).map(|entry| entry.intent);
+        // Another address may have led to a link meanwhile.
+        let intent = intent.filter(|intent| intent.priority != DialPriority::Unneeded);
         if let Some(DialIntent { peer: Some(peer), needs_introduction: true, .. }) = intent {
             self.rounds.on_failure(peer, now);
         }
@@ -263,6 +272,7 @@ impl Connector {
         let are_intents_stale = std::mem::take(&mut self.are_intents_stale);
         if are_intents_stale {
             self.sparse.update(view, self.resolver.addresses().count(), &self.addresses.failed_peers(), now);
+            self.families.retain(|peer| view.peers.is_reachable(peer));
             self.addresses.set_intents(&self.dial_intents(view), now);
             self.rounds.retain(|peer| !view.links.has_udp(peer) && view.peers.saved.get(peer).is_some());
             self.tcp.update(view, &self.resolver, &self.addresses, now);
@@ -289,7 +299,7 @@ impl Connector {
     fn failure_notice(&self, addr: SocketAddr, now: Instant) -> Option<Output> {
         let entry = self.addresses.entry(addr)?;
         let is_needed = !matches!(entry.intent.priority, DialPriority::Spare | DialPriority::Unneeded);
-        if !entry.intent.is_target || !is_needed {
+        if !entry.intent.is_target || entry.intent.is_second_family || !is_needed {
             return None;
         }
         let text = entry.last_error.as_ref()?.text.clone();
@@ -403,8 +413,9 @@ impl Connector {
             let dialer_delay = if self.me > peer { SECOND_DIALER_DELAY } else { Duration::ZERO };
             let delay = address_delay + self.sparse.first_delay(priority, dialer_delay);
             // An address that is also a target keeps that intent, and only gets the peer.
-            let needs_introduction =
-                view.snapshot.graph().is_reachable(peer) && needs_introduction(view, peer, addr);
+            let seen = view.snapshot.addresses(peer).unwrap_or_default();
+            let needs_introduction = view.snapshot.graph().is_reachable(peer)
+                && (needs_introduction(view, peer, addr) || self.families.unseen(peer, seen).contains(&addr));
             if needs_introduction && self.waits_for_traffic(peer, view) {
                 continue;
             }
@@ -415,7 +426,34 @@ impl Connector {
         for (&addr, intent) in &mut intents {
             intent.rest = self.rest(addr, intent, has_hub, view);
         }
+        self.plan_second_family(&mut intents, view);
         intents
+    }
+
+    /// Changes the intents for the targets in the family that no link with a hub uses (`families.rs`).
+    fn plan_second_family(&self, intents: &mut BTreeMap<SocketAddr, DialIntent>, view: MeshView<'_>) {
+        let hubs: Vec<_> =
+            view.links.in_use().filter(|link| !link.is_tcp() && self.leads_to_target(link)).collect();
+        if !hubs.iter().any(|hub| hub.is_quiet) {
+            return;
+        }
+        let linked = view.links.addresses();
+        for (&addr, intent) in intents.iter_mut().filter(|(_, intent)| intent.is_target) {
+            let peer = self.addresses.peer_at(addr).or(intent.peer);
+            let may_be_hub = peer.is_none_or(|peer| hubs.iter().any(|hub| hub.peer() == peer));
+            if may_be_hub && !hubs.iter().any(|hub| is_same_family(hub.addr, addr)) {
+                intent.is_second_family = true;
+                intent.rest = (!self.lacks_busy_link(view)).then_some(SHORT_REST);
+                if self.families.last_checked.is_none() && !linked.contains_key(&addr) {
+                    intent.priority = DialPriority::Required;
+                }
+            }
+        }
+    }
+
+    /// Returns whether pods have traffic with a peer behind an obstacle, and there is no link with it by UDP.
+    pub(crate) fn lacks_busy_link(&self, view: MeshView<'_>) -> bool {
+        self.sparse.busy.iter().any(|peer| !view.links.has_udp(peer))
     }
 
     /// Returns whether a link leads to one of the operator's targets.
@@ -502,12 +540,15 @@ impl Connector {
                 && !view.links.has_udp(peer.name)
                 && (view.links.has(peer.name) || self.sparse.may_dial(peer.name, peer.features))
         };
-        let own = view.snapshot.read_addresses(self.me, view.peers);
+        let mut own = view.snapshot.read_addresses(self.me, view.peers);
+        own.extend(self.families.own.iter().flat_map(|addresses| addresses.both()));
         for &SavedPeer { name, .. } in view.peers.saved.expected().filter(is_wanted) {
             let seen = view.snapshot.addresses(name).unwrap_or_default();
-            let is_behind_same_nat = seen.iter().any(|addr| own.iter().any(|own| own.ip() == addr.ip()));
+            let unseen = self.families.unseen(name, seen);
+            let is_behind_same_nat =
+                seen.iter().chain(&unseen).any(|addr| own.iter().any(|own| own.ip() == addr.ip()));
             let local = if is_behind_same_nat { view.peers.local_address(name) } else { None };
-            for (&addr, position) in local.iter().chain(seen).zip(0..) {
+            for (&addr, position) in local.iter().chain(seen).chain(&unseen).zip(0..) {
                 found.push((name, addr, ADDRESS_INTERVAL * position));
             }
         }
@@ -546,11 +587,14 @@ impl Connector {
 }
 
 /// Returns whether packets to a reachable peer at `addr` must wait for an introduction (`topology/introductions.rs`). That is
-/// so if the peer sends from another address. An introduction is harmless if the cause is no NAT, but a second address.
+/// so if the peer has a firewall, or sends from another address. An introduction is harmless if
+/// the cause is no NAT, but a second address.
 pub(crate) fn needs_introduction(view: MeshView<'_>, peer: PeerName, addr: SocketAddr) -> bool {
     // An introduction does not help with a peer that this one has dialled. If the link uses UDP, the NAT is open already. If it
     // uses TCP, that peer knows no UDP address of this one for which it could open its NAT.
     let is_dialled = view.links.to(peer).is_some_and(|link| link.direction == Direction::Outbound);
     let is_translated = view.peers.local_address(peer).is_some_and(|local| local != addr);
-    addr.is_ipv4() && is_translated && !is_dialled
+    let has_firewall =
+        view.peers.saved.get(peer).is_some_and(|saved| saved.features.has(Features::BEHIND_FIREWALL));
+    (has_firewall || (addr.is_ipv4() && is_translated)) && !is_dialled
 }

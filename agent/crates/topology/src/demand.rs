@@ -22,9 +22,14 @@ const ATTEMPTS_BEFORE_REST: u32 = 3;
 /// The steps of an introduction and the dial after it happen within this time, and count as one attempt.
 const INTRODUCTION_TIME: Duration = Duration::from_secs(10);
 
-/// Returns whether a peer with these features is behind NAT or uses TCP.
+/// Returns whether a peer with these features is behind NAT or a firewall.
+pub(crate) const fn is_behind_router(features: Features) -> bool {
+    features.has(Features::BEHIND_NAT) || features.has(Features::BEHIND_FIREWALL)
+}
+
+/// Returns whether a peer with these features is behind NAT or a firewall, or uses TCP.
 pub(crate) const fn is_hidden(features: Features) -> bool {
-    features.has(Features::BEHIND_NAT) || features.has(Features::USES_TCP)
+    is_behind_router(features) || features.has(Features::USES_TCP)
 }
 
 /// The busy peers, each with the time of its last traffic.
@@ -43,6 +48,10 @@ impl BusyPeers {
 
     pub(crate) fn contains(&self, peer: PeerName) -> bool {
         self.0.contains_key(&peer)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = PeerName> {
+        self.0.keys().copied()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -39,6 +39,7 @@ mod change_reports;
 mod comparisons;
 mod connector;
 mod demand;
+mod families;
 mod gossip;
 mod hello;
 mod identity_conflicts;
@@ -56,6 +57,7 @@ mod routes;
 mod saved_peers;
 mod sparse;
 mod status;
+mod subnets;
 mod target;
 mod target_resolver;
 mod tcp_targets;
@@ -64,8 +66,8 @@ mod testing;
 mod topology;
 
 pub use api::{
-    Config, ConnectionLoss, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView, Punch,
-    Reason, RejectedGossip, SavedPeer, Unroutable, Watch,
+    Config, ConnectionLoss, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView,
+    PortState, Punch, Reason, RejectedGossip, SavedPeer, Unroutable, Watch,
 };
 pub use comparisons::ComparisonPace;
 pub use link_lists::LinkLists;

@@ -19,11 +19,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use weave_proto::peer::{AdvertisedLink, Hello};
+use weave_proto::peer::{AdvertisedLink, DualAddress, Hello};
 use weave_proto::{PeerKey, PeerName};
 
 use crate::hello::HelloSide;
-use crate::{Direction, LinkId, LinkUp};
+use crate::subnets::is_same_subnet;
+use crate::{Direction, LinkId, LinkUp, PortState};
 
 /// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. It leads to no host.
 const TCP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(255, 255, 255, 254)), 0);
@@ -58,6 +59,10 @@ pub(crate) struct Link {
     pub(crate) is_replacement: bool,
     /// The link is rarely probed (`topology/quiet.rs`).
     pub(crate) is_quiet: bool,
+    /// The result of this end's port test (`topology/reachability.rs`), once there is one.
+    pub(crate) peer_port: Option<PortState>,
+    /// The other end's port test has had no answer.
+    pub(crate) is_own_port_closed: bool,
     /// The source address of VXLAN packets that the peer has reported on this link.
     pub(crate) vxlan_source: Option<IpAddr>,
     rank: Rank,
@@ -83,6 +88,8 @@ impl Link {
             since: now,
             is_replacement: false,
             is_quiet: false,
+            peer_port: None,
+            is_own_port_closed: false,
             vxlan_source: None,
             rank,
             confirmed: false,
@@ -105,6 +112,11 @@ impl Link {
     /// Returns the address at which the peer can be dialled. `None` if the link uses TCP.
     pub(crate) fn udp_addr(&self) -> Option<SocketAddr> {
         (!self.is_tcp()).then_some(self.addr)
+    }
+
+    /// Returns whether the link uses UDP, and its ends are in different subnets.
+    pub(crate) fn leaves_subnet(&self) -> bool {
+        self.udp_addr().zip(self.local).is_some_and(|(addr, local)| !is_same_subnet(addr, local))
     }
 
     pub(crate) const fn is_confirmed(&self) -> bool {
@@ -193,6 +205,23 @@ impl Links {
     /// Returns a link in any state.
     pub(crate) fn by_id(&self, id: LinkId) -> Option<&Link> {
         self.by_peer.get(self.peer_by_link.get(&id)?)?.iter().find(|link| link.id == id)
+    }
+
+    pub(crate) fn by_id_mut(&mut self, id: LinkId) -> Option<&mut Link> {
+        self.by_peer.get_mut(self.peer_by_link.get(&id)?)?.iter_mut().find(|link| link.id == id)
+    }
+
+    /// Returns the addresses of a peer with which there are links of both families.
+    pub(crate) fn dual_address(&self, peer: PeerName) -> Option<DualAddress> {
+        let mut ipv4 = None;
+        let mut ipv6 = None;
+        for addr in self.by_peer.get(&peer)?.iter().filter_map(Link::udp_addr) {
+            match addr {
+                SocketAddr::V4(addr) => ipv4 = Some(addr),
+                SocketAddr::V6(addr) => ipv6 = Some(addr),
+            }
+        }
+        Some(DualAddress(ipv4?, ipv6?))
     }
 
     /// Returns the link in use with a peer.

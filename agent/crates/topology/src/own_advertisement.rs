@@ -121,9 +121,15 @@ impl OwnAdvertisement {
     }
 
     /// Notes the address from which this peer has dialled a new link, before any NAT. That alone makes no new version: the
-    /// address is published with the next change, which normally is this link.
+    /// address is published with the next change, which normally is this link. An IPv4 address is preferred, because NAT hides it.
     pub(crate) const fn on_dialled_from(&mut self, local: Option<SocketAddr>) {
-        self.local = local;
+        if !matches!((self.local, local), (Some(SocketAddr::V4(_)), Some(SocketAddr::V6(_)))) {
+            self.local = local;
+        }
+    }
+
+    pub(crate) const fn local(&self) -> Option<SocketAddr> {
+        self.local
     }
 
     pub(crate) const fn on_links_changed(&mut self) {

@@ -228,6 +228,11 @@ impl Topology {
         // These failures are no problem: a spare link only shortens routes, and a peer at its limit is reached through others.
         let is_dispensable =
             priority == DialPriority::Spare || (priority == DialPriority::Optional && entry.is_peer_full());
+        let is_silent =
+            entry.last_error.as_ref().is_none_or(|error| error.refused.is_none() && !error.other_secret);
+        if entry.intent.is_second_family && is_silent {
+            return None;
+        }
         let state = match entry.phase {
             Phase::OwnAddress => ConnectionState::Failed,
             Phase::Dialing { .. } | Phase::Waiting { .. } if priority == DialPriority::Unneeded => {

@@ -12,6 +12,7 @@ mod messages;
 mod obstacles;
 mod pods;
 mod quiet;
+mod reachability;
 mod signatures;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -159,6 +160,9 @@ impl Topology {
         }
         if self.gossip.next_round() <= now {
             self.connector.sparse.busy.expire(now);
+            if self.connector.lacks_busy_link(self.view()) {
+                self.connector.families.expire_check(now);
+            }
             self.close_idle_links(now);
             let summary = self.summary(now);
             let with_quiet = self.comparisons.start_round(summary.advertisements ^ summary.ipam);
@@ -257,6 +261,7 @@ impl Topology {
         let is_first_message = self.links.confirm(link, now);
         if is_first_message {
             self.on_link_confirmed(link, is_first_link);
+            self.examine_link(link, now);
         }
         let unexpected = |what| Err(RejectedGossip::Unexpected { from, what });
         match message {
@@ -274,7 +279,7 @@ impl Topology {
             }
             Message::Routed(unicast) => {
                 if let Some(received) = self.receive_unicast(unicast, Message::Routed) {
-                    self.on_routed(received.src, &received.body, now);
+                    self.on_routed(link, received.src, &received.body, now);
                 }
             }
             Message::Query(unicast) => {
@@ -301,6 +306,7 @@ impl Topology {
             Message::Admission(_)
             | Message::Handshake(_)
             | Message::Introduction(_)
+            | Message::Reachability(_)
             | Message::RosterCheck(_) => {
                 return unexpected("a message for unlinked peers");
             }
@@ -421,6 +427,7 @@ impl Topology {
         self.begin_introductions(now);
         if self.is_large() != was_large {
             // The size of the mesh decides which peers need a link, so the caller must look at each again.
+            self.update_quiet_links();
             self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
         }
         self.shed_timer.update(self.connector.is_above_limit(self.links.count()), &mut self.rng, now);

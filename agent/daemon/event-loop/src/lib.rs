@@ -347,6 +347,7 @@ impl EventLoop {
             PeerEvent::LinkDown { link, reason } => self.router.handle_link_down(link, reason, now),
             PeerEvent::DialFailed { dial, reason } => self.router.handle_dial_failed(dial, reason, now),
             PeerEvent::Refused { addr, reason } => self.router.handle_inbound_refused(addr, reason, now),
+            PeerEvent::PortTested { link, state } => self.router.handle_port_test(link, state, now),
             PeerEvent::Message { link, message } => self.router.handle_message(link, message, now),
         }
     }

@@ -364,7 +364,7 @@ impl ConnectionAttempt {
         if shared.events.send(PeerEvent::LinkUp(Box::new(up))).await.is_err() {
             return;
         }
-        let reason = for_protocol(established.run(link, &shared.events).await, protocol);
+        let reason = for_protocol(established.run(link, shared.listen, &shared.events).await, protocol);
         drop(registration);
         shared.send(PeerEvent::LinkDown { link, reason }).await;
     }

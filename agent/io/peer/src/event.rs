@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use weave_proto::peer::Message;
-use weave_topology::{DialId, LinkId, LinkUp, Reason};
+use weave_topology::{DialId, LinkId, LinkUp, PortState, Reason};
 
 /// An event of a link, or of an attempt to make one.
 ///
@@ -33,6 +33,13 @@ pub enum PeerEvent {
         addr: SocketAddr,
         /// The reason, for the log.
         reason: Reason,
+    },
+    /// The test of a neighbour's port has a new result.
+    PortTested {
+        /// The link with that neighbour.
+        link: LinkId,
+        /// The result.
+        state: PortState,
     },
     /// A peer sent a message.
     Message {

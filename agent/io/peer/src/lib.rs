@@ -23,6 +23,7 @@ mod endpoint;
 mod event;
 mod link;
 mod mesh_tls;
+mod port_test;
 mod proxy;
 mod punch;
 mod reason;
@@ -235,7 +236,7 @@ impl PeerNet {
     /// Changes how a link is watched. Does nothing if the link is gone.
     pub fn watch_link(&self, link: LinkId, watch: Watch) {
         if let Some(link) = lock(&self.handle.shared.links).get(&link) {
-            link.watchdog.watch(watch);
+            link.watch(watch);
         }
     }
 

@@ -29,13 +29,13 @@ use weave_base::sync::lock;
 use weave_proto::codec::{self, Encoder, Framer, Kind};
 use weave_proto::peer::{Hello, Message, Refusal, RefusalCode, WireVersion};
 use weave_proto::{PeerKey, RateLimit, TokenBucket};
-use weave_topology::{LinkId, Reason};
+use weave_topology::{LinkId, Reason, Watch};
 
 use super::event::PeerEvent;
 use super::reason::{Stage, closed_locally, explain, printable, refused};
 use super::send_queue::SendQueue;
 use super::watchdog::Watchdog;
-use super::{endpoint, tls};
+use super::{endpoint, port_test, tls};
 
 /// Time from the first packet to both hellos. A silent connection is closed after 3 s. This limit is for peers that
 /// keep the connection alive and send no hello.
@@ -70,7 +70,8 @@ pub(super) struct LinkHandle {
     refused: Notify,
     certificate: CertificateDer<'static>,
     connection: Connection,
-    pub(super) watchdog: Arc<Watchdog>,
+    watchdog: Arc<Watchdog>,
+    port_test_requested: Notify,
 }
 
 impl LinkHandle {
@@ -84,6 +85,16 @@ impl LinkHandle {
             certificate,
             connection,
             watchdog,
+            port_test_requested: Notify::new(),
+        }
+    }
+
+    pub(super) fn watch(&self, watch: Watch) {
+        match watch {
+            Watch::Closely => self.watchdog.set_quiet(false),
+            Watch::Quietly => self.watchdog.set_quiet(true),
+            Watch::ProbeNow => self.watchdog.request_probe(),
+            Watch::TestPort => self.port_test_requested.notify_one(),
         }
     }
 
@@ -219,9 +230,22 @@ impl EstablishedLink {
         self.handle.connection.local_ip().map(|ip| ip.to_canonical())
     }
 
-    /// Reads and writes messages until the link ends. Returns the reason.
-    pub(super) async fn run(mut self, link: LinkId, events: &mpsc::Sender<PeerEvent>) -> Reason {
+    /// Reads and writes messages until the link ends. Returns the reason. `listen` is the address of the endpoint.
+    pub(super) async fn run(
+        mut self,
+        link: LinkId,
+        listen: SocketAddr,
+        events: &mpsc::Sender<PeerEvent>,
+    ) -> Reason {
+        let remote = self.remote_addr();
+        let test_requested = self.handle.port_test_requested.notified();
+        let test_port = async {
+            test_requested.await;
+            port_test::run(link, listen, remote, events).await;
+            std::future::pending::<LinkEnd>().await
+        };
         let end = tokio::select! {
+            end = test_port => end,
             end = self.reader.run(link, events) => end,
             end = self.writer.run(&self.handle) => end,
             reason = self.handle.watchdog.run() => return reason,

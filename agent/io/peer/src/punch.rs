@@ -1,26 +1,62 @@
-//! Sends the empty UDP datagrams that open this node's NAT (docs/adr/0028).
+//! Sends the empty UDP datagrams that open this node's NAT or firewall (docs/adr/0028).
 //!
 //! Their source ports belong to the sockets of QUIC and of `sleeve`. A raw socket can use these ports with its own time to live,
 //! and without waiting for the tasks that own them.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 use weave_topology::Punch;
 
 const UDP_HEADER_LEN: u16 = 8;
+const UDP_PROTOCOL: u16 = 17;
 
-/// Sends a punch to an IPv4 address. `host` is the address that the agent listens on.
+/// Sends a punch. `host` is the address that the agent listens on.
 pub(super) fn send(host: IpAddr, Punch { from_port, to, ttl }: Punch) -> io::Result<()> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::RAW, flags, Some(ipproto::UDP))?;
-    if host.is_ipv4() {
+    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(ipproto::UDP))?;
+    if host.is_ipv4() == to.is_ipv4() {
         rustix::net::bind(&socket, &SocketAddr::new(host, 0))?;
     }
-    sockopt::set_ip_ttl(&socket, ttl.into())?;
+    rustix::net::connect(&socket, &SocketAddr::new(to.ip(), 0))?;
+    let from = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?;
     // The last field is the checksum. Over IPv4, 0 means that there is none.
-    let header = [from_port, to.port(), UDP_HEADER_LEN, 0].map(u16::to_be_bytes);
-    rustix::net::sendto(&socket, header.as_flattened(), SendFlags::empty(), &SocketAddr::new(to.ip(), 0))?;
+    let mut header = [from_port, to.port(), UDP_HEADER_LEN, 0];
+    if let (IpAddr::V6(from), IpAddr::V6(to)) = (from.ip(), to.ip()) {
+        sockopt::set_ipv6_unicast_hops(&socket, Some(ttl))?;
+        header[3] = checksum(from, to, header);
+    } else {
+        sockopt::set_ip_ttl(&socket, ttl.into())?;
+    }
+    rustix::net::send(&socket, header.map(u16::to_be_bytes).as_flattened(), SendFlags::empty())?;
     Ok(())
+}
+
+/// Returns the checksum of an empty datagram over IPv6, which is never 0 (RFC 8200, section 8.1).
+fn checksum(from: Ipv6Addr, to: Ipv6Addr, header: [u16; 4]) -> u16 {
+    let pseudo_header =
+        from.segments().into_iter().chain(to.segments()).chain([UDP_HEADER_LEN, UDP_PROTOCOL]);
+    let sum: u32 = pseudo_header.chain(header).map(u32::from).sum();
+    !((sum % 0xffff) as u16)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, UdpSocket};
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn kernel_accepts_punches_of_both_families() {
+        for ip in [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)] {
+            let receiver = UdpSocket::bind((ip, 0)).unwrap();
+            receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            let punch = Punch { from_port: 6783, to: receiver.local_addr().unwrap(), ttl: 2 };
+            send(Ipv6Addr::UNSPECIFIED.into(), punch).unwrap();
+            assert_eq!(receiver.recv_from(&mut [0; 1]).unwrap(), (0, SocketAddr::new(ip, 6783)));
+        }
+    }
 }

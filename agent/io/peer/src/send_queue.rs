@@ -184,6 +184,7 @@ impl SendQueue {
             | Message::Refusal(_)
             | Message::Handshake(_)
             | Message::Introduction(_)
+            | Message::Reachability(_)
             | Message::Admission(_)
             | Message::RosterCheck(_) => {}
         }

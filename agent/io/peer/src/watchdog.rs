@@ -15,7 +15,7 @@ use std::time::Duration;
 use quinn::{Connecting, Connection, ConnectionError, FrameStats, VarInt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
-use weave_topology::{Reason, Watch};
+use weave_topology::Reason;
 
 use super::endpoint::{Protocol, WINDOW};
 use super::reason::{SILENT_CODE, Stage, explain};
@@ -70,12 +70,12 @@ impl Watchdog {
         }
     }
 
-    pub(super) fn watch(&self, watch: Watch) {
-        match watch {
-            Watch::Closely => self.is_quiet.store(false, Ordering::Relaxed),
-            Watch::Quietly => self.is_quiet.store(true, Ordering::Relaxed),
-            Watch::ProbeNow => self.probe_requested.notify_one(),
-        }
+    pub(super) fn set_quiet(&self, is_quiet: bool) {
+        self.is_quiet.store(is_quiet, Ordering::Relaxed);
+    }
+
+    pub(super) fn request_probe(&self) {
+        self.probe_requested.notify_one();
     }
 
     /// Waits until a probe gets no reply. Then closes the connection, and returns the reason.

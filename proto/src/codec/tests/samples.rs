@@ -22,10 +22,10 @@ use crate::peer::settings::ListedSettings;
 use crate::peer::topology::GossipVersion;
 use crate::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementSignature, BareSignature, Digest,
-    EncryptionTerms, Features, FrameUnicast, HandshakeStep, Hello, Introduction, IpamState, IpamUnicast,
-    MeshHandshake, Message, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast, Refusal,
-    RefusalCode, RosterCheck, SessionOffer, SpaceMessage, Summary, UniverseId, VersionStamp, VxlanSource,
-    WireVersion,
+    DualAddress, EncryptionTerms, Features, FrameUnicast, HandshakeStep, Hello, Introduction, IpamState,
+    IpamUnicast, MeshHandshake, Message, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast,
+    Reachability, Refusal, RefusalCode, RosterCheck, SessionOffer, SpaceMessage, Summary, UniverseId,
+    VersionStamp, VxlanSource, WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -61,6 +61,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
             "roster_check",
             Message::RosterCheck(RosterCheck::Saved("10.47.255.0/24".parse::<Cidr>().unwrap().into())),
         ),
+        ("reachability", sender_at([192, 0, 2, 7], (0x2001_0db8 << 96) | 7, 6783)),
         ("offer", Message::Offer(offer())),
         ("vxlan_source", Message::VxlanSource(VxlanSource { addr: [192, 0, 2, 7].into() })),
         ("ipv6_range", Message::Ipv6Range("fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().unwrap())),
@@ -343,6 +344,7 @@ pub(super) fn any_message() -> impl Strategy<Value = Message> {
             Message::Directed(IpamUnicast { src, dst, hops_left, body })
         }),
         any::<bool>().prop_map(|plain| Message::Terms(EncryptionTerms { allows_plaintext: plain })),
+        any::<([u8; 4], u128, u16)>().prop_map(|(ipv4, ipv6, port)| sender_at(ipv4, ipv6, port)),
         any::<u8>().prop_map(|step| Message::Introduction(Introduction { step })),
         any_cidr().prop_map(|block| Message::RosterCheck(RosterCheck::Request(block.into()))),
         any::<IpAddr>().prop_map(|addr| Message::VxlanSource(VxlanSource { addr })),
@@ -545,4 +547,10 @@ fn signed_advertisement() -> Advertisement {
 
 fn bare_signature() -> BareSignature {
     Signature { key: PeerKey([0; 32]), r: [0x11; 32], s: [0x22; 32] }.into()
+}
+
+fn sender_at(ipv4: [u8; 4], ipv6: u128, port: u16) -> Message {
+    let ipv4 = std::net::SocketAddrV4::new(ipv4.into(), port);
+    let ipv6 = std::net::SocketAddrV6::new(ipv6.into(), port, 0, 0);
+    Message::Reachability(Reachability::SenderAt(DualAddress(ipv4, ipv6)))
 }

@@ -44,13 +44,13 @@ impl fmt::Display for NatKind {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Obstacle {
-    /// Each of the two is behind its own NAT.
+    /// Each of the two is behind its own NAT or firewall.
     TwoNats,
     /// Their link uses TCP.
     Tcp,
     /// They have no link, and one of them reaches the mesh by TCP.
     NoUdp,
-    /// One of the two is behind NAT.
+    /// One of the two is behind NAT or a firewall.
     #[serde(other)]
     Nat,
 }

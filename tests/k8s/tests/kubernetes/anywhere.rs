@@ -219,7 +219,7 @@ fn pose(thief: &Host, token: &JoinToken, identity: Identity, name: PeerName) -> 
                     return anyhow::Ok(reason.text);
                 }
                 PeerEvent::Message { message, .. } => bail!("the hub has sent the impostor {message:?}"),
-                PeerEvent::LinkUp(_) | PeerEvent::Refused { .. } => {}
+                PeerEvent::LinkUp(_) | PeerEvent::Refused { .. } | PeerEvent::PortTested { .. } => {}
             }
         }
     };

@@ -38,6 +38,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         | Message::Refusal(_)
         | Message::Handshake(_)
         | Message::Introduction(_)
+        | Message::Reachability(_)
         | Message::RosterCheck(_)
         | Message::Ipv6Range(_)
         | Message::VxlanSource(_) => Vec::new(),

@@ -13,8 +13,8 @@ use weave_router::{Output, Router};
 use weave_simnet::{Due, Named};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason};
 
-use super::sites::{DIAL_BYTES, PUNCH_BYTES};
-use super::{Event, Fault, Link, NodeIndex, World, addr, hostile};
+use super::sites::{DIAL_BYTES, PUNCH_BYTES, public_addr};
+use super::{Event, Fault, Link, NodeIndex, World, hostile};
 
 impl World {
     /// Runs until this time.
@@ -45,6 +45,9 @@ impl World {
             }
             Event::ProbeReply { at, incarnation, reply } => self.on_probe_reply(at, incarnation, reply),
             Event::Message { link, to, message } => self.receive(link, to, *message),
+            Event::PortTested { link, at, state } => {
+                self.drive(at, |router, now| router.handle_port_test(link, state, now));
+            }
             Event::Dead { link, at, reason } => {
                 if self.machines[at].agent.as_mut().and_then(|agent| agent.links.remove(&link)).is_some() {
                     self.drive(at, |router, now| router.handle_link_down(link, reason, now));
@@ -55,8 +58,11 @@ impl World {
 
     /// Connects two peers, or reports the failure to the first one.
     fn connect(&mut self, from: NodeIndex, dial: DialId, to: SocketAddr, is_tcp: bool) {
-        let other =
-            self.nodes().find(|&node| addr(node) == to).filter(|&other| self.can_dial(from, other, is_tcp));
+        let is_ipv6 = to.is_ipv6();
+        let other = self.nodes().find(|&node| public_addr(node, is_ipv6) == to);
+        let other = other.filter(|&other| {
+            if is_ipv6 { self.can_dial_ipv6(from, other) } else { self.can_dial(from, other, is_tcp) }
+        });
         let reached = other.filter(|&other| self.can_reach(from, other) && self.hello_of(other).is_some());
         let (Some(other), Some(_)) = (reached, self.hello_of(from)) else {
             self.drive(from, |router, now| router.handle_dial_failed(dial, Reason::from("no answer"), now));
@@ -71,7 +77,7 @@ impl World {
         let codecs = [codec(), codec()];
         self.links.insert(
             link,
-            Link { ends: [(from, ids[0]), (other, ids[1])], streams: Default::default(), codecs },
+            Link { ends: [(from, ids[0]), (other, ids[1])], is_ipv6, streams: Default::default(), codecs },
         );
         let ends = [(from, other, Some(dial), Direction::Outbound), (other, from, None, Direction::Inbound)];
         for (end, (me, peer, dial, direction)) in ends.into_iter().enumerate() {
@@ -82,8 +88,8 @@ impl World {
                 link: ids[end],
                 dial,
                 direction,
-                addr: addr(peer),
-                local: Some(self.local_addr(me)),
+                addr: public_addr(peer, is_ipv6),
+                local: Some(self.local_addr(me, is_ipv6)),
                 is_tcp,
                 key: self.machines[peer].key,
                 nonce: nonces[end],

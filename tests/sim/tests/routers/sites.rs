@@ -34,6 +34,49 @@ fn small_mesh_is_quiet_and_outlasts_its_hub() {
     check_connections(&mut world, &PAIRS, SECOND);
 }
 
+#[test]
+fn sites_behind_firewalls_are_quiet_with_and_without_their_hub() {
+    let mut world = World::with_access(10, 1, |node| match node % 3 {
+        _ if node == HUB => Access::Public,
+        0 => Access::Nat,
+        1 => Access::Firewall,
+        _ => Access::DualStack,
+    });
+    // The simulation lets both ends of a path send keep-alives, so nine direct paths cost more than on a real line.
+    let mut with_nats =
+        World::with_access(10, 1, |node| if node == HUB { Access::Public } else { Access::Nat });
+    let control = with_nats.measure_sites(10 * MINUTE);
+    let bytes = world.measure_sites(10 * MINUTE);
+    assert!(bytes <= control + control / 10, "{bytes} bytes a day, and {control} behind NAT");
+    check_connections(&mut world, &PAIRS, SECOND);
+
+    world.step(Step::CrashAfter(HUB, 0));
+    world.run_with_probes(5 * MINUTE);
+    let topology = world.router(1).unwrap().topology();
+    assert!(topology.obstacle(world.name_of(4)).is_some() && topology.is_quiet(world.name_of(4)));
+    check_connections(&mut world, &[(1, 4), (2, 3)], SECOND);
+}
+
+/// The seed decides which family links the first site with the hub.
+#[test]
+fn two_sites_link_in_the_family_that_they_share() {
+    let meshes: [fn(usize) -> Access; 2] = [
+        |node| [Access::Public, Access::DualStack, Access::Nat][node],
+        |node| [Access::Public, Access::DualStack, Access::Firewall][node],
+    ];
+    for seed in seeds(6) {
+        for access in meshes {
+            let mut world = World::with_access(3, seed, access);
+            assert_eq!(world.trace(1, 2), Some(vec![1, 2]), "seed {seed}, {:?}", access(2));
+            world.step(Step::CrashAfter(1, 0));
+            world.run_with_probes(2 * MINUTE);
+            world.step(Step::Start(1));
+            world.run_with_probes(2 * MINUTE);
+            assert!(world.are_linked(1, 2), "after a restart: seed {seed}, {:?}", access(2));
+        }
+    }
+}
+
 /// In Kubernetes, the private address of each Node is a target, also while that Node is switched off.
 #[test]
 fn site_rarely_dials_a_private_address_that_has_never_answered() {

@@ -1,6 +1,6 @@
 //! Keeps the paths to remote peers quiet while they are idle.
 //!
-//! A peer is *remote* if a NAT or a network without UDP is between it and this node, and `fastdp` to it does not work. Such lines
+//! A peer is *remote* if an obstacle or the internet is between it and this node, and `fastdp` to it does not work. Such lines
 //! are often metered. The first packet after a silence must still arrive:
 //!
 //! | idle peer | probes | its first packet takes |
@@ -20,7 +20,7 @@ use super::schedule::{ProbeRate, SESSION_IDLE_TIMEOUT};
 
 impl PeerState {
     pub(super) fn is_remote(&self) -> bool {
-        self.info.obstacle.is_some() && !self.has_working_fastdp()
+        (self.info.obstacle.is_some() || self.info.is_in_other_network) && !self.has_working_fastdp()
     }
 
     /// Returns whether `fastdp` is selected for a better reason than a guess. It passes a NAT that forwards all ports.

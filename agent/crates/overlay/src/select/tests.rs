@@ -45,6 +45,7 @@ fn underlay(peer: PeerName) -> IpAddr {
 fn peer_info(peer: PeerName) -> PeerInfo {
     PeerInfo {
         obstacle: None,
+        is_in_other_network: false,
         is_sparse: false,
         is_distant: false,
         features: ALL,

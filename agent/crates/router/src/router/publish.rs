@@ -106,6 +106,7 @@ impl Router {
             is_sparse: self.topology.is_sparse(peer),
             is_distant: self.topology.is_distant(peer),
             obstacle: self.topology.obstacle(name),
+            is_in_other_network: self.topology.is_in_other_network(name),
         })
     }
 

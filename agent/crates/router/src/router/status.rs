@@ -85,9 +85,13 @@ impl Router {
     fn describe_obstacle(&self, end: PeerName, obstacle: Obstacle) -> Option<String> {
         let nickname = self.nickname(end)?;
         match obstacle {
-            Obstacle::Nat | Obstacle::TwoNats => {
-                Some(format!("{nickname} is behind {}", self.topology.nat(end)?.kind))
-            }
+            Obstacle::Nat | Obstacle::TwoNats => match self.topology.nat(end) {
+                Some(nat) => Some(format!("{nickname} is behind {}", nat.kind)),
+                None => self
+                    .topology
+                    .has_feature(end, Features::BEHIND_FIREWALL)
+                    .then(|| format!("{nickname} is behind a firewall")),
+            },
             Obstacle::Tcp | Obstacle::NoUdp => self
                 .topology
                 .has_feature(end, Features::USES_TCP)

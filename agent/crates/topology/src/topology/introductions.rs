@@ -13,17 +13,19 @@
 //! ```
 //!
 //! The message has only the number of the step, so neither peer keeps any state of the exchange. Punches go only to the
-//! addresses at which the peer's neighbours see it. `rounds.rs` says when an introduction is repeated.
+//! addresses at which the peer's neighbours see it, or that it has from its hub (`families.rs`). A firewall is opened like a NAT.
+//! `rounds.rs` says when an introduction is repeated.
 
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use weave_proto::peer::{Features, Introduction, RoutedBody};
+use weave_proto::peer::{Features, Introduction, Reachability, RoutedBody};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{PeerName, RateLimit, TokenBucket};
 
 use super::Topology;
 use crate::connector::needs_introduction;
+use crate::demand::is_behind_router;
 use crate::links::Link;
 use crate::{Direction, Output, Punch};
 
@@ -86,8 +88,9 @@ impl Topology {
         }
         if step < DIAL_STEP {
             // A public peer has nothing to open, and its punches could reach a nested NAT before the other peer's do.
-            let is_behind_nat = self.own.features().has(Features::BEHIND_NAT);
-            for &addr in addresses.iter().filter(|addr| is_behind_nat && addr.is_ipv4()) {
+            let has_router = self.has_router_in_any_family();
+            let unseen = self.connector.families.unseen(peer, addresses);
+            for &addr in addresses.iter().chain(&unseen).filter(|_| has_router) {
                 self.outputs.extend(self.hole_puncher.punches(step, addr).map(Output::Punch));
             }
             self.connector.addresses.on_introduction_step(peer, now);
@@ -95,10 +98,25 @@ impl Topology {
             self.connector.addresses.on_introduced(peer, now);
             self.connector.invalidate();
         }
+        // Each peer takes one of the first two steps.
+        if step < 2
+            && let Some(own) = self.connector.families.own
+        {
+            self.send_routed(peer, RoutedBody::Reachability(Reachability::SenderAt(own)));
+        }
         if step <= DIAL_STEP {
             // If the message is lost, another introduction follows later.
             self.send_routed(peer, RoutedBody::Introduction(Introduction { step }));
         }
+    }
+
+    fn has_router_in_any_family(&self) -> bool {
+        is_behind_router(self.own.features())
+            || self
+                .connector
+                .families
+                .own
+                .is_some_and(|seen| self.own.local() != Some(SocketAddr::V4(seen.0)))
     }
 
     /// Opens this peer's NAT for the records of a peer that it has dialled. The other peer may send the first one, and at the

@@ -251,11 +251,12 @@ impl Topology {
     }
 
     /// Decodes a frame that the mesh has brought to this peer, and passes it to its module.
-    pub(super) fn on_routed(&mut self, from: PeerName, frame: &[u8], now: Instant) {
+    pub(super) fn on_routed(&mut self, link: LinkId, from: PeerName, frame: &[u8], now: Instant) {
         match codec::decode_routed(frame) {
             Some(RoutedBody::Introduction(introduction)) => {
                 self.on_introduction(from, introduction.step, now)
             }
+            Some(RoutedBody::Reachability(message)) => self.on_reachability(link, from, message, now),
             Some(RoutedBody::Handshake(message)) => {
                 self.outputs.push_back(Output::Handshake { from, message })
             }

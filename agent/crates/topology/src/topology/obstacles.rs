@@ -1,20 +1,24 @@
-//! Finds out which peers are behind NAT or use TCP, and what is therefore between this peer and another.
+//! Finds out which peers are behind NAT or a firewall or use TCP, and what is therefore between this peer and another.
 //!
 //! A peer is behind NAT if a neighbour sees it at another address than the one that it uses for their link. Only the peer itself
 //! can tell that from a second address of its own. So it publishes the result as a feature in its advertisement.
+//!
+//! A firewall lets in only answers, as a NAT does. So it is the same obstacle. `reachability.rs` has the test for it.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use weave_proto::PeerName;
 use weave_proto::local::status::{NatKind, NatStatus, Obstacle};
 use weave_proto::peer::Features;
 
 use super::Topology;
-use crate::Direction;
-use crate::demand::is_hidden;
+use crate::demand::{is_behind_router, is_hidden};
 use crate::links::Link;
 use crate::peers::link_to;
 use crate::sparse::MIN_LINKS;
+use crate::subnets::{is_global, is_same_family, is_same_subnet};
+use crate::{Direction, PortState};
 
 impl Topology {
     /// Updates the features of this peer that follow from its links.
@@ -22,6 +26,9 @@ impl Topology {
         let mut features = self.hello.features;
         if self.links.in_use().any(|link| self.is_translated(link)) {
             features = features.with(Features::BEHIND_NAT);
+        }
+        if self.links.in_use().any(|link| self.is_filtered(link)) {
+            features = features.with(Features::BEHIND_FIREWALL);
         }
         if self.links.in_use().any(|link| link.is_tcp() && link.direction == Direction::Outbound) {
             features = features.with(Features::USES_TCP);
@@ -54,26 +61,70 @@ impl Topology {
             && self.connector.dials_all(self.peers.saved.expected().count())
     }
 
-    /// Returns the peers to which a chain of links without NAT and TCP leads. In a cloud, a link with one outside machine puts a
+    /// Returns the peers to which a chain of links without an obstacle leads. In a cloud, a link with one outside machine puts a
     /// node behind NAT, but no NAT is between that node and the others.
     fn find_own_network(&self) -> BTreeSet<PeerName> {
-        let sees_own_address = |witness, peer| {
-            let seen = self.peers.advertisement(witness).and_then(|it| link_to(it, peer)?.udp_addr());
-            seen.is_some() && self.peers.local_address(peer).is_none_or(|local| seen == Some(local))
-        };
         let nearby = self.links.in_use().filter(|link| self.is_seen_at_own_address(link) == Some(true));
         let mut unread: Vec<_> =
             nearby.map(Link::peer).filter(|&peer| self.obstacle(peer).is_none()).collect();
         let mut found: BTreeSet<_> = unread.iter().copied().collect();
         while let Some(peer) = unread.pop() {
             for next in self.snapshot.graph().neighbours(peer) {
-                if !found.contains(&next) && sees_own_address(peer, next) && sees_own_address(next, peer) {
+                if !found.contains(&next) && self.is_open_to(peer, next) && self.is_open_to(next, peer) {
                     found.insert(next);
                     unread.push(next);
                 }
             }
         }
         found
+    }
+
+    /// Returns whether the advertisements show no NAT and no firewall in front of `peer`, as its neighbour `witness` sees it.
+    fn is_open_to(&self, peer: PeerName, witness: PeerName) -> bool {
+        let seen_by = |one, other| link_to(self.peers.advertisement(one)?, other)?.udp_addr();
+        let Some(seen) = seen_by(witness, peer) else { return false };
+        let is_nearby = seen_by(peer, witness).is_some_and(|other| is_same_subnet(seen, other));
+        self.peers.local_address(peer).is_none_or(|local| local == seen || !is_same_family(local, seen))
+            && (is_nearby || !self.has_feature(peer, Features::BEHIND_FIREWALL))
+    }
+
+    /// Returns whether a firewall without NAT is in front of this end of a link. A stateless filter between the subnets of a cluster
+    /// fails the tests of both ends. So two failures count only if another link has shown this peer to be a site.
+    fn is_filtered(&self, link: &Link) -> bool {
+        link.is_own_port_closed
+            && (link.peer_port == Some(PortState::Open) || is_behind_router(self.own.features()))
+            && self.is_seen_at_own_address(link) == Some(true)
+    }
+
+    /// Returns whether a NAT or a firewall is in front of a peer, as seen from this one.
+    fn is_behind_other_router(&self, peer: PeerName) -> bool {
+        let Some(saved) = self.peers.saved.get(peer).filter(|saved| is_behind_router(saved.features)) else {
+            return false;
+        };
+        let may_be_closed = match self.links.to(peer) {
+            Some(link) => link.leaves_subnet() && link.peer_port != Some(PortState::Open),
+            None => !self.connector.own_network.contains(&peer),
+        };
+        let is_translated = match (saved.underlay, self.peers.local_address(peer)) {
+            // The peer publishes its own address in only one family.
+            (Some(seen), Some(local)) if !is_same_family(seen, local) => may_be_closed,
+            // Two peers behind the same NAT use their own addresses.
+            (seen, local) => seen != local,
+        };
+        (is_translated && saved.features.has(Features::BEHIND_NAT))
+            || (may_be_closed && saved.features.has(Features::BEHIND_FIREWALL))
+    }
+
+    /// Returns whether the link with a peer crosses the internet, even if nothing is in its way. The nodes of one cluster can have
+    /// public addresses, too. So this is false between two Nodes of Kubernetes, and without encryption. A large mesh has few links anyway.
+    pub fn is_in_other_network(&self, peer: PeerName) -> bool {
+        let either_has = |feature| [self.me(), peer].iter().any(|&end| self.has_feature(end, feature));
+        let is_public =
+            |link: &Link| link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
+        !self.is_large()
+            && self.links.to(peer).is_some_and(is_public)
+            && either_has(Features::ENCRYPT)
+            && (either_has(Features::MEMBERS) || either_has(Features::OUTSIDE))
     }
 
     fn is_translated(&self, link: &Link) -> bool {
@@ -96,21 +147,18 @@ impl Topology {
         self.peers.saved.get(peer).is_some_and(|saved| saved.features.has(feature))
     }
 
-    /// Returns what is between this peer and another. `None` if they use UDP, and see each other's own address.
+    /// Returns what is between this peer and another. `None` if they use UDP, and can dial each other's own address.
     pub fn obstacle(&self, peer: PeerName) -> Option<Obstacle> {
-        let is_own_end_translated = match self.links.to(peer) {
+        let is_own_end_hidden = match self.links.to(peer) {
             Some(link) if link.is_tcp() => return Some(Obstacle::Tcp),
-            Some(link) => self.is_translated(link),
+            Some(link) => self.is_translated(link) || self.is_filtered(link),
             None if self.connector.own_network.contains(&peer) => false,
             None if [self.me(), peer].iter().any(|&end| self.has_feature(end, Features::USES_TCP)) => {
                 return Some(Obstacle::NoUdp);
             }
-            None => self.own.features().has(Features::BEHIND_NAT),
+            None => is_behind_router(self.own.features()),
         };
-        // Two peers behind the same NAT use their own addresses.
-        let is_other_end_translated = self.has_feature(peer, Features::BEHIND_NAT)
-            && self.peers.saved.get(peer)?.underlay != self.peers.local_address(peer);
-        match (is_own_end_translated, is_other_end_translated) {
+        match (is_own_end_hidden, self.is_behind_other_router(peer)) {
             (true, true) if !self.has_dialled_as_target(peer) => Some(Obstacle::TwoNats),
             (true, _) | (_, true) => Some(Obstacle::Nat),
             (false, false) => None,
@@ -133,6 +181,10 @@ impl Topology {
         let mut seen = self.snapshot.read_addresses(peer, &self.peers);
         seen.extend(self.links.to(peer).and_then(Link::udp_addr));
         seen.retain(|&addr| Some(addr) != local);
+        // Of two families, IPv4 is the translated one.
+        if seen.iter().any(SocketAddr::is_ipv4) {
+            seen.retain(SocketAddr::is_ipv4);
+        }
         let address = *seen.first()?;
         // A router that keeps ports gives another one to a flow whose port is taken.
         let kind = if seen.iter().any(|other| local.is_none_or(|local| local.port() == other.port())) {

@@ -1,10 +1,10 @@
-//! Makes links across NAT and over TCP *quiet*, and closes those that a large mesh no longer needs (docs/adr/0031).
+//! Makes links between sites *quiet*, and closes those that a large mesh no longer needs (docs/adr/0031).
 //!
 //! The failure of an idle quiet link shows only after half a minute. But each message tests its link. A peer that loses one link
 //! sends its new advertisement on all others, and its neighbours announce that to the lost peer. So the first failure that is
 //! noticed reveals the others within seconds.
 //!
-//! A *hub* is a neighbour that sites can dial: one of the operator's targets, or a peer without NAT and TCP.
+//! A *hub* is a neighbour that sites can dial: one of the operator's targets, or a peer without NAT, firewall and TCP.
 
 use std::time::Instant;
 
@@ -18,10 +18,10 @@ use crate::sparse::MIN_LINKS;
 use crate::{LinkId, Output, Watch, link_limit};
 
 impl Topology {
-    /// Returns whether NAT or TCP is between this peer and another, and both can keep an idle link.
+    /// Returns whether an obstacle or the internet is between this peer and another, and both can keep an idle link.
     pub fn is_quiet(&self, peer: PeerName) -> bool {
         [self.me(), peer].iter().all(|&end| self.has_feature(end, Features::QUIET))
-            && self.obstacle(peer).is_some()
+            && (self.obstacle(peer).is_some() || self.is_in_other_network(peer))
     }
 
     /// Returns the links in use that may carry a summary in this round ([`ComparisonPace`](crate::ComparisonPace)).
@@ -35,7 +35,7 @@ impl Topology {
         self.maybe_cut_off_until
     }
 
-    /// Handles the peers to which pods have sent packets. Returns true if there may be new outputs.
+    /// Handles the peers with which pods have exchanged packets. Returns true if there may be new outputs.
     pub fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) -> bool {
         let mut has_new = false;
         for &peer in peers {

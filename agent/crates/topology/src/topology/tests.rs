@@ -1,5 +1,6 @@
 mod answers;
 mod introductions;
+mod reachability;
 mod signatures;
 mod tcp;
 mod vxlan_source;

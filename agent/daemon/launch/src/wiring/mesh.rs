@@ -199,6 +199,9 @@ fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
             let withdrawn = reason.refused == Some(RefusalCode::SecretWithdrawn);
             Some(DriverCommand::LinkDown { link: *link, withdrawn })
         }
-        PeerEvent::DialFailed { .. } | PeerEvent::Refused { .. } | PeerEvent::Message { .. } => None,
+        PeerEvent::DialFailed { .. }
+        | PeerEvent::Refused { .. }
+        | PeerEvent::PortTested { .. }
+        | PeerEvent::Message { .. } => None,
     }
 }
