@@ -168,7 +168,7 @@ pub enum DriverEvent {
     Transport(TransportEvent),
     /// A peer has answered a probe.
     ProbeReply(ProbeReply),
-    /// Pods have recently sent packets to these peers, or received packets in a session that is opened only for traffic.
+    /// Pods have recently sent packets to these peers, or received packets from a remote or on-demand peer.
     Traffic(Vec<PeerName>),
     /// This peer has sent an urgent probe: packets from its pods to this node may be lost.
     UrgentProbe(PeerName),
@@ -463,8 +463,13 @@ impl Driver {
         let sessions = self.sessions.all().filter_map(with_counts);
         let ActivePeers { mut sent, received, relayed } =
             self.traffic.sample(sessions, self.table.vteps.len(), now);
-        // Both peers must keep a session on demand, even if only one of them sends.
-        sent.extend(received.into_iter().filter(|&peer| self.table.is_on_demand(peer)));
+        // Both peers must keep a session on demand, even if only one of them sends. A NAT that has forgotten a flow opens
+        // again only for a packet from inside, so a site that only receives must probe, too.
+        sent.extend(
+            received
+                .into_iter()
+                .filter(|&peer| self.table.is_on_demand(peer) || self.table.remote_peers.contains(&peer)),
+        );
         self.report_traffic(sent);
         if !relayed.is_empty() {
             self.emit(DriverEvent::Relayed(relayed));
