@@ -1,4 +1,4 @@
-//! Homes and shops: a node behind Linux routers that translate addresses, at an internet provider.
+//! Homes and shops: a node behind Linux routers that translate addresses or filter, at an internet provider.
 //!
 //! ```text
 //!   node ── [inner router] ── router ── provider ── the lab's underlay ── other providers, and public nodes
@@ -7,7 +7,7 @@
 //!
 //! N is the last byte of the provider's address in the underlay.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -30,6 +30,8 @@ pub enum Nat {
     TwoInARow,
     /// Forwards all ports to the node, as a cloud does for the public address of a virtual machine.
     OneToOne,
+    /// Translates nothing, and lets in only answers.
+    FirewallOnly,
 }
 
 /// A node and its routers.
@@ -40,6 +42,7 @@ pub struct Site {
     /// The routers that translate addresses, the outermost first.
     routers: Vec<Arc<Host>>,
     number: u8,
+    provider: Arc<Host>,
 }
 
 impl Site {
@@ -54,7 +57,7 @@ impl Site {
             lab.underlay().sysctl(&format!("net.ipv4.conf.{device}.send_redirects"), "0")?;
         }
         let kinds = if nat == Nat::TwoInARow { vec![Nat::Accepting, Nat::Dropping] } else { vec![nat] };
-        let (mut routers, mut outer) = (Vec::new(), provider);
+        let (mut routers, mut outer) = (Vec::new(), Arc::clone(&provider));
         for (kind, network) in kinds.into_iter().zip(["198.18", "100.64"]) {
             let router =
                 lab.host_with(HostOptions::new(&format!("{name}-r{}", routers.len())).without_uplink())?;
@@ -64,7 +67,27 @@ impl Site {
             outer = router;
         }
         connect(&*outer.ns()?, &*node.ns()?, &format!("192.168.{number}"))?;
-        Ok(Self { node, routers, number })
+        if nat == Nat::FirewallOnly {
+            lab.underlay().ip(&format!("route add 192.168.{number}.0/24 via {}", provider.address()))?;
+            provider.ns()?.ip(&format!("route add 192.168.{number}.0/24 via 198.18.{number}.2"))?;
+        }
+        Ok(Self { node, routers, number, provider })
+    }
+
+    /// Gives a site with one router IPv6 as homes have it: with a firewall, and without NAT.
+    pub fn add_ipv6(&self, lab: &Lab) -> Result<()> {
+        let prefix = format!("2001:db8:{}", self.number);
+        let gateway = add_public_ipv6(lab, &self.provider)?;
+        lab.underlay().ip(&format!("route add {prefix}::/48 via {gateway}"))?;
+        let router = &self.routers[0];
+        for (outer, inner, subnet) in [(&self.provider, router, 1), (router, &self.node, 2)] {
+            outer.ns()?.sysctl("net.ipv6.conf.all.forwarding", "1")?;
+            outer.ns()?.ip(&format!("addr add {prefix}:{subnet}::1/64 dev lan nodad"))?;
+            inner.ns()?.ip(&format!("addr add {prefix}:{subnet}::2/64 dev {UPLINK} nodad"))?;
+            inner.ns()?.ip(&format!("-6 route add default via {prefix}:{subnet}::1"))?;
+        }
+        self.provider.ns()?.ip(&format!("route add {prefix}:2::/64 via {prefix}:1::2"))?;
+        admit_only_answers(&*router.ns()?, "ip6")
     }
 
     /// Powers the node on again, and connects it to its router.
@@ -131,6 +154,21 @@ impl Site {
     }
 }
 
+/// Gives a host of the lab's underlay an IPv6 address that sites reach. Returns it.
+pub fn add_public_ipv6(lab: &Lab, host: &Host) -> Result<Ipv6Addr> {
+    let address = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host.address().octets()[3].into());
+    lab.underlay().sysctl("net.ipv6.conf.all.forwarding", "1")?;
+    lab.underlay().ip(&format!("addr replace 2001:db8::ffff/64 dev {} nodad", crate::lab::BRIDGE))?;
+    host.ns()?.ip(&format!("addr add {address}/64 dev {UPLINK} nodad"))?;
+    host.ns()?.ip("-6 route add default via 2001:db8::ffff")?;
+    Ok(address)
+}
+
+fn admit_only_answers(router: &Netns, table_family: &str) -> Result<()> {
+    let rules = format!("type filter hook forward priority 0;\n iifname {UPLINK} ct state new drop");
+    router.nft(&format!("table {table_family} firewall {{\n chain forward {{\n {rules}\n }}\n}}\n")).map(drop)
+}
+
 /// Connects a host to its router. `network` is the first three bytes of their addresses.
 fn connect(router: &Netns, host: &Netns, network: &str) -> Result<()> {
     host.ip(&format!("link add {UPLINK} type veth peer name lan netns {}", router.name()))?;
@@ -142,6 +180,9 @@ fn connect(router: &Netns, host: &Netns, network: &str) -> Result<()> {
 }
 
 fn translate(router: &Netns, kind: Nat, node: Ipv4Addr) -> Result<()> {
+    if kind == Nat::FirewallOnly {
+        return admit_only_answers(router, "ip");
+    }
     let random = if kind == Nat::RandomPorts { "fully-random" } else { "" };
     let unasked = if kind == Nat::Accepting { "accept" } else { "drop" };
     let forwarded =

@@ -1,4 +1,4 @@
-//! What idle nodes behind NAT and on TCP send and receive, and how soon their pods connect afterwards.
+//! What idle nodes behind NAT, behind a firewall and on TCP send and receive, and how soon their pods connect afterwards.
 //!
 //! `NODES` sets the size of the mesh, up to 80.
 #![expect(clippy::print_stdout, reason = "the test shows its figures")]
@@ -55,8 +55,9 @@ fn idle_sites_use_few_bytes_and_connect_at_once() {
         let hub = lab.host("hub")?;
         hub.launch(&AgentOptions::secured().flag("--encrypt").flag(&format!("--tcp-port={TCP_PORT}")))?;
         hub.wait_ready()?;
+        let router = |number: u64| if number == 2 { Nat::FirewallOnly } else { Nat::Dropping };
         let sites: Vec<_> = (1..nodes)
-            .map(|number| Site::new(lab, &format!("s{number}"), Nat::Dropping))
+            .map(|number| Site::new(lab, &format!("s{number}"), router(number)))
             .collect::<Result<_>>()?;
         sites[ON_TCP].block_udp()?;
         let mut pods = Vec::new();

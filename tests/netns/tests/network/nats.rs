@@ -1,13 +1,14 @@
 //! Each kind of NAT against each other kind, in one mesh with two public nodes.
 #![expect(clippy::print_stdout, reason = "the times are of interest")]
 
+use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::probe::{self, Flow, Server};
-use weave_netns::site::{Nat, Site};
+use weave_netns::site::{Nat, Site, add_public_ipv6};
 use weave_netns::wait::throughout;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
@@ -46,9 +47,23 @@ impl Node {
     /// Starts a node that knows only the hub, and its pod.
     fn start(lab: &Lab, (name, nat): (&str, Option<Nat>), token: Option<&str>) -> Result<Self> {
         let site = nat.map(|nat| Site::new(lab, name, nat)).transpose()?;
+        Self::start_at(
+            lab,
+            (name, nat),
+            site,
+            &token.map_or_else(AgentOptions::secured, AgentOptions::joining),
+        )
+    }
+
+    fn start_at(
+        lab: &Lab,
+        (name, nat): (&str, Option<Nat>),
+        site: Option<Site>,
+        options: &AgentOptions,
+    ) -> Result<Self> {
         site.iter().try_for_each(|site| site.set_idle_timeout(IDLE_SECONDS))?;
         let host = site.as_ref().map_or_else(|| lab.host(name), |site| Ok(Arc::clone(&site.node)))?;
-        host.launch(&token.map_or_else(AgentOptions::secured, AgentOptions::joining))?;
+        host.launch(options)?;
         host.wait_ready()?;
         let pod = host.pod(name)?;
         Ok(Self { _server: pod.serve()?, host, nat, site, pod })
@@ -234,5 +249,67 @@ fn hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
             ensure!(shown.contains("hub") && shown.contains("6785"), "{shown}");
             Ok(())
         })
+    });
+}
+
+/// The hub sees the home in one family. Chance decides whether the other site has that one.
+#[test]
+fn long_home_with_both_families_reaches_sites_with_either_one() {
+    run_in_lab(|lab| {
+        for (other, has_only_ipv6) in [("ipv4", false), ("ipv6", true)] {
+            let hub = Node::start(lab, (&format!("hub-{other}"), None), None)?;
+            let ipv6 = add_public_ipv6(lab, &hub.host)?;
+            let command =
+                hub.host.weave(&["token", &hub.host.address().to_string(), &format!("[{ipv6}]:6783")])?;
+            let options = AgentOptions::joining(command.split_whitespace().last().context("no token")?);
+            let mut nodes = vec![hub];
+            for (name, has_ipv4, has_ipv6) in
+                [(format!("h-{other}"), true, true), (other.to_owned(), !has_only_ipv6, has_only_ipv6)]
+            {
+                let site = Site::new(lab, &name, Nat::Dropping)?;
+                if has_ipv6 {
+                    site.add_ipv6(lab)?;
+                    eventually(DIRECT_TIMEOUT, "IPv6 works", || probe::ping(&*site.node.ns()?, ipv6))?;
+                }
+                if !has_ipv4 {
+                    site.block_udp()?;
+                }
+                nodes.push(Node::start_at(lab, (&name, Some(Nat::Dropping)), Some(site), &options)?);
+            }
+            eventually(RECOVERY_TIMEOUT, "each pair has a direct path, and no node warns", || {
+                for node in &nodes {
+                    let problems = &node.host.status(&[])?["problems"];
+                    ensure!(*problems == json!([]), "{}: {problems}", node.host.name());
+                }
+                ensure_all_paths(&nodes)?;
+                ensure_connected(&nodes)
+            })?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn long_site_that_only_receives_keeps_its_stream_when_its_nat_forgets() {
+    run_in_lab(|lab| {
+        let hub = Node::start(lab, ("hub", None), None)?;
+        let mobile = Node::start(lab, ("mobile", Some(Nat::RandomPorts)), Some(&hub.host.token()?))?;
+        let receiver = mobile.pod.ns().enter(|| UdpSocket::bind("0.0.0.0:9000"))??;
+        receiver.set_read_timeout(Some(INTERVAL))?;
+        let deliver = || -> Result<()> {
+            probe::send_udp(hub.pod.ns(), (mobile.pod.address(), 9000), b"x")?;
+            receiver.recv(&mut [0; 1]).map(drop).context("no packet arrives")
+        };
+        eventually(DIRECT_TIMEOUT, "the stream begins", deliver)?;
+        // A keep-alive may hide the fault once.
+        for _ in 0..3 {
+            let start = Instant::now();
+            while start.elapsed() < DIRECT_TIMEOUT + MAX_GAP {
+                eventually(MAX_GAP, "the stream goes on", deliver)?;
+                weave_netns::wait::pause(INTERVAL);
+            }
+            mobile.site()?.forget_flows()?;
+        }
+        eventually(MAX_GAP, "the stream goes on", deliver)
     });
 }
