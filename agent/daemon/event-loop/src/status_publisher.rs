@@ -185,7 +185,13 @@ impl StatusPublisher {
 
     /// Returns the time of the next update, if something has changed since the last one or a caller waits.
     pub(super) fn due(&self) -> Option<Instant> {
-        let update = self.last_update.zip(self.interval()).map(|(last, interval)| last + interval);
+        let update = self.last_update.zip(self.interval()).map(|(last, interval)| {
+            if self.changed || interval < FIGURES_INTERVAL {
+                last + interval
+            } else {
+                weave_base::tick::align(last + interval)
+            }
+        });
         [update, self.answer_due()].into_iter().flatten().min()
     }
 

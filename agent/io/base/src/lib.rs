@@ -10,6 +10,7 @@ pub mod run_dir;
 pub mod sync;
 pub mod task;
 pub mod text;
+pub mod tick;
 pub mod time;
 
 /// The version of the programs.

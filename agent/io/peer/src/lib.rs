@@ -317,7 +317,7 @@ impl PeerNetHandle {
 
     async fn watch_secret_file(self, path: PathBuf, mut in_use: Secrets, notes: Notes) {
         loop {
-            tokio::time::sleep(SECRETS_INTERVAL).await;
+            weave_base::tick::sleep(SECRETS_INTERVAL).await;
             let result = self.apply_secret_file(&path, &mut in_use).await;
             let warning = |error| {
                 format!(

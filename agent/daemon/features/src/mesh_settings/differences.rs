@@ -51,7 +51,7 @@ pub async fn watch(
     let mut last_found = BTreeMap::new();
     loop {
         let owners = status.borrow().ipam.as_ref().map_or(0, |ipam| ipam.shares.len());
-        tokio::time::sleep(CHECK_INTERVAL + INTERVAL_PER_OWNER * owners as u32).await;
+        weave_base::tick::sleep(CHECK_INTERVAL + INTERVAL_PER_OWNER * owners as u32).await;
         for Difference { setting, comparison, own, mut peers } in event_loop.read(compare).await? {
             let resolved = settings.borrow();
             // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has its own warning.

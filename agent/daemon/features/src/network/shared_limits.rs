@@ -43,7 +43,7 @@ impl LimitWatch {
         // Timeouts before the agent's start do not count.
         timeouts.check(Instant::now());
         loop {
-            tokio::time::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
+            weave_base::tick::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
             let percent = if is_warning { RESOLVED_PERCENT } else { WARNING_PERCENT };
             let mut warnings = self.warnings(percent).await;
             if let Some(shortage) = timeouts.check(Instant::now()) {

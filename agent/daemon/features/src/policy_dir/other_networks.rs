@@ -25,7 +25,7 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     notes: &Notes,
 ) {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        weave_base::tick::sleep(CHECK_INTERVAL).await;
         let attached = identities.local().borrow().values().map(|it| it.attached.clone()).collect();
         let confined = engine.read(move |compiler| confined(compiler, attached)).await.unwrap_or_default();
         let warning = if confined.is_empty() { None } else { warning(cni, &confined).await };

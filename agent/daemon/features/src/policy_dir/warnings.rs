@@ -24,7 +24,7 @@ pub(super) async fn watch(
 ) {
     let mut unlabelled = LastCheck::default();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        weave_base::tick::sleep(CHECK_INTERVAL).await;
         let Some(folder) = policies() else {
             notes.set(ProblemKind::UnlabelledContainers, None);
             continue;

@@ -130,11 +130,10 @@ impl Wiring {
     pub(super) fn watch_networks(&mut self, dir: PathBuf) {
         let (names, notes) = (self.paths.names, self.notes.clone());
         self.spawn("the watch for other networks", async move {
-            let mut interval = tokio::time::interval(NETWORKS_INTERVAL);
             loop {
-                interval.tick().await;
                 let warning = conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string());
                 notes.set(ProblemKind::OtherNetwork, warning);
+                weave_base::tick::sleep(NETWORKS_INTERVAL).await;
             }
         });
     }

@@ -17,7 +17,7 @@
 //! probes at once, without the router.
 //!
 //! **One task** runs [`Driver::run`]. It can be cancelled at any `await`: the engine stops with it, and the next agent
-//! reports everything again. When idle, the task wakes once per second if there are sessions, whose epochs can expire,
+//! reports everything again. When idle, the task wakes at each [`TICK`] if there are sessions, whose epochs can expire,
 //! or VXLAN peers, whose traffic is sampled ([`traffic`]). Otherwise it does not wake.
 
 mod mesh_handshakes;
@@ -35,10 +35,11 @@ mod vxlan_prober;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::mpsc;
 use weave_base::notes::{Notes, ProblemKind};
+use weave_base::tick::{TICK, align};
 use weave_kernel::names;
 use weave_node::net::UnderlayWatch;
 use weave_overlay::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
@@ -68,9 +69,6 @@ pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
 use self::underlay_mtu::UnderlayMtu;
 use self::vxlan_prober::{ReceivedProbe, VxlanProber};
 use super::sleeve::{Event, PeerConfig, SessionCounts};
-
-/// Time between two checks of epochs and idle sessions.
-const TICK: Duration = Duration::from_secs(1);
 
 /// Maximum number of commands that are handled before changes are published.
 const COMMANDS_PER_TURN: usize = 64;
@@ -333,7 +331,11 @@ impl Driver {
         if is_idle && self.table.vteps.is_empty() {
             return None;
         }
-        let tick = self.last_tick + if self.sessions.has_unconfirmed() { CONFIRM_INTERVAL } else { TICK };
+        let tick = if self.sessions.has_unconfirmed() {
+            self.last_tick + CONFIRM_INTERVAL
+        } else {
+            align(self.last_tick + TICK)
+        };
         match self.mesh_handshakes.next_due() {
             Some(handshake) if self.tunnel.is_ok() => Some(tick.min(handshake)),
             Some(_) | None => Some(tick),
