@@ -28,7 +28,7 @@ use super::proxy::ProxySettings;
 use super::reason::{Stage, explain, for_protocol, is_abandoned};
 use super::tcp::{self, Carrier};
 use super::tls::Trust;
-use super::watchdog::{self, Watchdog};
+use super::watchdog::{self, Purpose, Watchdog};
 
 /// Pause after the TCP listener has failed to accept a connection, for example because the agent has too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -327,7 +327,7 @@ impl ConnectionAttempt {
         let establish = async {
             let connection =
                 watchdog::handshake(connecting, self.protocol).await.map_err(Failure::Handshake)?;
-            let watchdog = Arc::new(Watchdog::new(connection.clone(), self.protocol, false));
+            let watchdog = Arc::new(Watchdog::new(connection.clone(), self.protocol, Purpose::Link));
             let link = tokio::select! {
                 link = link::exchange_hellos(connection, Arc::clone(&watchdog), dialled, &self.shared.hello) => link,
                 _ = watchdog.run() => Err(explain(&ConnectionError::TimedOut, Stage::Connecting)),

@@ -34,6 +34,9 @@ const INCOMING_BUFFER_TOTAL: u64 = 1024 * 1024;
 /// too.
 const SOCKET_BUFFER: usize = 16 << 20;
 
+/// Maximum number of bytes of unread datagrams on a link. They are the probes of the module `watchdog`.
+const PROBE_BUFFER: usize = 1024;
+
 /// Length of a connection id. Eight random bytes cannot be guessed by a host that does not see the packets.
 const CONNECTION_ID_LEN: usize = 8;
 
@@ -152,7 +155,7 @@ fn link_transport_config() -> TransportConfig {
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
     let mut config = transport_config();
-    config.ack_frequency_config(Some(acknowledgements));
+    config.ack_frequency_config(Some(acknowledgements)).datagram_receive_buffer_size(Some(PROBE_BUFFER));
     config
 }
 

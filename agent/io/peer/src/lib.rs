@@ -53,7 +53,7 @@ use tls::Trust;
 pub use tls::{TrustError, list_fingerprint};
 pub use token::{InvitationKeys, JoinToken, PREFIXES as TOKEN_PREFIXES, TokenError};
 use tokio::sync::{mpsc, watch};
-pub use watchdog::Watchdog;
+pub use watchdog::{Purpose, Watchdog};
 use weave_base::identity::Identity;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_base::sync::lock;

@@ -8,6 +8,9 @@
 //! | watched closely | at each [`TICK`] | 2 s |
 //! | quiet | after 25 s without a packet, after unacknowledged data, and on request | 3 s |
 //! | either, over TCP | as above | 15 s |
+//!
+//! Only the dialer probes a link that is watched closely. Its probes are datagrams, so the other end knows when each one arrives.
+//! That end begins to probe when one is late. Agents of 0.3.0 accept no datagrams on links, so both ends probe there.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -15,13 +18,14 @@ use std::time::Duration;
 use quinn::{Connecting, Connection, ConnectionError, FrameStats, VarInt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
+use weave_base::tick::{TICK, align};
 use weave_topology::Reason;
 
 use super::endpoint::{Protocol, WINDOW};
 use super::reason::{SILENT_CODE, Stage, explain};
 
-/// Time between two looks at the counters. With [`PROBE_TIMEOUT`], a dead link is noticed within 3 s.
-const TICK: Duration = Duration::from_millis(900);
+/// How late the dialer's probe may be before the other end sends its own. With [`TICK`] and [`PROBE_TIMEOUT`], it is below 3 s.
+const PROBE_LATENESS: Duration = Duration::from_millis(50);
 /// Time for the reply to a probe. On a local network, QUIC repeats the probe six times meanwhile.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a quiet connection. A mobile modem must wake up first.
@@ -48,11 +52,21 @@ pub(super) async fn handshake(
     timeout(limit, connecting).await.map_err(|_| ConnectionError::TimedOut)?
 }
 
+/// What a connection carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The messages of a link. It is watched closely at first, and its datagrams are probes.
+    Link,
+    /// The packets of pods, in datagrams. It is always quiet.
+    Packets,
+}
+
 /// Watches one connection.
 #[derive(Debug)]
 pub struct Watchdog {
     connection: Connection,
     protocol: Protocol,
+    purpose: Purpose,
     is_quiet: AtomicBool,
     probe_requested: Notify,
     probes: AtomicU32,
@@ -60,11 +74,12 @@ pub struct Watchdog {
 
 impl Watchdog {
     /// Returns a watchdog that does nothing until [`Self::run`].
-    pub fn new(connection: Connection, protocol: Protocol, is_quiet: bool) -> Self {
+    pub fn new(connection: Connection, protocol: Protocol, purpose: Purpose) -> Self {
         Self {
             connection,
             protocol,
-            is_quiet: is_quiet.into(),
+            purpose,
+            is_quiet: (purpose == Purpose::Packets).into(),
             probe_requested: Notify::new(),
             probes: AtomicU32::new(0),
         }
@@ -83,13 +98,21 @@ impl Watchdog {
         let (mut before, mut last_received) = (self.frames(), Instant::now());
         // `None` while no probe waits for its reply.
         let mut deadline: Option<Instant> = None;
+        let mut tick = Instant::now() + TICK;
         loop {
-            let tick = Instant::now() + TICK;
             let is_requested = tokio::select! {
                 () = sleep_until(deadline.map_or(tick, |deadline| deadline.min(tick))) => false,
                 () = self.probe_requested.notified(), if deadline.is_none() => true,
+                Ok(_) = self.connection.read_datagram(), if self.purpose == Purpose::Link => {
+                    before = self.frames();
+                    last_received = Instant::now();
+                    deadline = None;
+                    tick = last_received + TICK + PROBE_LATENESS;
+                    continue;
+                }
             };
             let (frames, now) = (self.frames(), Instant::now());
+            tick = align(now.into_std() + TICK).into();
             let has_received = frames.received != before.received;
             let is_unanswered = frames.sent != before.sent && !has_received;
             before = frames;
@@ -111,9 +134,13 @@ impl Watchdog {
         explain(&error, Stage::Established)
     }
 
-    /// Makes QUIC send a `MAX_DATA` frame, which every peer acknowledges even if it reads nothing. quinn has no call for a `PING`.
+    /// Sends a datagram or a `MAX_DATA` frame, which every peer acknowledges even if it reads nothing. quinn has no call for a `PING`.
     /// The larger window takes no memory, because the only stream has its own limit.
     fn probe(&self) {
+        let is_regular = self.connection.side().is_client() && !self.is_quiet.load(Ordering::Relaxed);
+        if is_regular && self.connection.send_datagram(vec![0_u8].into()).is_ok() {
+            return;
+        }
         let probes = self.probes.fetch_add(1, Ordering::Relaxed);
         self.connection.set_receive_window(VarInt::from_u32((WINDOW + 1).saturating_add(probes)));
     }

@@ -100,7 +100,7 @@ pub(super) async fn run(
     receiver: RecordReceiver,
 ) {
     // The connection can be quiet, because the overlay probes its path.
-    let watchdog = Watchdog::new(quic.connection().clone(), protocol, true);
+    let watchdog = Watchdog::new(quic.connection().clone(), protocol, weave_peer::Purpose::Packets);
     tokio::select! {
         reason = watchdog.run() => shared.emit(Event::QuicLost { quic: quic.clone(), reason: reason.text }),
         () = quic.send_backlog(&shared.count) => {}

@@ -42,6 +42,26 @@ async fn idle_links_stay_within_their_traffic_limit() {
 }
 
 #[tokio::test]
+async fn only_the_dialer_probes_and_both_ends_notice_a_failure() {
+    let mut dialer = Peer::start("secret").await;
+    let mut listener = Peer::start("secret").await;
+    let relay = Relay::start(listener.addr()).await;
+    dialer.net.dial(DialId(1), relay.addr());
+    dialer.link_up().await;
+    let link = listener.link_up().await.link;
+    tokio::time::sleep(2 * DETECTION_TIMEOUT).await;
+    let stats = lock(&listener.net.handle.shared.links)[&link].connection().stats();
+    // A busy machine delays some probes.
+    assert!(stats.frame_tx.max_data + 2 < stats.frame_rx.datagram, "{stats:?}");
+
+    relay.block();
+    let both_down = async { [dialer.link_down().await, listener.link_down().await] };
+    for reason in timeout(DETECTION_TIMEOUT + Duration::from_secs(1), both_down).await.unwrap() {
+        assert!(reason.text.contains("silent"), "{reason}");
+    }
+}
+
+#[tokio::test]
 async fn quiet_link_sends_nothing_until_a_message_or_request_finds_it_dead() {
     let (mut a, mut b) = (Peer::start("secret").await, Peer::start("secret").await);
     let relay = Relay::start(b.addr()).await;
