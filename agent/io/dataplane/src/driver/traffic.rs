@@ -2,16 +2,19 @@
 //!
 //! For VXLAN, the kernel reports when each peer's forwarding entry was last used. For encrypted tunnels, the engine
 //! counts the records that it has encrypted. Both ignore probes. The request to the kernel is one system call for all
-//! peers. It runs on a blocking thread, because the kernel may hold its lock for devices.
+//! peers. It runs on a blocking thread, because the kernel may hold its lock for devices. Without traffic, that thread repeats
+//! the request on its own, and wakes no other.
 //!
 //! A relay cannot tell probes from packets, because the frames are encrypted. So relayed frames count as traffic only if there
 //! are more of them than probing alone can cause ([`MAX_PROBE_FRAMES`]).
 
 use std::collections::BTreeMap;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 use weave_base::notes::{Notes, ProblemKind};
+use weave_base::tick::align;
 use weave_kernel::{KernelError, names};
 use weave_node::net::VxlanUsage;
 use weave_proto::PeerName;
@@ -35,7 +38,15 @@ const KERNEL_AGE_RESOLUTION: Duration = Duration::from_millis(50);
 /// unanswered send 7 requests and 7 replies each.
 const MAX_PROBE_FRAMES: u64 = 30;
 
-type KernelSample = Result<(VxlanUsage, Vec<PeerName>), KernelError>;
+/// The thread ends after so many samples without traffic, because the number of peers may have changed.
+const MAX_EMPTY_SAMPLES: u32 = 30;
+
+type KernelSample = Result<(KernelReader, Vec<PeerName>), KernelError>;
+
+struct KernelReader {
+    socket: VxlanUsage,
+    last_read: Instant,
+}
 
 /// The peers with traffic since the last sample.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -53,10 +64,10 @@ pub(super) struct ActivePeers {
 pub(super) struct Traffic {
     last_sample: Option<Instant>,
     kernel_request: Option<JoinHandle<KernelSample>>,
-    /// The socket for requests to the kernel. A running request has it, and returns it with its result.
-    socket: Option<VxlanUsage>,
-    /// The time span of the samples that did not ask the kernel. The next request covers it, too.
-    skipped: Duration,
+    /// Dropping this ends the request.
+    stop: Option<mpsc::Sender<()>>,
+    /// A running request has the reader, and returns it with its result.
+    reader: Option<KernelReader>,
     /// The counts of the last sample, by session.
     last_counts: BTreeMap<u32, SessionCounts>,
 }
@@ -71,12 +82,14 @@ impl Traffic {
         vxlan_peers: usize,
         now: Instant,
     ) -> ActivePeers {
+        if vxlan_peers > 0 && self.kernel_request.is_none() {
+            self.start_kernel_request(vxlan_peers);
+        }
         if self.last_sample.is_some_and(|last_sample| now < last_sample + SAMPLE_INTERVAL - MAX_ADVANCE) {
             return ActivePeers::default();
         }
         let span = self.last_sample.map_or(SAMPLE_INTERVAL, |last| now.saturating_duration_since(last));
         self.last_sample = Some(now);
-        self.start_kernel_request(span, vxlan_peers);
         let before = std::mem::take(&mut self.last_counts);
         let max_probe_frames = MAX_PROBE_FRAMES * u64::try_from(span.as_millis()).unwrap_or(u64::MAX) / 1000;
         let mut active = ActivePeers::default();
@@ -96,16 +109,15 @@ impl Traffic {
         active
     }
 
-    /// Asks the kernel about the last `span`, or leaves that to the next sample.
-    fn start_kernel_request(&mut self, span: Duration, vxlan_peers: usize) {
-        let skips_this_sample = vxlan_peers > MANY_PEERS && self.skipped.is_zero();
-        if self.kernel_request.is_some() || skips_this_sample {
-            self.skipped += span;
-        } else if vxlan_peers > 0 {
-            let covered = span + std::mem::take(&mut self.skipped) + KERNEL_AGE_RESOLUTION;
-            let socket = self.socket.take();
-            self.kernel_request = Some(tokio::task::spawn_blocking(move || read_kernel(socket, covered)));
-        }
+    fn start_kernel_request(&mut self, vxlan_peers: usize) {
+        let interval = if vxlan_peers > MANY_PEERS { 2 * SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
+        let reader = self.reader.take();
+        let (stop, stopped) = mpsc::channel();
+        self.stop.replace(stop);
+        self.kernel_request = Some(tokio::task::spawn_blocking(move || match reader {
+            Some(reader) => reader.wait_for_traffic(interval, &stopped),
+            None => KernelReader::open(),
+        }));
     }
 
     /// Waits for the peers that the kernel has sent VXLAN packets to. Cancel-safe.
@@ -116,20 +128,43 @@ impl Traffic {
         let Ok(sample) = result else { return Vec::new() };
         let warning = |error| format!("a failure of VXLAN is noticed late or not at all: {error}");
         notes.set(ProblemKind::VxlanTraffic, sample.as_ref().err().map(warning));
-        let Ok((socket, sent)) = sample else { return Vec::new() };
-        self.socket = Some(socket);
+        let Ok((reader, sent)) = sample else { return Vec::new() };
+        self.reader = Some(reader);
         sent
     }
 }
 
-/// Asks the kernel about both VXLAN devices. Returns the socket, for the next request, and the peers with traffic.
-fn read_kernel(socket: Option<VxlanUsage>, span: Duration) -> KernelSample {
-    let socket = socket.map_or_else(VxlanUsage::open, Ok)?;
-    let mut sent = Vec::new();
-    for device in [names::VXLAN, names::VXLAN6] {
-        sent.extend(socket.peers_used_within(device, span)?);
+impl KernelReader {
+    /// Opens the socket and takes one sample, so that a warning ends even without traffic.
+    fn open() -> KernelSample {
+        let mut reader = Self { socket: VxlanUsage::open()?, last_read: Instant::now() };
+        let sent = reader.read(SAMPLE_INTERVAL)?;
+        Ok((reader, sent))
     }
-    Ok((socket, sent))
+
+    fn wait_for_traffic(mut self, interval: Duration, stopped: &mpsc::Receiver<()>) -> KernelSample {
+        for _ in 0..MAX_EMPTY_SAMPLES {
+            let pause = align(self.last_read + interval).saturating_duration_since(Instant::now());
+            if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+                break;
+            }
+            let sent = self.read(self.last_read.elapsed())?;
+            if !sent.is_empty() {
+                return Ok((self, sent));
+            }
+        }
+        Ok((self, Vec::new()))
+    }
+
+    /// Returns the peers to which either VXLAN device has sent packets within the last `span`.
+    fn read(&mut self, span: Duration) -> Result<Vec<PeerName>, KernelError> {
+        self.last_read = Instant::now();
+        let mut sent = Vec::new();
+        for device in [names::VXLAN, names::VXLAN6] {
+            sent.extend(self.socket.peers_used_within(device, span + KERNEL_AGE_RESOLUTION)?);
+        }
+        Ok(sent)
+    }
 }
 
 #[cfg(test)]
@@ -140,7 +175,7 @@ mod tests {
     async fn failed_sample_is_a_warning_until_the_next_one() {
         let (mut traffic, notes) = (Traffic::default(), Notes::default());
         let failure = KernelError::Socket { what: "route", error: std::io::ErrorKind::OutOfMemory.into() };
-        for (sample, warns) in [(Err(failure), true), (read_kernel(None, SAMPLE_INTERVAL), false)] {
+        for (sample, warns) in [(Err(failure), true), (KernelReader::open(), false)] {
             traffic.kernel_request = Some(tokio::task::spawn_blocking(|| sample));
             traffic.kernel_sample(&notes).await;
             assert_eq!(notes.has(ProblemKind::VxlanTraffic), warns);
