@@ -6,6 +6,7 @@
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
@@ -22,6 +23,8 @@ use super::writers::Writers;
 /// The time between two stamps. A change is read when two stamps in a row are equal, so that files that are copied together
 /// apply together.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The most stamps in a row on the blocking thread. Each change of threads causes more wake-ups than a stamp.
+const MAX_POLLS: u32 = 5;
 /// How long the content must stay the same before an absent policy is removed. Editors and scripts remove a file before they write
 /// the new one, or write it in several steps.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
@@ -132,9 +135,10 @@ impl Folder {
                 }
             }
             notes.set(ProblemKind::PolicyFiles, self.warning());
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // The end of this task closes the channel, so that the thread does not delay a restart.
+            let (_running, stopped) = mpsc::channel();
             self = spawn_blocking(move || {
-                self.poll(Instant::now());
+                self.poll_while_unchanged(&stopped);
                 self
             })
             .await?;
@@ -164,6 +168,19 @@ impl Folder {
             let merged = content.merge(&self.in_force, self.removal_due.is_some() || self.awaits_files);
             self.is_saved &= merged == self.in_force;
             self.in_force = merged;
+        }
+    }
+
+    fn poll_while_unchanged(&mut self, stopped: &mpsc::Receiver<()>) {
+        for _ in 0..MAX_POLLS {
+            let was_settled = self.is_read && self.removal_due.is_none();
+            if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+            self.poll(Instant::now());
+            if !was_settled {
+                return;
+            }
         }
     }
 
