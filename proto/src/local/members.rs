@@ -58,6 +58,15 @@ pub enum MembersRequest {
     },
     /// Returns [`MembersAnswer::Policies`], on any node.
     ShowPolicies {},
+    /// Returns the policies that this node had before the present ones, as [`MembersAnswer::Policies`].
+    PreviousPolicies {},
+    /// Ends this node's warning about lost changes. Returns [`MembersAnswer::Accepted`].
+    Accept {},
+    /// Restarts the agent as the node of a backup. The answer still has the present list.
+    Restore {
+        /// The content of a whole backup.
+        backup: SecretText,
+    },
     /// Returns [`MembersAnswer::Key`].
     Backup {},
     /// Makes this node the admin node.
@@ -101,8 +110,10 @@ pub enum MembersAnswer {
     },
     /// The policies of the mesh. `None` if there are none, or they have not arrived.
     Policies(Option<PolicyBundle>),
-    /// The private admin key, as the content of a file.
+    /// The content of a backup. Its first line is the private admin key.
     Key(SecretText),
+    /// The lost changes that the status no longer names.
+    Accepted(Vec<String>),
 }
 
 /// What the operator must know before the mesh is locked.

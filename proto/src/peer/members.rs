@@ -35,7 +35,7 @@ pub const MAX_POLICY_BYTES: usize = 1024 * 1024;
 /// Identifies one change of the list. A change has a higher stamp than all changes that its writer knew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
-    /// A Lamport clock.
+    /// A Lamport clock. A writer's first number follows from the time, so that a restored admin node outranks its lost changes.
     pub number: u64,
     /// A random number per start of the admin node's agent.
     pub writer: u64,

@@ -65,9 +65,22 @@ pub(crate) fn check_admin_node(list: &MemberList, node: PeerName) -> Result<(), 
     }
 }
 
+/// The number of the policies' stamp in the first list of a new admin key. The lock and the settings have lower ones.
+pub(crate) const LAST_INHERITED_NUMBER: u64 = 4;
+
+/// The start of 2026. Counted from there, a stamp's number takes four bytes until 2034, and eight afterwards.
+const STAMP_CLOCK_START: u64 = 1_767_225_600;
+/// The clock must count faster than changes do. A command takes about three stamps.
+const STAMPS_PER_SECOND: u64 = 16;
+
 /// Returns a stamp above all seen ones, and adds it to them.
-fn next_stamp(seen: &mut SeenStamps, writer: u64) -> Stamp {
-    let number = seen.latest().number.saturating_add(1);
+///
+/// A new writer starts at the time `now`, above the changes that a restored node has lost. A known writer only counts on: the
+/// snapshot of a running machine repeats it, and a jump would claim that it has seen those changes.
+fn next_stamp(seen: &mut SeenStamps, writer: u64, now: u64) -> Stamp {
+    let by_clock = now.saturating_sub(STAMP_CLOCK_START).saturating_mul(STAMPS_PER_SECOND);
+    let lowest = if seen.writers.contains_key(&writer) { 0 } else { by_clock };
+    let number = seen.latest().number.saturating_add(1).max(lowest);
     seen.writers.insert(writer, number);
     Stamp { number, writer }
 }
@@ -117,6 +130,25 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
+    pub(crate) const fn list(&self) -> &MemberList {
+        &self.list
+    }
+
+    /// Replaces all settings, and returns their new stamp.
+    pub(crate) fn replace_settings(&mut self, values: BTreeMap<String, String>) -> Stamp {
+        self.list.settings = self.stamped(values);
+        self.list.settings.stamp
+    }
+
+    /// Gives a new stamp to the value that a change names, even if that value stays.
+    pub(crate) fn restamp(&mut self, change: &Change) {
+        if let Change::Set(_) = change {
+            self.list.settings.stamp = self.next_stamp();
+        } else if let Change::Policies(_) = change {
+            self.list.policies.stamp = self.next_stamp();
+        }
+    }
+
     /// Brings the list within its limits, and returns it. It is new unless it equals `signed`.
     pub(crate) fn finish(
         mut self,
@@ -127,7 +159,7 @@ impl<'a> Draft<'a> {
         if let Some(first_excess) = self.list.invitations.get(MAX_INVITATIONS).copied() {
             self.end_invitations(EndReason::Cancelled, |open| open.stamp >= first_excess.stamp);
         }
-        let Self { mut list, admin, revoked, cancelled, .. } = self;
+        let Self { mut list, admin, revoked, cancelled, now } = self;
         list.ended.drain(..list.ended.len().saturating_sub(MAX_HISTORY));
         if let Some(own) = list.members.iter_mut().find(|member| member.key == admin.node) {
             own.has_admin_key = true;
@@ -135,7 +167,7 @@ impl<'a> Draft<'a> {
         let is_new = signed != Some(&list);
         if is_new {
             // A change that only removes entries needs a version too.
-            next_stamp(&mut list.seen, admin.writer);
+            next_stamp(&mut list.seen, admin.writer, now);
         }
         let SeenStamps { floor, writers } = &mut list.seen;
         while writers.len() > MAX_WRITERS {
@@ -179,7 +211,7 @@ impl<'a> Draft<'a> {
     }
 
     fn next_stamp(&mut self) -> Stamp {
-        next_stamp(&mut self.list.seen, self.admin.writer)
+        next_stamp(&mut self.list.seen, self.admin.writer, self.now)
     }
 
     fn stamped<T>(&mut self, value: T) -> Stamped<T> {
@@ -252,7 +284,7 @@ impl<'a> Draft<'a> {
         .chain(list.ended.iter_mut().map(|ended| &mut ended.stamp))
         .chain(list.revoked.iter_mut().map(|peer| &mut peer.stamp));
         for stamp in stamps {
-            *stamp = next_stamp(&mut list.seen, self.admin.writer);
+            *stamp = next_stamp(&mut list.seen, self.admin.writer, 0);
         }
     }
 
@@ -306,7 +338,7 @@ impl<'a> Draft<'a> {
 
     fn end_invitations(&mut self, reason: EndReason, has_ended: impl Fn(&Invitation) -> bool) {
         for invitation in self.list.invitations.extract_if(.., |open| has_ended(open)) {
-            let (stamp, id) = (next_stamp(&mut self.list.seen, self.admin.writer), invitation.id());
+            let (stamp, id) = (next_stamp(&mut self.list.seen, self.admin.writer, self.now), invitation.id());
             self.list.ended.push(EndedInvitation { stamp, id, reason, ended_at: self.now });
             if reason == EndReason::Cancelled {
                 self.cancelled.push(id);

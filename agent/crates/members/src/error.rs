@@ -37,6 +37,8 @@ pub enum ChangeError {
     NoAdminKey,
     #[error("the agent has just started, and still compares its member list with a peer; try again in 5 s")]
     Comparing,
+    #[error("another change is being saved; try again")]
+    Busy,
     #[error("the policies are too large, or one of their files has an invalid path")]
     InvalidPolicies,
     #[error(
@@ -46,7 +48,8 @@ pub enum ChangeError {
     #[error("only a member can change the mesh: {0}")]
     AuthorNotMember(Denial),
     #[error(
-        "this is not the admin key of the mesh, which is {0}; if that key is lost, run `weave admin new-key`"
+        "this is not the admin key of the mesh, which is {0}; if that key is lost, run `weave admin new-key`; if this \
+         machine replaces a lost admin node, run `weave admin restore FILE`"
     )]
     WrongKey(PeerKey),
     #[error("the new admin key is the present one; run `weave admin take-over` to use it on this node")]

@@ -2,7 +2,7 @@
 //!
 //! * `exchange` fetches newer lists and the policies from neighbours.
 //! * `applicants` forwards the requests of unlisted keys, and refuses their connections after a few seconds.
-//! * `admin_node` signs the operator's changes, and decides the requests.
+//! * `admin_node` signs the operator's changes, which count once they are stored, and decides the requests.
 //!
 //! A handler only notes its event. [`Gate::update`] then does what follows from it, and stores each list before it offers it.
 
@@ -20,7 +20,10 @@ use weave_proto::peer::members::{MemberRequest, PolicyBundle, PolicyHash};
 use weave_proto::peer::{AdmissionMessage, Features, Hello, MembersMessage, Refusal, RefusalCode};
 use weave_proto::{PeerKey, PeerName};
 
-pub use self::api::{ConnectionId, GateOutput, LocalPeer, MembersConfig, MembersView, MeshState};
+pub use self::api::{
+    ConnectionId, GateOutput, LocalPeer, MembersCommand, MembersConfig, MembersView, MeshState, Proposal,
+};
+use crate::differences;
 use crate::lists::{Lists, policy_hash};
 
 /// How long an agent waits for a neighbour's lists after its start. The second of two peers dials after 2 s.
@@ -158,13 +161,6 @@ impl Gate {
         }
     }
 
-    /// Accepts only lists of this admin key from now on.
-    pub fn trust(&mut self, admin_key: PeerKey) {
-        if self.is_enabled && self.lists.trust(admin_key) {
-            self.note_changed_lists();
-        }
-    }
-
     /// Asks the admin node to drop this member, and repeats that until the agent stops.
     pub fn leave(&mut self, request: MemberRequest, now: Instant) {
         self.leaving = Some((request, now));
@@ -180,12 +176,21 @@ impl Gate {
             if self.comparing_until.is_some_and(|end| end <= now || self.has_lists_of_a_neighbour()) {
                 self.comparing_until = None;
             }
+            if self.lists.stored().journal.is_restored && self.has_lists_of_a_neighbour() {
+                self.lists.journal_mut().is_restored = false;
+                self.has_unstored_lists = true;
+            }
             self.next_update = self.comparing_until;
             self.act_as_admin(mesh, now);
             if take(&mut self.has_unstored_lists) {
                 self.outputs.push_back(GateOutput::StoreLists(self.lists.stored().clone()));
                 self.refused_by = None;
                 self.index_lists();
+                if let Some((before, after)) = self.view.list.as_ref().zip(self.lists.current())
+                    && (self.view.is_admin || self.is_admin())
+                {
+                    differences::log(before, after);
+                }
             }
             self.publish_view(mesh);
             self.review_applicants(now);
@@ -199,6 +204,7 @@ impl Gate {
     fn publish_view(&mut self, mesh: &dyn MeshState) {
         let named = self.policies.as_ref().filter(|(hash, _)| Some(*hash) == self.named_policies());
         let neighbours = self.connections.values().filter(|it| it.applicant.is_none());
+        let journal = &self.lists.stored().journal;
         let view = MembersView {
             admin_key: self.lists.admin_key(),
             list: self.lists.current().cloned(),
@@ -207,6 +213,8 @@ impl Gate {
             is_admin: self.is_admin(),
             refusal: self.refusal(mesh).cloned(),
             other_admin: neighbours.filter(|it| it.transfer.has_rejected()).map(|it| it.name).collect(),
+            losses: self.lists.current().map(|list| journal.describe(list)).unwrap_or_default(),
+            is_restored: journal.is_restored,
         };
         if view != self.view {
             self.outputs.push_back(GateOutput::View(view.clone()));
@@ -240,8 +248,7 @@ impl Gate {
         self.needs_update = true;
     }
 
-    fn store_policies(&mut self, hash: PolicyHash, bundle: PolicyBundle) {
-        let bundle = Arc::new(bundle);
+    fn store_policies(&mut self, hash: PolicyHash, bundle: Arc<PolicyBundle>) {
         self.outputs.push_back(GateOutput::StorePolicies(Arc::clone(&bundle)));
         self.policies = Some((hash, bundle));
         self.needs_update = true;

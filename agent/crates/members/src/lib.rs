@@ -8,15 +8,21 @@
 //! * [`Gate`] exchanges lists, policies and requests with other agents, and decides about the connections of unlisted keys.
 
 mod changes;
+mod differences;
 mod error;
 mod gate;
+mod journal;
 mod lists;
 mod merge;
 mod requests;
 
 pub use changes::Admin;
 pub use error::{ChangeError, ListError};
-pub use gate::{ConnectionId, Gate, GateOutput, LocalPeer, MembersConfig, MembersView, MeshState};
+pub use gate::{
+    ConnectionId, Gate, GateOutput, LocalPeer, MembersCommand, MembersConfig, MembersView, MeshState,
+    Proposal,
+};
+pub use journal::Journal;
 pub use lists::{Lists, MAX_LISTS, StoredLists, policy_hash};
 pub use requests::{RequestState, check_request, denial_for, sign_request};
 

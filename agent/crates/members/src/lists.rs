@@ -11,6 +11,7 @@ use weave_proto::{PeerKey, PeerName};
 
 use crate::changes::{Admin, Draft, check_admin_node};
 use crate::error::{ChangeError, ListError};
+use crate::journal::Journal;
 use crate::merge::{covers, merge};
 
 /// The most signed lists that an agent keeps. Each further one needs another admin node that wrote in isolation.
@@ -23,6 +24,9 @@ pub struct StoredLists {
     pub admin_key: Option<PeerKey>,
     /// Lists with one admin key, of which none covers another. After [`Lists::trust`], that can still be the former key.
     pub lists: Vec<SignedList>,
+    /// What only this node knows. 0.3.0 ignores it.
+    #[serde(default)]
+    pub journal: Journal,
 }
 
 /// The member lists of one agent.
@@ -42,6 +46,10 @@ impl Lists {
     /// Returns the state to store after each call that reports a change.
     pub fn stored(&self) -> &StoredLists {
         &self.stored
+    }
+
+    pub(crate) const fn journal_mut(&mut self) -> &mut Journal {
+        &mut self.stored.journal
     }
 
     /// Returns the trusted admin key.
@@ -100,6 +108,9 @@ impl Lists {
         if lists.len() >= MAX_LISTS {
             return Err(ListError::TooMany);
         }
+        if let Some(former) = self.merged.as_ref().filter(|former| former.admin_key != key) {
+            self.stored.journal.note_new_key(former, list);
+        }
         lists.push(signed);
         self.replace(key, lists);
         Ok(true)
@@ -128,19 +139,45 @@ impl Lists {
     /// # Errors
     /// Returns an error if this node may not make the change, or the list does not allow it.
     pub fn change(&mut self, admin: &Admin, change: Change, now: u64) -> Result<ChangeOutcome, ChangeError> {
+        self.sign(admin, &change, now, |_| {})
+    }
+
+    /// Like [`Self::change`], but a value that stays gets a new stamp, too. It must win over a list that this node lacks.
+    pub(crate) fn command(
+        &mut self,
+        admin: &Admin,
+        change: &Change,
+        now: u64,
+    ) -> Result<ChangeOutcome, ChangeError> {
+        self.sign(admin, change, now, |draft| draft.restamp(change))
+    }
+
+    fn sign(
+        &mut self,
+        admin: &Admin,
+        change: &Change,
+        now: u64,
+        amend: impl FnOnce(&mut Draft<'_>),
+    ) -> Result<ChangeOutcome, ChangeError> {
         let current = self.merged.as_deref();
         let awaits_list = self.admin_key() != current.map(|list| list.admin_key);
         let list = match current {
-            Some(list) if !awaits_list || change == Change::NewKey => list.clone(),
+            Some(list) if !awaits_list || *change == Change::NewKey => list.clone(),
             _ if awaits_list => return Err(ChangeError::NoList),
             None if matches!(change, Change::Lock { .. }) => admin.empty_list(),
             Some(_) | None => return Err(ChangeError::NotLocked),
         };
         let mut draft = Draft::new(list, admin, now);
-        draft.apply(change)?;
+        let mut journal = self.stored.journal.clone();
+        journal.merge(&Vec::from_iter(self.signed().iter().map(|signed| &signed.list)), &mut draft);
+        let before = draft.list().settings.clone();
+        draft.apply(change.clone())?;
+        amend(&mut draft);
         let only_list = current.filter(|_| self.signed().len() == 1);
         let (list, outcome) = draft.finish(only_list)?;
         if outcome.is_new {
+            journal.note_change(change, &before, &list);
+            self.stored.journal = journal;
             let signature = admin.signer.sign(&member_list_text(&list)).into();
             self.replace(admin.key, vec![SignedList { list, signature }]);
         }
@@ -149,7 +186,11 @@ impl Lists {
 
     fn replace(&mut self, admin_key: PeerKey, lists: Vec<SignedList>) {
         self.merged = merge(&lists).map(Arc::new);
-        self.stored = StoredLists { admin_key: Some(admin_key), lists };
+        if let [only] = &lists[..] {
+            self.stored.journal.end_losses(&only.list);
+        }
+        self.stored.admin_key = Some(admin_key);
+        self.stored.lists = lists;
     }
 }
 

@@ -6,8 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::peer::members::{
-    EndedInvitation, Invitation, Member, MemberList, RevokedPeer, SeenStamps, SignedList, Stamp,
+    EndedInvitation, Invitation, Member, MemberList, RevokedPeer, SeenStamps, SignedList, Stamp, Stamped,
 };
+
+/// The values of `weave set`, by key.
+pub(crate) type Values = BTreeMap<String, String>;
+
+/// The settings that hold if any side of a fork has them. Only the admin node knows which side has changed them.
+pub(crate) const PROTECTIONS: [(&str, &str); 3] =
+    [("encrypt", "true"), ("no-gateway", "true"), ("trusted-subnets", "off")];
 
 /// An entry of a list. If it changes, it keeps its stamp and becomes greater.
 trait Entry: Clone + Ord + 'static {
@@ -41,7 +48,29 @@ pub(crate) fn merge(signed: &[SignedList]) -> Option<MemberList> {
     }
     let mut merged = union(&lists)?;
     resolve_conflicts(&mut merged);
+    merged.settings.value = safest_settings(&heads(&lists, |list| &list.settings));
     Some(merged)
+}
+
+/// Returns the lists whose value of a field no other list has knowingly replaced.
+pub(crate) fn heads<'a, T>(
+    lists: &[&'a MemberList],
+    field: fn(&MemberList) -> &Stamped<T>,
+) -> Vec<&'a MemberList> {
+    let is_replaced =
+        |stamp: Stamp| lists.iter().any(|other| field(other).stamp > stamp && other.seen.contains(stamp));
+    lists.iter().copied().filter(|list| !is_replaced(field(list).stamp)).collect()
+}
+
+/// Returns the settings with the highest stamp, and the protections of all lists.
+pub(crate) fn safest_settings(lists: &[&MemberList]) -> Values {
+    let mut values = lists.iter().map(|list| &list.settings).max().cloned().unwrap_or_default().value;
+    for (key, value) in lists.iter().flat_map(|list| &list.settings.value) {
+        if PROTECTIONS.contains(&(key.as_str(), value.as_str())) {
+            values.insert(key.clone(), value.clone());
+        }
+    }
+    values
 }
 
 /// Returns true if `other` would neither add to `list` nor remove from it.

@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weave_proto::hash::fnv1a;
-use weave_proto::peer::members::{
-    Change, ChangeOutcome, Denial, MAX_HISTORY, MemberAction, MemberRequest, PolicyBundle,
-};
+use weave_proto::peer::members::{Change, ChangeOutcome, Denial, MAX_HISTORY, MemberAction, MemberRequest};
 use weave_proto::peer::{AdmissionMessage, RefusalCode, Signer};
 use weave_proto::{PeerKey, PeerName, RateLimit, TokenBucket};
 
-use super::{Gate, MeshState};
+use super::{Gate, MembersCommand, MeshState, Proposal};
 use crate::changes::Admin;
 use crate::error::ChangeError;
-use crate::lists::policy_hash;
+use crate::lists::{Lists, policy_hash};
 use crate::requests::{RequestState, check_request};
 
 /// Limits the lists that the admin node publishes by itself, because every node verifies and stores each of them.
@@ -36,6 +34,8 @@ pub(super) struct AdminState {
     requests: BTreeMap<PeerKey, (PeerName, MemberRequest)>,
     batches: TokenBucket,
     next_prune: Instant,
+    /// While a proposal is being stored, no other change may use its stamps.
+    has_proposal: bool,
 }
 
 impl AdminState {
@@ -48,6 +48,7 @@ impl AdminState {
             requests: BTreeMap::new(),
             batches,
             next_prune: now,
+            has_proposal: false,
         }
     }
 
@@ -65,34 +66,27 @@ impl Gate {
 
     /// Sets the admin key that this node has.
     pub fn set_admin_signer(&mut self, signer: Option<Arc<dyn Signer>>) {
-        self.admin.identity = signer.filter(|_| self.is_enabled).map(|signer| Admin {
+        self.admin.identity = self.admin_with(signer);
+        self.needs_update = true;
+    }
+
+    fn admin_with(&self, signer: Option<Arc<dyn Signer>>) -> Option<Admin> {
+        signer.filter(|_| self.is_enabled).map(|signer| Admin {
             // Each signature contains the public key.
             key: signer.sign(&[]).key,
             signer,
             writer: self.admin.seed ^ fnv1a(self.me.key.0),
             node: self.me.key,
             nickname: self.me.nickname.clone(),
-        });
-        self.needs_update = true;
+        })
     }
 
-    /// Signs a list with this change.
+    /// Signs a list with this change, and uses it at once.
     ///
     /// # Errors
     /// Returns an error if this node may not make the change, or the list does not allow it.
     pub fn change(&mut self, change: Change, now: Instant) -> Result<ChangeOutcome, ChangeError> {
-        let Some(admin) = &self.admin.identity else {
-            self.lists.check_admin_node(self.me.name)?;
-            return Err(ChangeError::NoAdminKey);
-        };
-        if self.comparing_until.is_some() {
-            return Err(ChangeError::Comparing);
-        }
-        // A revoked node gets no new list, so its own list still admits it.
-        let is_refused = self.view.refusal.as_ref().is_some_and(|it| it.code == RefusalCode::NotMember);
-        if is_refused && change == Change::TakeOver {
-            return Err(ChangeError::Denied(Denial::NotMember));
-        }
+        let admin = self.check_author(self.admin.identity.as_ref(), &change)?;
         let outcome = self.lists.change(admin, change, self.admin.unix_seconds(now))?;
         if outcome.is_new {
             self.note_changed_lists();
@@ -100,18 +94,79 @@ impl Gate {
         Ok(outcome)
     }
 
-    /// Stores the bundle, and signs a list that names it.
+    fn check_author<'a>(&self, admin: Option<&'a Admin>, change: &Change) -> Result<&'a Admin, ChangeError> {
+        let Some(admin) = admin else {
+            self.lists.check_admin_node(self.me.name)?;
+            return Err(ChangeError::NoAdminKey);
+        };
+        if self.comparing_until.is_some() {
+            return Err(ChangeError::Comparing);
+        }
+        if self.admin.has_proposal {
+            return Err(ChangeError::Busy);
+        }
+        // A revoked node gets no new list, so its own list still admits it.
+        let is_refused = self.view.refusal.as_ref().is_some_and(|it| it.code == RefusalCode::NotMember);
+        if is_refused && *change == Change::TakeOver {
+            return Err(ChangeError::Denied(Denial::NotMember));
+        }
+        Ok(admin)
+    }
+
+    /// Returns the state after a command. `signer` replaces this node's admin key. Other changes wait for [`Self::conclude`].
     ///
     /// # Errors
-    /// As [`Self::change`], or if the bundle is invalid.
-    pub fn set_policies(&mut self, bundle: PolicyBundle, now: Instant) -> Result<ChangeOutcome, ChangeError> {
-        if !bundle.is_valid() {
-            return Err(ChangeError::InvalidPolicies);
+    /// As [`Self::change`], or if the policies are invalid.
+    pub fn propose(
+        &mut self,
+        command: MembersCommand,
+        signer: Option<Arc<dyn Signer>>,
+        now: Instant,
+    ) -> Result<Proposal, ChangeError> {
+        let admin = self.admin_with(signer).or_else(|| self.admin.identity.clone());
+        let mut lists = self.lists.clone();
+        let mut policies = None;
+        let mut change = None;
+        match command {
+            _ if !self.is_enabled => return Err(ChangeError::NotLocked),
+            MembersCommand::Change(named) => change = Some(named),
+            MembersCommand::Policies(bundle) if !bundle.is_valid() => {
+                return Err(ChangeError::InvalidPolicies);
+            }
+            MembersCommand::Policies(bundle) => {
+                change = Some(Change::Policies(Some(policy_hash(&bundle))));
+                policies = Some(Arc::new(bundle));
+            }
+            MembersCommand::Trust(key) => _ = lists.trust(key),
+            MembersCommand::Accept => lists.journal_mut().accept(),
         }
-        let hash = policy_hash(&bundle);
-        let outcome = self.change(Change::Policies(Some(hash)), now)?;
-        self.store_policies(hash, bundle);
-        Ok(outcome)
+        if let Some(change) = change {
+            lists.command(
+                self.check_author(admin.as_ref(), &change)?,
+                &change,
+                self.admin.unix_seconds(now),
+            )?;
+        }
+        self.admin.has_proposal = true;
+        Ok(Proposal { lists: lists.stored().clone(), policies, admin })
+    }
+
+    /// Puts the stored proposal in force. `None` drops the proposal, if there is one.
+    pub fn conclude(&mut self, stored: Option<Proposal>) {
+        if std::mem::take(&mut self.admin.has_proposal) {
+            // After a failed write, this also makes the status report the disk.
+            self.note_changed_lists();
+        }
+        let Some(Proposal { lists, policies, admin }) = stored else { return };
+        self.admin.identity = admin;
+        let earlier = std::mem::replace(&mut self.lists, Lists::new(Arc::clone(&self.me.signer), lists));
+        for signed in earlier.signed() {
+            // A list may have arrived meanwhile. Those of a former admin key are refused.
+            let _ = self.lists.receive(signed.clone());
+        }
+        if let Some(bundle) = policies {
+            self.store_policies(policy_hash(&bundle), bundle);
+        }
     }
 
     pub(super) fn is_admin(&self) -> bool {
@@ -138,7 +193,7 @@ impl Gate {
 
     /// Decides the waiting requests, signs the merge of several lists, and ends expired invitations.
     pub(super) fn act_as_admin(&mut self, mesh: &dyn MeshState, now: Instant) {
-        if self.comparing_until.is_some() || self.admin.identity.is_none() {
+        if self.comparing_until.is_some() || self.admin.identity.is_none() || self.admin.has_proposal {
             return;
         }
         // If the admin node itself has restarted with a new key, no other node can admit that key.

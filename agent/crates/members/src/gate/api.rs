@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_proto::peer::members::{MemberList, MemberRequest, PolicyBundle};
+use weave_proto::peer::members::{Change, MemberList, MemberRequest, PolicyBundle};
 use weave_proto::peer::{AdmissionMessage, MembersMessage, Refusal, Signer};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
+use crate::changes::Admin;
 use crate::lists::StoredLists;
 
 /// The stored state, and the keys of this node.
@@ -51,6 +52,33 @@ pub struct MembersView {
     pub refusal: Option<Refusal>,
     /// The neighbours with a list that the trusted admin key has not signed.
     pub other_admin: BTreeSet<PeerName>,
+    /// The changes that a merge or a new admin key has undone, until the operator answers.
+    pub losses: Vec<String>,
+    /// True from the restore of a backup until this node has all lists of one neighbour.
+    pub is_restored: bool,
+}
+
+/// What the operator asks for.
+#[derive(Debug)]
+pub enum MembersCommand {
+    /// Sign a list with this change.
+    Change(Change),
+    /// Sign a list that names these policies.
+    Policies(PolicyBundle),
+    /// Accept only lists of this admin key. The present list applies until the first of them arrives.
+    Trust(PeerKey),
+    /// End the warnings about losses and about a restore.
+    Accept,
+}
+
+/// The state after a command. It has no effect until the caller has stored it in one transaction.
+#[derive(Debug)]
+pub struct Proposal {
+    /// The lists, with the change.
+    pub lists: StoredLists,
+    /// `None` if the policies stay.
+    pub policies: Option<Arc<PolicyBundle>>,
+    pub(super) admin: Option<Admin>,
 }
 
 /// Identifies a connection. A number is never used twice.

@@ -292,7 +292,7 @@ impl Gate {
 
     pub(super) fn on_policies(&mut self, bundle: PolicyBundle) {
         if let Some(hash) = self.missing_policies().filter(|hash| *hash == policy_hash(&bundle)) {
-            self.store_policies(hash, bundle);
+            self.store_policies(hash, bundle.into());
         }
     }
 }

@@ -3,6 +3,7 @@
 mod changes;
 mod forks;
 mod histories;
+mod losses;
 mod size;
 
 use std::collections::BTreeMap;

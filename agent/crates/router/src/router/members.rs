@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weave_ipam::{Ipam, Membership};
-use weave_members::{ChangeError, GateOutput, LocalPeer, MembersView, MeshState};
-use weave_proto::peer::members::{Change, ChangeOutcome, MemberRequest, PolicyBundle};
+use weave_members::{ChangeError, GateOutput, LocalPeer, MembersCommand, MembersView, MeshState, Proposal};
+use weave_proto::PeerName;
+use weave_proto::peer::members::{Change, ChangeOutcome, MemberRequest};
 use weave_proto::peer::{Message, RoutedBody, Signer};
-use weave_proto::{PeerKey, PeerName};
 use weave_topology::{AdmittedKeys, LinkId, Topology};
 
 use super::Router;
@@ -68,19 +68,22 @@ impl Router {
         result
     }
 
-    /// Replaces the policies of the mesh.
+    /// Returns the state after a command, which the caller must store. `signer` replaces this node's admin key.
     ///
     /// # Errors
-    /// As [`Self::change_members`], or if the bundle is invalid.
-    pub fn set_policies(&mut self, bundle: PolicyBundle, now: Instant) -> Result<ChangeOutcome, ChangeError> {
-        let result = self.gate.set_policies(bundle, now);
-        self.run_until_idle(now);
-        result
+    /// As [`Self::change_members`], or if the policies are invalid.
+    pub fn propose_members(
+        &mut self,
+        command: MembersCommand,
+        signer: Option<Arc<dyn Signer>>,
+        now: Instant,
+    ) -> Result<Proposal, ChangeError> {
+        self.gate.propose(command, signer, now)
     }
 
-    /// Accepts only lists of this admin key from now on. The present list applies until the first of them arrives.
-    pub fn trust_admin(&mut self, admin_key: PeerKey, now: Instant) {
-        self.gate.trust(admin_key);
+    /// Puts the stored proposal in force. `None` drops the proposal.
+    pub fn conclude_members(&mut self, stored: Option<Proposal>, now: Instant) {
+        self.gate.conclude(stored);
         self.run_until_idle(now);
     }
 

@@ -47,6 +47,7 @@ files! {
     SECRET_HISTORY: "secret-history.json", "the fingerprints of present and retired mesh secrets",
         unsaved: Some(ProblemKind::UnsavedSecretHistory);
     ADMIN_KEY: "admin-key", "the admin key";
+    RESTORE: "restore", "the backup that the next start restores";
     LOCKED: "locked", "the mark of a locked mesh", unsaved: Some(ProblemKind::UnsavedLockMark);
     MESH_OPTIONS: "mesh-options", "the options of the join token";
     USED_TOKENS: "used-tokens.json", "the fingerprints of the used join tokens";

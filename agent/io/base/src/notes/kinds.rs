@@ -306,6 +306,10 @@ kinds! {
         AdminKey: Warning,
         /// Peers trust another admin key.
         OtherAdminKey: Warning,
+        /// A merge of member lists or a new admin key has undone changes.
+        LostChanges: Warning,
+        /// The admin node is restored from a backup, and no member has connected yet.
+        RestoredAdmin: Warning,
         /// The mark of a locked mesh cannot be saved.
         UnsavedLockMark: Warning,
         /// The event loop does not answer a request for the status.

@@ -7,11 +7,11 @@ use std::time::Duration;
 use weave_ipam::Mode;
 use weave_members::{MembersConfig, StoredLists, sign_request};
 use weave_proto::peer::member_exchange::ContentId;
-use weave_proto::peer::members::{Denial, MAX_HISTORY, MemberAction};
+use weave_proto::peer::members::{Denial, MAX_HISTORY, MemberAction, PolicyBundle};
 use weave_proto::peer::{
     Features, Hello, MembersMessage, Refusal, RefusalCode, SUPPORTED_VERSIONS, VxlanSource,
 };
-use weave_proto::{Nickname, PeerUid, codec};
+use weave_proto::{Nickname, PeerKey, PeerUid, codec};
 use weave_simnet::Named;
 use weave_topology::{Direction, LinkUp, Reason};
 
@@ -117,7 +117,7 @@ impl Mesh {
     fn join(&mut self, node: u16, through: u16) {
         let action = MemberAction::Join { key: key(node), nickname: Nickname::lossy("new") };
         let request = Some(sign_request(action, &Named(name(INVITATION))));
-        let saved = StoredLists { admin_key: Some(key(ADMIN_KEY)), lists: Vec::new() };
+        let saved = StoredLists { admin_key: Some(key(ADMIN_KEY)), ..StoredLists::default() };
         self.start(node, MembersConfig { is_enabled: true, saved, request, ..MembersConfig::default() });
         self.connect(node, through);
     }
@@ -166,6 +166,13 @@ impl Mesh {
 
     fn change(&mut self, change: Change) {
         self.call(1, |router, now| assert!(router.change_members(change, now).unwrap().is_new));
+    }
+
+    fn command(&mut self, node: u16, command: MembersCommand) {
+        self.call(node, |router, now| {
+            let proposal = router.propose_members(command, None, now).unwrap();
+            router.conclude_members(Some(proposal), now);
+        });
     }
 
     fn deliver(&mut self) {
@@ -241,7 +248,7 @@ impl Mesh {
 fn unlisted_key_gets_only_a_refusal_until_the_unlock() {
     let mut mesh = Mesh::locked(2, &[[2, 1]]);
     let bundle = PolicyBundle { files: [("a.yaml".to_owned(), "{}".to_owned())].into() };
-    mesh.call(1, |router, now| assert!(router.set_policies(bundle.clone(), now).is_ok()));
+    mesh.command(1, MembersCommand::Policies(bundle.clone()));
     assert_eq!(mesh.view(2).policies.as_deref(), Some(&bundle));
     mesh.connect(3, 2);
     let wanted = ContentId::from(&mesh.nodes[&2].stored.lists[0]);
@@ -428,7 +435,7 @@ fn list_of_a_new_admin_key_waits_for_trust() {
     mesh.run(30);
     assert!(mesh.take_list_lengths(2).is_empty());
     assert_eq!(mesh.view(2).other_admin, [name(1)].into());
-    mesh.call(2, |router, now| router.trust_admin(key(777), now));
+    mesh.command(2, MembersCommand::Trust(key(777)));
     assert_eq!(mesh.view(2).list, mesh.view(1).list);
     assert!(mesh.view(1).other_admin.is_empty() && mesh.view(2).other_admin.is_empty());
 }
@@ -481,4 +488,20 @@ fn late_handshake_does_not_replace_the_links_vxlan_source() {
     mesh.send(1, mesh.last_connection(), Message::VxlanSource(VxlanSource { addr: of_link }));
     mesh.call(3, |router, now| router.handle_vxlan_source(name(1), of_handshake, now));
     assert!(accepts(&mesh, of_link));
+}
+
+#[test]
+fn unstored_proposal_reaches_no_node_and_delays_joins() {
+    let mut mesh = Mesh::locked(2, &[[2, 1]]);
+    mesh.invite(1);
+    let before = mesh.view(1).list.clone();
+    let unlock = MembersCommand::Change(Change::Unlock);
+    mesh.call(1, |router, now| assert!(router.propose_members(unlock, None, now).is_ok()));
+    mesh.join(3, 2);
+    mesh.run(2);
+    assert_eq!([&mesh.view(1).list, &mesh.view(2).list], [&before; 2]);
+
+    mesh.call(1, |router, now| router.conclude_members(None, now));
+    mesh.run(2);
+    assert!(mesh.knows(1, 3) && mesh.view(2).list.as_ref().unwrap().locked.value);
 }

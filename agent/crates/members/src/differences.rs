@@ -1,0 +1,61 @@
+//! Compares two lists, and logs their differences.
+
+use std::collections::BTreeSet;
+
+use weave_proto::name::bytes_to_hex;
+use weave_proto::peer::members::MemberList;
+
+use crate::merge::Values;
+
+pub(crate) const POLICIES: &str = "policies";
+pub(crate) const LOCKED: &str = "locked";
+
+/// Returns the settings of a list, with its policies and its lock as two more keys.
+pub(crate) fn values(list: &MemberList) -> Values {
+    let mut values = list.settings.value.clone();
+    values.insert(LOCKED.to_owned(), list.locked.value.to_string());
+    values
+        .extend(list.policies.value.map(|hash| (POLICIES.to_owned(), bytes_to_hex(&hash.0)[..8].to_owned())));
+    values
+}
+
+/// Returns the value of a key. It is empty if the key is not set.
+pub(crate) fn value<'a>(values: &'a Values, key: &str) -> &'a str {
+    values.get(key).map_or("", String::as_str)
+}
+
+pub(crate) fn differing_keys<'a>(one: &'a Values, other: &'a Values) -> BTreeSet<&'a String> {
+    one.keys().chain(other.keys()).filter(|key| one.get(*key) != other.get(*key)).collect()
+}
+
+/// Logs one line per difference.
+pub(crate) fn log(before: &MemberList, after: &MemberList) {
+    let [old, new] = [before, after].map(|list| {
+        let mut values = values(list);
+        values.insert("admin-node".to_owned(), list.admin_node.value.to_string());
+        values.insert("public-admin-key".to_owned(), bytes_to_hex(&list.admin_key.0));
+        values
+    });
+    for key in differing_keys(&old, &new) {
+        tracing::info!(%key, new = %value(&new, key), old = %value(&old, key), "changed the mesh");
+    }
+    for open in after.invitations.iter().filter(|open| before.invitations.iter().all(|it| it.key != open.key))
+    {
+        tracing::info!(id = %open.id(), uses = open.uses, expires_at = open.expires_at, "opened an invitation");
+    }
+    for member in after.members.iter().filter(|member| before.member(member.name).is_none()) {
+        tracing::info!(peer = %member.name, nickname = %member.nickname, "admitted a member");
+    }
+    for ended in after.ended.iter().filter(|ended| before.ended.iter().all(|it| it.id != ended.id)) {
+        tracing::info!(id = %ended.id, reason = ?ended.reason, "ended an invitation");
+    }
+    for member in
+        before.members.iter().filter(|it| after.member(it.name).is_none() && !after.is_revoked(it.name))
+    {
+        tracing::info!(peer = %member.name, nickname = %member.nickname, "dropped a member");
+    }
+    for peer in after.revoked.iter().filter(|peer| !before.is_revoked(peer.name)) {
+        let nickname = peer.nickname.as_ref().map(tracing::field::display);
+        tracing::info!(peer = %peer.name, nickname, "revoked a node");
+    }
+}

@@ -1,0 +1,154 @@
+//! Remembers which settings the operator has named on this node, and which changes are lost. None of it leaves the node.
+//!
+//! A list has one stamp for all settings. So when the admin node signs the merge of a fork, it takes the other side's settings,
+//! and repeats its own *edits* on them. Each value that the merge drops is a *loss*, which the status names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use weave_proto::PeerName;
+use weave_proto::peer::members::{Change, MemberList, Stamp, Stamped};
+
+use crate::changes::{Draft, LAST_INHERITED_NUMBER};
+use crate::differences::{LOCKED, POLICIES, differing_keys, value, values};
+use crate::merge::{PROTECTIONS, Values, heads, safest_settings};
+
+/// The last change of one setting. An empty value is not set.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Edit {
+    stamp: Stamp,
+    old: String,
+    new: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Loss {
+    key: String,
+    value: String,
+    /// The value under a new admin key. A member sees no commands, so any other value ends the loss.
+    inherited: Option<String>,
+}
+
+/// What one node stores next to its lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Journal {
+    /// The settings with the stamp `last` differ from those with the stamp `base` only by `edits`.
+    base: Stamp,
+    last: Stamp,
+    edits: BTreeMap<String, Edit>,
+    losses: BTreeSet<Loss>,
+    /// The revoked peers that a new admin key has made members again.
+    returned: BTreeSet<PeerName>,
+    /// True from the restore of a backup until the node has the lists of a neighbour.
+    pub is_restored: bool,
+}
+
+impl Journal {
+    /// Decides the settings of a draft that merges these lists, and notes what the merge drops.
+    pub(crate) fn merge(&mut self, lists: &[&MemberList], draft: &mut Draft<'_>) {
+        for (key, sides) in
+            [(POLICIES, heads(lists, |it| &it.policies)), (LOCKED, heads(lists, |it| &it.locked))]
+        {
+            let merged = values(draft.list());
+            for side in sides.into_iter().map(values).filter(|side| side.get(key) != merged.get(key)) {
+                self.add_loss(key, &side, None);
+            }
+        }
+        let sides = heads(lists, |list| &list.settings);
+        if sides.windows(2).any(|pair| pair[0].settings != pair[1].settings) {
+            self.merge_settings(sides, draft);
+        }
+    }
+
+    fn merge_settings(&mut self, mut sides: Vec<&MemberList>, draft: &mut Draft<'_>) {
+        let others = Vec::from_iter(sides.iter().copied().filter(|side| side.settings.stamp != self.last));
+        if others.len() == sides.len() {
+            self.edits.clear();
+        } else if !others.is_empty() && others.iter().all(|side| side.seen.contains(self.base)) {
+            sides = others;
+        }
+        self.edits.retain(|_, edit| sides.iter().any(|side| !side.seen.contains(edit.stamp)));
+        let mut merged = safest_settings(&sides);
+        merged.extend(self.edits.iter().map(|(key, edit)| (key.clone(), edit.new.clone())));
+        merged.retain(|_, value| !value.is_empty());
+        for side in sides.iter().map(|side| &side.settings.value) {
+            for key in differing_keys(side, &merged) {
+                if self.edits.get(key).is_none_or(|edit| edit.old != value(side, key)) {
+                    self.add_loss(key, side, None);
+                }
+            }
+        }
+        self.last = draft.replace_settings(merged);
+        self.base = if let [other] = sides[..] { other.settings.stamp } else { self.last };
+    }
+
+    /// Notes a change that has turned the settings `before` into those of `list`. It ends the losses of the keys that it names.
+    pub(crate) fn note_change(&mut self, change: &Change, before: &Stamped<Values>, list: &MemberList) {
+        if let Change::Policies(_) = change {
+            self.losses.retain(|loss| loss.key != POLICIES);
+        }
+        let Change::Set(named) = change else { return };
+        if before.stamp != self.last {
+            self.base = before.stamp;
+            self.edits.clear();
+        }
+        self.last = list.settings.stamp;
+        self.losses.retain(|loss| !named.contains_key(&loss.key));
+        for (key, new) in named {
+            let old = value(&before.value, key).to_owned();
+            self.edits.insert(key.clone(), Edit { stamp: self.last, old, new: new.clone() });
+        }
+    }
+
+    /// Notes what the list of a new admin key undoes. Once values were set with the new key, only protections count.
+    pub(crate) fn note_new_key(&mut self, former: &MemberList, list: &MemberList) {
+        self.returned.extend(former.revoked.iter().map(|peer| peer.name));
+        let old = values(former);
+        let new = values(list);
+        for key in differing_keys(&old, &new) {
+            let stamp = match key.as_str() {
+                POLICIES => list.policies.stamp,
+                LOCKED => list.locked.stamp,
+                _ => list.settings.stamp,
+            };
+            if stamp.number <= LAST_INHERITED_NUMBER
+                || PROTECTIONS.contains(&(key.as_str(), value(&old, key)))
+            {
+                self.add_loss(key, &old, Some(value(&new, key).to_owned()));
+            }
+        }
+    }
+
+    fn add_loss(&mut self, key: &str, lost: &Values, inherited: Option<String>) {
+        self.losses.insert(Loss { key: key.to_owned(), value: value(lost, key).to_owned(), inherited });
+    }
+
+    /// Ends the losses that a signed list has answered.
+    pub(crate) fn end_losses(&mut self, list: &MemberList) {
+        self.returned.retain(|peer| list.member(*peer).is_some());
+        let values = values(list);
+        self.losses.retain(|loss| {
+            let present = value(&values, &loss.key);
+            loss.value != present && loss.inherited.as_ref().is_none_or(|inherited| inherited == present)
+        });
+    }
+
+    /// Ends all warnings.
+    pub(crate) fn accept(&mut self) {
+        self.losses.clear();
+        self.returned.clear();
+        self.is_restored = false;
+    }
+
+    /// Returns a text for each loss.
+    pub(crate) fn describe(&self, list: &MemberList) -> Vec<String> {
+        let returned = self.returned.iter().filter_map(|peer| list.member(*peer));
+        let returned = returned.map(|it| format!("{} was revoked and is a member again", it.nickname));
+        let losses = self.losses.iter().map(|loss| match loss.key.as_str() {
+            POLICIES => format!("the policies {} were replaced", loss.value),
+            key => format!("{key}={} became {key}={}", loss.value, value(&values(list), key)),
+        });
+        returned.chain(losses).collect()
+    }
+}
