@@ -27,6 +27,7 @@ use weave_api::http::{HttpServer, MapSource};
 use weave_base::run_dir::DERIVED_KEYS;
 use weave_event_loop::lookup::MAX_LOOKUPS;
 use weave_features::attachment::lost_pods;
+use weave_features::membership::locked;
 use weave_features::mesh_settings::restart::{self, Fallback, Restart};
 use weave_kube::RemovedForGood;
 pub use weave_kube::report_end;
@@ -154,6 +155,7 @@ async fn start(
 ) -> Result<Agent> {
     let data_dir = &own.settings.paths.data_dir;
     let machine = plan::machine(&own.settings);
+    locked::finish_restore(data_dir, &machine)?;
     // A refused first start creates no store, for example in the folder of a running Weave Net.
     if weave_store::files(data_dir).is_empty()
         && let Ok(empty) = Store::preview(data_dir, &machine)
@@ -186,7 +188,7 @@ async fn start(
     let policies = loaded.members.policies.clone().filter(|_| settings.has_mesh_policies);
     let prepared = Prepared {
         tcp_listener: tcp_port::listen(settings),
-        store,
+        store: store.into(),
         loaded,
         secrets,
         control,

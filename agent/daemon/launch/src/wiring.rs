@@ -95,7 +95,7 @@ const POD_ADDRESSES: usize = 1024;
 
 /// What the agent has opened and found out before its tasks start.
 pub(super) struct Prepared {
-    pub(super) store: Store,
+    pub(super) store: Arc<Store>,
     pub(super) loaded: Loaded,
     pub(super) secrets: Secrets,
     pub(super) control: ControlSocket,
@@ -140,7 +140,8 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     let credentials = Credentials { identity, secrets, secret_file: trust.secret_file };
     let inviter = wiring.inviter(settings, &credentials, rules.published.expects_encryption());
-    let members = wiring.spawn_membership(settings, &credentials.identity, &inviter, prepared.must_join);
+    let members = wiring.member_commands(settings, &credentials.identity, &inviter, &store);
+    wiring.spawn_membership(&members, prepared.must_join);
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
     peers.use_tcp(prepared.tcp_listener.ok().flatten(), settings.tcp.proxy());
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
@@ -365,7 +366,7 @@ impl Wiring {
     }
 
     /// Starts the event loop, the executor, and the task that answers the queries of other peers.
-    fn spawn_event_loop(&mut self, store: Store, peers: PeerNet, port: u16, core: Core) {
+    fn spawn_event_loop(&mut self, store: Arc<Store>, peers: PeerNet, port: u16, core: Core) {
         self.spawn_endless("the event loop", "the executor has ended", core.event_loop.run());
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
@@ -392,7 +393,7 @@ impl Wiring {
         };
         self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
         let executor = Executor {
-            store: Arc::new(store),
+            store,
             peers,
             hello: core.hello,
             members: core.members,

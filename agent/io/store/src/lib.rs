@@ -22,7 +22,7 @@
 //! | `targets` | `all` | list of texts | the addresses that the operator told this peer to connect to |
 //! | `peers` | the name | | the last known addresses and features of other peers |
 //! | `ways` | the name | | the last path to each of them |
-//! | `members` | `lists`, `policies`, `request` | | of a locked mesh: the trusted admin key and its lists, the policies, and this peer's request to be admitted |
+//! | `members` | `lists`, `policies`, `previous-policies`, `request` | | of a locked mesh: the trusted admin key and its lists, the policies, and this peer's request to be admitted |
 //!
 //! Values are JSON, so that a new field needs no migration: it has a default, and older versions ignore it. Speed does not
 //! matter, because the disk takes most of a commit's time.
@@ -39,6 +39,7 @@
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
+pub mod backup;
 mod error;
 mod file;
 mod members;
@@ -61,6 +62,7 @@ use table::{Changes, Table};
 use weave_base::identity::Machine;
 use weave_base::sync::lock;
 use weave_proto::peer::ipam::IpamPhase;
+use weave_proto::peer::members::PolicyBundle;
 pub use weave_router::StoreOp;
 
 /// The name of the store's file in the data directory.
@@ -119,13 +121,22 @@ impl Store {
         if path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
             return rows::StoredRows::default().preview(machine);
         }
-        let copy = file::read_in_use(&path)?;
-        migrations::check_schema(&copy, &path)?;
+        rows::load(&Self::copy_of(&path)?)?.preview(machine)
+    }
+
+    /// Returns the policies that the present ones have replaced. An agent may be using the store.
+    pub fn previous_policies(data_dir: &Path) -> Result<Option<PolicyBundle>, StoreError> {
+        rows::read_one(&Self::copy_of(&data_dir.join(FILE_NAME))?, Table::Members, rows::PREVIOUS_POLICIES)
+    }
+
+    /// Returns a copy in memory of a store's file, without a lock.
+    fn copy_of(path: &Path) -> Result<Self, StoreError> {
+        let copy = file::read_in_use(path)?;
+        migrations::check_schema(&copy, path)?;
         let writer =
             Writer { database: Some(copy), unsaved: Changes::new(), failure: None, is_locked: false };
-        let unlocked = File::open(data_dir).map_err(|error| StoreError::unusable(data_dir, error))?;
-        let store = Self { presence: Presence::new(&path)?, writer: Mutex::new(writer), lock: unlocked };
-        rows::load(&store)?.preview(machine)
+        let unlocked = File::open(path).map_err(|error| StoreError::unusable(path, error))?;
+        Ok(Self { presence: Presence::new(path)?, writer: Mutex::new(writer), lock: unlocked })
     }
 
     /// Makes this node start as a new peer next time: renames the store's file and returns its new path.
@@ -200,6 +211,23 @@ impl Store {
             }
         }
         self.apply(changes)
+    }
+
+    /// Like [`Self::commit`], but no later commit repeats `ops` after a failure.
+    pub fn commit_or_discard(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
+        self.presence.check()?;
+        let mut writer = self.writer();
+        let was_locked = writer.is_locked;
+        let mut changes = writer.unsaved.clone();
+        for op in ops {
+            changes.extend(writer.schema_after(&op).into_iter().flat_map(migrations::schema_row));
+            rows::add_changes(&mut changes, op)?;
+        }
+        let earlier = std::mem::replace(&mut writer.unsaved, changes);
+        let Err(reason) = writer.write(self.path()) else { return Ok(()) };
+        writer.unsaved = earlier;
+        writer.is_locked = was_locked;
+        Err(StoreError::commit(self.path(), reason))
     }
 
     /// Like [`Self::commit`], for this peer's request to join a locked mesh.
@@ -278,6 +306,7 @@ impl Writer {
             Some(database) => database,
             None => file::builder().open(path).map_err(|error| error.to_string())?,
         };
+        rows::keep_previous_policies(&database, &mut self.unsaved).map_err(|error| error.to_string())?;
         table::write(&database, &self.unsaved).map_err(|error| error.to_string())?;
         self.unsaved.clear();
         self.database = Some(database);

@@ -12,11 +12,11 @@ use weave_router::{OutsideMachines, SavedTrust, StoreOp};
 use weave_topology::{SavedPeer, Target};
 
 use super::members::{SavedMembership, SavedRequest};
-use super::table::{Changes, Table};
+use super::table::{self, Changes, Table};
 use super::{Store, StoreError, migrations};
 
 // The keys of single rows. The parent module's header lists the tables.
-const SELF: &str = "self";
+pub(super) const SELF: &str = "self";
 const TRUST: &str = "trust";
 const STATE: &str = "state";
 const GENERATION: &str = "generation";
@@ -24,8 +24,9 @@ const REMOVED: &str = "removed";
 const OUTSIDE: &str = "outside";
 const UNSAVED: &str = "unsaved";
 const ALL: &str = "all";
-const LISTS: &str = "lists";
+pub(super) const LISTS: &str = "lists";
 const POLICIES: &str = "policies";
+pub(super) const PREVIOUS_POLICIES: &str = "previous-policies";
 const REQUEST: &str = "request";
 
 /// The state from the last run, and this peer's identity.
@@ -212,6 +213,20 @@ pub(super) fn add_changes(changes: &mut Changes, op: StoreOp) -> Result<(), Stor
     }
 }
 
+/// If the changes replace the stored policies, adds the row that keeps those.
+pub(super) fn keep_previous_policies(
+    database: &redb::Database,
+    changes: &mut Changes,
+) -> Result<(), redb::Error> {
+    let Some(new) = changes.get(&(Table::Members, POLICIES.to_owned())) else { return Ok(()) };
+    let old = table::read(database, Table::Members)?.into_iter().find(|(key, _)| key == POLICIES);
+    let old = old.map(|(_, value)| value);
+    if old != *new {
+        changes.insert((Table::Members, PREVIOUS_POLICIES.to_owned()), old);
+    }
+    Ok(())
+}
+
 pub(super) fn put_request(changes: &mut Changes, request: &SavedRequest) -> Result<(), StoreError> {
     put(changes, Table::Members, REQUEST, request)
 }
@@ -242,7 +257,12 @@ fn attachment_key(key: &AttachmentKey) -> String {
     format!("{}\0{}", key.container, key.interface)
 }
 
-fn put(changes: &mut Changes, table: Table, key: &str, value: &impl Serialize) -> Result<(), StoreError> {
+pub(super) fn put(
+    changes: &mut Changes,
+    table: Table,
+    key: &str,
+    value: &impl Serialize,
+) -> Result<(), StoreError> {
     let value = serde_json::to_vec(value)
         .map_err(|error| StoreError::Unencodable { table: table.name(), reason: error.to_string() })?;
     changes.insert((table, key.to_owned()), Some(value));
@@ -260,7 +280,11 @@ fn read_state(store: &Store) -> Result<Option<IpamState>, StoreError> {
     migrations::decode_state(row).map(Some).map_err(damaged)
 }
 
-fn read_one<T: DeserializeOwned>(store: &Store, table: Table, key: &str) -> Result<Option<T>, StoreError> {
+pub(super) fn read_one<T: DeserializeOwned>(
+    store: &Store,
+    table: Table,
+    key: &str,
+) -> Result<Option<T>, StoreError> {
     let row = store.read(table)?.into_iter().find(|(found, _)| found == key);
     row.map(|(key, value)| parse(store, table, &key, &value)).transpose()
 }

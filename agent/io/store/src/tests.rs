@@ -154,7 +154,7 @@ fn only_the_store_of_a_locked_mesh_has_schema_3() {
     };
     let admin_key = Some(PeerKey([1; 32]));
     assert_eq!(
-        schema_after(StoreOp::Members(weave_members::StoredLists { admin_key, lists: Vec::new() })),
+        schema_after(StoreOp::Members(weave_members::StoredLists { admin_key, ..Default::default() })),
         b"3"
     );
     // An imported ring alone needs schema 2.

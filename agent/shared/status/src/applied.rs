@@ -93,6 +93,11 @@ impl AppliedHandle {
         relevant.find_map(|kind| self.note(kind)).map_or(result, Applied::Failed)
     }
 
+    /// Returns whether the last write to the store has failed.
+    pub fn has_unsaved_state(&self) -> bool {
+        self.notes.has(ProblemKind::Store)
+    }
+
     fn note(&self, kind: ProblemKind) -> Option<String> {
         self.notes.subscribe().borrow().get(&kind).cloned()
     }

@@ -8,6 +8,10 @@ use weave_proto::name::bytes_to_hex;
 use weave_proto::peer::members::{EndReason, MemberList};
 use weave_proto::{Nickname, PeerName};
 
+/// The warning of a restored admin node.
+pub const RESTORED: &str = "this node is restored from a backup, and may be out of date until a member connects: it needs the lost \
+                            node's address and ports, and the present mesh secret; if no member is left, run `weave admin accept`";
+
 /// Returns whether only members are admitted. That includes a node that waits for its first list.
 pub fn is_locked(view: &MembersView) -> bool {
     view.list.as_ref().map_or_else(|| view.admin_key.is_some(), |list| list.locked.value)

@@ -82,9 +82,14 @@ impl Control for ControlAdapter {
     }
 
     async fn leave(&self) -> Result<(PeerName, u64), Failure> {
-        let handover = self.remove(Request::Leave).await?;
-        self.members.leave().await;
-        Ok(handover)
+        let (heir, addresses) = self.remove(Request::Leave).await?;
+        if !self.members.leave().await {
+            let message = format!(
+                "{addresses} IPs handed over to {heir}, but the admin node has not confirmed that this node has left"
+            );
+            return Err(Failure::new(FailureCode::NotReady, message));
+        }
+        Ok((heir, addresses))
     }
 
     async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure> {

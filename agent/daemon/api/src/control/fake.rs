@@ -268,6 +268,7 @@ impl Control for FakeAgent {
                     admin_key: PeerKey([0; 32]),
                     seen: SeenStamps::default(),
                     applied: Applied::Yes,
+                    is_unsaved: false,
                 };
                 return Ok(serde_json::to_value(progress).unwrap());
             }

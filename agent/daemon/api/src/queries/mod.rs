@@ -125,6 +125,7 @@ impl Responder {
                     admin_key: list.admin_key,
                     seen: list.seen.clone(),
                     applied: self.applied.state(list, &status.node),
+                    is_unsaved: self.applied.has_unsaved_state(),
                 });
                 to_json(&progress)
             }

@@ -53,10 +53,7 @@ impl Inviter {
                 "no address of this node is known: give one that other nodes can reach, as in `weave {command} 10.0.0.1`"
             );
         }
-        let secrets = match &self.secret_file {
-            Some(path) => Secrets::from_file(path)?,
-            None => self.secrets.clone(),
-        };
+        let secrets = self.present_secrets()?;
         // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted pair.
         let mut values = self.settings.borrow().token_values();
         if !secrets.is_public() && (self.encrypts || status.router.plaintext_peers.is_some()) {
@@ -80,6 +77,10 @@ impl Inviter {
             words.push(format!("--token {token}"));
         }
         Ok(words.join(" "))
+    }
+
+    pub(super) fn present_secrets(&self) -> Result<Secrets> {
+        Ok(self.secret_file.as_deref().map_or_else(|| Ok(self.secrets.clone()), Secrets::from_file)?)
     }
 
     /// Returns the addresses at which others reach this node: the one to listen on, else those of its default routes, else all.

@@ -135,8 +135,8 @@ impl ListFollower {
         mut errors: Vec<String>,
     ) -> bool {
         if has_policies && view.policies.is_none() {
-            self.applied.hold(Some("the agent waits for a peer that has the new policies of the mesh"));
-            return true;
+            self.await_policies(list);
+            return false;
         }
         let bundle = view.policies.clone().filter(|_| has_policies);
         errors.extend(block_in_place(|| self.policies.set(bundle)).err());
@@ -157,6 +157,21 @@ impl ListFollower {
         let result = if errors.is_empty() { Applied::Yes } else { Applied::Failed(errors.join("; ")) };
         self.applied.publish(list, result);
         engine_error.is_none()
+    }
+
+    /// Holds new containers for a while, and then lets them start with the earlier policies.
+    fn await_policies(&mut self, list: &MemberList) {
+        const WAITING: &str = "the agent waits for a peer that has the new policies of the mesh";
+        let has_joined_before = list.member(self.me).is_some_and(|own| own.stamp < list.policies.stamp);
+        if self.engine.is_none() || !self.policies.keep_earlier(has_joined_before) {
+            return self.applied.hold(Some(WAITING));
+        }
+        let warning = format!(
+            "{WAITING}, and enforces the earlier ones: start the admin node, or repeat `weave policy apply`"
+        );
+        self.notes.set(ProblemKind::UnappliedSettings, Some(warning));
+        self.applied.publish(list, Applied::Pending(WAITING.to_owned()));
+        self.applied.hold(None);
     }
 
     fn update_warnings(&self, errors: &[String]) {

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 use weave_cni::restart::MARKER;
 use weave_settings::sources::RESTART_VARIABLE;
-use weave_settings::table::Values;
+use weave_settings::table::{TABLE, Values};
 
 /// The error with which the agent ends for a restart, and what the next agent must know.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
@@ -42,6 +42,12 @@ impl Fallback {
 }
 
 impl Restart {
+    /// Returns a restart into another mesh, of whose values none is known to be good.
+    pub fn with_protections() -> Self {
+        let protections = TABLE.iter().filter_map(|it| Some((it.name.to_owned(), it.protection?.to_owned())));
+        Self { last_good: protections.collect(), failure: None }
+    }
+
     /// Returns the restart that has begun this run, if any.
     pub fn of_this_run() -> Option<Self> {
         serde_json::from_str(std::env::var_os(RESTART_VARIABLE)?.to_str()?).ok()

@@ -1,6 +1,7 @@
 //! Reads the policies of a locked mesh. They replace those of the node's own folder.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use weave_base::data_dir::{DataFile, json};
@@ -9,6 +10,9 @@ use weave_proto::peer::members::PolicyBundle;
 
 use super::content::FolderPolicies;
 use super::summary::first_of;
+
+/// How long new containers wait for the policies that a list names. The only node that has them may be off.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The last good policies of the mesh.
 pub struct MeshPolicies {
@@ -19,13 +23,15 @@ pub struct MeshPolicies {
     /// The file of a folder's last good policies, unless the node has a folder. By it, a later start without policies knows that it
     /// must remove their rules, also that of an older release.
     saved_file: Option<DataFile>,
+    awaited_since: Option<Instant>,
 }
 
 impl MeshPolicies {
     /// Begins with the stored bundle. If that is unreadable, the saved policies stand in.
     pub fn open(saved_file: Option<DataFile>, bundle: Option<Arc<PolicyBundle>>) -> Self {
         let saved = saved_file.as_ref().filter(|_| bundle.is_some()).and_then(|file| file.load(json));
-        let mut opened = Self { bundle: None, policies: watch::Sender::new(saved), saved_file };
+        let mut opened =
+            Self { bundle: None, policies: watch::Sender::new(saved), saved_file, awaited_since: None };
         if bundle.is_some() {
             // The next call returns the same error.
             let _ = opened.set(bundle);
@@ -37,6 +43,19 @@ impl MeshPolicies {
         self.policies.borrow().is_none()
     }
 
+    /// Notes that newer policies have not arrived. Returns true once the earlier ones stand in for them.
+    ///
+    /// A node that has joined after the change has no earlier state to keep, so it goes on waiting.
+    pub(crate) fn keep_earlier(&mut self, has_joined_before: bool) -> bool {
+        if self.awaited_since.get_or_insert_with(Instant::now).elapsed() < ARRIVAL_TIMEOUT {
+            return false;
+        }
+        if let Some(file) = self.saved_file.as_ref().filter(|_| has_joined_before && self.is_missing()) {
+            self.policies.send_replace(Some(file.load(json).unwrap_or_default()));
+        }
+        has_joined_before || !self.is_missing()
+    }
+
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<FolderPolicies>> {
         self.policies.subscribe()
     }
@@ -46,6 +65,7 @@ impl MeshPolicies {
     /// # Errors
     /// Returns an error, and changes nothing, if the bundle is unreadable for this release.
     pub fn set(&mut self, bundle: Option<Arc<PolicyBundle>>) -> Result<(), String> {
+        self.awaited_since = None;
         if bundle.is_some() && bundle == self.bundle {
             return Ok(());
         }

@@ -1,51 +1,69 @@
 //! Starts what a locked mesh needs next to the router.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Mutex;
 use weave_base::data_dir::LOCKED;
 use weave_base::identity::Identity;
 use weave_features::membership::invitation::Inviter;
 use weave_features::membership::locked::{AdminKeyFile, MemberCommands, MembershipMonitor};
+use weave_features::mesh_settings::restart::Restart;
 use weave_settings::Settings;
+use weave_store::Store;
 
 use super::Wiring;
 
+/// The time in which the agent answers `weave admin restore`, before it restarts.
+const RESTORE_DELAY: Duration = Duration::from_millis(300);
+
 impl Wiring {
-    /// Starts the task that follows the member list, and returns what changes that list.
-    pub(super) fn spawn_membership(
-        &mut self,
-        settings: &Settings,
-        identity: &Identity,
-        inviter: &Inviter,
-        must_join: bool,
-    ) -> MemberCommands {
-        let key_file = Arc::new(Mutex::new(AdminKeyFile::at(&self.paths.data_dir)));
+    /// Starts the tasks that follow the member list, and that restart the agent for a restore.
+    pub(super) fn spawn_membership(&mut self, commands: &MemberCommands, must_join: bool) {
+        if commands.inviter.is_cluster {
+            return;
+        }
         let monitor = MembershipMonitor {
             event_loop: self.event_loop.clone(),
             members: self.members.clone(),
             status: self.status.clone(),
             notes: self.notes.clone(),
-            key_file: Arc::clone(&key_file),
+            key_file: Arc::clone(&commands.key_file),
             mark: LOCKED.at(&self.paths.data_dir).reporting_to(&self.notes),
-            expects_lock: settings.identity.locked,
+            expects_lock: commands.settings.identity.locked,
             must_join,
         };
-        if !inviter.is_cluster {
-            self.spawn("joining the mesh", monitor.run());
-        }
-        let commands = MemberCommands {
-            event_loop: self.event_loop.clone(),
-            members: self.members.clone(),
-            key_file,
-            identity: identity.clone(),
-            inviter: inviter.clone(),
-            settings: Arc::new(settings.clone()),
-        };
+        self.spawn("joining the mesh", monitor.run());
         self.spawn(
             "the revocation of temporary nodes",
             commands.clone().revoke_absent_nodes(self.notes.clone()),
         );
-        commands
+        let restore = Arc::clone(&commands.restore);
+        self.spawn("restoring a backup", async move {
+            restore.notified().await;
+            tokio::time::sleep(RESTORE_DELAY).await;
+            anyhow::bail!(Restart::with_protections())
+        });
+    }
+
+    /// Returns what changes the member list.
+    pub(super) fn member_commands(
+        &self,
+        settings: &Settings,
+        identity: &Identity,
+        inviter: &Inviter,
+        store: &Arc<Store>,
+    ) -> MemberCommands {
+        MemberCommands {
+            event_loop: self.event_loop.clone(),
+            members: self.members.clone(),
+            key_file: Arc::new(Mutex::new(AdminKeyFile::at(&self.paths.data_dir))),
+            store: Arc::downgrade(store),
+            restore: Arc::default(),
+            marking: Arc::default(),
+            identity: identity.clone(),
+            inviter: inviter.clone(),
+            settings: Arc::new(settings.clone()),
+        }
     }
 }

@@ -111,7 +111,7 @@ fn released_member_lists_are_read_whole_and_their_signatures_hold() {
         }
 
         // An agent verifies only the lists that it receives.
-        let invited = StoredLists { admin_key: saved.lists.admin_key, lists: Vec::new() };
+        let invited = StoredLists { admin_key: saved.lists.admin_key, ..Default::default() };
         let mut lists = Lists::new(Arc::new(loaded.identity.clone()), invited);
         for signed in &saved.lists.lists {
             assert!(lists.receive(signed.clone()).unwrap());

@@ -12,6 +12,9 @@ pub struct ListProgress {
     pub admin_key: PeerKey,
     pub seen: SeenStamps,
     pub applied: Applied,
+    /// Whether the node cannot write its store, so that a restart may lose the list.
+    #[serde(default)]
+    pub is_unsaved: bool,
 }
 
 impl ListProgress {

@@ -39,7 +39,7 @@ impl MemberCommands {
             return Ok(answer);
         };
         // Two invitations at the same time must not overwrite each other's marks.
-        let _turn = self.key_file.lock().await;
+        let _turn = self.marking.lock().await;
         let mesh = membership::status(&self.members.borrow()).unwrap_or_default();
         let marked = self.change(Change::Set(with_mark(&mesh, &invitation.id, mark))).await;
         if marked.is_err()

@@ -1,18 +1,14 @@
-//! Keeps the private admin key in a file. A backup is a copy of that file.
+//! Keeps the private admin key in a file. Another key in that file is renamed, and never overwritten.
 
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use weave_base::data_dir::{ADMIN_KEY, DataFile};
 use weave_base::identity::Identity;
-use weave_base::text::{self, MAX_SETTINGS_MIB};
-use weave_proto::PeerUid;
-use weave_proto::name::{bytes_from_hex, bytes_to_hex};
+use weave_base::text;
 use weave_proto::peer::Signer;
-
-/// Tells the private key from the public one, which has as many digits.
-const PREFIX: &str = "weave-admin-secret-";
+use weave_store::backup::{MAX_BACKUP_MIB, key_to_text, parse_key};
 
 #[derive(Debug)]
 pub struct AdminKeyFile(DataFile);
@@ -28,23 +24,36 @@ impl AdminKeyFile {
 
     pub(super) fn read(&self) -> io::Result<Option<Identity>> {
         self.0.read(|reader| {
-            let text = text::decode(text::read_bytes(reader, MAX_SETTINGS_MIB)?)?;
-            parse(&text).ok_or_else(|| io::Error::other("it is damaged"))
+            let text = text::decode(text::read_bytes(reader, MAX_BACKUP_MIB)?)?;
+            parse_key(&text).ok_or_else(|| io::Error::other("it is damaged"))
         })
     }
 
-    /// Replaces the key. `None` removes the file.
-    pub(super) fn write(&self, key: Option<&Identity>) -> io::Result<()> {
-        key.map_or_else(|| self.0.remove(), |key| self.0.write(to_text(key)))
+    pub(super) fn remove(&self) -> io::Result<()> {
+        self.0.remove()
     }
-}
 
-pub(super) fn to_text(key: &Identity) -> String {
-    format!("{PREFIX}{}\n", bytes_to_hex(key.seed()))
-}
-
-pub(super) fn parse(text: &str) -> Option<Identity> {
-    Identity::from_seed(bytes_from_hex(text::trim(text).strip_prefix(PREFIX)?)?, PeerUid(1)).ok()
+    /// Saves a key, and calls `store`. If either fails, the file is as before. Returns the new path of the former file.
+    pub(super) fn replace(
+        &self,
+        key: &Identity,
+        store: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<Option<PathBuf>> {
+        if self.read().is_ok_and(|found| found.is_some_and(|found| found.key() == key.key())) {
+            return store().map(|()| None);
+        }
+        let mut names = (1..u32::MAX).map(|number| self.path().with_extension(format!("former-{number}")));
+        let former = names.find(|path| !path.exists()).filter(|_| self.0.exists());
+        if let Some(former) = &former {
+            fs::rename(self.path(), former)?;
+        }
+        if let Err(error) = self.0.write(key_to_text(key)).and_then(|()| store()) {
+            // If this fails too, the status reports the wrong key.
+            let _ = former.map_or_else(|| self.remove(), |former| fs::rename(former, self.path()));
+            return Err(error);
+        }
+        Ok(former)
+    }
 }
 
 pub(super) fn signer(key: Identity) -> Arc<dyn Signer> {
@@ -54,16 +63,30 @@ pub(super) fn signer(key: Identity) -> Arc<dyn Signer> {
 #[cfg(test)]
 mod tests {
     use weave_lab::releases::{archives_with, unpack};
+    use weave_proto::PeerUid;
+    use weave_proto::name::bytes_to_hex;
 
     use super::*;
+
+    #[test]
+    fn former_key_survives_a_failed_and_a_successful_replacement() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = AdminKeyFile::at(dir.path());
+        let [old, new] = [1, 2].map(|byte| Identity::from_seed([byte; 32], PeerUid(1)).unwrap());
+        assert_eq!(file.replace(&old, || Ok(())).unwrap(), None);
+        file.replace(&new, || Err(io::Error::other("full"))).unwrap_err();
+        assert_eq!(file.read().unwrap().unwrap().key(), old.key());
+        let former = file.replace(&new, || Ok(())).unwrap().unwrap();
+        assert_eq!(fs::read_to_string(former).unwrap(), key_to_text(&old));
+    }
 
     #[test]
     fn released_key_and_its_backup_are_the_trusted_key() {
         for archive in archives_with(ADMIN_KEY.name) {
             let dir = tempfile::tempdir().unwrap();
             let report = unpack(&archive, dir.path());
-            let backup = std::fs::read_to_string(dir.path().join("admin-key.backup")).unwrap();
-            for key in [AdminKeyFile::at(dir.path()).read().unwrap(), parse(&backup)] {
+            let backup = fs::read_to_string(dir.path().join("admin-key.backup")).unwrap();
+            for key in [AdminKeyFile::at(dir.path()).read().unwrap(), parse_key(&backup)] {
                 assert_eq!(report["membership"]["admin_key"], bytes_to_hex(&key.unwrap().key().0));
             }
         }

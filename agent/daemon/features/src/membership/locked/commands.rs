@@ -1,14 +1,17 @@
 //! Carries out the operator's requests about a locked mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, Notify};
+use tokio::task::{block_in_place, spawn_blocking};
 use weave_base::identity::Identity;
 use weave_base::text::trim;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, internal};
-use weave_members::{ChangeError, MembersView, sign_request};
+use weave_members::{ChangeError, MembersCommand, MembersView, Proposal, sign_request};
 use weave_peer::InvitationKeys;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::members::{LockCandidate, LockPreview, MembersAnswer, MembersRequest, SecretText};
@@ -17,25 +20,33 @@ use weave_proto::peer::Features;
 use weave_proto::peer::members::{Change, InvitationId, MemberAction};
 use weave_proto::{PeerKey, PeerUid};
 use weave_router::Router;
-use weave_settings::Settings;
 use weave_settings::values::parse_targets;
+use weave_settings::{Settings, token_options};
 use weave_status::membership;
+use weave_store::backup::{Backup, key_to_text, parse_key};
+use weave_store::{Store, StoreOp};
 
 use super::admin_key::{self, AdminKeyFile};
 use crate::membership::invitation::Inviter;
 
-/// How long a leaving member waits for the admin node. If that is off, the entry stays, but nobody has its key any more.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a leaving member waits for a connected admin node. If the entry stays, nobody has its key any more.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone)]
 pub struct MemberCommands {
     pub event_loop: EventLoopHandle,
     pub members: MembersReceiver,
-    /// Locked while the file and the router may have different keys.
+    /// Locked during each change, because the file and the router may have different keys meanwhile.
     pub key_file: Arc<Mutex<AdminKeyFile>>,
+    /// Locked while an invitation gets its mark.
+    pub marking: Arc<Mutex<()>>,
     pub identity: Identity,
     pub inviter: Inviter,
     pub settings: Arc<Settings>,
+    /// It must not keep the store open after the agent has closed it.
+    pub store: Weak<Store>,
+    /// Restarts the agent, which then installs a backup.
+    pub restore: Arc<Notify>,
 }
 
 impl MemberCommands {
@@ -47,6 +58,11 @@ impl MemberCommands {
             MembersRequest::ShowPolicies {} => {
                 return Ok(MembersAnswer::Policies(view.policies.as_deref().cloned()));
             }
+            MembersRequest::PreviousPolicies {} => {
+                let previous = block_in_place(|| Store::previous_policies(&self.settings.paths.data_dir));
+                return previous.map(MembersAnswer::Policies).map_err(internal);
+            }
+            MembersRequest::Restore { backup } => block_in_place(|| self.stage(&backup.0)),
             MembersRequest::Lock { keys } => self.lock(&view, keys).await,
             _ if view.admin_key.is_none() => Err(refused(ChangeError::NotLocked)),
             MembersRequest::Invite { seconds, uses, addresses, mark } => {
@@ -67,8 +83,12 @@ impl MemberCommands {
             }
             MembersRequest::Policies { bundle: None } => self.change(Change::Policies(None)).await,
             MembersRequest::Policies { bundle: Some(bundle) } => {
-                let changed = self.event_loop.change(|router, now| router.set_policies(bundle, now));
-                changed.await?.map(drop).map_err(refused)
+                self.commit(MembersCommand::Policies(bundle), None).await
+            }
+            MembersRequest::Accept {} => {
+                self.commit(MembersCommand::Accept, None).await?;
+                let restore = view.is_restored.then(|| "the restored member list".to_owned());
+                return Ok(MembersAnswer::Accepted(view.losses.into_iter().chain(restore).collect()));
             }
             MembersRequest::TakeOver { key } => self.take_over(&view, &key.0).await,
             MembersRequest::NewKey {} => self.change_with_key(new_key()?, Change::NewKey).await,
@@ -77,40 +97,74 @@ impl MemberCommands {
         Ok(MembersAnswer::Changed(Box::new(membership::status(&self.members.borrow()).unwrap_or_default())))
     }
 
-    /// Asks the admin node to drop this member from the list, and waits briefly for that.
-    pub async fn leave(&self) {
+    /// Asks the admin node to drop this member from the list. Returns false if that node is connected, and has not done so in time.
+    pub async fn leave(&self) -> bool {
         let view = self.members.borrow().clone();
-        if !membership::is_locked(&view) || view.is_admin {
-            return;
-        }
+        let Some(list) =
+            view.list.filter(|list| list.locked.value && list.admin_node.value != self.identity.name())
+        else {
+            return true;
+        };
         let request = sign_request(MemberAction::Leave, &self.identity);
-        if self.event_loop.change(|router, now| router.leave_members(request, now)).await.is_ok() {
-            let mut members = self.members.clone();
-            drop(tokio::time::timeout(LEAVE_TIMEOUT, members.wait_for(|view| view.refusal.is_some())).await);
+        let is_connected = self.event_loop.change(move |router, now| {
+            router.leave_members(request, now);
+            router.topology().is_reachable(list.admin_node.value)
+        });
+        if matches!(is_connected.await, Ok(false)) {
+            return true;
         }
+        let mut members = self.members.clone();
+        tokio::time::timeout(LEAVE_TIMEOUT, members.wait_for(|view| view.refusal.is_some())).await.is_ok()
     }
 
     pub(super) async fn change(&self, change: Change) -> Result<(), Failure> {
-        self.event_loop
-            .change(|router, now| router.change_members(change, now))
-            .await?
-            .map(drop)
-            .map_err(refused)
+        self.commit(MembersCommand::Change(change), None).await
     }
 
-    /// Saves an admin key, and makes a change with it. If the change is refused, restores the earlier key.
     async fn change_with_key(&self, key: Identity, change: Change) -> Result<(), Failure> {
-        let file = self.key_file.lock().await;
-        let earlier = file.read().ok().flatten();
-        file.write(Some(&key)).map_err(internal)?;
-        let earlier_signer = earlier.clone().map(admin_key::signer);
-        let changed = self.event_loop.change(|router, now| {
-            router.set_admin_signer(Some(admin_key::signer(key)), now);
-            router.change_members(change, now).inspect_err(|_| router.set_admin_signer(earlier_signer, now))
+        self.commit(MembersCommand::Change(change), Some(key)).await
+    }
+
+    /// Stores the result of a command, and only then lets the router use it. `key` becomes this node's admin key.
+    async fn commit(&self, command: MembersCommand, key: Option<Identity>) -> Result<(), Failure> {
+        let file = Arc::clone(&self.key_file).lock_owned().await;
+        let commands = self.clone();
+        // Unlike this future, a thread cannot be cancelled between the steps.
+        let committed = spawn_blocking(move || {
+            let stored = commands.store_proposal(command, key, &file);
+            let result = stored.as_ref().map(|_| ()).map_err(Failure::clone);
+            let concluded =
+                commands.event_loop.change(|router, now| router.conclude_members(stored.ok(), now));
+            // A stored change holds, even if the disk is full by now or the agent stops.
+            drop(Handle::current().block_on(concluded));
+            result
         });
-        let Err(error) = changed.await? else { return Ok(()) };
-        file.write(earlier.as_ref()).map_err(internal)?;
-        Err(refused(error))
+        committed.await.map_err(internal)?
+    }
+
+    fn store_proposal(
+        &self,
+        command: MembersCommand,
+        key: Option<Identity>,
+        file: &AdminKeyFile,
+    ) -> Result<Proposal, Failure> {
+        let trusted = self.members.borrow().admin_key;
+        let signer = key.clone().map(admin_key::signer);
+        let proposed = self.event_loop.change(|router, now| router.propose_members(command, signer, now));
+        let proposal = Handle::current().block_on(proposed).map_err(unchanged)?.map_err(refused)?;
+        let mut ops = vec![StoreOp::Members(proposal.lists.clone())];
+        ops.extend(proposal.policies.clone().map(StoreOp::Policies));
+        let store = self.store.upgrade().ok_or_else(|| unchanged("the agent is stopping"))?;
+        let write = || store.commit_or_discard(ops).map_err(io::Error::other);
+        let Some(key) = key else { return write().map(|()| proposal).map_err(unchanged) };
+        let had_trusted_key = file.read().ok().flatten().is_some_and(|former| Some(former.key()) == trusted);
+        // The operator has asked to replace this mesh's key, but no other one.
+        if let Some(former) = file.replace(&key, write).map_err(unchanged)?
+            && !(had_trusted_key && std::fs::remove_file(&former).is_ok())
+        {
+            tracing::warn!(file = %former.display(), "kept the admin key that this node had before");
+        }
+        Ok(proposal)
     }
 
     async fn preview(&self) -> Result<LockPreview, Failure> {
@@ -172,14 +226,33 @@ impl MemberCommands {
 
     async fn backup(&self, view: &MembersView) -> Result<MembersAnswer, Failure> {
         let key = self.key_file.lock().await.read().map_err(internal)?;
-        match key.filter(|key| Some(key.key()) == view.admin_key) {
-            Some(key) => Ok(MembersAnswer::Key(SecretText(admin_key::to_text(&key)))),
-            None => Err(refused("this node does not have the admin key: `weave admin` names the admin node")),
+        let Some(key) = key.filter(|key| Some(key.key()) == view.admin_key) else {
+            return Err(refused("this node does not have the admin key: `weave admin` names the admin node"));
+        };
+        let backup = block_in_place(|| Backup::read(&key_to_text(&key), &self.settings.paths.data_dir));
+        let mut backup = backup.map_err(internal)?;
+        let state = &mut backup.state;
+        state.secret = Some(self.inviter.present_secrets().map_err(internal)?.to_lines());
+        state.mesh_options = Some(token_options::line(&self.inviter.settings.borrow().token_values()));
+        state.port_options = vec![format!("--port={}", self.inviter.port)];
+        state
+            .port_options
+            .extend(self.inviter.status.borrow().router.tcp_port.map(|port| format!("--tcp-port={port}")));
+        Ok(MembersAnswer::Key(SecretText(backup.to_text().map_err(internal)?)))
+    }
+
+    fn stage(&self, backup: &str) -> Result<(), Failure> {
+        if let Some(option) = self.settings.option_against_lock() {
+            return Err(refused(format!("an agent with {option} cannot be an admin node")));
         }
+        let data_dir = &self.settings.paths.data_dir;
+        Backup::read(backup, data_dir).and_then(|backup| backup.stage(data_dir)).map_err(unchanged)?;
+        self.restore.notify_one();
+        Ok(())
     }
 
     async fn take_over(&self, view: &MembersView, backup: &str) -> Result<(), Failure> {
-        let key = admin_key::parse(backup).ok_or_else(|| {
+        let key = parse_key(backup).ok_or_else(|| {
             invalid("the file has no admin key: use one that `weave admin backup` has written")
         })?;
         match view.admin_key {
@@ -193,7 +266,7 @@ impl MemberCommands {
         let key = bytes_from_hex(trim(text)).map(PeerKey).ok_or_else(|| {
             invalid("a public admin key has 64 hexadecimal digits: `weave admin` shows it on the admin node")
         })?;
-        self.event_loop.change(move |router, now| router.trust_admin(key, now)).await
+        self.commit(MembersCommand::Trust(key), None).await
     }
 }
 
@@ -216,6 +289,10 @@ fn candidates(router: &Router) -> Vec<LockCandidate> {
 
 fn new_key() -> Result<Identity, Failure> {
     Identity::generate(PeerUid(1)).map_err(internal)
+}
+
+fn unchanged(reason: impl std::fmt::Display) -> Failure {
+    internal(format!("nothing was changed: {reason}"))
 }
 
 fn refused(reason: impl ToString) -> Failure {

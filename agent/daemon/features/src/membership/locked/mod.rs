@@ -7,18 +7,19 @@
 //! | a list | anything | keep the list and its admin key: a token or `--locked` in a unit may be older than they are |
 //! | no list | an invitation | trust its admin key, and ask to be admitted |
 //! | no list, but the node has had one | anything | refuse, because the node would accept revoked peers |
-//! | nothing | `--locked` | create an admin key and the first list |
+//! | nothing | `--locked` | create an admin key and the first list; refuse if there is a key already |
 
 mod absence;
 mod admin_key;
 mod commands;
 mod monitor;
 
+use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Result, bail};
-use weave_base::data_dir::{ADMIN_KEY, LOCKED};
-use weave_base::identity::Identity;
+use anyhow::{Context as _, Result, bail};
+use weave_base::data_dir::{ADMIN_KEY, LOCKED, RESTORE};
+use weave_base::identity::{Identity, Machine};
 use weave_base::random::random_bytes;
 use weave_base::time::unix_time;
 use weave_members::{Admin, Lists, MembersConfig, sign_request};
@@ -28,6 +29,7 @@ use weave_proto::peer::members::{Change, MemberAction};
 use weave_settings::Settings;
 use weave_settings::resolve::Resolved;
 use weave_settings::sources::Source;
+use weave_store::backup::{Backup, read_text};
 use weave_store::{Loaded, SavedRequest, Store, StoreOp};
 
 pub use self::admin_key::AdminKeyFile;
@@ -49,6 +51,22 @@ pub struct MembershipPlan {
     invitation: Option<InvitationKeys>,
 }
 
+/// Installs the backup that `weave admin restore` has left in the data directory, if there is one.
+pub fn finish_restore(data_dir: &Path, machine: &Machine) -> Result<()> {
+    let staged = RESTORE.at(data_dir);
+    if !staged.exists() {
+        return Ok(());
+    }
+    let failed = || format!("cannot restore the backup {}", staged.path().display());
+    let backup =
+        Backup::read(&read_text(RESTORE, data_dir)?.unwrap_or_default(), data_dir).with_context(failed)?;
+    let _lock = backup.install(data_dir, machine).with_context(failed)?;
+    let former = AdminKeyFile::at(data_dir).replace(&backup.key, || Ok(()))?;
+    let former_key = former.map(|path| path.display().to_string());
+    tracing::info!(peer = %backup.peer, former_key, "restored the admin node from a backup");
+    Ok(staged.remove()?)
+}
+
 /// Applies the table above. Changes nothing.
 pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     let token = settings.identity.join.as_ref();
@@ -56,16 +74,18 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     let has_list = !loaded.members.lists.lists.is_empty();
     let awaits_list =
         !has_list && (invitation.is_some() || (token.is_none() && loaded.members.lists.admin_key.is_some()));
+    let key_file = ADMIN_KEY.at(&settings.paths.data_dir);
     let mark = LOCKED.at(&settings.paths.data_dir);
     if !has_list && !awaits_list && mark.exists() {
-        let take_over = ADMIN_KEY.at(&settings.paths.data_dir).exists().then_some(
-            " (if this was the admin node, first run `weave admin take-over` on a member, with this node's file admin-key)",
-        );
+        let restore = key_file.exists().then(|| {
+            let folder = settings.paths.data_dir.display();
+            format!(" (if this replaces the lost admin node, run `weave admin restore` with its backup, or with {folder})")
+        });
         bail!(
             "this node was in a locked mesh, but has no member list (was its store deleted, or its disk copied?): start it with \
              the command that `weave invite` prints on the admin node{}; if the mesh is no longer locked, delete {}; to start \
              a new mesh, run `weave reset` first",
-            take_over.unwrap_or_default(),
+            restore.unwrap_or_default(),
             mark.path().display()
         );
     }
@@ -78,6 +98,14 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     let founds = settings.identity.locked && is_new && !has_list && !awaits_list;
     if founds && (token.is_some() || !trust::founds_alone(settings) || trust::has_saved_peers(loaded)) {
         bail!(FOUNDS_ALONE);
+    }
+    // With stored targets, the key is that of an interrupted first start.
+    if founds && key_file.exists() && loaded.targets.is_none() {
+        bail!(
+            "{} is the admin key of another mesh: to bring its admin node back, run `weave admin restore FILE` with a backup; \
+             to start a new mesh, move that file away",
+            key_file.path().display()
+        );
     }
     let must_join = awaits_list || (is_new && !has_list && !founds);
     Ok(MembershipPlan { founds, must_join, has_token: token.is_some(), invitation })
@@ -116,7 +144,7 @@ impl MembershipPlan {
 fn first_list(resolved: &Resolved, identity: &Identity) -> Result<Lists> {
     let settings = &resolved.settings;
     let key = Identity::generate(PeerUid(1))?;
-    AdminKeyFile::at(&settings.paths.data_dir).write(Some(&key))?;
+    AdminKeyFile::at(&settings.paths.data_dir).replace(&key, || Ok(()))?;
     let admin = Admin {
         key: key.key(),
         signer: Arc::new(key),

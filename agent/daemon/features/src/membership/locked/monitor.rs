@@ -14,10 +14,10 @@ use weave_proto::peer::RefusalCode;
 use weave_proto::peer::members::MemberList;
 use weave_proto::text::abridged;
 use weave_status::StatusReceiver;
-use weave_status::membership::label;
+use weave_status::membership::{RESTORED, label};
 use weave_status::render::clean_lines;
 
-use super::admin_key::AdminKeyFile;
+use super::admin_key::{self, AdminKeyFile};
 
 /// Time from the first refusal to the end of the agent. Another member may have a newer list, and admit the node.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,7 +58,15 @@ impl MembershipMonitor {
                 if std::mem::replace(&mut was_admin_node, is_admin_node) && !is_admin_node {
                     self.delete_key(&file).await;
                 }
-                self.notes.set(ProblemKind::AdminKey, key_problem(&file, list, is_admin_node));
+                let problem = key_problem(&file, list, is_admin_node);
+                // The operator may have put the file back.
+                if is_admin_node && !view.is_admin && problem.is_none() {
+                    let signer = file.read().ok().flatten().map(admin_key::signer);
+                    drop(self.event_loop.change(|router, now| router.set_admin_signer(signer, now)).await);
+                }
+                self.notes.set(ProblemKind::AdminKey, problem);
+                self.notes.set(ProblemKind::LostChanges, loss_problem(&view));
+                self.notes.set(ProblemKind::RestoredAdmin, view.is_restored.then(|| RESTORED.to_owned()));
                 self.notes.set(ProblemKind::OtherAdminKey, trust_problem(&view, list));
                 self.update_mark(list.locked.value);
             }
@@ -105,7 +113,7 @@ impl MembershipMonitor {
     async fn delete_key(&self, file: &AdminKeyFile) {
         // The router forgets the key even if the disk cannot be written. `key_problem` then reports the file.
         drop(self.event_loop.change(|router, now| router.set_admin_signer(None, now)).await);
-        if file.write(None).is_ok() {
+        if file.remove().is_ok() {
             tracing::info!("another node is the admin node now; deleted this node's admin key");
         }
     }
@@ -163,4 +171,14 @@ fn trust_problem(view: &MembersView, list: &MemberList) -> Option<String> {
     Some(format!(
         "{problem}: `weave admin` on the admin node shows the right key; run `weave admin trust` with it on each node that differs"
     ))
+}
+
+fn loss_problem(view: &MembersView) -> Option<String> {
+    (!view.losses.is_empty()).then(|| {
+        format!(
+            "an outdated admin node has undone changes ({}): repeat the commands that you want on the admin node, or run \
+             `weave admin accept` on this node",
+            view.losses.join(", ")
+        )
+    })
 }

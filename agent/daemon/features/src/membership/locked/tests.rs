@@ -116,3 +116,35 @@ fn removed_member_names_its_successor_despite_its_old_invitation() {
         assert_eq!(request.signature.key, old.identity.key());
     }
 }
+
+#[test]
+fn no_mesh_is_founded_next_to_an_admin_key() {
+    let folder = TempDir::new().unwrap();
+    ADMIN_KEY.at(folder.path()).write("a key").unwrap();
+    assert!(refusal(&folder, &["--locked"]).contains("weave admin restore"));
+    assert_eq!(read_text(ADMIN_KEY, folder.path()).unwrap().unwrap(), "a key");
+}
+
+#[test]
+fn released_data_directory_is_restored_on_another_machine() {
+    for archive in weave_lab::releases::archives_with(ADMIN_KEY.name) {
+        let copy = TempDir::new().unwrap();
+        let report = weave_lab::releases::unpack(&archive, copy.path());
+        let key = read_text(ADMIN_KEY, copy.path()).unwrap().unwrap();
+        let empty = TempDir::new().unwrap();
+        assert!(Backup::read(&key, empty.path()).is_err());
+        // This start archives the store.
+        assert!(refusal(&copy, &["--locked"]).contains("weave admin restore"));
+        let backup = Backup::read(&key, copy.path()).unwrap();
+        assert!(Backup::read(&backup.to_text().unwrap()[..500], copy.path()).is_err());
+
+        for folder in [&empty, &copy, &copy] {
+            backup.stage(folder.path()).unwrap();
+            finish_restore(folder.path(), &Machine::named("one")).unwrap();
+            let (_, loaded) = start(folder, &["--locked"]).unwrap();
+            assert_eq!(report["name"], loaded.identity.name().to_string());
+            assert!(loaded.members.lists.journal.is_restored && loaded.members.policies.is_some());
+            assert_eq!(read_text(ADMIN_KEY, folder.path()).unwrap().unwrap(), key);
+        }
+    }
+}
