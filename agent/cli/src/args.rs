@@ -15,7 +15,7 @@ use super::change_secret::ChangeSecretArgs;
 use super::members::{admin, invite, lock, revoke};
 use super::policy::PolicyAction;
 use super::service_settings::{self, ServiceSettings};
-use super::terminal::{ConfirmArgs, JsonArgs};
+use super::terminal::JsonArgs;
 use super::{
     attach, check, cni_files, dns, examine, expose, flows, help, migrate, nodes, peers, prime, ps, report,
     reset, status, stop, trace, ui, values, weave_net,
@@ -82,11 +82,11 @@ pub(super) enum Action {
 
     /// Admit only the present nodes and invited ones
     #[command(long_about = lock::LOCK)]
-    Lock(ConfirmArgs),
+    Lock(lock::LockArgs),
 
     /// Admit every node that has the mesh secret again
     #[command(long_about = lock::UNLOCK)]
-    Unlock(ConfirmArgs),
+    Unlock(lock::LockArgs),
 
     /// Show, save, move or replace the admin key of a locked mesh
     #[command(long_about = admin::LONG_ABOUT, after_long_help = admin::EXAMPLES)]

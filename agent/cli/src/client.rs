@@ -39,6 +39,8 @@ pub(crate) enum ClientError {
     Broken { socket: PathBuf, error: io::Error },
     #[error("cannot read the answer of the agent at {} ({error}): do both have the same version?", socket.display())]
     Malformed { socket: PathBuf, error: String },
+    #[error("{0}. The change may have been made, as a whole: check that, or repeat the command")]
+    Unconfirmed(Box<Self>),
     #[error(transparent)]
     Refused(Failure),
 }
@@ -97,7 +99,12 @@ impl AgentClient {
 
     /// Sends a request about the member list or the admin key.
     pub(crate) fn members(&self, request: MembersRequest) -> Result<MembersAnswer, ClientError> {
-        let answer = self.request(&Request::Members { request })?;
+        use MembersRequest::{Backup, Preview, PreviousPolicies, ShowPolicies};
+        let is_change = !matches!(request, Backup {} | Preview {} | PreviousPolicies {} | ShowPolicies {});
+        let answer = self.request(&Request::Members { request }).map_err(|error| {
+            let is_unanswered = matches!(error, ClientError::Broken { .. } | ClientError::NoAnswer(_));
+            if is_change && is_unanswered { ClientError::Unconfirmed(error.into()) } else { error }
+        })?;
         if let Answer::Members(answer) = answer { Ok(answer) } else { Err(self.unexpected(&answer)) }
     }
 

@@ -74,6 +74,7 @@ use backend::{Backend, ResetPaths};
 use client::{AgentClient, ClientError};
 use error::{CommandError, CommandResult, Exit};
 use local_backend::LocalBackend;
+use members::lock::{lock, unlock};
 use policy::PolicyAction;
 use terminal::Terminal;
 
@@ -199,8 +200,8 @@ fn perform(
         Action::Forget(args) => peers::forget(&agent, &args, terminal),
         Action::Invite(args) => members::invite::run(&agent, &args, terminal),
         Action::Revoke(args) => members::revoke::run(&agent, &args, terminal),
-        Action::Lock(args) => members::lock::lock(&agent, &args, terminal),
-        Action::Unlock(args) => members::lock::unlock(&agent, &args, terminal),
+        Action::Lock(args) => members::report(args.output, terminal, |to| lock(&agent, &args, to)),
+        Action::Unlock(args) => members::report(args.output, terminal, |to| unlock(&agent, &args, to)),
         Action::Admin(args) => members::admin::run(&agent, &args, terminal),
         Action::Token(args) => peers::token(&agent, &args, terminal),
         Action::Rmpeer(args) => peers::rmpeer(&agent, &args, terminal),

@@ -4,6 +4,7 @@
 //! an interrupted reset can be repeated. A failure does not stop the rest.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{fs, io};
 
 use clap::Args;
@@ -14,7 +15,7 @@ use weave_proto::PeerName;
 use weave_proto::local::control::{Request, SOCKET};
 use weave_proto::local::status::Status;
 use weave_settings::access_key::AccessKeyFile;
-use weave_settings::{DEFAULT_DATA_DIR, DOCKER_SOCKET};
+use weave_settings::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, DOCKER_SOCKET};
 use weave_status::peers::locked_membership;
 use weave_status::render;
 use weave_store::Store;
@@ -62,12 +63,12 @@ pub(super) struct ResetArgs {
 
 pub(super) const LONG_ABOUT: &str = "\
 Remove weave from this node: the bridge, tunnel devices, routes, firewall table, state, sockets, the CNI plugin and its \
-network. Pods that are still attached lose their network. The sysctl net.ipv4.ip_forward stays on, because other programs \
-may need it.
+network. Pods that are still attached lose their network. Some sysctls stay, because other programs may need them: \
+net.ipv4.ip_forward, and with IPv6 also its forwarding and accept_ra.
 
 Before this, remove the containers and networks of podman and Docker with the driver `weave`. Both need the driver for that.
 
-With --force, a running agent first hands its addresses to another peer. Without a running agent, or if no peer is in reach, the \
+With --force, a running agent first hands its addresses to another peer, and its systemd unit is stopped. Without a running agent, or if no peer is in reach, the \
 other peers still reserve these addresses: run `weave rmpeer` on one of them.
 
 With --weave-net, the command removes only what Weave Net left: its devices, the iptables chains WEAVE* and the rules that \
@@ -93,14 +94,17 @@ pub(super) fn reset(
         weave_net::ensure_stopped(&args.data_dir)?;
     }
     let is_locked = LOCKED.at(&args.data_dir).exists();
-    if is_locked && !args.delete_admin_key && is_admin_of_others(agent, &args.data_dir) {
+    if !args.delete_admin_key && is_admin_of_others(agent, &args.data_dir) {
         return Err(CommandError::failed(
             "this node has the admin key of a locked mesh, which the other nodes need for joins and changes: move the key with \
              `weave admin backup FILE` here and `weave admin take-over FILE` on another node, or add --delete-admin-key. Nothing \
              was removed",
         ));
     }
-    let handover = end_agent(agent, args.force, is_locked)?
+    let departure = end_agent(agent, args.force, is_locked, run_dir)?;
+    let is_late = departure.as_ref().is_some_and(|it| it.is_late);
+    let handover = departure
+        .map(|it| it.text)
         .or_else(|| Store::mesh_member(&args.data_dir).map(|name| removal_advice(name, is_locked)));
     let mut items = cni_files::remove(names, &args.cni, &args.netavark);
     items.extend(args.docker.remove(run_dir));
@@ -120,7 +124,15 @@ pub(super) fn reset(
     if let Some(handover) = handover {
         writeln!(terminal.out, "{handover}")?;
     }
-    result
+    result?;
+    if is_late { Err(CommandError::Printed(Exit::NotReady)) } else { Ok(()) }
+}
+
+/// What became of a running agent's addresses and membership.
+struct Departure {
+    text: String,
+    /// Whether the admin node is connected, and may still list this node.
+    is_late: bool,
 }
 
 /// Returns whether this node has an admin key, and its mesh has other nodes.
@@ -156,7 +168,12 @@ fn reset_weave_net(args: &ResetArgs, backend: &impl Backend, terminal: &mut Term
 }
 
 /// Makes the agent leave the mesh and stop, if `force` is set. Returns what became of its addresses if an agent was running.
-fn end_agent(agent: &AgentClient, force: bool, is_locked: bool) -> CommandResult<Option<String>> {
+fn end_agent(
+    agent: &AgentClient,
+    force: bool,
+    is_locked: bool,
+    run_dir: &Path,
+) -> CommandResult<Option<Departure>> {
     if !agent.is_running() {
         return Ok(None);
     }
@@ -166,27 +183,41 @@ fn end_agent(agent: &AgentClient, force: bool, is_locked: bool) -> CommandResult
         ));
     }
     let handover = agent.status().ok().map(|status| leave_mesh(agent, &status, is_locked));
+    let systemctl =
+        |verb| Command::new("systemctl").args([verb, "weave"]).output().is_ok_and(|it| it.status.success());
+    if run_dir == Path::new(DEFAULT_RUN_DIR) && systemctl("is-active") {
+        // The next step reports an agent that still runs.
+        systemctl("stop");
+    }
     match stop::end(agent) {
         Ok(()) | Err(CommandError::Client(ClientError::NotRunning(_))) => Ok(handover),
         // An agent that runs again would restore what the reset removes, and lose its store.
         Err(error) => {
-            let message = format!("{error}. Nothing was removed\n{}", handover.unwrap_or_default());
+            let message = format!(
+                "{error}. The reset is half done: the agent was asked to leave its mesh, but devices and files remain. Stop its \
+                 service, and repeat the command\n{}",
+                handover.map(|it| it.text).unwrap_or_default()
+            );
             Err(CommandError::Message(error.exit(), message))
         }
     }
 }
 
-/// Lets the agent hand its addresses to another peer. Returns the result as a text for the operator.
-fn leave_mesh(agent: &AgentClient, status: &Status, is_locked: bool) -> String {
+/// Lets the agent hand its addresses to another peer.
+fn leave_mesh(agent: &AgentClient, status: &Status, is_locked: bool) -> Departure {
     let name = status.name;
-    match agent.execute(&Request::Leave {}) {
+    let left = agent.execute(&Request::Leave {});
+    let admin = locked_membership(status).and_then(|membership| membership.admin);
+    let is_late = left.is_err() && admin.is_some_and(|admin| admin != name) && !misses_admin_node(status);
+    let text = match left {
         Ok(done) if misses_admin_node(status) => format!(
             "This peer was {name}; {}. The admin node is not connected, and still lists this node: run `weave revoke {name}` there.",
             done.message
         ),
         Ok(done) => format!("This peer was {name}; {}.", done.message),
         Err(error) => format!("{error}\n{}", removal_advice(name, is_locked)),
-    }
+    };
+    Departure { text, is_late }
 }
 
 /// Returns whether the mesh is locked, and this node does not reach its admin node.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use serde_json::json;
 use weave_base::text::trim;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::members::MembersRequest;
@@ -21,7 +22,7 @@ use weave_status::render::Table;
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::members::invite::require_known;
-use super::members::{Goal, admin_status, locked_status, wait_for_nodes};
+use super::members::{Goal, Outcome, admin_status, locked_status, report, wait_for_nodes};
 use super::settings::consequences;
 use super::terminal::{JsonArgs, Terminal};
 
@@ -89,7 +90,11 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
     if args.assignments.is_empty() {
         return show(&locked_status(agent, IN_KUBERNETES)?, &args.output, terminal);
     }
-    let status = admin_status(agent, IN_KUBERNETES)?;
+    report(args.output, terminal, |terminal| change(agent, args, terminal))
+}
+
+fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+    let status = admin_status(agent, IN_KUBERNETES, terminal)?;
     let before = status.membership.clone().unwrap_or_default().settings.clone();
     let mut after = before.clone();
     let mut changes = BTreeMap::new();
@@ -112,18 +117,21 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
     }
     terminal.print_notes(consequences(agent, &status, &after, Source::Mesh)?);
     agent.members(MembersRequest::Set { settings: changes })?;
-    let changed = shared_settings().filter(|setting| after.get(setting.name) != before.get(setting.name));
-    terminal.print_notes(changed.filter_map(|setting| setting.after_change));
+    let mut changed = Vec::new();
+    for setting in shared_settings().filter(|setting| after.get(setting.name) != before.get(setting.name)) {
+        let key = setting.name;
+        changed.push(json!({ "key": key, "old": before.get(key), "new": after.get(key) }));
+        let [old, new] = [&before, &after].map(|values| values.get(key).map_or("", String::as_str));
+        // A closed pipe must not end the command with success before the nodes have answered.
+        let _ = writeln!(terminal.out, "Set {key}={new}. Before: {key}={old}");
+        terminal.print_notes(setting.after_change);
+    }
     let starts_encrypting = value_in(&before, &ENCRYPT) != "true" && value_in(&after, &ENCRYPT) == "true";
     if starts_encrypting && !after.contains_key(TRUSTED_SUBNETS.name) {
         terminal.print_notes(["nodes keep their own --trusted-subnets, unless you set trusted-subnets=off"]);
     }
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    if args.output.json {
-        terminal.print_json(&rollout)?;
-        return rollout.result();
-    }
-    rollout.report(terminal)
+    Ok(Outcome::new(before != after, Some(rollout)).with("changes", changed))
 }
 
 fn value_in<'a>(values: &'a Values, setting: &Setting) -> &'a str {

@@ -1,17 +1,17 @@
 //! `weave admin`: shows, saves, moves and replaces the admin key of a locked mesh.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
+use weave_base::text::trim;
 use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::status::Status;
+use weave_settings::DEFAULT_DATA_DIR;
 
-use super::checks::{admin_name, membership, standalone_status};
+use super::backup;
+use super::checks::{admin_name, doubt, membership, standalone_status};
+use super::outcome::{Outcome, report};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
@@ -22,17 +22,29 @@ pub(crate) struct AdminArgs {
     #[command(subcommand)]
     action: Option<AdminAction>,
 
-    #[command(flatten)]
-    output: JsonArgs,
+    /// Print JSON
+    #[arg(long, global = true)]
+    json: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 enum AdminAction {
-    /// Save the private admin key in a new file
+    /// Save the private admin key and this node's state
     Backup {
-        /// A file that does not exist yet, or - for standard output
+        /// A new file, an earlier backup, or - for standard output
         file: PathBuf,
     },
+    /// Bring a lost admin node back on this new machine
+    Restore {
+        /// A backup, a copy of the data directory, or - for standard input
+        file: PathBuf,
+
+        /// Where the agent keeps its state
+        #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
+        data_dir: PathBuf,
+    },
+    /// End this node's warning about lost changes
+    Accept,
     /// Make this member the admin node, with a backup of the key
     TakeOver {
         /// The file of `weave admin backup`, or - for standard input
@@ -54,9 +66,11 @@ Packets, restarts and new containers do not need it.";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  Save the key, on the admin node:
+  On the admin node:
     weave admin backup /root/admin-key
-  If the admin node is lost or retired, on another member:
+  If it is lost, on a new machine with its address:
+    weave admin restore /root/admin-key
+  If it is lost or retired, on another member:
     weave admin take-over /root/admin-key
   If the key is lost or stolen, on one member. It prints a command for all others:
     weave admin new-key";
@@ -65,20 +79,25 @@ const IN_KUBERNETES: &str = "it has no admin key, because the roles of the API s
                              To replace its secret, run `kubectl weave change-secret`";
 
 pub(crate) fn run(agent: &AgentClient, args: &AdminArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    if args.output.json && args.action.is_some() {
-        return Err(CommandError::usage("--json is only for `weave admin` without a further command"));
-    }
-    let status = standalone_status(agent, IN_KUBERNETES)?;
-    match &args.action {
-        None => show(&status, args.output, terminal),
-        Some(AdminAction::Backup { file }) => back_up(agent, file, terminal),
-        Some(AdminAction::TakeOver { file }) => take_over(agent, &status, file, terminal),
-        Some(AdminAction::NewKey(confirm)) => replace_key(agent, &status, confirm, terminal),
-        Some(AdminAction::Trust { key }) => {
-            let changed = agent.change_members(MembersRequest::Trust { key: trim(key).to_owned() })?;
-            terminal.print_line(&format!("This node trusts only the admin key {} now.", changed.admin_key))
+    let output = JsonArgs { json: args.json };
+    let status = || standalone_status(agent, IN_KUBERNETES);
+    let Some(action) = &args.action else { return show(&status()?, output, terminal) };
+    report(output, terminal, |terminal| match action {
+        AdminAction::Backup { file } if args.json && file == Path::new("-") => {
+            Err(CommandError::usage("with --json, name a file for the backup"))
         }
-    }
+        AdminAction::Backup { file } => status().and_then(|_| backup::save(agent, file, terminal)),
+        AdminAction::Restore { file, data_dir } => backup::restore(agent, file, data_dir, terminal),
+        AdminAction::Accept => status().and_then(|_| accept(agent, terminal)),
+        AdminAction::TakeOver { file } => take_over(agent, &status()?, file, terminal),
+        AdminAction::NewKey(confirm) => replace_key(agent, &status()?, confirm, terminal),
+        AdminAction::Trust { key } => {
+            let before = status()?;
+            let key = agent.change_members(MembersRequest::Trust { key: trim(key).to_owned() })?.admin_key;
+            terminal.print_line(&format!("This node trusts only the admin key {key} now."))?;
+            Ok(Outcome::new(membership(&before)?.admin_key != key, None).with("key", key))
+        }
+    })
 }
 
 fn show(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -98,34 +117,12 @@ fn show(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> Comma
     Ok(())
 }
 
-fn back_up(agent: &AgentClient, file: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
-    let MembersAnswer::Key(SecretText(key)) = agent.members(MembersRequest::Backup {})? else {
-        return Err(agent.malformed("it sent no key").into());
+fn accept(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+    let MembersAnswer::Accepted(losses) = agent.members(MembersRequest::Accept {})? else {
+        return Err(agent.malformed("it sent no lost changes").into());
     };
-    if file == Path::new("-") {
-        return Ok(terminal.out.write_all(key.as_bytes())?);
-    }
-    let shown = file.display();
-    write_new_file(file, &key).map_err(|error| {
-        CommandError::failed(if error.kind() == ErrorKind::AlreadyExists {
-            format!("{shown} exists, and a backup overwrites nothing: name a new file")
-        } else {
-            format!("cannot write {shown}: {error}")
-        })
-    })?;
-    terminal.print_line(&format!("Saved the admin key in {shown}."))?;
-    terminal.print_notes(["this file controls the mesh. Move it to a safe place on another machine"]);
-    Ok(())
-}
-
-/// Creates a file that only its owner can read. Leaves no incomplete file, which could be taken for a backup.
-fn write_new_file(path: &Path, content: &str) -> io::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let result = file.write_all(content.as_bytes()).and_then(|()| file.sync_all());
-    if result.is_err() {
-        let _ = fs::remove_file(path);
-    }
-    result
+    losses.iter().try_for_each(|loss| terminal.print_line(&format!("Accepted: {loss}")))?;
+    Ok(Outcome::new(!losses.is_empty(), None).with("accepted", losses))
 }
 
 fn take_over(
@@ -133,17 +130,11 @@ fn take_over(
     status: &Status,
     file: &Path,
     terminal: &mut Terminal<'_>,
-) -> CommandResult {
+) -> CommandResult<Outcome> {
     let before = membership(status)?;
-    let content = if file == Path::new("-") {
-        text::read_bytes(io::stdin(), MAX_SETTINGS_MIB).and_then(text::decode)
-    } else {
-        text::read_file(file, MAX_SETTINGS_MIB)
-    };
-    // The error leaves out the argument, which may be the key itself instead of its file.
-    let content =
-        content.map_err(|error| CommandError::failed(format!("cannot read the backup file: {error}")))?;
-    let key = SecretText(trim(&content).replace("\r\n", "\n"));
+    // An agent of 0.3.0 would refuse the state that follows the key.
+    let key = SecretText(backup::read(file)?.split("\n{").next().unwrap_or_default().to_owned());
+    terminal.print_notes(doubt(status));
     agent.change_members(MembersRequest::TakeOver { key })?;
     writeln!(terminal.out, "This node is the admin node now.")?;
     if before.admin != Some(status.name) {
@@ -152,7 +143,8 @@ fn take_over(
             admin_name(before)
         )]);
     }
-    wait_for_nodes(agent, status, Goal::Known, GOSSIP_TIMEOUT, terminal)?.report(terminal)
+    let rollout = wait_for_nodes(agent, status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
+    Ok(Outcome::new(!before.has_admin_key, Some(rollout)))
 }
 
 fn replace_key(
@@ -160,8 +152,9 @@ fn replace_key(
     status: &Status,
     confirm: &ConfirmArgs,
     terminal: &mut Terminal<'_>,
-) -> CommandResult {
+) -> CommandResult<Outcome> {
     membership(status)?;
+    terminal.print_notes(doubt(status));
     terminal.print_notes([
         "a new key needs one command on every other node, and ends all invitations. The mesh keeps running meanwhile",
     ]);
@@ -172,5 +165,5 @@ fn replace_key(
         "run that command as root on every other node. Until then, a node obeys the old key and ignores your changes",
         "save the new key with `weave admin backup FILE`. After a theft, review `weave nodes`, `weave set` and `weave policy show`",
     ]);
-    Ok(())
+    Ok(Outcome::new(true, None).with("key", changed.admin_key))
 }

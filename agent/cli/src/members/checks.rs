@@ -2,10 +2,12 @@
 
 use weave_proto::local::members::{LockPreview, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
-use weave_status::peers::locked_membership;
+use weave_status::membership::RESTORED;
+use weave_status::peers::{locked_membership, reachable_peers};
 
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
+use crate::terminal::Terminal;
 
 const NOT_LOCKED: &str = "this mesh is not locked: every node with the command of `weave token` can join. \
                           `weave lock` locks it";
@@ -43,7 +45,11 @@ pub(crate) fn locked_status(agent: &AgentClient, in_kubernetes: &str) -> Command
 }
 
 /// Returns the status of the admin node of a locked mesh.
-pub(crate) fn admin_status(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<Status> {
+pub(crate) fn admin_status(
+    agent: &AgentClient,
+    in_kubernetes: &str,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Status> {
     let status = locked_status(agent, in_kubernetes)?;
     let membership = membership(&status)?;
     if membership.admin != Some(status.name) {
@@ -52,7 +58,17 @@ pub(crate) fn admin_status(agent: &AgentClient, in_kubernetes: &str) -> CommandR
             admin_name(membership)
         )));
     }
+    terminal.print_notes(doubt(&status));
     Ok(status)
+}
+
+/// Returns a note if no other member can confirm that this node has the newest list.
+pub(super) fn doubt(status: &Status) -> Option<&'static str> {
+    let is_restored = status.problems.iter().any(|problem| RESTORED.starts_with(&problem.summary));
+    let has_others = is_restored || status.membership.as_ref()?.members.len() > 1;
+    (has_others && reachable_peers(status).iter().all(|peer| *peer == status.name)).then_some(
+        "this node reaches no other member, so it may be out of date. When they meet, `weave status` names the changes that are lost",
+    )
 }
 
 /// Returns the member list of a mesh that is locked, or was locked before.

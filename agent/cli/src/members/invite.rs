@@ -18,6 +18,8 @@ use weave_status::peers::{member_names, reachable_peers};
 use weave_status::render::Table;
 
 use super::checks::{admin_status, locked_status, membership};
+use super::outcome::{Outcome, report};
+use super::rollout::{GOSSIP_TIMEOUT, Goal, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 use crate::peers::{print_unit_note, texts};
@@ -52,7 +54,7 @@ pub(crate) struct InviteArgs {
 
     /// End this invitation; the nodes that it has admitted stay members
     #[arg(long, value_name = "ID", value_parser = parse_trimmed::<InvitationId>,
-          conflicts_with_all = ["lifetime", "uses", "addresses", "json"])]
+          conflicts_with_all = ["lifetime", "uses", "addresses"])]
     cancel: Option<InvitationId>,
 
     /// Addresses at which other nodes reach this one, as HOST or HOST:PORT [default: those of its routes]
@@ -83,9 +85,11 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
     if args.list {
         return list(membership(&locked_status(agent, IN_KUBERNETES)?)?, args.output, terminal);
     }
-    let status = admin_status(agent, IN_KUBERNETES)?;
+    let status = admin_status(agent, IN_KUBERNETES, terminal)?;
     match args.cancel {
-        Some(id) => cancel(agent, membership(&status)?, &id.to_string(), terminal),
+        Some(id) => {
+            report(args.output, terminal, |terminal| cancel(agent, &status, &id.to_string(), terminal))
+        }
         None => {
             if args.often_off || args.temporary.is_some() {
                 refuse_old_agents(agent, &status)?;
@@ -172,10 +176,11 @@ fn host_names(members: &[&MemberStatus]) -> String {
 
 fn cancel(
     agent: &AgentClient,
-    before: &MembershipStatus,
+    status: &Status,
     id: &str,
     terminal: &mut Terminal<'_>,
-) -> CommandResult {
+) -> CommandResult<Outcome> {
+    let before = membership(status)?;
     require_known(before, id)?;
     let admitted = if is_open(before, id) {
         let after = agent.change_members(MembersRequest::Cancel { invitation: id.to_owned() })?;
@@ -190,7 +195,8 @@ fn cancel(
             "it has admitted {admitted}. To revoke all its members, run `weave revoke --invitation {id}`"
         )]);
     }
-    Ok(())
+    let rollout = wait_for_nodes(agent, status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
+    Ok(Outcome::new(is_open(before, id), Some(rollout)))
 }
 
 #[derive(Serialize)]

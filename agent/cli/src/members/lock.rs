@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::Args;
 use weave_proto::PeerKey;
 use weave_proto::local::members::{LockCandidate, LockPreview, MembersRequest};
 use weave_proto::local::status::{DataEncryption, Status};
@@ -10,13 +11,23 @@ use weave_status::peers::{is_revoked, locked_membership};
 use weave_status::render::Table;
 
 use super::checks::{admin_name, admin_status, lock_preview, membership, standalone_status};
+use super::outcome::Outcome;
 use super::rollout::{Goal, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
-use crate::terminal::{ConfirmArgs, Terminal};
+use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
 /// How long the agents may take to apply the change. They restart one after another, within about ten seconds.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct LockArgs {
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+
+    #[command(flatten)]
+    pub output: JsonArgs,
+}
 
 pub(crate) const LOCK: &str = "\
 Lock this mesh, so that it admits only its present nodes and those that `weave invite` invites. This node becomes the admin \
@@ -31,11 +42,16 @@ Run this on the admin node before you go back to 0.2.0.";
 const IN_KUBERNETES: &str = "it has no lock, because the API server holds its Nodes, settings and policies. \
                              To shut a machine out, run `kubectl weave change-secret`";
 
-pub(crate) fn lock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+pub(crate) fn lock(
+    agent: &AgentClient,
+    args: &LockArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
     let status = agent.status()?;
     if let Some(membership) = locked_membership(&status) {
         let admin = admin_name(membership);
-        return terminal.print_line(&format!("The mesh is locked already. Its admin node is {admin}."));
+        terminal.print_line(&format!("The mesh is locked already. Its admin node is {admin}."))?;
+        return Ok(Outcome::new(false, None));
     }
     let mut preview = lock_preview(agent, IN_KUBERNETES)?;
     preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
@@ -54,17 +70,16 @@ pub(crate) fn lock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Termi
     }
     terminal.print_notes(remaining_gaps(&status, &preview));
     terminal.print_notes(returning_values(&status));
-    terminal.confirm("Lock the mesh with these nodes as its members?", args.yes)?;
+    terminal.confirm("Lock the mesh with these nodes as its members?", args.confirm.yes)?;
 
     let keys = admitted.iter().filter_map(|peer| peer.key).collect();
     let locked = agent.change_members(MembersRequest::Lock { keys })?;
     let count = locked.members.len();
     let noun = if count == 1 { "member" } else { "members" };
     writeln!(terminal.out, "The mesh is locked, with {count} {noun}. This node is its admin node.")?;
-    writeln!(terminal.out, "Admin key: {}", locked.admin_key)?;
-    let result = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?.report(terminal);
-    terminal.print_notes(["save the admin key with `weave admin backup FILE`. `weave invite` adds a node"]);
-    result
+    writeln!(terminal.out, "Public admin key: {}", locked.admin_key)?;
+    terminal.print_notes(["back this node up with `weave admin backup FILE`. `weave invite` adds a node"]);
+    Ok(Outcome::new(true, Some(wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?)))
 }
 
 /// Returns a note if the mesh still has values from an earlier lock.
@@ -137,18 +152,23 @@ fn remaining_gaps(status: &Status, preview: &LockPreview) -> Vec<&'static str> {
     notes
 }
 
-pub(crate) fn unlock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+pub(crate) fn unlock(
+    agent: &AgentClient,
+    args: &LockArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
     if locked_membership(&standalone_status(agent, IN_KUBERNETES)?).is_none() {
-        return terminal.print_line("The mesh is not locked.");
+        terminal.print_line("The mesh is not locked.")?;
+        return Ok(Outcome::new(false, None));
     }
-    let status = admin_status(agent, IN_KUBERNETES)?;
+    let status = admin_status(agent, IN_KUBERNETES, terminal)?;
     terminal.print_notes([
         "revoked nodes, old tokens and all invitations have the mesh secret, which is enough to join an unlocked mesh. \
          To keep them out, follow \"Change the mesh secret\" in docs/tasks/operate.md",
     ]);
     let values = &membership(&status)?.settings;
     terminal.print_notes(crate::settings::consequences(agent, &status, values, Source::UnlockedMesh)?);
-    terminal.confirm("Unlock the mesh?", args.yes)?;
+    terminal.confirm("Unlock the mesh?", args.confirm.yes)?;
     agent.change_members(MembersRequest::Unlock {})?;
     writeln!(terminal.out, "The mesh is unlocked. `weave token` prints the command that adds a node.")?;
     terminal.print_notes([
@@ -157,5 +177,5 @@ pub(crate) fn unlock(agent: &AgentClient, args: &ConfirmArgs, terminal: &mut Ter
         "0.2.0 needs the settings and policies as options, and refuses --locked and invitations. Before you go back to it, \
          change each node's command or its variables, such as WEAVE_LOCKED and WEAVE_TOKEN",
     ]);
-    wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?.report(terminal)
+    Ok(Outcome::new(true, Some(wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?)))
 }

@@ -4,12 +4,15 @@
 //! It then asks the other nodes whether the change has reached them (`rollout`).
 
 pub(super) mod admin;
+mod backup;
 mod checks;
 pub(super) mod invite;
 pub(super) mod lock;
+mod outcome;
 pub(super) mod revoke;
 mod risks;
 mod rollout;
 
 pub(super) use checks::{admin_status, locked_status};
+pub(super) use outcome::{Outcome, report};
 pub(super) use rollout::{Goal, wait_for_nodes};

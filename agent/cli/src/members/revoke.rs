@@ -13,11 +13,14 @@ use weave_proto::local::status::{InvitationState, MembershipStatus, Status};
 use weave_proto::peer::members::InvitationId;
 use weave_proto::text::abridged;
 use weave_settings::values::{list_items, parse_trimmed};
-use weave_status::peers::{NoSuchPeer, host_names, member_names, reachable_peers, resolve_member};
+use weave_status::peers::{
+    NoSuchPeer, host_names, is_revoked, member_names, reachable_peers, resolve_member,
+};
 use weave_status::render::Table;
 
 use super::checks::{admin_status, membership};
 use super::invite::{admitted_by, is_open, require_known};
+use super::outcome::UNCHANGED;
 use super::risks::{MAX_NAMED, risks};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, POLL_INTERVAL, Rollout, wait_for_nodes};
 use crate::client::AgentClient;
@@ -79,6 +82,7 @@ struct RevokedNode {
 /// The output of `--json`.
 #[derive(Serialize)]
 struct Revocation {
+    changed: bool,
     revoked: Vec<RevokedNode>,
     cancelled: Vec<String>,
     #[serde(flatten)]
@@ -86,7 +90,7 @@ struct Revocation {
 }
 
 pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let before = admin_status(agent, IN_KUBERNETES)?;
+    let before = admin_status(agent, IN_KUBERNETES, terminal)?;
     let invitation = args.invitation.map(|id| id.to_string());
     let mut peers = match &invitation {
         Some(id) => invited_peers(membership(&before)?, id)?,
@@ -114,8 +118,12 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
     }
     let cancelled = newly_cancelled(membership(&status)?, &after);
     let names = names(&status, &peers);
+    let changed = !cancelled.is_empty() || peers.iter().any(|peer| !is_revoked(&status, *peer));
     if !args.output.json {
         print_change(&names, &cancelled, terminal)?;
+        if !changed {
+            terminal.print_line(UNCHANGED)?;
+        }
     }
     let rollout = wait_for_nodes(agent, &status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
     if !args.output.json {
@@ -127,7 +135,7 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
     terminal.progress("");
     let result = rollout.result();
     if args.output.json {
-        terminal.print_json(&Revocation { revoked: revoked?, cancelled, rollout })?;
+        terminal.print_json(&Revocation { changed, revoked: revoked?, cancelled, rollout })?;
     } else {
         print_addresses(&revoked?, terminal)?;
     }

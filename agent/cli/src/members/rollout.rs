@@ -12,6 +12,7 @@ use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::members::ListVersion;
 use weave_proto::text::abridged_with;
+use weave_settings::table::{GATEWAYS, Setting};
 use weave_status::answers::list_progress::ListProgress;
 use weave_status::applied::Applied;
 use weave_status::peers::{member_names, reachable_peers, unique_labels};
@@ -104,7 +105,13 @@ pub(crate) fn wait_for_nodes(
             let answer = answers.remove(peer);
             // Such a node needs `weave admin trust`, unless the operator has run that a moment ago.
             let has_other_key = answer.as_ref().is_some_and(|it| it.admin_key != version.admin_key);
-            let state = node_state(answer, &version, goal);
+            let state = match node_state(answer, &version, goal) {
+                NodeState::Failed(reason) if is_about_other_nodes(&reason, *peer) => NodeState::Done,
+                state @ (NodeState::Failed(_)
+                | NodeState::Pending(_)
+                | NodeState::Offline
+                | NodeState::Done) => state,
+            };
             let is_pending = matches!(state, NodeState::Pending(_));
             states.insert(*peer, state);
             is_pending && (!has_other_key || start.elapsed() < GOSSIP_TIMEOUT)
@@ -168,6 +175,11 @@ fn node_state(answer: Option<ListProgress>, version: &ListVersion, goal: Goal) -
     if !progress.seen.contains(version.stamp) {
         return NodeState::Pending("has not received it yet".to_owned());
     }
+    if progress.is_unsaved && !matches!((goal, &progress.applied), (Goal::Applied, Applied::Failed(_))) {
+        return NodeState::Failed(
+            "it cannot save the change, so a restart may lose it: is the disk full?".to_owned(),
+        );
+    }
     match (goal, progress.applied) {
         (Goal::Known, _) | (Goal::Applied, Applied::Yes) => NodeState::Done,
         (Goal::Applied, Applied::Pending(reason)) => NodeState::Pending(reason),
@@ -175,11 +187,19 @@ fn node_state(answer: Option<ListProgress>, version: &ListVersion, goal: Goal) -
     }
 }
 
+/// Returns true if an agent of 0.3.0 only reports settings that it does not know, and that ask nothing of it.
+fn is_about_other_nodes(failure: &str, peer: PeerName) -> bool {
+    failure.split("; ").all(|part| {
+        let unknown = part.strip_suffix(": this agent does not know the setting, so update it");
+        let Some((key, value)) = unknown.and_then(|setting| setting.split_once('=')) else { return false };
+        let is_gateway = key == GATEWAYS.name && value.contains(&peer.to_string());
+        !is_gateway && Setting::named(key).is_some_and(|setting| !setting.has_option())
+    })
+}
+
 impl Rollout {
-    /// Prints the text, and returns the [`result`](Self::result).
-    pub(crate) fn report(&self, terminal: &mut Terminal<'_>) -> CommandResult {
-        write!(terminal.out, "{self}")?;
-        self.result()
+    pub(super) fn is_complete(&self) -> bool {
+        self.nodes.iter().all(|node| node.state == NodeState::Done)
     }
 
     /// Returns an error if a connected node has not reached the goal. Nodes that are offline catch up by themselves.
@@ -236,7 +256,7 @@ mod tests {
 
     fn progress(key: u8, writer: u64, number: u64) -> ListProgress {
         let seen = SeenStamps { floor: 0, writers: [(writer, number)].into() };
-        ListProgress { admin_key: PeerKey([key; 32]), seen, applied: Applied::Yes }
+        ListProgress { admin_key: PeerKey([key; 32]), seen, applied: Applied::Yes, is_unsaved: false }
     }
 
     #[test]

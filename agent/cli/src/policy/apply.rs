@@ -4,19 +4,21 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use serde_json::json;
 use weave_base::text::{self, MAX_SETTINGS_MIB};
 use weave_manifests::{Gap, Manifests};
 use weave_policy::ClusterState;
 use weave_policy_advice::Trial;
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::status::Status;
 use weave_proto::peer::members::{MAX_POLICY_BYTES, MAX_POLICY_FILES, PolicyBundle};
 
 use super::args::ApplyArgs;
 use super::observed::{Observations, to_result, to_text};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
-use crate::members::{Goal, admin_status, wait_for_nodes};
+use crate::members::{Goal, Outcome, admin_status, report, wait_for_nodes};
 use crate::terminal::Terminal;
 
 /// How long the command waits for the nodes. They normally need less than a second.
@@ -24,31 +26,70 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Shows what the folder's policies would change and deny, asks, and gives them to all nodes.
 pub(crate) fn apply(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let status = admin_status(agent, "use `kubectl apply -f FOLDER`")?;
-    let bundle = pack(&args.folder, terminal)?;
-    if let MembersAnswer::Policies(Some(applied)) = agent.members(MembersRequest::ShowPolicies {})? {
-        refuse_emptied_files(&args.folder, &applied)?;
-        if args.dry_run && applied == bundle {
-            return terminal.print_line("Nothing would change: the mesh has these policies.");
+    report(args.output, terminal, |terminal| replace(agent, args, terminal))
+}
+
+fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+    let status = admin_status(agent, "use `kubectl apply -f FOLDER`", terminal)?;
+    let applied = request_bundle(agent, MembersRequest::ShowPolicies {})?;
+    let (source, bundle) = match &args.folder {
+        Some(folder) => (folder.display().to_string(), pack(folder, terminal)?),
+        None => {
+            let previous = request_bundle(agent, MembersRequest::PreviousPolicies {})?;
+            ("the previous state of this node".to_owned(), previous.unwrap_or_default())
         }
+    };
+    if let Some((folder, applied)) = args.folder.as_ref().zip(applied.as_ref()) {
+        refuse_emptied_files(folder, applied)?;
+    }
+    let is_new = applied.as_ref() != Some(&bundle);
+    if args.dry_run && !is_new {
+        terminal.print_line("Nothing would change: the mesh has these policies.")?;
+        return Ok(Outcome::new(false, None).with("would_change", false));
     }
     // A file may have changed meanwhile, so the trial reads what the nodes will read.
     let manifests = without_errors(Manifests::parse_all(&bundle.files))?.cluster;
     if manifests.policies.is_empty() && !args.allow_empty {
-        let folder = args.folder.display();
         return Err(CommandError::usage(format!(
-            "{folder} has no policy: to remove all policies, add --allow-empty"
+            "{source} has no policy: to remove all policies, add --allow-empty"
         )));
     }
+    if args.dry_run {
+        let mut outcome = Outcome::new(false, None).with("would_change", true);
+        outcome.error = try_out(agent, args, &status, &manifests, terminal).err();
+        return Ok(outcome);
+    } else if is_new {
+        try_out(agent, args, &status, &manifests, terminal)?;
+        terminal.confirm("Replace the policies of all nodes?", args.yes)?;
+    }
+    let old = status.membership.as_ref().and_then(|mesh| mesh.policies.clone());
+    let new = agent.change_members(MembersRequest::Policies { bundle: Some(bundle) })?.policies;
+    let changes = Vec::from_iter(is_new.then(|| json!({ "key": "policies", "old": old, "new": new })));
+    let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
+    Ok(Outcome::new(is_new, Some(rollout)).with("changes", changes))
+}
+
+fn request_bundle(agent: &AgentClient, request: MembersRequest) -> CommandResult<Option<PolicyBundle>> {
+    Ok(if let MembersAnswer::Policies(bundle) = agent.members(request)? { bundle } else { None })
+}
+
+/// Prints what the policies would change and deny. In a dry run, fails if they would break something.
+fn try_out(
+    agent: &AgentClient,
+    args: &ApplyArgs,
+    status: &Status,
+    manifests: &ClusterState,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
     let before = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster;
-    print_changes(&before, &manifests, terminal);
-    let isolates = !manifests.policies.is_empty() && super::isolation::report(agent, &status, terminal)?;
+    print_changes(&before, manifests, terminal);
+    let isolates = !manifests.policies.is_empty() && super::isolation::report(agent, status, terminal)?;
     match Observations::request(agent, None, args.since, terminal) {
         Ok(Observations { mut report, whole_log, cluster }) => {
             if args.since.is_some() {
                 report.flows = whole_log;
             }
-            let trial = Trial::of_replacement(&report, &cluster, &manifests);
+            let trial = Trial::of_replacement(&report, &cluster, manifests);
             terminal.print_notes(&trial.notes);
             let _ = writeln!(terminal.out, "{}", to_text(&trial, &report, "These policies"));
             if args.dry_run && isolates && before.policies.is_empty() {
@@ -62,9 +103,7 @@ pub(crate) fn apply(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Termin
         Err(error) if args.dry_run || error.exit() != Exit::NotReady => return Err(error),
         Err(error) => terminal.print_notes([format!("the flow log cannot say what would break: {error}")]),
     }
-    terminal.confirm("Replace the policies of all nodes?", args.yes)?;
-    agent.members(MembersRequest::Policies { bundle: Some(bundle) })?;
-    wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?.report(terminal)
+    Ok(())
 }
 
 fn without_errors(manifests: Manifests) -> CommandResult<Manifests> {
@@ -136,7 +175,7 @@ fn print_changes(before: &ClusterState, after: &ClusterState, terminal: &mut Ter
 
 /// Prints the applied files as one stream of YAML.
 pub(crate) fn show(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
-    let MembersAnswer::Policies(Some(bundle)) = agent.members(MembersRequest::ShowPolicies {})? else {
+    let Some(bundle) = request_bundle(agent, MembersRequest::ShowPolicies {})? else {
         return Err(CommandError::failed(
             "this node has no policies of `weave policy apply`: `weave status policy` shows those from other sources",
         ));

@@ -33,8 +33,12 @@ pub(crate) enum PolicyAction {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(crate) struct ApplyArgs {
     /// The folder with all policies of the mesh, or one file
-    #[arg(value_name = "FOLDER")]
-    pub folder: PathBuf,
+    #[arg(value_name = "FOLDER", required_unless_present = "previous")]
+    pub folder: Option<PathBuf>,
+
+    /// Go back to the policies before the last change
+    #[arg(long, conflicts_with = "folder")]
+    pub previous: bool,
 
     /// Do not ask, even if observed flows would be denied
     #[arg(long)]
@@ -51,6 +55,9 @@ pub(crate) struct ApplyArgs {
     /// Accept a folder without policies, which removes all
     #[arg(long)]
     pub allow_empty: bool,
+
+    #[command(flatten)]
+    pub output: JsonArgs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]

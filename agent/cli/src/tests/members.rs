@@ -211,16 +211,23 @@ fn rmpeer_says_that_the_node_stays_a_member() {
 }
 
 #[test]
-fn backup_is_private_overwrites_nothing_and_survives_editors() {
+fn backup_is_private_keeps_other_files_and_survives_editors() {
     let node = locked_node();
     let file = node.dir.path().join("backup");
     check(&node, &format!("admin backup {}", file.display()), Exit::Done, &[]);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     for bytes in weave_base::text::encodings(&fs::read_to_string(&file).unwrap()) {
         fs::write(&file, &bytes).unwrap();
-        check(&node, &format!("admin backup {}", file.display()), Exit::Failed, &["overwrites nothing"]);
+        check(&node, &format!("admin backup {}", file.display()), Exit::Done, &["Nothing has changed"]);
         assert_eq!(fs::read(&file).unwrap(), bytes);
         check(&node, &format!("admin take-over {}", file.display()), Exit::Done, &["admin node now"]);
         assert_eq!(changes(&node).pop().unwrap()["key"], ADMIN_KEY.trim());
+    }
+    for (earlier, exit, kept) in
+        [("another key", Exit::Failed, "another key"), ("first line\nold", Exit::Done, ADMIN_KEY)]
+    {
+        fs::write(&file, earlier).unwrap();
+        check(&node, &format!("admin backup {}", file.display()), exit, &[]);
+        assert_eq!(fs::read_to_string(&file).unwrap(), kept);
     }
 }

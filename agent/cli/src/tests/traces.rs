@@ -52,11 +52,7 @@ fn forced_reset_removes_nothing_if_the_agent_is_restarted() {
     let restarted = std::thread::spawn(restart);
     let output = weave(&backend, &args);
     assert_eq!((output.exit, output.out.as_str()), (Exit::Failed, ""), "{}", output.err);
-    assert!(
-        output.err.contains("Nothing was removed") && output.err.contains("This peer was"),
-        "{}",
-        output.err
-    );
+    assert!(output.err.contains("half done") && output.err.contains("This peer was"), "{}", output.err);
     assert!(backend.reset.borrow().is_empty());
     restarted.join().unwrap();
 }
