@@ -1,6 +1,7 @@
 //! A locked mesh, as docs/tasks/locked-mesh.md describes it. This file has what its tests share.
 
 mod admin;
+mod bad_days;
 mod fleet;
 mod invitations;
 mod locking;

@@ -43,6 +43,8 @@ pub(crate) fn follow(machines: &mut [Machine], page: &str) -> Result<()> {
             for _ in 1..machines.len() {
                 invitations.push(eventually(TIMEOUT, line, || machines[0].run(line))?);
             }
+        } else if line.starts_with("weave admin backup") {
+            eventually(TIMEOUT, line, || machines[0].run(line))?;
         } else if line.starts_with("weave launch --token ") {
             for machine in &mut machines[1..] {
                 let invitation: String = invitations.pop().context("the node has no invitation")?;

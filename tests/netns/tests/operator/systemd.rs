@@ -210,9 +210,10 @@ fn remove_in_chroot(node: &SystemdNode) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a purge keeps only the admin key, of which there may be no backup.
+/// Checks that a reset stops the unit, and that a purge keeps only the admin key, of which there may be no backup.
 fn purge_admin_node(node: &SystemdNode) -> Result<()> {
     node.run("dpkg -i /packages/0.0.2.deb && echo WEAVE_LOCKED=true >> /etc/weave/weave.env && systemctl start weave")?;
+    node.run("weave prime && weave reset --force && ! systemctl is-active weave && systemctl start weave")?;
     eventually(TIMEOUT, "the mesh is locked", || node.run("test -e /var/lib/weave/locked"))?;
     let output = node.run("dpkg --purge weave 2>&1")?;
     ensure!(output.contains("weave admin take-over") && output.contains("weave revoke"), "{output}");

@@ -56,6 +56,8 @@ fn follow(nodes: &mut [Machine], page: &str, heading: &str) -> Result<()> {
         let node = &mut nodes[number - 1];
         if command.starts_with("weave launch --token ") {
             node.join(command, &printed)?;
+        } else if command == "weave launch" {
+            node.launch(command)?;
         } else if is_query(command) {
             printed = eventually(TIMEOUT, line, || run_step(node, command, comment))?;
         } else {
@@ -280,8 +282,24 @@ fn steps_replace_a_lost_admin_node() {
         })?;
         nodes[0].switch_off();
         wait_offline(&nodes[1], "node1")?;
-        follow(&mut nodes, RECOVER, "The admin node is lost")?;
+        follow(&mut nodes, RECOVER, "Let a member take over")?;
         nodes[1].run("weave invite")?;
         ensure_pods_communicate([&nodes[1], &nodes[2]], PLUGINS)
+    });
+}
+
+#[test]
+fn steps_restore_the_admin_node_on_a_new_machine() {
+    const BACKUP: &str = "/opt/admin.key";
+    run_in_lab(|lab| {
+        let mut nodes = found_mesh(lab, 2)?;
+        follow(&mut nodes, LOCKED_MESH, "Back up the key")?;
+        let new = Machine::new(lab, "new")?;
+        new.run("install -m 755 weave weave-net /usr/local/bin/ && weave setup-cni")?;
+        fs::copy(nodes[0].path(BACKUP), new.path(BACKUP))?;
+        nodes[0] = new;
+        follow(&mut nodes, RECOVER, "The admin node is lost")?;
+        nodes[0].run("weave invite")?;
+        ensure_pods_communicate([&nodes[0], &nodes[1]], PLUGINS)
     });
 }

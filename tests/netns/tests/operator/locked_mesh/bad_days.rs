@@ -1,0 +1,229 @@
+//! A change is whole or is not made, and the admin node returns from a backup.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weave_netns::disk::Disk;
+use weave_netns::program::Version::Released;
+use weave_netns::proxy::{Proxy, TCP_PORT};
+use weave_netns::site::{Nat, Site};
+use weave_netns::wait::eventually_true;
+use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
+
+use super::{Node, TIMEOUT, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners};
+
+/// Writes a policy that closes a namespace, and returns its path. `padding` is the length of a comment.
+fn policy(host: &Host, namespace: &str, padding: usize) -> Result<String> {
+    let file = host.folder().join("policy.yaml");
+    let manifest = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": "closed", "namespace": namespace}, "spec": {"podSelector": {}},
+    });
+    fs::write(&file, format!("# {}\n{manifest}", "x".repeat(padding)))?;
+    Ok(file.display().to_string())
+}
+
+fn run_json(host: &Host, line: &str) -> Result<Value> {
+    Ok(host.weave(&Vec::from_iter(line.split(' ').chain(["--json"])))?.parse()?)
+}
+
+fn back_up(admin: &Host) -> Result<String> {
+    let file = admin.folder().join("backup").display().to_string();
+    admin.weave(&["admin", "backup", &file]).map(|_| file)
+}
+
+fn restore(host: &Host, backup: &str) -> Result<String> {
+    host.weave(&["admin", "restore", backup, &format!("--data-dir={}", host.data_dir().display())])
+}
+
+#[test]
+fn changes_are_logged_can_be_repeated_and_undone() {
+    run_in_lab(|lab| {
+        let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
+        let twice = |line: &str, logged: &str| {
+            let first = run_json(&admin, line)?;
+            let second = run_json(&admin, line)?;
+            ensure!(first["changed"] == true && second["changed"] == false, "{line}: {first} {second}");
+            ensure!(admin.log().contains(logged), "the log lacks {logged}");
+            Ok(first)
+        };
+        twice("set flow-readers=all", "key=flow-readers new=all")?;
+        let set = twice("set flow-readers=admin", "new=admin old=all")?;
+        ensure!(set["changes"] == json!([{"key": "flow-readers", "old": "all", "new": "admin"}]), "{set}");
+        for namespace in ["shop", "blog"] {
+            twice(&format!("policy apply --yes {}", policy(&admin, namespace, 0)?), "key=policies")?;
+        }
+        for namespace in ["shop", "blog"] {
+            admin.weave(&["policy", "apply", "--previous", "--yes"])?;
+            ensure!(member.weave(&["policy", "show"])?.contains(namespace), "{namespace} has not returned");
+        }
+        let invitation = run_json(&admin, "invite")?;
+        twice(&format!("invite --cancel {}", invitation["id"].as_str().unwrap_or_default()), "Cancelled")?;
+        twice("revoke --yes --no-wait member", "revoked a node")?;
+        twice("unlock --yes", "key=locked new=false old=true")?;
+        twice("lock --yes", "key=locked new=true old=false").map(drop)
+    });
+}
+
+#[test]
+fn command_on_a_full_disk_changes_nothing() {
+    run_in_lab(|lab| {
+        let admin = lab.host("admin")?;
+        let member = lab.host("member")?;
+        let disks = [Disk::mount(admin.data_dir())?, Disk::mount(member.data_dir())?];
+        admin.found_locked(&[])?;
+        member.join(&admin.invite(&[])?, &[])?;
+        let before = admin.status(&[])?["membership"].take();
+        // The store has some free pages, but not so many.
+        let apply = ["policy", "apply", "--yes", &policy(&admin, "shop", 300_000)?];
+        disks[0].fill();
+        admin.ensure_fails(&["admin", "new-key", "--yes"], "nothing was changed")?;
+        admin.ensure_fails(&apply, "nothing was changed")?;
+        disks[0].free()?;
+        admin.wait_ready()?;
+        admin.kill_agent()?;
+        admin.resume()?;
+        ensure!(admin.status(&[])?["membership"] == before, "the admin node has the change");
+        member.ensure_fails(&["policy", "show"], "has no policies")?;
+
+        admin.wait_connected(&[&member])?;
+        disks[1].fill();
+        admin.ensure_fails(&apply, "member: failed")?;
+        disks[1].free()?;
+        eventually(TIMEOUT, "the member saves the change", || admin.weave(&apply)).map(drop)
+    });
+}
+
+#[test]
+fn restored_node_changes_only_what_the_operator_names() {
+    run_in_lab(|lab| {
+        let [admin, member] = lab.locked_mesh(["admin", "member"], &["--encrypt=false"])?;
+        let backup = back_up(&admin)?;
+        ensure!(restore(&member, &backup).is_err(), "the backup has replaced a member");
+        admin.weave(&["set", "encrypt=true"])?;
+        admin.weave(&["policy", "apply", "--yes", &policy(&admin, "blog", 0)?])?;
+        member.stop_agent()?;
+        admin.power_off()?;
+
+        let new = lab.host("new")?;
+        new.found_locked(&[])?;
+        restore(&new, &backup)?;
+        ensure!(restore(&new, &backup)?.contains("Nothing has changed"));
+        let set = new.try_weave(&["set", "flow-readers=all"])?;
+        ensure!(set.success() && set.output().contains("may be out of date"), "{set:?}");
+        new.weave(&["policy", "apply", "--yes", &policy(&new, "shop", 0)?])?;
+        member.launch(&AgentOptions::secured().flag(&new.address().to_string()))?;
+
+        wait_output(&new, &["status"], "were replaced")?;
+        wait_output(&member, &["policy", "show"], "shop")?;
+        let values = run_json(&member, "set")?;
+        ensure!(values["encrypt"] == "true" && values["flow-readers"] == "all", "{values}");
+        eventually(TIMEOUT, "the loss is accepted", || new.weave(&["admin", "accept"]))?;
+        wait_no_problems(&new)
+    });
+}
+
+#[test]
+fn long_first_backup_brings_back_the_hub_and_its_sites() {
+    run_in_lab(|lab| {
+        let hub = lab.host("hub")?;
+        let plant = lab.host("plant")?;
+        let stolen = lab.host("stolen")?;
+        let proxy = Proxy::start(lab)?;
+        Proxy::confine(lab, &plant)?;
+        let shop = Site::new(lab, "shop", Nat::Dropping)?;
+        shop.node.install(Released, Released)?;
+        let tcp_port = format!("--tcp-port={TCP_PORT}");
+        hub.found_locked(&[&tcp_port, "--ipalloc-range=10.40.0.0/16"])?;
+        let backup = back_up(&hub)?;
+        plant.join(&hub.invite(&[])?, &[&format!("--https-proxy={}", proxy.url())])?;
+        shop.node.join(&hub.invite(&[])?, &[])?;
+        stolen.join(&hub.invite(&[])?, &[])?;
+        let sites = [Node::new(&plant)?, Node::new(&shop.node)?];
+        hub.weave(&["revoke", "--yes", "stolen"])?;
+        stolen.power_off()?;
+        hub.weave(&["set", "multicast=true"])?;
+
+        hub.power_off()?;
+        hub.wipe()?;
+        hub.power_on()?;
+        hub.found_locked(&[&tcp_port])?;
+        restore(&hub, &backup)?;
+
+        wait_members(&hub, &["hub", "plant", "shop"])?;
+        wait_owners(&hub, &["hub", "plant", "shop"])?;
+        wait_no_problems(&hub)?;
+        let restored = Node::new(&hub)?;
+        sites.iter().try_for_each(|site| site.wait_reaches(&restored))?;
+        sites[0].wait_reaches(&sites[1])?;
+        ensure!(run_json(&hub, "set")?["multicast"] == "true");
+        let later = lab.host("later")?;
+        later.join(&hub.invite(&[])?, &[])?;
+        Node::new(&later)?.wait_reaches(&sites[1])
+    });
+}
+
+#[test]
+fn long_restored_clone_does_not_displace_the_original() {
+    run_in_lab(|lab| {
+        let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
+        let nodes = [Node::new(&admin)?, Node::new(&member)?];
+        let connection = nodes[1].connect(&nodes[0])?;
+        let clone = lab.host("clone")?;
+        restore(&clone, &back_up(&admin)?)?;
+        clone.launch(&AgentOptions::secured())?;
+        clone.wait_not_ready("identity")?;
+        admin.weave(&["set", "flow-readers=all"])?;
+        ensure!(run_json(&member, "set")?["flow-readers"] == "all");
+        ensure_lasted(connection)
+    });
+}
+
+#[test]
+fn long_containers_start_although_the_new_policies_never_arrive() {
+    run_in_lab(|lab| {
+        let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
+        let apply = ["policy", "apply", "--yes", &policy(&admin, "shop", 900_000)?];
+        // The list fits into the quota, and the policies do not.
+        let quota = "chain out { type filter hook output priority 0; quota over 200 kbytes drop; }";
+        admin.ns()?.nft(&format!("table inet slow {{\n{quota}\n}}"))?;
+        admin.try_weave(&apply)?;
+        admin.power_off()?;
+        wait_output(&member, &["status"], "enforces the earlier ones")?;
+        Node::new(&member)?;
+
+        admin.power_on()?;
+        admin.resume()?;
+        wait_output(&member, &["policy", "show"], "shop")?;
+        wait_no_problems(&member)
+    });
+}
+
+#[test]
+fn long_released_member_fails_a_change_only_as_a_gateway() {
+    run_in_lab(|lab| {
+        let [admin] = lab.locked_mesh(["admin"], &[])?;
+        let old = lab.host("old")?;
+        old.install(Released, Released)?;
+        old.join(&admin.invite(&[])?, &[])?;
+        admin.weave(&["set", "gateways=admin"])?;
+        admin.weave(&["set", "multicast=true"])?;
+        admin.ensure_fails(&["set", "gateways=old"], "update it")
+    });
+}
+
+#[test]
+fn backup_in_place_of_the_key_works_without_a_restart() {
+    run_in_lab(|lab| {
+        let [admin] = lab.locked_mesh(["admin"], &[])?;
+        let backup = back_up(&admin)?;
+        let key = admin.data_dir().join("admin-key");
+        admin.stop_agent()?;
+        fs::remove_file(&key)?;
+        admin.resume()?;
+        admin.ensure_fails(&["invite"], "lacks the admin key")?;
+        fs::copy(backup, key)?;
+        eventually_true(TIMEOUT, "the node invites", || admin.invite(&[]).is_ok())
+    });
+}
