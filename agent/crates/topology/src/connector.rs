@@ -410,7 +410,10 @@ impl Connector {
         }
         for (peer, addr, address_delay) in self.discovered(view) {
             let priority = priority_of(addr, Some(peer));
-            let dialer_delay = if self.me > peer { SECOND_DIALER_DELAY } else { Duration::ZERO };
+            // Other peers cannot know that this one has restarted, and its encrypted packets wait for the links.
+            let is_returning = view.links.count() == 0 && !self.sparse.is_large();
+            let dialer_delay =
+                if self.me > peer && !is_returning { SECOND_DIALER_DELAY } else { Duration::ZERO };
             let delay = address_delay + self.sparse.first_delay(priority, dialer_delay);
             // An address that is also a target keeps that intent, and only gets the peer.
             let seen = view.snapshot.addresses(peer).unwrap_or_default();

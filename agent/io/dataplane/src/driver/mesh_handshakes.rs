@@ -37,13 +37,16 @@ use weave_sessions::sessions::SILENCE_TIMEOUT;
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// How long the peer with the higher name waits before it requests a handshake.
-const RESPONDER_DELAY: Duration = Duration::from_millis(500);
+const RESPONDER_DELAY: Duration = Duration::from_millis(200);
 
 /// Minimum time between two handshakes of one peer that are answered.
 const MIN_ANSWER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Minimum time between a started handshake and the next one that the peer requests.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Replaces [`ATTEMPT_TIMEOUT`] while the peer has not answered the first flight. It exceeds [`MIN_ANSWER_INTERVAL`].
+const UNANSWERED_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Maximum number of handshakes that start at once. Each takes a millisecond, and a mesh may have hundreds of peers.
 const MAX_STARTS: usize = 32;
@@ -276,7 +279,10 @@ impl PeerHandshake {
     /// Handles a request for a handshake. The time between attempts keeps growing, because a request does not make
     /// success more likely.
     fn on_request(&mut self, now: Instant) {
-        let soonest = self.last_start.map_or(now, |last| now.max(last + ATTEMPT_TIMEOUT));
+        // After a restart, the peer drops flights until the mesh has told it of this node.
+        let is_unanswered = self.running.as_ref().is_some_and(|running| running.flights_received == 0);
+        let wait = if is_unanswered { UNANSWERED_TIMEOUT } else { ATTEMPT_TIMEOUT };
+        let soonest = self.last_start.map_or(now, |last| now.max(last + wait));
         if self.next_start.is_none_or(|next| next > soonest) {
             self.next_start = Some(soonest);
         }

@@ -18,10 +18,13 @@ use crate::sleeve::{Egress, RecordSource};
 /// How long a sent probe is remembered. The router waits less for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The two ends of a session in a LAN open it within this time of each other.
+const REPEAT_WINDOW: Duration = Duration::from_millis(50);
+
 /// A sent probe that waits for its reply.
 pub(super) struct PendingProbe {
     probe: Probe,
-    expires_at: Instant,
+    sent: Instant,
 }
 
 enum ReplyVia {
@@ -73,10 +76,20 @@ impl Driver {
         let was_silent = self.sessions.get(session).is_some_and(|it| !it.is_live(Instant::now()));
         if !self.sessions.is_confirmed(session) || (was_silent && self.table.is_on_demand(peer)) {
             self.on_tick();
-            // In a large mesh, peers without a link open a session only *on demand*: when their pods have packets for each
-            // other. The peer holds these back until it gets a record, and it may have missed the first confirmation.
-            if self.table.is_on_demand(peer) {
-                self.send_key_confirmation(session);
+            // The peer may have opened the session only now, and missed all records so far. Its packets wait for one.
+            self.send_key_confirmation(session);
+            self.repeat_recent_probes(peer);
+        }
+    }
+
+    /// Sends the small probes to a peer again that are so recent that their round trip time stays true.
+    fn repeat_recent_probes(&self, peer: PeerName) {
+        let recent = self.pending_probes.values().rev().take_while(|it| it.sent.elapsed() < REPEAT_WINDOW);
+        for &PendingProbe { probe, .. } in recent {
+            if probe.peer == peer && probe.packet_len == 0 && probe.path.method.is_encrypted() {
+                let packet =
+                    ProbePacket { kind: Kind::Request, urgent: probe.urgent, nonce: probe.nonce, len: 0 };
+                self.probe_session(probe, packet, 0);
             }
         }
     }
@@ -132,7 +145,11 @@ impl Driver {
     pub(super) fn send_probe(&mut self, probe: Probe) {
         let now = Instant::now();
         // Nonces increase, so the first probe is the oldest.
-        while self.pending_probes.first_key_value().is_some_and(|(_, oldest)| now >= oldest.expires_at) {
+        while self
+            .pending_probes
+            .first_key_value()
+            .is_some_and(|(_, oldest)| now >= oldest.sent + REPLY_TIMEOUT)
+        {
             self.pending_probes.pop_first();
         }
         let Probe { urgent, nonce, packet_len, .. } = probe;
@@ -143,7 +160,7 @@ impl Driver {
             Method::Sleeve | Method::Quic => self.probe_session(probe, packet, len),
         };
         if is_sent {
-            self.pending_probes.insert(nonce, PendingProbe { probe, expires_at: now + REPLY_TIMEOUT });
+            self.pending_probes.insert(nonce, PendingProbe { probe, sent: now });
         }
     }
 
