@@ -335,6 +335,8 @@ pub enum Expression {
     Queue(u16),
     /// Translates the destination address of the connection, and keeps the port.
     DestinationNat(IpAddr),
+    /// Looks the value up in a map of addresses, and translates the destination to the result.
+    DestinationNatByMap(IpFamily, String),
     /// Translates the source address of the connection.
     SourceNat(IpAddr),
     /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
@@ -501,6 +503,11 @@ impl Rule {
 
     pub fn destination_nat(self, address: IpAddr) -> Self {
         self.with(Expression::DestinationNat(address))
+    }
+
+    /// Translates the destination if it is a key of the map.
+    pub fn destination_nat_by_map(self, family: IpFamily, map: &str) -> Self {
+        self.load([family.destination()]).with(Expression::DestinationNatByMap(family, map.to_owned()))
     }
 
     pub fn source_nat(self, address: IpAddr) -> Self {

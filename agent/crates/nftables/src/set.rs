@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::expression::{DATA_VALUE, DATA_VERDICT, IpFamily, Layer, Verdict};
 use crate::message::{LIST_ELEM, Message, each_attribute};
 
-/// Flags of a set (`NFT_SET_…`): its elements are ranges, its elements have verdicts, its elements expire, rules add
+/// Flags of a set (`NFT_SET_…`): its elements are ranges, its elements have values, its elements expire, rules add
 /// elements, its key has several fields with ranges.
 const INTERVAL: u32 = 0x4;
 const MAP: u32 = 0x8;
@@ -95,7 +95,7 @@ impl KeyField {
     }
 }
 
-/// A set, or a map from keys to verdicts.
+/// A set, or a map from keys to verdicts or values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Set {
@@ -106,6 +106,8 @@ pub struct Set {
     pub has_ranges: bool,
     /// Whether its elements have verdicts.
     pub has_verdicts: bool,
+    /// The type of its elements' values, if they have any.
+    pub value: Option<KeyField>,
     /// For a set to which rules add elements: how long an element stays after its last packet.
     pub lifetime: Option<Duration>,
     /// Whether the kernel counts the packets that match each element.
@@ -121,6 +123,7 @@ impl Set {
             size: None,
             has_ranges: false,
             has_verdicts: false,
+            value: None,
             lifetime: None,
             has_counters: false,
         }
@@ -137,12 +140,15 @@ impl Set {
         let flags = flag(self.has_ranges, INTERVAL)
             | flag(has_concatenated_ranges, CONCAT)
             | flag(self.lifetime.is_some(), TIMEOUT | DYNAMIC)
-            | flag(self.has_verdicts, MAP);
+            | flag(self.has_verdicts || self.value.is_some(), MAP);
         set.number(3, flags); // NFTA_SET_FLAGS
         set.number(4, key_type); // NFTA_SET_KEY_TYPE
         set.number(5, key_length); // NFTA_SET_KEY_LEN
         if self.has_verdicts {
             set.number(6, VERDICT); // NFTA_SET_DATA_TYPE
+        } else if let Some(value) = self.value {
+            set.number(6, value.type_number());
+            set.number(7, value.length()); // NFTA_SET_DATA_LEN
         }
         let field_lengths = |list: &mut Message| {
             for field in &self.key {
@@ -226,6 +232,8 @@ pub struct Element {
     pub end: Vec<u8>,
     /// The verdict of a map.
     pub verdict: Option<Verdict>,
+    /// The value of a map without verdicts.
+    pub value: Option<Box<[u8]>>,
     /// What the kernel has counted for this element, if it counts.
     pub count: Option<Count>,
 }
@@ -242,7 +250,7 @@ pub struct Count {
 impl Element {
     /// Creates an element with a single key and no verdict.
     pub fn new(key: Vec<u8>) -> Self {
-        Self { end: key.clone(), key, verdict: None, count: None }
+        Self { end: key.clone(), key, verdict: None, value: None, count: None }
     }
 
     pub(crate) fn encode(&self, list: &mut Message) {
@@ -250,6 +258,8 @@ impl Element {
             item.nest(KEY, |key| key.bytes(DATA_VALUE, &self.key));
             if let Some(verdict) = &self.verdict {
                 item.nest(DATA, |data| verdict.encode(data));
+            } else if let Some(value) = &self.value {
+                item.nest(DATA, |data| data.bytes(DATA_VALUE, value));
             }
             if self.end != self.key {
                 item.nest(KEY_END, |end| end.bytes(DATA_VALUE, &self.end));
@@ -266,19 +276,21 @@ impl Element {
 
     fn decode(element: &[u8]) -> Option<Self> {
         let (mut key, mut end, mut verdict, mut count) = (None, None, None, None);
+        let mut mapped = None;
         for (field, data) in each_attribute(element) {
             for (kind, value) in each_attribute(data) {
                 match (field, kind) {
                     (KEY, DATA_VALUE) => key = Some(value.to_vec()),
                     (KEY_END, DATA_VALUE) => end = Some(value.to_vec()),
                     (DATA, DATA_VERDICT) => verdict = Verdict::decode(value),
+                    (DATA, DATA_VALUE) => mapped = Some(value.into()),
                     (EXPRESSION, 2) => count = Some(Count::decode(value)), // NFTA_EXPR_DATA
                     _ => {}
                 }
             }
         }
         let key = key?;
-        Some(Self { end: end.unwrap_or_else(|| key.clone()), key, verdict, count })
+        Some(Self { end: end.unwrap_or_else(|| key.clone()), key, verdict, value: mapped, count })
     }
 }
 
@@ -302,6 +314,7 @@ impl std::fmt::Debug for Element {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         write!(f, "{}-{}", hex(&self.key), hex(&self.end))?;
+        self.value.iter().try_for_each(|value| write!(f, ": {}", hex(value)))?;
         self.verdict.iter().try_for_each(|verdict| write!(f, ": {verdict:?}"))
     }
 }

@@ -142,6 +142,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         is_gateway: !settings.network.no_gateway,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
+        translations: (!settings.kubernetes.kubernetes).then(Default::default),
         control_port: settings.mesh.port.get(),
         tcp_port,
         tcp_listeners: BTreeSet::new(),

@@ -2,7 +2,7 @@
 //!
 //! The agent passes a `NodeSpec`, or *spec*, to `NodeNetwork::set_spec`. The module `net` then makes the kernel match it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -80,6 +80,9 @@ pub struct HostOptions {
     pub forward_accept: ForwardAccept,
     /// Whether pods send DNS queries to the node's address.
     pub serves_dns: bool,
+    /// The addresses of containers that no interface has, each with the address to which it leads. `None` in Kubernetes, which
+    /// needs no rules for them.
+    pub translations: Option<BTreeMap<IpAddr, IpAddr>>,
     /// The UDP port for links between agents. It is closed to pods.
     pub control_port: u16,
     /// The TCP port for links, if the agent has one. It is closed to pods.
@@ -122,6 +125,7 @@ impl Default for HostOptions {
             is_gateway: true,
             forward_accept: ForwardAccept::Auto,
             serves_dns: false,
+            translations: None,
             control_port: USUAL.control_port,
             tcp_port: None,
             tcp_listeners: BTreeSet::new(),

@@ -125,10 +125,13 @@ fn golden_firewall(host: &Host) -> Result<Netns> {
 fn rules_in_the_kernel_are_those_of_the_golden_files() {
     run_in_lab(|lab| {
         let Scene { hosts, server, cluster, .. } = &Scene::new(lab, &[])?;
-        // Only the second agent runs without Kubernetes, and so has a DNS server.
-        ensure_equal(&*hosts[1].ns()?, &golden_firewall(&hosts[1])?, "inet weave", "chain dns_of_")?;
+        // Only the second agent runs without Kubernetes, and so has a DNS server and translations.
+        let second_reference = golden_firewall(&hosts[1])?;
         let (node, reference) = (hosts[0].ns()?, golden_firewall(&hosts[0])?);
-        reference.nft("delete chain inet weave dns_of_pods; delete chain inet weave dns_of_node")?;
+        for chain in ["dns_of_pods", "dns_of_node", "translate_for_pods", "translate_for_node", "hairpin"] {
+            ensure_equal(&*hosts[1].ns()?, &second_reference, "inet weave", &format!("chain {chain}"))?;
+            reference.nft(&format!("delete chain inet weave {chain}"))?;
+        }
         for table in ["inet weave", "bridge weave"] {
             ensure_equal(&node, &reference, table, "chain")?;
         }

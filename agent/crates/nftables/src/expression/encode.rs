@@ -65,6 +65,7 @@ impl Expression {
                 load_constant(list, Register::FIRST, &octets(*address));
                 nat(list, DESTINATION_NAT, IpFamily::of(*address), MAP_IPS);
             }
+            Self::DestinationNatByMap(family, map) => destination_nat_by_map(list, *family, map),
             Self::SourceNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
                 nat(list, SOURCE_NAT, IpFamily::of(*address), PROTO_RANDOM_FULLY | MAP_IPS);
@@ -211,6 +212,16 @@ fn queue(list: &mut Message, number: u16) {
         data.number(2, 3); // NFTA_TARGET_REV
         data.bytes(3, &options); // NFTA_TARGET_INFO
     });
+}
+
+fn destination_nat_by_map(list: &mut Message, family: IpFamily, map: &str) {
+    append(list, "lookup", |data| {
+        data.text(1, map); // NFTA_LOOKUP_SET
+        data.number(2, FIRST_REGISTER); // NFTA_LOOKUP_SREG
+        data.number(3, FIRST_REGISTER); // NFTA_LOOKUP_DREG
+        data.number(5, 0); // NFTA_LOOKUP_FLAGS
+    });
+    nat(list, DESTINATION_NAT, family, MAP_IPS);
 }
 
 fn nat(list: &mut Message, kind: u32, family: IpFamily, flags: u32) {

@@ -25,11 +25,15 @@ pub(crate) fn desired(spec: &NodeSpec) -> Ruleset {
     let mut sets: BTreeMap<Set, BTreeSet<Element>> = Set::ALL.map(|set| (set, BTreeSet::new())).into();
     let external_pods = spec.pods.iter().filter(|pod| !spec.mesh_range.contains(pod.address));
     let pods = spec.pods.iter().flat_map(|pod| pod_elements(pod, inputs.mac));
+    let translations = spec.options.translations.iter().flatten();
     let elements = pods
         .chain(external_pods.filter_map(external_pod_element))
         .chain(peer_elements(spec))
         .chain(spec.vxlan_from.iter().copied().map(Element::peer))
         .chain(spec.options.masqueraded_peers.iter().copied().map(Element::Masqueraded))
+        .chain(
+            translations.flat_map(|(&from, &to)| [Element::Translation { from, to }, Element::Hairpin(to)]),
+        )
         .chain(hiding_elements(spec))
         .chain(listener_elements(spec))
         .chain(fixed_elements(&inputs));

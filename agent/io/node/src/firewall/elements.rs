@@ -72,6 +72,14 @@ pub enum Set {
     Hidden,
     /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is hidden.
     Nodes,
+    /// A map from further addresses of containers to those of their interfaces.
+    Translations,
+    /// [`Set::Translations`] for IPv6.
+    Translations6,
+    /// Each value of [`Set::Translations`] twice: as source and as destination.
+    Hairpins,
+    /// [`Set::Hairpins`] for IPv6.
+    Hairpins6,
     /// [`Set::Pods`] for IPv6: the source of each pod's packets.
     Pods6,
     /// [`Set::Sources`] for IPv6, by the last 32 bits of the addresses.
@@ -88,7 +96,7 @@ pub enum Set {
 
 impl Set {
     /// All sets.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 31] = [
         Self::Frames,
         Self::Pods,
         Self::PortMacs,
@@ -110,6 +118,10 @@ impl Set {
         Self::Listeners,
         Self::Hidden,
         Self::Nodes,
+        Self::Translations,
+        Self::Translations6,
+        Self::Hairpins,
+        Self::Hairpins6,
         Self::Pods6,
         Self::Sources6,
         Self::Blocks6,
@@ -119,8 +131,20 @@ impl Set {
     ];
 
     /// The sets that exist only if pods have IPv6.
-    pub const OF_IPV6: [Self; 6] =
-        [Self::Pods6, Self::Blocks6, Self::Sources6, Self::Hidden6, Self::Nodes6, Self::Listeners6];
+    pub const OF_IPV6: [Self; 8] = [
+        Self::Hairpins6,
+        Self::Pods6,
+        Self::Blocks6,
+        Self::Sources6,
+        Self::Hidden6,
+        Self::Nodes6,
+        Self::Listeners6,
+        Self::Translations6,
+    ];
+
+    /// The sets that exist only without Kubernetes.
+    pub const OF_TRANSLATIONS: [Self; 4] =
+        [Self::Translations, Self::Translations6, Self::Hairpins, Self::Hairpins6];
 
     /// The sets that exist only with `--no-masquerade`.
     pub const OF_NO_MASQUERADE: [Self; 2] = [Self::Masqueraded4, Self::Masqueraded6];
@@ -169,6 +193,10 @@ impl Set {
             Self::HttpPorts => "http_ports",
             Self::Hidden => "hidden",
             Self::Nodes => "nodes",
+            Self::Translations => "translations",
+            Self::Translations6 => "translations6",
+            Self::Hairpins => "hairpins",
+            Self::Hairpins6 => "hairpins6",
             Self::Pods6 => "pods6",
             Self::Sources6 => "sources6",
             Self::Blocks6 => "blocks6",
@@ -198,13 +226,19 @@ impl Set {
             Self::Ports => (vec![Device], None),
             Self::OwnQuotes => (vec![address, quoted_destination], None),
             Self::Peers4 => (vec![Ipv4], Some(8192)),
-            Self::ExternalPods | Self::Hidden | Self::Nodes | Self::Masqueraded4 => (vec![Ipv4], None),
-            Self::Peers6 | Self::Hidden6 | Self::Nodes6 | Self::Masqueraded6 => (vec![Ipv6], None),
+            Self::ExternalPods | Self::Hidden | Self::Nodes | Self::Masqueraded4 | Self::Translations => {
+                (vec![Ipv4], None)
+            }
+            Self::Peers6 | Self::Hidden6 | Self::Nodes6 | Self::Masqueraded6 | Self::Translations6 => {
+                (vec![Ipv6], None)
+            }
             Self::Pods6 => (vec![Device, Mac, Ipv6], None),
             Self::Sources | Self::Sources6 => (vec![sender, address, address], None),
             Self::Blocks | Self::Blocks6 => (vec![sender, address], Some(1024)),
             Self::Listeners => (vec![Ipv4, Port], None),
             Self::Listeners6 => (vec![Ipv6, Port], None),
+            Self::Hairpins => (vec![Ipv4, Ipv4], None),
+            Self::Hairpins6 => (vec![Ipv6, Ipv6], None),
             Self::Senders => (vec![Mac], None),
             Self::Origins => (vec![Device], Some(3)),
             Self::Receivers => (vec![Mac], Some(2)),
@@ -213,6 +247,7 @@ impl Set {
         weave_nftables::Set {
             size,
             has_verdicts: self == Self::Origins,
+            value: matches!(self, Self::Translations | Self::Translations6).then_some(key[0]),
             has_counters: Self::COUNTED.contains(&self),
             ..weave_nftables::Set::new(self.name(), key)
         }
@@ -247,7 +282,11 @@ impl Set {
             | Self::Hidden6
             | Self::Nodes6
             | Self::Listeners
-            | Self::Listeners6 => TableFamily::Inet,
+            | Self::Listeners6
+            | Self::Translations
+            | Self::Translations6
+            | Self::Hairpins
+            | Self::Hairpins6 => TableFamily::Inet,
         }
     }
 
@@ -304,6 +343,10 @@ pub(crate) enum Element {
     Hidden(IpAddr),
     /// Another node's address in the overlay.
     Node(IpAddr),
+    /// A further address of a container, and that of its interface.
+    Translation { from: IpAddr, to: IpAddr },
+    /// The address of a container that can reach itself through a translation.
+    Hairpin(IpAddr),
 }
 
 impl Element {
@@ -328,6 +371,8 @@ impl Element {
             &Self::Block { mac, first } => Self::Block6 { mac, first },
             Self::Hidden(address) => Self::Hidden(twin(address)?),
             Self::Node(address) => Self::Node(twin(address)?),
+            Self::Translation { from, to } => Self::Translation { from: twin(from)?, to: twin(to)? },
+            Self::Hairpin(address) => Self::Hairpin(twin(address)?),
             _ => return None,
         })
     }
@@ -362,6 +407,10 @@ impl Element {
             Self::Listener(SocketAddr::V6(_)) => Set::Listeners6,
             Self::Hidden(_) => Set::Hidden,
             Self::Node(_) => Set::Nodes,
+            Self::Translation { from: IpAddr::V4(_), .. } => Set::Translations,
+            Self::Translation { from: IpAddr::V6(_), .. } => Set::Translations6,
+            Self::Hairpin(IpAddr::V4(_)) => Set::Hairpins,
+            Self::Hairpin(IpAddr::V6(_)) => Set::Hairpins6,
         }
     }
 
@@ -379,6 +428,7 @@ impl Element {
             Self::PortAddress { port, address } => [name(port), address.octets().to_vec()].concat(),
             Self::Port { port } => name(port),
             Self::OwnQuote(address) => address.octets().repeat(2),
+            Self::Hairpin(address) => octets(*address).repeat(2),
             Self::Peer4(address) | Self::ExternalPod(address) => address.octets().to_vec(),
             Self::Hidden(address) | Self::Node(address) | Self::Masqueraded(address) => octets(*address),
             Self::Peer6(address) => address.octets().to_vec(),
@@ -393,6 +443,9 @@ impl Element {
                 [&mac.0[..], &IPV6, &first.octets(), &last.octets()].concat()
             }
             Self::Block6 { mac, first } => [&mac.0[..], &IPV6, &first.octets()].concat(),
+            Self::Translation { from, to } => {
+                return RawElement { value: Some(octets(*to).into()), ..RawElement::new(octets(*from)) };
+            }
             Self::Origin { device, chain } => {
                 let verdict = Some(Verdict::Goto((*chain).to_owned()));
                 return RawElement { verdict, ..RawElement::new(name(device)) };

@@ -6,6 +6,7 @@
 //! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With `--multicast`,
 //! [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds some to the first. So does
 //! [`flow_log`], unless the log is off, [`dns`] if the agent has a DNS server, and [`no_gateway`] with the option of that name.
+//! Without Kubernetes, that table also has [`translations`].
 
 mod common;
 mod dns;
@@ -18,6 +19,7 @@ mod multicast;
 mod no_gateway;
 mod old_network;
 mod routed;
+mod translations;
 
 use weave_nftables::{IpFamily, Table, TableFamily};
 
@@ -33,6 +35,7 @@ impl SkeletonInputs {
         let has_ipv6 = self.ipv6.is_some();
         let is_used = |set: &Set| {
             (has_ipv6 || !Set::OF_IPV6.contains(set))
+                && (self.has_translations || !Set::OF_TRANSLATIONS.contains(set))
                 && !(self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(set))
         };
         let sets = || Set::ALL.into_iter().filter(is_used);
@@ -52,6 +55,9 @@ impl SkeletonInputs {
         }
         if let Some(server) = self.dns_server {
             dns::extend(&mut routed, self.names, server);
+        }
+        if self.has_translations {
+            translations::extend(&mut routed, self);
         }
         if !self.is_gateway {
             no_gateway::extend(&mut routed, self);

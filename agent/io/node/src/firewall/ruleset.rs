@@ -48,7 +48,13 @@ pub(crate) fn replacement_or_additions(desired: &Ruleset, observed: &ObservedRul
 /// Returns the elements to add, for tables that differ at most in their elements. Comparing the other objects takes much longer.
 pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     let add = differences(desired, observed, |wanted, found| wanted - found);
-    (!add.is_empty()).then_some(Change::Elements { add, remove: BTreeSet::new() })
+    // The kernel refuses a second value for the key of a map.
+    let mut remove = BTreeSet::new();
+    for (set, new) in add.iter().filter(|(_, new)| new.value.is_some()) {
+        let old = observed.sets.get(set).into_iter().flatten().find(|old| old.key == new.key);
+        remove.extend(old.map(|old| (*set, old.clone())));
+    }
+    (!add.is_empty()).then_some(Change::Elements { add, remove })
 }
 
 /// Returns the change that must come after all other steps: the removal of elements.

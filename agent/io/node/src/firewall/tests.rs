@@ -23,6 +23,7 @@ fn source(first: [u8; 4], last: [u8; 4]) -> Element {
 fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
     let inputs = SkeletonInputs {
         dns_server: None,
+        has_translations: false,
         names: &weave_proto::names::USUAL,
         mac: Mac([2, 0, 0, 0, 0, 9]),
         mesh_range: "10.32.0.0/12".parse().unwrap(),

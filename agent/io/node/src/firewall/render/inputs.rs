@@ -26,6 +26,8 @@ pub(crate) struct SkeletonInputs {
     pub address: Option<IpAddr>,
     /// Where the agent's DNS server listens, if it has one.
     pub dns_server: Option<IpAddr>,
+    /// Whether containers can have addresses without an interface.
+    pub has_translations: bool,
     /// The IPv6 addresses that belong to the mesh's range, if pods have IPv6.
     pub ipv6: Option<Ipv6Range>,
     /// The destinations to which packets of pods are not masqueraded.
@@ -87,6 +89,7 @@ impl SkeletonInputs {
             mesh_range: spec.mesh_range,
             address: spec.address,
             dns_server: spec.address.filter(|_| spec.options.serves_dns),
+            has_translations: spec.options.translations.is_some(),
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),
             keep_client_addresses: spec.options.keep_client_addresses,

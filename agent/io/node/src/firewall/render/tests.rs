@@ -42,6 +42,7 @@ pub(crate) fn spec() -> NodeSpec {
             tcp_listeners: [([192, 168, 0, 2], 443).into(), "[fd00::3]:443".parse().unwrap()].into(),
             has_flow_log: true,
             serves_dns: true,
+            translations: Some([([10, 33, 0, 9].into(), [10, 33, 0, 2].into())].into()),
             ..HostOptions::default()
         },
         ..lab::spec(1)
@@ -61,6 +62,7 @@ fn rules_depend_on_options_but_not_on_peers_and_pods() {
     let mut fewer = spec();
     fewer.peers.clear();
     fewer.pods.clear();
+    fewer.options.translations = Some([].into());
     fewer.options.tcp_listeners.clear();
     assert_eq!(objects(&fewer), base);
     let changes: [fn(&mut NodeSpec); 8] = [
@@ -97,9 +99,9 @@ fn without_an_address_no_source_is_translated_to_it() {
 #[test]
 fn client_addresses_are_translated_only_if_configured() {
     let mut spec = spec();
-    assert_eq!(translations(&spec), (4, 2));
+    assert_eq!(translations(&spec), (5, 2));
     spec.options.keep_client_addresses = false;
-    assert_eq!(translations(&spec), (6, 2));
+    assert_eq!(translations(&spec), (7, 2));
 }
 
 #[test]

@@ -1,0 +1,32 @@
+//! The rules that lead a container's further addresses to its only interface.
+//!
+//! Network policies see the translated packets, so they apply to all addresses of the container.
+
+use weave_nftables::{BaseHook, Hook, IpFamily, Table};
+
+use super::common::{DSTNAT, SRCNAT, base_chain, rule};
+use super::inputs::SkeletonInputs;
+use crate::firewall::elements::Set;
+
+/// Extends the table `inet weave`.
+pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
+    let mut translations = Vec::new();
+    let mut hairpins = Vec::new();
+    for family in inputs.families() {
+        let (map, pairs) = match family.ip {
+            IpFamily::V4 => (Set::Translations, Set::Hairpins),
+            IpFamily::V6 => (Set::Translations6, Set::Hairpins6),
+        };
+        // Packets of other hosts are left out, because `--no-gateway` accepts translated connections.
+        translations.push(family.sent_from_range(rule()).destination_nat_by_map(family.ip, map.name()));
+        // A container that connects to itself would drop a packet with its own address as the source.
+        let to_itself =
+            rule().ip(family.ip).within([family.ip.source(), family.ip.destination()], pairs.name());
+        hairpins.extend(family.address.map(|address| to_itself.source_nat(address)));
+    }
+    table.chains.extend([
+        base_chain("translate_for_pods", BaseHook::nat(Hook::Prerouting, DSTNAT - 4), translations.clone()),
+        base_chain("translate_for_node", BaseHook::nat(Hook::Output, DSTNAT - 4), translations),
+        base_chain("hairpin", BaseHook::nat(Hook::Postrouting, SRCNAT - 9), hairpins),
+    ]);
+}
