@@ -448,6 +448,7 @@ impl Wiring {
             ),
             is_ipv6_only: settings.ipam.ipv6_only,
             hidden: self.hidden.subscribe(),
+            identities: self.identities.clone(),
             snapshots: self.snapshots.clone(),
             status: parts.status,
             notes: self.notes.clone(),

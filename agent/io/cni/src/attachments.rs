@@ -3,8 +3,10 @@
 //! These are pods whose address another IPAM plugin assigned, addresses that `weave-ipam` assigned for interfaces
 //! of other plugins, Docker's endpoints, and containers with labels. All other pods are in the store, and need no file.
 
+use std::collections::BTreeMap;
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
+use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -32,6 +34,19 @@ pub struct Attachment {
     /// The container's name and labels. `None` if its runtime has not reported any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) description: Option<ContainerDescription>,
+    /// `None` unless this is an endpoint of Docker that has joined its container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) joined: Option<JoinedEndpoint>,
+}
+
+/// How an endpoint of Docker belongs to its container.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct JoinedEndpoint {
+    pub(crate) id: String,
+    /// The path of the container's network namespace.
+    pub(crate) sandbox: String,
+    /// False if the container had an interface of weave already.
+    pub(crate) has_interface: bool,
 }
 
 impl Attachment {
@@ -41,7 +56,17 @@ impl Attachment {
         begun: BootTime,
         port: Option<PodPort>,
     ) -> Self {
-        Self { key, network, begun, port, has_ipv6: false, description: None }
+        Self { key, network, begun, port, has_ipv6: false, description: None, joined: None }
+    }
+
+    pub(crate) fn is_interface_of(&self, sandbox: &str) -> bool {
+        self.joined.as_ref().is_some_and(|it| it.has_interface && it.sandbox == sandbox)
+    }
+
+    /// Returns the attachment whose interface this endpoint uses, if it has none itself.
+    pub(crate) fn shared_interface<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        let joined = self.joined.as_ref().filter(|it| !it.has_interface)?;
+        all.iter().find(|other| other.is_interface_of(&joined.sandbox))
     }
 
     /// Returns whether the file exists only for the container's name and labels. It then names no network, so that no GC of
@@ -121,6 +146,20 @@ impl AttachmentFiles {
 /// addition to those in the store.
 pub fn external_ports(data_dir: &Path) -> Vec<PodPort> {
     AttachmentFiles::new(data_dir).list().into_iter().filter_map(|attachment| attachment.port).collect()
+}
+
+/// Returns the addresses of Docker's endpoints without an interface, each with that of its container's interface.
+pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAddr> {
+    // This runs whenever a container starts, so a node without Docker skips the files.
+    if !pods.iter().any(|port| port.pod.as_ref().is_some_and(|name| name.starts_with("docker/"))) {
+        return BTreeMap::new();
+    }
+    let all = AttachmentFiles::new(data_dir).list();
+    let address = |attachment: &Attachment| {
+        let joined = attachment.joined.as_ref()?;
+        pods.iter().find(|pod| pod.netns == joined.id).map(|pod| pod.address)
+    };
+    all.iter().filter_map(|it| address(it).zip(address(it.shared_interface(&all)?))).collect()
 }
 
 fn read(path: &Path) -> Option<Attachment> {

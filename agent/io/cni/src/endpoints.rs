@@ -3,6 +3,9 @@
 //! Docker requests an address, then an interface, and then moves the interface into the container and configures it itself.
 //! The first request names only the MAC address. So the key of the attachment is derived from the MAC address. The port's
 //! field `netns` holds the endpoint's ID, because Docker names no network namespace.
+//!
+//! A container has one endpoint per network, but Docker refuses a second interface whose address is inside a route of the first.
+//! So the veth pair of a further endpoint stays unused on the node, and the firewall translates its address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +16,7 @@ use weave_proto::local::cni::{
     AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort, mac_to_text,
 };
 
-use super::attachments::Attachment;
+use super::attachments::{Attachment, JoinedEndpoint};
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
 use super::pod::{CreateError, VethPlan, create_veth};
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
@@ -177,14 +180,35 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Err(failed(format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken")))
     }
 
-    /// Returns the name of the interface that Docker must move into the container, and whether it has an IPv6 address.
-    pub async fn endpoint_interface(&self, id: &str) -> Result<(String, bool), CniError> {
-        let found = self.find_endpoint(|allocation| has_id(allocation, id)).await?;
-        let Some(Allocation { key, port: Some(port), .. }) = found else {
-            return Err(failed(format!("weave has no endpoint {id}")));
-        };
-        let has_ipv6 = self.files.get(&key).is_some_and(|attachment| attachment.has_ipv6);
-        Ok((temporary_name(self.paths.names, &port.host_interface), has_ipv6))
+    /// Notes that an endpoint belongs to the network namespace `sandbox`. Returns the name of the interface that Docker must move
+    /// there, and whether it has an IPv6 address. `None` if the container has an interface of weave already.
+    pub async fn join_endpoint(&self, id: &str, sandbox: &str) -> Result<Option<(String, bool)>, CniError> {
+        let unknown = || failed(format!("weave has no endpoint {id}"));
+        let key = self.find_endpoint(|allocation| has_id(allocation, id)).await?.ok_or_else(unknown)?.key;
+        let _lock = self.locks.lock(&key).await;
+        let port = self.stored_port(&key).await?.filter(|port| port.netns == id).ok_or_else(unknown)?;
+        let own = self.files.get(&key).unwrap_or_else(|| self.endpoint_attachment(&key));
+        let has_ipv6 = own.has_ipv6;
+        let is_first = |it: &Attachment| !sandbox.is_empty() && it.key != key && it.is_interface_of(sandbox);
+        let first = self.files.list().into_iter().find(is_first);
+        if first.as_ref().is_some_and(|first| first.has_ipv6 != has_ipv6) {
+            return Err(failed(
+                "a container's networks of weave share one interface: give IPv6 to all of them, or to none"
+                    .to_owned(),
+            ));
+        }
+        let joined =
+            JoinedEndpoint { id: id.to_owned(), sandbox: sandbox.to_owned(), has_interface: first.is_none() };
+        self.write_attachment(Attachment { joined: Some(joined), ..own }).await?;
+        if first.is_none() {
+            return Ok(Some((temporary_name(self.paths.names, &port.host_interface), has_ipv6)));
+        }
+        // The node reads the files when a port changes. So the port gets a name now, until Docker reports the real one.
+        let mut port = PortPlan::from(port);
+        port.pod.get_or_insert_with(|| format!("docker/{id:.12}"));
+        self.addresses.allocate(key.clone(), None, Some(port)).await?;
+        self.ports.update_containers().await.map_err(failed)?;
+        Ok(None)
     }
 
     /// Removes an endpoint with its names and its address. Succeeds if there is none.

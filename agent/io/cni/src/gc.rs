@@ -130,6 +130,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Some(_) => {}
             }
         }
+        if !back_on_node.is_empty() {
+            let all = self.files.list();
+            back_on_node
+                .retain(|key| !all.iter().any(|it| it.key == *key && it.shared_interface(&all).is_some()));
+        }
         // A newer interface is on the node because Docker has not moved it into its container yet.
         let mut created_before = self.now();
         created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);

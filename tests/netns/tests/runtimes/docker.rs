@@ -151,7 +151,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
             scene.other.weave(&["trace", "far", name])?;
         }
         scene.check_names_of_db()?;
-        scene.ensure_refused("docker network connect one db", "only one network of weave")?;
+        scene.ensure_refused("docker network connect one db", "give IPv6 to all of them")?;
         let db6 = scene.address("db", "GlobalIPv6Address")?;
         Client::new(far.ns(), &scene.other)?.wait("db.weave.local AAAA", &[db6])?;
         ping(far.ns(), db6)?;

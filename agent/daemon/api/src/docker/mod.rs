@@ -10,7 +10,7 @@
 //! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a *sandbox*.
 //! A *pool* is the subnet from which a network gets its addresses.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -48,8 +48,8 @@ pub struct DockerPlugin<A, P> {
     joined: Arc<Notify>,
     /// The socket of Docker's API. `None` if the agent must not ask it.
     engine: Option<PathBuf>,
-    /// The network namespace of each endpoint that has joined since the agent started.
-    sandboxes: Mutex<BTreeMap<String, String>>,
+    /// The endpoints that have joined since the agent started.
+    endpoints: Mutex<BTreeSet<String>>,
 }
 
 impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
@@ -63,7 +63,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let listener = weave_files::listen(&run_dir.join(DOCKER_SOCKET))?;
         listener.set_nonblocking(true)?;
         let listener = UnixListener::from_std(listener)?;
-        let plugin = Arc::new(Self { cni, joined, engine, sandboxes: Mutex::default() });
+        let plugin = Arc::new(Self { cni, joined, engine, endpoints: Mutex::default() });
         let routes = axum::Router::new().fallback(Self::respond).with_state(plugin);
         Ok(async move { drop(axum::serve(listener, routes).await) })
     }
@@ -137,25 +137,15 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         Ok(Cidr::host(assigned))
     }
 
-    /// Records the sandbox of an endpoint. Refuses a second endpoint in the same sandbox: Docker would fail later, and
-    /// report only a conflict of routes.
-    async fn enter_sandbox(&self, id: &str, sandbox: &str) -> Result<()> {
-        let mut sandboxes = self.sandboxes.lock().await;
-        ensure!(
-            sandbox.is_empty() || !sandboxes.iter().any(|(other, its)| other != id && its == sandbox),
-            "a container can be in only one network of weave, and reaches the containers of all others from there"
-        );
-        sandboxes.insert(id.to_owned(), sandbox.to_owned());
-        Ok(())
-    }
-
     /// Answers `Join` with the interface that Docker moves into the container, and with the container's routes.
     async fn join(&self, request: &Value) -> Result<Value> {
         let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
         let id = endpoint_id(request)?;
-        let (interface, has_ipv6) = self.cni.endpoint_interface(id).await.map_err(refusal)?;
-        self.enter_sandbox(id, request["SandboxKey"].as_str().unwrap_or_default()).await?;
+        let sandbox = request["SandboxKey"].as_str().unwrap_or_default();
+        let interface = self.cni.join_endpoint(id, sandbox).await.map_err(refusal)?;
+        self.endpoints.lock().await.insert(id.to_owned());
         self.joined.notify_one();
+        let Some((interface, has_ipv6)) = interface else { return Ok(json!({})) };
         let publishes_ports = !is_unset(&request["Options"]["com.docker.network.portmap"]);
         let mut answer = routes(&bridge, gateway, has_ipv6, publishes_ports)?;
         answer["InterfaceName"] = json!({ "SrcName": interface, "DstPrefix": "eth" });
@@ -163,7 +153,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     }
 
     async fn leave(&self, id: &str) {
-        let has_joined = self.sandboxes.lock().await.remove(id).is_some();
+        let has_joined = self.endpoints.lock().await.remove(id);
         if let Some(engine) = self.engine.as_ref().filter(|_| has_joined)
             && let Err(error) = describe_leaving(&self.cni, engine, id).await
         {
@@ -192,7 +182,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             }
             "Leave" => self.leave(id()?).await,
             "DeleteEndpoint" => {
-                self.sandboxes.lock().await.remove(id()?);
+                self.endpoints.lock().await.remove(id()?);
                 self.cni.delete_endpoint(id()?).await.map_err(refusal)?;
             }
             "DeleteNetwork" | "DiscoverNew" | "DiscoverDelete" => {}

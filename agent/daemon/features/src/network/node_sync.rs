@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use weave_base::notes::{Notes, ProblemKind};
-use weave_cni_server::attachments::external_ports;
+use weave_cni_server::attachments::{external_ports, translations};
 use weave_event_loop::Input;
 use weave_flow_cache::FlowCache;
 use weave_kernel::names::{self, Mac};
@@ -35,6 +35,7 @@ use weave_store::Presence;
 
 use super::ipv6::Ipv6Gate;
 use crate::flow_log::FlowLogHandle;
+use crate::identity::Identities;
 
 /// How often the kernel's counters are read. Prometheus usually reads them every 15 s.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,13 +65,14 @@ pub struct NodeSync {
     pub has_tun: bool,
     /// Whether multicast was on in the last run and is off now. Cleared by the first spec.
     pub ends_multicast: bool,
-    /// The options of the last spec. Only `is_hidden` and those for IPv6 change while the agent runs.
+    /// The options of the last spec. Only `is_hidden`, `translations` and those for IPv6 change while the agent runs.
     pub options: HostOptions,
     pub ipv6: Ipv6Gate,
     /// Kubernetes pods that get an IPv6 address get no IPv4 address.
     pub is_ipv6_only: bool,
     /// Whether the operator has hidden the node (`weave hide`).
     pub hidden: watch::Receiver<bool>,
+    pub identities: Identities,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
     pub status: watch::Sender<NodeStatus>,
     /// Receives the reason if no pod can start.
@@ -132,6 +134,7 @@ impl NodeSync {
         let mut bridge = self.node.watch_bridge();
         let mut interval = tokio::time::interval(COUNTERS_INTERVAL);
         let mut counters = Counters::default();
+        let mut containers = self.identities.local();
         loop {
             tokio::select! {
                 changed = self.snapshots.changed() => {
@@ -141,6 +144,13 @@ impl NodeSync {
                     continue;
                 }
                 Ok(()) = self.hidden.changed() => self.apply().await,
+                Ok(()) = containers.changed() => {
+                    let snapshot = self.snapshots.borrow().clone();
+                    if snapshot.and_then(|it| self.translations(&it)) != self.options.translations {
+                        self.apply().await;
+                    }
+                    continue;
+                }
                 changed = health.changed() => if changed.is_err() { return },
                 () = self.flow_cache.changed() => {}
                 // The node's address can arrive later, without a change of health.
@@ -219,12 +229,21 @@ impl NodeSync {
         }
     }
 
+    /// Returns [`HostOptions::translations`]. A snapshot lacks the newest containers, and the identities lack all at the start.
+    fn translations(&self, snapshot: &NodeSnapshot) -> Option<BTreeMap<IpAddr, IpAddr>> {
+        self.options.translations.as_ref()?;
+        let mut pods = snapshot.pods.clone();
+        pods.extend(self.identities.local().borrow().values().map(|it| it.attached.port.clone()));
+        Some(translations(&self.data_dir, &pods))
+    }
+
     fn spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
         let underlay: Vec<IpAddr> = snapshot.table.routes.iter().filter_map(|route| route.underlay).collect();
         let overhead = if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
         let mtu = self.mtu.unwrap_or_else(|| derived_mtu(self.options.names, &underlay) - overhead);
         let is_listed = |address: &IpAddr| self.options.no_masquerade.iter().any(|it| it.contains(*address));
         let masqueraded_peers = underlay.iter().map(IpAddr::to_canonical).filter(is_listed).collect();
+        let translations = self.translations(&snapshot);
         NodeSpec {
             name: self.name,
             bridge_mac: self.bridge_mac,
@@ -240,6 +259,7 @@ impl NodeSync {
             options: HostOptions {
                 tcp_listeners: snapshot.tcp_listeners,
                 masqueraded_peers,
+                translations,
                 ..self.options.clone()
             },
         }
