@@ -255,8 +255,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.store_description(key, description).await?;
         }
         let Some(given) = &plan.add.given else {
-            let allocation =
-                self.addresses.allocate(key.clone(), plan.add.settings.address, Some(port.clone())).await?;
+            let allocation = self
+                .allocate_for(Some(&key.container), key, plan.add.settings.address, Some(port.clone()))
+                .await?;
             created.generation = Some(allocation.generation);
             return Ok(port.at(allocation.address));
         };

@@ -7,11 +7,15 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_base::sync::lock;
+use weave_ipam::Allocation;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Del, ErrorCode, PodPort};
 use weave_proto::{Ipv6Range, Names};
 
+use super::descriptions::is_of_podman;
 use super::device::{FoundDevice, MAX_NAME_ATTEMPTS, find_device, remove_device};
+use super::endpoints::{container_name, is_endpoint};
 use super::pod::PodNetns;
 use super::server::ShimConnection;
 use super::{AddressAllocator, Cni, PortManager, routes};
@@ -100,6 +104,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         match allocation {
             Some(allocation) => {
                 self.addresses.free(key.clone(), Some(allocation.generation)).await?;
+                lock(&self.former_addresses).add(allocation.address, holder(&allocation));
                 tracing::info!(container = %key, address = %allocation.address, "ipalloc: address freed");
             }
             // The allocator may still list the container with an address that this node has lost.
@@ -109,6 +114,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let _ = self.ports.update_containers().await;
         Ok(())
     }
+}
+
+/// Returns which container may get the address of an allocation back.
+fn holder(Allocation { key, port, .. }: &Allocation) -> Option<&str> {
+    let port = port.as_ref()?;
+    if is_endpoint(key) {
+        return container_name(port);
+    }
+    is_of_podman(key, port.pod.as_deref()).then_some(key.container.as_str())
 }
 
 /// What is known about the veth pair to remove.

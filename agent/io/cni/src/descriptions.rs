@@ -51,7 +51,7 @@ impl AttachedContainer {
 
 /// Returns whether podman has attached a container. It does not name itself. Of the runtimes with such IDs, only podman names
 /// no pod.
-fn is_of_podman(key: &AttachmentKey, pod: Option<&str>) -> bool {
+pub(super) fn is_of_podman(key: &AttachmentKey, pod: Option<&str>) -> bool {
     key.container.len() == PODMAN_ID_LEN
         && key.container.bytes().all(|byte| byte.is_ascii_hexdigit())
         && pod.is_none()

@@ -37,7 +37,7 @@ fn key_of(mac: [u8; 6]) -> AttachmentKey {
     AttachmentKey { container: mac_to_text(mac).replace(':', "") + ID_SUFFIX, interface: "eth0".to_owned() }
 }
 
-fn container_name(port: &PodPort) -> Option<&str> {
+pub(super) fn container_name(port: &PodPort) -> Option<&str> {
     port.pod.as_ref()?.strip_prefix("docker/")
 }
 
@@ -63,11 +63,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok((bridge, address))
     }
 
-    /// Assigns an address to the interface with this MAC address: `wanted`, or any.
+    /// Assigns an address to the interface with this MAC address: `wanted`, the former one of the container `name`, or any.
     ///
     /// # Errors
     /// Returns an error if the address is not available, or a running container has the MAC address.
-    pub async fn request_address(&self, mac: [u8; 6], wanted: Option<IpAddr>) -> Result<IpAddr, CniError> {
+    pub async fn request_address(
+        &self,
+        mac: [u8; 6],
+        wanted: Option<IpAddr>,
+        name: Option<&str>,
+    ) -> Result<IpAddr, CniError> {
         let key = key_of(mac);
         let _lock = self.locks.lock(&key).await;
         if let Some(earlier) = self.addresses.lookup(key.clone()).await? {
@@ -84,7 +89,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         // With the file, the address is freed after a reboot, also if no interface follows.
         let written = self.write_attachment(self.endpoint_attachment(&key)).await.map_err(CniError::from);
         written.inspect_err(|error| self.note_failure(&key.container, error))?;
-        match self.addresses.allocate(key.clone(), wanted, None).await {
+        match self.allocate_for(name, &key, wanted, None).await {
             Ok(allocation) => Ok(allocation.address),
             Err(error) => {
                 self.detach_now(&key).await?;

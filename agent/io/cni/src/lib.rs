@@ -26,7 +26,7 @@ pub use routes::IPV4_GROUPS;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Notify, Semaphore, watch};
 use weave_base::notes::Notes;
@@ -39,6 +39,7 @@ use weave_proto::{Cidr, Ipv6Range, Names};
 
 use self::attachments::{Attachment, AttachmentFiles, FileError};
 use self::failures::FailureSeries;
+use self::former_addresses::FormerAddresses;
 use self::locks::KeyLocks;
 
 mod add;
@@ -50,6 +51,7 @@ pub mod descriptions;
 mod device;
 pub mod endpoints;
 mod failures;
+mod former_addresses;
 mod forwarding;
 mod gc;
 mod ipam;
@@ -218,6 +220,7 @@ pub struct Cni<A, P> {
     boot: String,
     locks: KeyLocks,
     files: AttachmentFiles,
+    former_addresses: Mutex<FormerAddresses>,
     kernel_threads: Arc<Semaphore>,
     /// `None` in Kubernetes, which has its own DNS.
     names: Option<NameRegistry>,
@@ -240,6 +243,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             locks: KeyLocks::default(),
             files: AttachmentFiles::new(&paths.data_dir),
             kernel_threads: Arc::new(Semaphore::new(KERNEL_THREADS)),
+            former_addresses: Mutex::default(),
             names: None,
             notes: Notes::default(),
             failures: watch::Sender::default(),

@@ -10,6 +10,8 @@
 //! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a *sandbox*.
 //! A *pool* is the subnet from which a network gets its addresses.
 
+mod requester;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -127,7 +129,13 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let wanted = if is_unset(&request["Address"]) { None } else { Some(address(&request["Address"])?) };
         let (bridge, _) = self.cni.ready_bridge().await.map_err(refusal)?;
         if request["PoolID"] != IPV6_POOL {
-            return Ok(Cidr::host(self.cni.request_address(mac, wanted).await.map_err(refusal)?));
+            let name = requester::name(request, self.engine.as_deref(), &self.cni.former_holders()).await;
+            return self
+                .cni
+                .request_address(mac, wanted, name.as_deref())
+                .await
+                .map(Cidr::host)
+                .map_err(refusal);
         }
         let assigned = ipv6_twin(&bridge, self.cni.request_ipv6(mac).await.map_err(refusal)?)?;
         ensure!(

@@ -239,7 +239,8 @@ fn is_listed_only_as(listed: &Value, name: &str) -> bool {
     own_names(listed).eq([name])
 }
 
-fn own_names(listed: &Value) -> impl Iterator<Item = &str> {
+/// Returns the names of a container in Docker's list.
+pub fn own_names(listed: &Value) -> impl Iterator<Item = &str> {
     let names = listed["Names"].as_array().into_iter().flatten().filter_map(Value::as_str);
     // A name such as `/web/db` comes from `--link`, and is not the container's own.
     names.map(|name| name.trim_start_matches('/')).filter(|name| !name.contains('/'))

@@ -1,0 +1,64 @@
+//! Finds the container for which Docker requests an address, so that a restarted one gets its former address.
+//!
+//! Recent versions of Docker name it in the request. Older ones pass only a random MAC address. But Docker has locked that container,
+//! and does not describe it until the request has ended. So if Docker describes all containers except one, that one is the requester.
+//! While several containers start, the requester stays unknown: a guess could give one service the clients of another.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use serde_json::Value;
+use tokio::time::timeout;
+use weave_features::identity::docker::own_names;
+use weave_http_client::get_json;
+
+/// How long the search may delay a container. Docker describes an unlocked one within milliseconds.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limits the open requests, because each needs a socket.
+const MAX_REQUESTS: usize = 16;
+
+/// Returns the name of the container behind a `RequestAddress`. The search ends early if it is none of `candidates`.
+pub(super) async fn name(
+    request: &Value,
+    engine: Option<&Path>,
+    candidates: &BTreeSet<String>,
+) -> Option<String> {
+    if let Some(name) = request["Options"]["com.docker.network.endpoint.name"].as_str() {
+        return Some(name.to_owned());
+    }
+    let engine = engine.filter(|_| !candidates.is_empty())?;
+    timeout(SEARCH_TIMEOUT, only_locked_container(engine, candidates)).await.ok()?
+}
+
+async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Option<String> {
+    let list = get_json(engine, "/containers/json?all=1").await.ok()?;
+    // These are the names of the containers that Docker has not described yet, by ID.
+    let mut silent = BTreeMap::new();
+    for listed in list.as_array()? {
+        silent.insert(listed["Id"].as_str()?, own_names(listed).next().unwrap_or_default());
+    }
+    let mut unasked: Vec<_> = silent.keys().copied().collect();
+    unasked.sort_by_key(|id| candidates.contains(silent[id]));
+    let mut requests = FuturesUnordered::new();
+    while silent.values().any(|name| candidates.contains(*name)) {
+        if silent.len() == 1 {
+            return silent.into_values().next().map(str::to_owned);
+        }
+        while requests.len() < MAX_REQUESTS
+            && let Some(id) = unasked.pop()
+        {
+            requests.push(wait_for_description(engine, id));
+        }
+        let described = requests.next().await??;
+        silent.remove(described);
+    }
+    None
+}
+
+/// Returns the ID when Docker has answered. `None` after an error.
+async fn wait_for_description<'a>(engine: &Path, id: &'a str) -> Option<&'a str> {
+    get_json(engine, &format!("/containers/{id}/json")).await.ok().map(|_| id)
+}
