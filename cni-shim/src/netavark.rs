@@ -188,7 +188,7 @@ fn environment(container: &Container, verb: Verb, netns: String) -> Environment 
     let program = std::env::current_exe().ok();
     let own_dir = program.as_deref().and_then(Path::parent).map(Path::to_owned);
     let path = own_dir.into_iter().chain(PLUGIN_DIRS.map(PathBuf::from)).collect();
-    // podman adds the first twelve characters of the container's ID as an alias. That alias does not become a DNS name.
+    // podman adds the first twelve characters of the container's ID as an alias. DNS finds these without an entry.
     let aliases = container.network_options.aliases.iter().flatten();
     let aliases = aliases.filter(|alias| container.container_id.get(..12) != Some(alias));
     let names: Vec<_> = container.container_name.iter().chain(aliases).map(String::as_str).collect();

@@ -6,19 +6,26 @@
 //! 2. all containers and addresses with that name
 //! 3. `NAME.NAMESPACE`
 //! 4. `HOST.node`
+//! 5. the container whose ID begins with these twelve digits, which are also its default host name
+//!
+//! A name with dots that lacks the domain can be an outside name, so it has a narrower rule: [`Scope::dotted`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_proto::Nickname;
 use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
-use weave_proto::peer::directory::{Entries, Listing, NameEntry, is_valid_name};
+use weave_proto::peer::directory::{CONTAINER_LEN, Entries, Listing, NameEntry, is_valid_name};
 
 use crate::namespaces::namespace_of;
 use crate::services::{Services, announcement_name, is_announcement};
 
 /// The last label of the nodes' names.
 const NODES: &str = "node";
+/// The domain of the containers on podman's own bridges.
+const PODMAN_SUFFIX: &str = ".dns.podman";
+/// Follows the project in the name of Compose's default network. Docker answers `NAME.NETWORK`.
+const DEFAULT_NETWORK_SUFFIX: &str = "_default";
 /// Top-level domains in which programs often use names of two labels. A project `dev` must not take `web.dev` from all others.
 const COMMON_DOMAINS: [&str; 10] = ["ai", "app", "co", "com", "dev", "edu", "gov", "io", "net", "org"];
 
@@ -60,12 +67,41 @@ impl Scope<'_> {
     /// Returns the addresses of a name without the domain. `None` if the mesh does not have the name.
     pub(crate) fn addresses(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
         let own = self.client_namespace().and_then(|namespace| self.in_namespace(name, &namespace));
-        own.or_else(|| non_empty(self.in_all_namespaces(name))).or_else(|| self.qualified(name))
+        own.or_else(|| non_empty(self.in_all_namespaces(name)))
+            .or_else(|| self.qualified(name))
+            .or_else(|| self.by_id(name))
+    }
+
+    /// Returns the addresses of a name with dots that was asked for without the domain. `None` if it is an outside name.
+    ///
+    /// A container's name hides an outside name only from its own namespace, and only while it runs.
+    pub(crate) fn dotted(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        let mut own = self.holders(name);
+        if !own.is_empty() {
+            let namespace = self
+                .identities
+                .namespace_of(self.client)
+                .map(str::to_owned)
+                .or_else(|| self.client_namespace());
+            own.retain(|(_, its)| Some(its) == namespace.as_ref());
+        }
+        non_empty(own.into_iter().map(|(address, _)| address).collect())
+            .or_else(|| self.short_qualified(name))
+            .or_else(|| self.qualified(name.strip_suffix(DEFAULT_NETWORK_SUFFIX)?))
+            .or_else(|| self.addresses(name.strip_suffix(PODMAN_SUFFIX)?))
+    }
+
+    fn by_id(&self, id: &str) -> Option<BTreeSet<IpAddr>> {
+        if id.len() != CONTAINER_LEN || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        let entries = self.listings.iter().flat_map(|listing| &listing.entries.names);
+        non_empty(entries.filter(|entry| entry.container == id).map(|entry| entry.address).collect())
     }
 
     /// Returns the addresses of a name of two labels that was asked for without the domain. `None` if it is an outside name.
-    pub(crate) fn short_qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let (_, last) = name.rsplit_once('.')?;
+    fn short_qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        let (_, last) = name.rsplit_once('.').filter(|(first, _)| !first.contains('.'))?;
         self.qualified(name)
             .filter(|_| !COMMON_DOMAINS.contains(&last) || self.client_namespace().as_deref() == Some(last))
     }
@@ -82,13 +118,14 @@ impl Scope<'_> {
 
     /// Returns whether the addresses of a name depend on something that the agent expects to learn in a moment.
     pub(crate) fn must_wait(&self, name: &str) -> bool {
+        let name = name.strip_suffix(PODMAN_SUFFIX).unwrap_or(name);
         let namespaces = self.services.namespace_count(name);
         let is_service =
             || namespaces > 0 || self.holders(name).iter().any(|(_, its)| its != DEFAULT_NAMESPACE);
         let lacks_own =
             |namespace: String| self.in_namespace(name, &namespace).is_none_or(|own| own.is_empty());
         match self.identities.of(self.client) {
-            Identified::Pending => is_service(),
+            Identified::Pending => is_service() || (name.contains('.') && !self.holders(name).is_empty()),
             // Docker starts containers before its API answers. The node and the containers of podman have names without it.
             Identified::Unknown if namespaces > 1 && !self.is_node() && self.client_entry().is_none() => true,
             Identified::Unknown | Identified::Known(_) => {

@@ -100,8 +100,7 @@ impl Zone {
             (Some(relative), _) => scope.addresses(relative),
             // As in Weave Net, a single label is also found without a search domain.
             (None, 1) => scope.addresses(&name),
-            (None, 2) => scope.short_qualified(&name),
-            (None, _) => None,
+            (None, _) => scope.dotted(&name),
         };
         // A name that is down, or has only IPv4, must not get the address of another host from the host's resolvers.
         let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);

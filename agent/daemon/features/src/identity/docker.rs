@@ -252,14 +252,16 @@ fn endpoints(container: &Value) -> impl Iterator<Item = (&str, &Value)> {
     endpoints.filter_map(|(_, endpoint)| Some((endpoint["EndpointID"].as_str()?, endpoint)))
 }
 
-/// Returns the container's name, the aliases of the endpoint, and the host name. The host name ends with a dot, so it counts
-/// only if it is in the agent's domain.
+/// Returns the container's name, the aliases of the endpoint, and the host name. The host name also follows with its
+/// domain and a final dot, which counts only in the agent's domain.
 fn names(container: &Value, endpoint: &Value) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (id, config) = (text(&container["Id"]), &container["Config"]);
     let aliases = endpoint["Aliases"].as_array().into_iter().flatten().map(text);
-    // Some versions of Docker list the short ID, its first 12 digits, as an alias.
-    let aliases = aliases.filter(|alias| id.get(..12) != Some(alias));
+    // The short ID is the default host name, and in some versions an alias. DNS finds it without an entry.
+    let aliases = aliases
+        .chain([text(&config["Hostname"])])
+        .filter(|alias| !alias.is_empty() && id.get(..12) != Some(alias));
     let host = format!("{}.{}", text(&config["Hostname"]), text(&config["Domainname"]));
     let name = text(&container["Name"]).trim_start_matches('/').to_owned();
     [name].into_iter().chain(aliases).chain([format!("{}.", host.trim_end_matches('.'))]).collect()

@@ -146,6 +146,28 @@ fn project_hides_a_common_domain_only_from_itself() {
 }
 
 #[test]
+fn dotted_name_holds_only_in_its_project_while_it_runs() {
+    let alias = "auth.example.com";
+    let (mut known, _) = next_to_blog();
+    let ask = |known: &Knowledge, client| known.with_scope(client, |scope| scope.dotted(alias));
+    known.listings.push(listing(&[
+        (alias, "10.40.0.3"),
+        ("auth", "10.40.0.3"),
+        ("blog-auth-1", "10.40.0.3"),
+    ]));
+    known.listings.push(listing(&[
+        (alias, "10.40.0.4"),
+        ("auth", "10.40.0.4"),
+        ("shop-auth-1", "10.40.0.4"),
+    ]));
+    known.learn(0);
+    assert_eq!(ask(&known, WEB), Some([[10, 40, 0, 4].into()].into()));
+    assert_eq!(ask(&known, OUTSIDER), None);
+    known.listings.pop();
+    assert_eq!(ask(&known, WEB), None);
+}
+
+#[test]
 fn nodes_with_the_same_first_label_get_longer_names() {
     let nicknames = (1..).zip(["nb", "nb.other", "hub.other"]);
     let nicknames = nicknames.map(|(last, it)| (Ipv4Addr::new(10, 32, 0, last).into(), Nickname::lossy(it)));
