@@ -27,6 +27,7 @@ use weave_proto::local::cni::ContainerDescription;
 
 use super::api::{NetworkSharer, description, labels};
 use super::compose;
+use super::differences::{self, ContainerNetworks};
 use super::registry::Identities;
 
 /// The shortest and the longest time between two attempts. It grows slowly, because most containers start within a second.
@@ -40,6 +41,9 @@ const EVENTS: &str =
 
 /// Docker's answer for [`EVENTS`], with one event per line.
 type Events = Lines<BodyReader>;
+
+/// The DNS warnings of containers outside weave, by ID. They do not change, and each needs a request.
+type DnsWarnings = BTreeMap<String, Option<String>>;
 
 /// The task that asks Docker.
 pub struct DockerWatch<A, P> {
@@ -65,8 +69,11 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         // This cannot fail, because `self` has the sender.
         drop(self.identities.table().wait_for(|table| !table.is_starting).await);
         let (mut interval, mut events) = (MIN_INTERVAL, None);
+        let mut dns_warnings = DnsWarnings::new();
+        let mut policies = self.identities.policy_namespaces.subscribe();
+        let mut attached = self.identities.local();
         loop {
-            let named = self.name_endpoints(engine, &mut events).await;
+            let named = self.name_endpoints(engine, &mut events, &mut dns_warnings).await;
             self.identities.set_failing(Runtime::Docker, named.is_err());
             let warning = named.as_ref().err().map(|error| {
                 format!(
@@ -78,6 +85,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             let change = async {
                 tokio::select! {
                     () = self.joined.notified() => {}
+                    Ok(()) = policies.changed() => {}
+                    Ok(()) = attached.changed(), if dns_warnings.values().any(Option::is_some) => {}
                     () = self.wait_for_event(&mut events) => {}
                 }
             };
@@ -105,6 +114,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             let event: Value = serde_json::from_str(&line).unwrap_or_default();
             let may_end_warning = event["Action"] == "die"
                 && (self.notes.has(ProblemKind::DockerSharedNetwork)
+                    || self.notes.has(ProblemKind::DockerDifferences)
                     || self.notes.has(ProblemKind::MixedProjects));
             if event["Action"] == "start" || event["Action"] == "rename" || may_end_warning {
                 return;
@@ -117,13 +127,19 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     }
 
     /// Names the endpoints whose name is missing or outdated. Returns whether all endpoints have their names now.
-    async fn name_endpoints(&self, engine: &Path, events: &mut Option<Events>) -> Result<bool> {
+    async fn name_endpoints(
+        &self,
+        engine: &Path,
+        events: &mut Option<Events>,
+        dns_warnings: &mut DnsWarnings,
+    ) -> Result<bool> {
         // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it is updated below.
         let mut known = self.cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?;
         let have_names = |endpoints: &BTreeMap<_, Option<_>>| endpoints.values().all(Option::is_some);
         if known.is_empty() {
             self.notes.set(ProblemKind::DockerSharedNetwork, None);
             self.notes.set(ProblemKind::MixedProjects, None);
+            self.notes.set(ProblemKind::DockerDifferences, None);
             return Ok(true);
         }
         if events.is_none() {
@@ -170,7 +186,32 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 list.iter().find_map(|it| self.sharing_warning(it, list)),
             );
         }
+        self.report_differences(engine, list, dns_warnings).await;
         Ok(have_names(&known))
+    }
+
+    async fn report_differences(&self, engine: &Path, list: &[Value], dns_warnings: &mut DnsWarnings) {
+        dns_warnings.retain(|id, _| list.iter().any(|listed| listed["Id"] == *id));
+        let mut containers = Vec::new();
+        for listed in list {
+            let id = listed["Id"].as_str().unwrap_or_default();
+            let mut networks = ContainerNetworks::from_docker(listed);
+            let has_address = endpoints(listed).any(|(_, it)| it["IPPrefixLen"] != 0);
+            // `weave attach` adds an interface that Docker does not know.
+            let is_in_weave = !networks.of_weave.is_empty()
+                || self.identities.local.borrow().keys().any(|key| key.container == id);
+            if has_address && !is_in_weave && compose::service(listed).is_some() {
+                if !dns_warnings.contains_key(id) {
+                    // A container that hangs is not asked for again, because the names of new ones would wait each time.
+                    let details = get(engine, &format!("/containers/{id}/json")).await.unwrap_or_default();
+                    dns_warnings.insert(id.to_owned(), differences::unreachable_dns_warning(&details));
+                }
+                networks.dns_warning.clone_from(&dns_warnings[id]);
+            }
+            containers.push(networks);
+        }
+        let warning = differences::warning(&containers, &self.identities.policy_namespaces.borrow());
+        self.notes.set(ProblemKind::DockerDifferences, warning);
     }
 
     /// Finds out, once per endpoint, whether its container was started with `--dns`.

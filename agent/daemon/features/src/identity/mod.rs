@@ -13,6 +13,7 @@
 mod api;
 mod compose;
 pub mod detached;
+mod differences;
 pub mod docker;
 pub mod podman;
 mod registry;

@@ -26,6 +26,7 @@ use weave_proto::peer::labels::NAMESPACE_LABEL;
 use weave_proto::ports::DNS_ADDRESS;
 
 use super::api::{self, NetworkSharer};
+use super::differences::{self, ContainerNetworks};
 use super::registry::Identities;
 use super::rules::{LocalContainer, named_namespace};
 
@@ -62,7 +63,48 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             () = self.describe_new_containers() => {}
             () = self.describe_departed_containers() => {}
             () = self.watch_namespaces() => {}
+            () = self.report_differences() => {}
         }
+    }
+
+    /// Reads the networks of each described container once, and keeps the warning about them up to date.
+    async fn report_differences(&self) {
+        let mut changes = self.identities.local();
+        let mut policies = self.identities.policy_namespaces.subscribe();
+        let mut known = BTreeMap::<(String, usize), ContainerNetworks>::new();
+        loop {
+            // With the number of its interfaces in the key, a container is read again after `podman network connect`.
+            let mut interfaces = BTreeMap::<_, usize>::new();
+            for LocalContainer { attached, .. } in self.containers() {
+                if attached.description.is_some() {
+                    *interfaces.entry(attached.key.container).or_default() += 1;
+                }
+            }
+            let mut earlier = std::mem::take(&mut known);
+            for key in interfaces {
+                let networks = match earlier.remove(&key) {
+                    Some(networks) => Some(networks),
+                    None => self.networks_of(&key.0).await.ok(),
+                };
+                known.extend(networks.map(|networks| (key, networks)));
+            }
+            let warning = differences::warning(known.values(), &policies.borrow_and_update());
+            self.notes.set(ProblemKind::PodmanDifferences, warning);
+            // These cannot fail, because `self` has the senders.
+            tokio::select! {
+                _ = changes.changed() => {}
+                _ = policies.changed() => {}
+            }
+        }
+    }
+
+    async fn networks_of(&self, id: &str) -> Result<ContainerNetworks> {
+        let details = self.get(&format!("containers/{id}/json")).await?;
+        let mut networks = Vec::new();
+        for name in details["NetworkSettings"]["Networks"].as_object().context("it has no networks")?.keys() {
+            networks.push(self.get(&format!("networks/{name}/json")).await?);
+        }
+        Ok(ContainerNetworks::from_podman(&details, &networks))
     }
 
     fn has_policies(&self) -> bool {

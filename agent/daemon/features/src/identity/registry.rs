@@ -30,6 +30,8 @@ pub struct Identities {
     pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
     /// Whether the container of each endpoint of Docker was started with `--dns`. Only known with `--policy-dir`.
     pub(super) has_own_dns: watch::Sender<BTreeMap<String, bool>>,
+    /// The namespaces that have a network policy.
+    pub(crate) policy_namespaces: watch::Sender<BTreeSet<String>>,
     own_pods: watch::Sender<OwnPods>,
 }
 
@@ -44,6 +46,7 @@ impl Identities {
             departed: watch::Sender::default(),
             failing: watch::Sender::default(),
             has_own_dns: watch::Sender::default(),
+            policy_namespaces: watch::Sender::default(),
             own_pods: watch::Sender::default(),
         }
     }

@@ -105,6 +105,12 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
     fn publish_hash(&self, policies: Option<&FolderPolicies>) {
         let hash = policies.map(FolderPolicies::hash);
+        if *self.policy_hash.borrow() != hash {
+            let names = policies.into_iter().flat_map(|it| it.policies.keys());
+            self.identities
+                .policy_namespaces
+                .send_replace(names.map(|it| String::from(&*it.namespace)).collect());
+        }
         self.policy_hash.send_if_modified(|published| std::mem::replace(published, hash) != hash);
     }
 

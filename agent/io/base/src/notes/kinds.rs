@@ -239,6 +239,10 @@ kinds! {
         UnsavedServices: Warning,
         /// Projects of Compose share a service's name on one network of Docker.
         MixedProjects: Warning,
+        /// An application behaves differently than on Docker's own bridges.
+        DockerDifferences: Warning,
+        /// An application behaves differently than on podman's own bridges.
+        PodmanDifferences: Warning,
         /// podman ignores a container's option `--dns`.
         IgnoredDnsOption: Warning,
         /// A container's name is no valid DNS name.
