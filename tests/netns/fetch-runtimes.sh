@@ -9,8 +9,8 @@ set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
-NEEDS=root/usr/bin/runsc open_cache weave-runtimes-trixie "$@"
-unpack trixie "$cache" podman docker.io docker-cli docker-compose runc runsc containernetworking-plugins iptables coreutils procps
+NEEDS=root/usr/lib/podman/aardvark-dns open_cache weave-runtimes-trixie "$@"
+unpack trixie "$cache" podman aardvark-dns docker.io docker-cli docker-compose runc runsc containernetworking-plugins iptables coreutils procps
 # Debian's package creates these links when it is installed.
 for name in iptables ip6tables; do ln -s xtables-nft-multi "$cache/root/usr/sbin/$name"; done
 touch "$cache/complete"

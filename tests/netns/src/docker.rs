@@ -73,6 +73,11 @@ impl Docker {
         self.userland.run("env", &line.split_whitespace().collect::<Vec<_>>())
     }
 
+    /// Runs a program inside a container.
+    pub fn exec(&self, name: &str, words: &[&str]) -> Result<String> {
+        self.userland.run("env", &[&["docker", "exec", name][..], words].concat())
+    }
+
     /// Returns the network namespace of a running container.
     pub fn ns(&self, name: &str) -> Result<Netns> {
         let path =

@@ -35,7 +35,7 @@ impl Podman {
     /// Configures podman 5 on a node, and loads the image.
     pub fn with_netavark(host: &Host, image: &Path) -> Result<Self> {
         let network = format!(
-            "network_backend = \"netavark\"\nnetavark_plugin_dirs = [{:?}]\nnetwork_config_dir = {:?}",
+            "network_backend = \"netavark\"\nfirewall_driver = \"iptables\"\nnetavark_plugin_dirs = [{:?}]\nnetwork_config_dir = {:?}",
             host.netavark_dir(),
             host.folder().join("networks")
         );

@@ -2,6 +2,7 @@
 
 mod attach;
 mod attachment;
+mod comparison;
 mod compose_example;
 mod containerd;
 mod cri;

@@ -1,0 +1,81 @@
+//! The comparison for podman 5. Across nodes, only `web` runs on the second one.
+
+use std::path::Path;
+
+use anyhow::Result;
+use weave_netns::command::ChildGuard;
+use weave_netns::containerd::image;
+use weave_netns::lab::OUTSIDE;
+use weave_netns::{Host, Podman, run_in_lab};
+
+use super::{Layout, NOBODY, Scene, ask, same};
+use crate::dns::wait_warning;
+
+const TWO_SERVERS: &str =
+    "the container mixed finds either the names of weave or those of the network plain-back";
+
+/// Starts podman with its API, and creates the networks of weave.
+fn start(host: &Host, image: &Path) -> Result<(Podman, ChildGuard)> {
+    let podman = Podman::with_netavark(host, image)?;
+    let api = podman.serve_api(&host.folder().join("podman.sock"))?;
+    let run_dir = format!("--opt=runDir={}", host.run_dir().display());
+    let data_dir = format!("--opt=dataDir={}", host.data_dir().display());
+    for name in ["shop-front", "shop-back"] {
+        podman.run(&["network", "create", "--driver=weave", &run_dir, &data_dir, name])?;
+    }
+    Ok((podman, api))
+}
+
+/// Starts the application, and asks all questions. `front` runs `web`.
+fn compare(layout: Layout, project: &str, front: &Podman, back: &Podman) -> Result<()> {
+    let serve = |podman: &Podman, name: &str, network: &str, options: &[&str]| {
+        let entrypoint =
+            format!(r#"--entrypoint=["nc","-ll","-p","80","-e","/bin/busybox","echo","{name}"]"#);
+        let options = [&[entrypoint.as_str(), "--stop-signal=KILL", "--dns-search=."][..], options].concat();
+        podman.container(&format!("{project}-{name}"), &format!("{project}-{network}"), &options)
+    };
+    let second = format!("--network={project}-back:alias=inner");
+    let id = serve(back, "api", "front:alias=api,alias=auth.example.test", &[&second, "--hostname=host"])?;
+    serve(front, "web", "front", &[&format!("--add-host=extra:{OUTSIDE}")])?;
+    let api = format!("{project}-api");
+    let format = format!(r#"{{{{(index .NetworkSettings.Networks "{project}-front").IPAddress}}}}"#);
+    let address = back.run(&["inspect", "--format", &format, &api])?;
+    back.run(&["restart", &api])?;
+    let questions = [
+        same(&api, "api"),
+        same("api", "api"),
+        same("auth.example.test", "api"),
+        same("api.dns.podman", "api"),
+        same("host", "api"),
+        same(&id[..12], "api"),
+        same("extra", "outside"),
+        same("www.example.test", "outside"),
+        same("unknown", NOBODY),
+        ("inner", [NOBODY, "api"]),
+        // podman's own bridge gives a restarted container another address.
+        (&address, [NOBODY, "api"]),
+    ];
+    ask(layout, &questions, |words| front.exec(&format!("{project}-web"), words))
+}
+
+#[test]
+fn containers_of_podman_work_across_nodes_as_on_one_host() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab)?;
+        let [admin, member] = &scene.hosts;
+        let image = image(lab)?;
+        let (back, _back_api) = start(admin, &image)?;
+        let (front, _front_api) = start(member, &image)?;
+        for name in ["plain-front", "plain-back"] {
+            front.run(&["network", "create", "--dns", OUTSIDE, name])?;
+        }
+        compare(Layout::OneHost, "plain", &front, &front)?;
+        compare(Layout::TwoNodes, "shop", &front, &back)?;
+
+        wait_warning(admin, "the networks shop-back and shop-front all reach each other", true)?;
+        front.container("mixed", "shop-front,plain-back", &[])?;
+        wait_warning(member, TWO_SERVERS, true)?;
+        front.remove("mixed")?;
+        wait_warning(member, TWO_SERVERS, false)
+    });
+}
