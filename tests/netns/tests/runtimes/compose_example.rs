@@ -14,7 +14,7 @@ use weave_netns::browser::Browser;
 use weave_netns::map::{Arrows, map_url};
 use weave_netns::settings::Settings;
 use weave_netns::tutorial::is_same_output;
-use weave_netns::{AgentOptions, Docker, Host, Lab, eventually, run_in_lab};
+use weave_netns::{Docker, Host, Lab, eventually, run_in_lab};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/examples/compose");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,14 +32,15 @@ struct Node {
 }
 
 impl Node {
-    fn start(lab: &Lab, host: &Arc<Host>, peer: &Host) -> Result<Self> {
+    /// Founds a locked mesh as the README does, or joins that of `admin`.
+    fn start(lab: &Lab, host: &Arc<Host>, admin: Option<&Host>) -> Result<Self> {
         let policies = host.folder().join("policies");
         fs::create_dir_all(&policies)?;
-        let options = AgentOptions::founder(2, &[peer])
-            .secret("Ndq0zJk1fR2uQmTg7xVwYb4cHs8eLpAo")
-            .flag(&format!("--policy-dir={}", policies.display()))
-            .flag(&Docker::agent_flag(host));
-        host.launch(&options)?;
+        let flag = Docker::agent_flag(host);
+        match admin {
+            None => host.found_locked(&[&flag])?,
+            Some(admin) => host.join(&admin.invite(&[])?, &[&flag])?,
+        }
         let docker = Docker::start(lab, host)?;
         host.setup_cni()?;
         docker.run("mkdir -p /etc/weave")?;
@@ -59,6 +60,11 @@ impl Node {
     /// Runs a command in the example's folder.
     fn run(&self, line: &str) -> Result<String> {
         match line.split_whitespace().collect::<Vec<_>>().as_slice() {
+            // Only the programs next to Docker see the node's own /etc.
+            ["weave", "policy", "apply", "/etc/weave/policies", options @ ..] => {
+                let folder = self.host.folder().join("policies").display().to_string();
+                self.host.weave(&[&["policy", "apply", &folder][..], options].concat())
+            }
             ["weave", arguments @ ..] => self.host.weave(arguments),
             ["curl", ..] => self.host.ns()?.run(&format!("{line} --noproxy * --max-time 5")),
             _ => self.docker.run(&format!("--chdir={EXAMPLE} {line}")),
@@ -197,9 +203,8 @@ fn close_database(nodes: &[Node; 2]) -> Result<()> {
 }
 
 fn open_database(nodes: &[Node; 2]) -> Result<()> {
-    for node in nodes {
-        node.run("rm /etc/weave/policies/shop.yaml")?;
-    }
+    nodes[0].run("rm /etc/weave/policies/shop.yaml")?;
+    nodes[0].run("weave policy apply /etc/weave/policies --allow-empty --yes")?;
     eventually(TIMEOUT, "no policy is in force", || {
         nodes[0].compose("blog", INTRUSION)?;
         nodes[1].compose("shop", REVERSE_INTRUSION)
@@ -227,9 +232,7 @@ fn check_map(host: &Host) -> Result<()> {
 fn two_copies_of_the_example_never_reach_each_other() {
     run_in_lab(|lab| {
         let (one, two) = (lab.host("node1")?, lab.host("node2")?);
-        let nodes = [Node::start(lab, &one, &two)?, Node::start(lab, &two, &one)?];
-        one.wait_ready()?;
-        two.wait_ready()?;
+        let nodes = [Node::start(lab, &one, None)?, Node::start(lab, &two, Some(&one))?];
         follow("## Start the shop", &nodes)?;
         follow("## Start a second copy", &nodes)?;
         let suggested = two_days::suggest_policies(&nodes)?;

@@ -43,9 +43,8 @@ pub(super) fn suggest_policies([node1, _]: &[Node; 2]) -> Result<String> {
 
 /// Applies the policies. Then `api` and the job get a new image, and change nodes with `db`.
 pub(super) fn check_second_day([node1, node2]: &[Node; 2], policies: &str) -> Result<()> {
-    for node in [node1, node2] {
-        fs::write(node.host.folder().join("policies/blog.yaml"), policies)?;
-    }
+    fs::write(node1.host.folder().join("policies/blog.yaml"), policies)?;
+    node1.run("weave policy apply /etc/weave/policies --yes")?;
     node1.compose("blog", "rm --stop --force api")?;
     node2.compose("blog", "rm --stop --force db")?;
     node2.import_image("busybox")?;
@@ -70,7 +69,7 @@ pub(super) fn check_second_day([node1, node2]: &[Node; 2], policies: &str) -> Re
         );
         ensure!(node.run(&intrusion).is_err(), "{project}/web reaches blog/db");
         let verdict = format!("denied by NetworkPolicy blog/{policy}-observed");
-        wait_flow(node, &format!("--from={project}/web --to=blog/db"), &verdict)?;
+        wait_flow(node1, &format!("--from={project}/web --to=blog/db"), &verdict)?;
     }
     // The published port gives `web` a path to the outside that no policy can close.
     wait_warning(&node1.host, "another network: blog/blog-web-1", true)
