@@ -278,6 +278,20 @@ pub struct FlowCacheStatus {
     pub flows: usize,
     /// Number of packets that it has forwarded since the agent started.
     pub packets: u64,
+    /// The shortcut between pods and the uplink, unless it is switched off.
+    pub shortcut: Option<ShortcutStatus>,
+}
+
+/// The part of the flow cache that adds and removes the outer headers of VXLAN.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ShortcutStatus {
+    /// Why a cached flow does not take it.
+    pub reason: Option<String>,
+    /// Number of packets that it has sent since the agent started.
+    pub sent: u64,
+    /// Number of packets that it has received since the agent started.
+    pub received: u64,
 }
 
 /// Whether the flow cache works.

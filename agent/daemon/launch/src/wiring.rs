@@ -417,7 +417,8 @@ impl Wiring {
     fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
         let flow_cache = match settings.node.accelerate {
             Accelerate::Auto => {
-                FlowCache::start(settings.names, parts.steering).context("cannot start the flow cache")?
+                FlowCache::start(settings.names, parts.steering, !settings.network.no_shortcut)
+                    .context("cannot start the flow cache")?
             }
             Accelerate::Never => FlowCache::off(),
         };

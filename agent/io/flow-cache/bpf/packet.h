@@ -6,7 +6,11 @@
 #pragma once
 #include "common.h"
 
+// Keeps clang from merging the reads of two branches into one with a variable offset. Older verifiers allow that only with CAP_PERFMON.
+#define READ_HERE(field) ({ __u32 value = (field); asm volatile("" : "+r"(value)); value; })
+
 enum { ETHERNET_LEN = 14, UDP_LEN = 8, TCP_LEN = 20, UDP_CHECKSUM = 6, TCP_CHECKSUM = 16 };
+enum { MAX_HEADERS_LEN = offsetof(struct ipv6, transport.flags) + 1 };
 
 static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 len, __u64 flags) =
     (void *)BPF_FUNC_skb_store_bytes;
@@ -30,15 +34,28 @@ struct flow {
     struct ends ends;
 };
 
+// The headers before the frame in a VXLAN packet over IPv4 (RFC 7348). No field is aligned to more than 16 bits.
+struct outer {
+    struct macs macs;
+    __u16 type;
+    __u8 version, tos;
+    __u16 len, id, fragment;
+    __u8 ttl, protocol;
+    __u16 checksum, addresses[4];
+    __u16 source_port, port, udp_len, udp_checksum;
+    __u16 vxlan[4];
+};
+
 struct packet {
     struct flow flow;
-    // The key of `weave_tun`. On the stack, it would cost a barrier.
-    __u32 zero;
     // The length of the largest packet that this one becomes on a wire.
     __u32 segment;
     // TCP only: the sequence number, and the length of the data.
     __u32 sequence, data_len;
-    __u8 ttl, dscp, flags, link_len, padding[2];
+    __u8 ttl, dscp, flags;
+    // The length of all headers before the pod's IP header.
+    __u8 link_len;
+    struct outer outer;
     // A copy of the headers. A packet of `weave-tun` has no Ethernet header, so its MAC addresses are zero.
     struct macs macs;
     __u16 type;
@@ -48,8 +65,18 @@ struct packet {
     };
 };
 
-// The index of `weave-tun`. The agent sets it.
-struct map SECTION("maps") weave_tun = {BPF_MAP_TYPE_ARRAY, sizeof(__u32), sizeof(__u32), 1, 0};
+// What the agent knows about the node.
+struct node {
+    // The index of `weave-tun`.
+    __u32 tun;
+    // The index of `weave-vx`. 0 ends the shortcut at once.
+    __u32 vxlan;
+    __u16 vxlan_port, padding;
+    // The key of a map with one entry. On the stack, it would cost a barrier.
+    __u32 zero;
+};
+
+struct node SECTION(".data.weave") weave_node = {0};
 
 INLINE int are_equal(const struct ends *one, const struct ends *other) {
     __u32 difference = one->ports ^ other->ports;
@@ -89,24 +116,19 @@ INLINE int copy_start(struct __sk_buff *skb, void *to, __u32 max_len) {
 }
 
 INLINE int copy_headers(struct __sk_buff *skb, struct packet *packet) {
-    const __u32 longest = offsetof(struct ipv6, transport.flags) + 1;
-    const __u32 *tun = lookup(&weave_tun, &packet->zero);
-    if (tun && *tun == skb->ifindex) {
+    if (weave_node.tun == skb->ifindex) {
         packet->link_len = 0;
         packet->macs = (struct macs){0};
         packet->type = skb->protocol;
-        return copy_start(skb, &packet->v6, longest);
+        return copy_start(skb, &packet->v6, MAX_HEADERS_LEN);
     }
     packet->link_len = ETHERNET_LEN;
-    return copy_start(skb, &packet->macs, ETHERNET_LEN + longest);
+    return copy_start(skb, &packet->macs, ETHERNET_LEN + MAX_HEADERS_LEN);
 }
 
-// Returns whether this is TCP or UDP without a VLAN tag, IP options, extension headers and fragments.
-INLINE int read_packet(struct __sk_buff *skb, struct packet *packet) {
-    if (skb->vlan_present || !copy_headers(skb, packet))
-        return 0;
+// Returns whether this is TCP or UDP without IP options, extension headers and fragments.
+INLINE int parse_headers(struct __sk_buff *skb, struct packet *packet) {
     struct flow *flow = &packet->flow;
-    flow->device = skb->ifindex;
     flow->macs = packet->macs;
     flow->type = packet->type;
     if (packet->type == BIG_ENDIAN16(IPV4)) {
@@ -130,4 +152,29 @@ INLINE int read_packet(struct __sk_buff *skb, struct packet *packet) {
     packet->ttl = ip->ttl;
     packet->dscp = start >> 6 & 0x3f;
     return read_transport(skb, packet, &ip->transport, offsetof(struct ipv6, transport));
+}
+
+// Returns whether the cache can carry such a packet.
+INLINE int read_packet(struct __sk_buff *skb, struct packet *packet) {
+    packet->flow.device = skb->ifindex;
+    return !skb->vlan_present && copy_headers(skb, packet) && parse_headers(skb, packet);
+}
+
+INLINE __u32 ports_if_flagged(const struct transport *header) {
+    return header->flags & FIN_SYN_RST ? READ_HERE(header->ports) : 0;
+}
+
+// Returns the ports of the frame at an offset, if it opens or closes a TCP connection, and otherwise 0.
+// This copies nothing, and so also returns 0 if the headers are not in the packet's first buffer.
+INLINE __u32 opening_or_closing(struct __sk_buff *skb, __u32 offset) {
+    const void *ip = (void *)(long)skb->data + offset + ETHERNET_LEN, *end = (void *)(long)skb->data_end;
+    const struct ipv4 *v4 = ip;
+    const struct ipv6 *v6 = ip;
+    if (ip + sizeof(*v4) > end)
+        return 0;
+    if (v4->version == VERSION4_WITHOUT_OPTIONS)
+        return v4->protocol == TCP ? ports_if_flagged(&v4->transport) : 0;
+    if (ip + sizeof(*v6) > end)
+        return 0;
+    return v6->protocol == TCP ? ports_if_flagged(&v6->transport) : 0;
 }

@@ -1,6 +1,6 @@
 //! Decides which flows the flow cache may forward. A *flow* is one direction of a TCP or UDP connection.
 //!
-//! The cache consists of three BPF programs (`bpf/cache.c`):
+//! The cache has three BPF programs (`bpf/cache.c`), and two more for the [shortcut](crate::shortcut):
 //!
 //! - `Notice` runs on the bridge. It finds busy pods whose ports have no program yet.
 //! - `Repeat` runs where packets arrive. It sends the agent a *report* about each busy flow, and forwards the cached flows.
@@ -33,12 +33,12 @@ use tokio::sync::watch;
 use weave_kernel::Netlink;
 use weave_kernel::conntrack::{Connection, Tuple};
 use weave_proto::Names;
-use weave_proto::local::status::ReceivedTraffic;
 
 use crate::Published;
 use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_port_with};
 use crate::layout::{Entry, Flow, State};
 use crate::programs::{Program, Programs};
+use crate::shortcut::{Shortcut, Underlay};
 
 /// The size of the programs' map of flows. Further flows are not cached.
 pub(crate) const MAX_FLOWS: usize = 8192;
@@ -58,14 +58,18 @@ const TOO_MANY: &str = "there are too many busy flows, and some take the ordinar
 struct Permit {
     expires_at: Instant,
     is_from_vxlan: bool,
-    /// What the entry had counted when it was last read.
-    counted: ReceivedTraffic,
+    /// `None` unless the shortcut is on, and the flow is between a pod and a VXLAN device.
+    underlay: Option<Underlay>,
+    /// The entry as it was last read.
+    last_read: Entry,
 }
 
 /// Why the thread has stopped waiting.
 enum Wake {
     Stop,
     Tick,
+    /// The policies of IPsec have changed.
+    Ipsec,
     /// A report may have arrived.
     Report,
 }
@@ -87,8 +91,8 @@ pub(crate) struct Admission<'a> {
     permits: BTreeMap<Flow, Permit>,
     /// The index of the bridge. `None` while the node has no pods.
     bridge: Option<u32>,
-    /// The qdiscs by device. The first report after each tick lists them again.
-    qdiscs: BTreeMap<u32, Qdiscs>,
+    /// `None` if the operator has switched it off.
+    shortcut: Option<Shortcut>,
     /// The number of reports since the last tick, by device.
     report_counts: BTreeMap<u32, usize>,
     /// Whether `end_leftover_gaps` has succeeded. It is needed only once.
@@ -99,6 +103,7 @@ impl<'a> Admission<'a> {
     pub(crate) fn new(
         names: &'static Names,
         programs: Programs,
+        shortcut: Option<Shortcut>,
         published: &'a watch::Sender<Published>,
     ) -> Result<Self> {
         Ok(Self {
@@ -109,7 +114,7 @@ impl<'a> Admission<'a> {
             published,
             permits: BTreeMap::new(),
             bridge: None,
-            qdiscs: BTreeMap::new(),
+            shortcut,
             report_counts: BTreeMap::new(),
             has_ended_leftover_gaps: false,
         })
@@ -127,6 +132,7 @@ impl<'a> Admission<'a> {
                     ticked_at = Instant::now();
                     self.tick(ticked_at)
                 }
+                Wake::Ipsec => self.shortcut.as_ref().map_or(Ok(()), |it| it.suspend(&mut self.programs)),
                 Wake::Report => self.read_report(Instant::now()),
             };
             if let Err(error) = result {
@@ -145,6 +151,8 @@ impl<'a> Admission<'a> {
         let until_tick = next_tick.saturating_duration_since(Instant::now());
         let takes_reports = self.report_counts.values().sum::<usize>() < MAX_REPORTS;
         let mut files = vec![PollFd::new(stop_pipe, PollFlags::IN)];
+        let ipsec = self.shortcut.as_ref().and_then(Shortcut::ipsec);
+        files.extend(ipsec.map(|ipsec| PollFd::new(ipsec, PollFlags::IN)));
         if takes_reports {
             files.push(PollFd::new(&self.programs.reports, PollFlags::IN));
         }
@@ -152,6 +160,9 @@ impl<'a> Admission<'a> {
         let ready_files = rustix::io::retry_on_intr(|| poll(&mut files, Some(&timeout)))?;
         if !files[0].revents().is_empty() {
             return Ok(Wake::Stop);
+        }
+        if ipsec.is_some() && !files[1].revents().is_empty() {
+            return Ok(Wake::Ipsec);
         }
         Ok(if until_tick.is_zero() || ready_files == 0 { Wake::Tick } else { Wake::Report })
     }
@@ -198,11 +209,33 @@ impl<'a> Admission<'a> {
 
     fn tick(&mut self, now: Instant) -> Result<()> {
         self.report_counts.clear();
-        self.qdiscs.clear();
+        self.devices.forget_qdiscs();
         let attached = self.attach_to_node(now);
+        self.review_uplinks(now);
         let ended = self.end_permits(now);
         self.programs.detach_unused(now);
         attached.and(ended)
+    }
+
+    /// Checks the uplinks of all permits, and publishes why a flow does not take the shortcut.
+    fn review_uplinks(&mut self, now: Instant) {
+        let Some(shortcut) = &mut self.shortcut else { return };
+        shortcut.forget();
+        for permit in self.permits.values() {
+            if let Some(Underlay::Uplink(uplink)) = permit.underlay {
+                shortcut.review(uplink, &mut self.devices, &mut self.programs, now);
+            }
+        }
+        let reason = self
+            .permits
+            .values()
+            .find_map(|permit| shortcut.obstacle(permit.underlay?, permit.last_read.shortcut_misses));
+        self.published.send_if_modified(|published| {
+            let Some(status) = &mut published.status.shortcut else { return false };
+            let is_new = status.reason.as_deref() != reason;
+            status.reason = reason.map(str::to_owned);
+            is_new
+        });
     }
 
     /// Keeps the programs on the bridge and the tunnels while the node has pods. Attaching a program delays all changes of
@@ -236,7 +269,7 @@ impl<'a> Admission<'a> {
         *reports += 1;
         ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
         let Some(input) = self.devices.towards(flow.tuple().source) else { return Ok(()) };
-        if self.qdiscs_of(&input)? == Qdiscs::Ingress {
+        if self.devices.qdiscs_of(&input)? == Qdiscs::Ingress {
             return Ok(());
         }
         // `Notice` has found a busy pod. Its port gets `Repeat` now, which reports the flow again.
@@ -273,13 +306,31 @@ impl<'a> Admission<'a> {
             return Ok(());
         }
         let skips_port =
-            output.is_port && self.qdiscs_of(output)? == Qdiscs::Default && output.has_only_witness();
-        let entry = Entry::new(*translated, skips_port.then_some(output.index));
-        self.programs.flows.insert(flow, entry, 0).context("cannot add a flow")?;
-        let is_from_vxlan = !input.is_port && !input.is_tun();
-        let counted = ReceivedTraffic::default();
-        self.permits.insert(flow, Permit { expires_at: now + PERMIT_LIFETIME, is_from_vxlan, counted });
+            output.is_port && self.devices.qdiscs_of(output)? == Qdiscs::Default && output.has_only_witness();
+        let mut entry = Entry::new(*translated, skips_port.then_some(output.index));
+        let underlay = self.underlay_of(flow, input, passage);
+        if let Some(shortcut) = &mut self.shortcut
+            && let Some(Underlay::Uplink(uplink)) = underlay
+        {
+            shortcut.review(uplink, &mut self.devices, &mut self.programs, now);
+            entry.uplink = uplink;
+        }
+        self.programs.insert(flow, entry)?;
+        let is_from_vxlan = input.is_vxlan();
+        let expires_at = now + PERMIT_LIFETIME;
+        self.permits.insert(flow, Permit { expires_at, is_from_vxlan, underlay, last_read: entry });
         Ok(())
+    }
+
+    fn underlay_of(&mut self, flow: Flow, input: &Device, passage: &Passage) -> Option<Underlay> {
+        let shortcut = self.shortcut.as_mut()?;
+        if input.is_port && passage.output.is_vxlan() {
+            Some(shortcut.underlay_to(&self.devices, &passage.output, passage.translated.destination))
+        } else if input.is_vxlan() && passage.output.is_port {
+            Some(shortcut.underlay_to(&self.devices, input, flow.tuple().source))
+        } else {
+            None
+        }
     }
 
     fn connection_of(&self, flow: Flow) -> Result<Option<Connection>> {
@@ -288,19 +339,12 @@ impl<'a> Admission<'a> {
 
     /// Returns what the programs have seen of a flow. One without an entry counts as closed.
     fn state_of(&self, flow: Flow) -> State {
-        self.programs.flows.get(&flow, 0).map_or(State::Closed, |entry| entry.state())
-    }
-
-    fn qdiscs_of(&mut self, device: &Device) -> Result<Qdiscs> {
-        if !self.qdiscs.contains_key(&device.index) {
-            self.qdiscs = self.devices.qdiscs()?;
-        }
-        Ok(*self.qdiscs.entry(device.index).or_insert(Qdiscs::Default))
+        self.programs.entry(flow).map_or(State::Closed, |entry| entry.state())
     }
 
     fn end_permit(&mut self, flow: Flow, state: State) -> Result<()> {
         self.permits.remove(&flow);
-        self.programs.flows.remove(&flow).context("cannot remove a flow")?;
+        self.programs.remove(flow)?;
         let Some(connection) = self.connection_of(flow)? else { return Ok(()) };
         let corrected = match state {
             State::Reset => connection.end_after_reset(&self.conntrack),
@@ -313,12 +357,17 @@ impl<'a> Admission<'a> {
     /// Adds the packets that a flow's entry has counted since the last call to the published sums.
     fn collect_traffic(&mut self, flow: Flow) {
         let Some(permit) = self.permits.get_mut(&flow) else { return };
-        let Ok(entry) = self.programs.flows.get(&flow, 0) else { return };
-        let packets = entry.traffic().packets.saturating_sub(permit.counted.packets);
-        let bytes = entry.traffic().bytes.saturating_sub(permit.counted.bytes);
-        permit.counted = entry.traffic();
+        let Some(entry) = self.programs.entry(flow) else { return };
+        let packets = entry.traffic().packets.saturating_sub(permit.last_read.traffic().packets);
+        let bytes = entry.traffic().bytes.saturating_sub(permit.last_read.traffic().bytes);
+        let shortcut_packets = entry.shortcut_packets.saturating_sub(permit.last_read.shortcut_packets);
+        permit.last_read = entry;
         self.published.send_if_modified(|published| {
             published.status.packets += packets;
+            if let Some(shortcut) = &mut published.status.shortcut {
+                let sum = if permit.is_from_vxlan { &mut shortcut.received } else { &mut shortcut.sent };
+                *sum += shortcut_packets;
+            }
             if permit.is_from_vxlan && packets > 0 {
                 let sum = published.received.entry(flow.peer()).or_default();
                 sum.packets += packets;

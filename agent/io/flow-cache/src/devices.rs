@@ -52,7 +52,11 @@ impl Device {
     /// Returns whether the cache's program `Witness` is the device's only egress program. A later one could drop packets that
     /// `Witness` has seen as delivered.
     pub(crate) fn has_only_witness(&self) -> bool {
-        sys::egress_programs(self.index).is_ok_and(|programs| programs == 1)
+        sys::tcx_programs(self.index, sys::TcxHook::Egress).is_ok_and(|programs| programs == 1)
+    }
+
+    pub(crate) fn is_vxlan(&self) -> bool {
+        self.name == VXLAN || self.name == VXLAN6
     }
 
     /// Returns whether the device leads to the tunnels in user space.
@@ -84,11 +88,13 @@ fn port_packets(names: &Names, line: &[u8]) -> Option<u64> {
 pub(crate) struct Devices {
     route: Netlink,
     names: &'static Names,
+    /// The qdiscs by device, as they were last listed.
+    qdiscs: BTreeMap<u32, Qdiscs>,
 }
 
 impl Devices {
     pub(crate) fn open(names: &'static Names) -> Result<Self, KernelError> {
-        Ok(Self { route: Netlink::open_route()?, names })
+        Ok(Self { route: Netlink::open_route()?, names, qdiscs: BTreeMap::new() })
     }
 
     /// Returns the device of the route to an address, if that is a pod's port or one of the [`TUNNELS`].
@@ -106,8 +112,24 @@ impl Devices {
         (is_port || TUNNELS.contains(&name.as_str())).then_some(Device { index, name, is_port })
     }
 
+    pub(crate) const fn netlink(&self) -> &Netlink {
+        &self.route
+    }
+
+    pub(crate) fn qdiscs_of(&mut self, device: &Device) -> io::Result<Qdiscs> {
+        if !self.qdiscs.contains_key(&device.index) {
+            self.qdiscs = self.list_qdiscs()?;
+        }
+        Ok(*self.qdiscs.entry(device.index).or_insert(Qdiscs::Default))
+    }
+
+    /// Makes the next call of [`Self::qdiscs_of`] ask the kernel.
+    pub(crate) fn forget_qdiscs(&mut self) {
+        self.qdiscs.clear();
+    }
+
     /// Returns the qdiscs of the devices that are up, by index.
-    pub(crate) fn qdiscs(&self) -> io::Result<BTreeMap<u32, Qdiscs>> {
+    fn list_qdiscs(&self) -> io::Result<BTreeMap<u32, Qdiscs>> {
         let parse = |_, qdisc: &[u8]| {
             let kind = if read_u32(qdisc, QDISC_PARENT)? == u32::from(TcHandle::INGRESS) {
                 Qdiscs::Ingress

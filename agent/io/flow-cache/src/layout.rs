@@ -14,6 +14,24 @@ use weave_proto::local::status::ReceivedTraffic;
 /// The type of frames with IPv4 packets.
 const IPV4: [u8; 2] = [8, 0];
 
+/// The size of the map that counts the entries by their ports. Even a full cache leaves most groups empty.
+const PORT_GROUPS: u16 = 16384;
+
+/// What the programs know about the node.
+#[derive(Debug, Clone, Copy, Default)]
+#[repr(C)]
+pub(crate) struct Node {
+    /// The index of the TUN device, whose packets have no Ethernet header.
+    pub(crate) tun: u32,
+    /// The index of the VXLAN device. 0 while no flow may take the shortcut.
+    pub(crate) vxlan: u32,
+    pub(crate) vxlan_port: [u8; 2],
+    _zero: [u8; 6],
+}
+
+// SAFETY: the type has only integers, and no padding between or behind them.
+unsafe impl Pod for Node {}
+
 /// Addresses and ports in network byte order. An IPv4 address is followed by zeros.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(C)]
@@ -63,6 +81,12 @@ impl Flow {
         PeerName::from_bits(self.macs[1])
     }
 
+    /// Returns the flow's key in the map that counts the entries by their ports.
+    pub(crate) fn port_group(&self) -> u32 {
+        let [source, destination] = self.ends.ports.map(u16::from_be_bytes);
+        u32::from((source ^ destination) % PORT_GROUPS)
+    }
+
     pub(crate) fn tuple(&self) -> Tuple {
         let [source, destination] = [self.ends.source, self.ends.destination].map(|octets| {
             let [a, b, c, d, ..] = octets;
@@ -110,6 +134,13 @@ pub(crate) struct Entry {
     skipped_port: u32,
     _lease: [u16; 21],
     state: u16,
+    /// How many of the packets have taken the shortcut.
+    pub(crate) shortcut_packets: u64,
+    /// The index of the only device on which the flow may take the shortcut. 0 for none.
+    pub(crate) uplink: u32,
+    /// The number of leases in a row that did not cover the outer headers.
+    pub(crate) shortcut_misses: u32,
+    _outer: [u64; 10],
 }
 
 // SAFETY: the type has only integers, and no padding between or behind them.
@@ -165,6 +196,12 @@ mod tests {
             shared!(Entry.translated, "entry, translated"),
             shared!(Entry.skipped_port, "entry, skipped_port"),
             shared!(Entry.state, "entry, state"),
+            shared!(Entry.shortcut_packets, "entry, shortcut.packets"),
+            shared!(Entry.uplink, "entry, shortcut.uplink"),
+            shared!(Entry.shortcut_misses, "entry, shortcut.misses"),
+            shared!(Node.tun, "node, tun"),
+            shared!(Node.vxlan, "node, vxlan"),
+            shared!(Node.vxlan_port, "node, vxlan_port"),
             format!(
                 "_Static_assert(sizeof(struct flow) == {} && sizeof(struct entry) == {},",
                 size_of::<Flow>(),
@@ -173,6 +210,7 @@ mod tests {
             format!("enum {{ {} }};", states.join(", ")),
             format!("#define BUSY_PACKETS {BUSY_PACKETS}\n"),
             format!("#define MAX_FLOWS {MAX_FLOWS}\n"),
+            format!("#define PORT_GROUPS {PORT_GROUPS}\n"),
         ] {
             assert!(include_str!("../bpf/cache.c").contains(&line), "bpf/cache.c lacks {line}");
         }

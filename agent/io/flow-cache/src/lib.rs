@@ -15,15 +15,18 @@
 //!    After the lease, step 3 follows again.
 //!
 //! So each change of the ordinary way applies within 100 ms, whoever makes it. The programs end with the agent's process.
-//! docs/adr/0023 has the reasons.
+//! docs/adr/0023 has the reasons. Between nodes, a lease can also cover the outer headers of VXLAN ([`shortcut`]).
 //!
 //! The crate also loads the agent's only other program, which serves encrypted tunnels ([`steering`]).
 
 mod admission;
 mod devices;
+mod ipsec;
 mod layout;
 mod programs;
+mod shortcut;
 mod steering;
+mod uplink;
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader, PipeWriter};
@@ -35,12 +38,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::{oneshot, watch};
 use weave_kernel::tun::Steering;
-use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ReceivedTraffic};
+use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ReceivedTraffic, ShortcutStatus};
 use weave_proto::{Names, PeerName};
 
 use self::admission::{Admission, TICK};
 use self::devices::has_port_with;
 use self::programs::Programs;
+use self::shortcut::Shortcut;
 
 /// A flow can be busy only after its pod has sent or received this many packets. `bpf/cache.c` has the same constant.
 const BUSY_PACKETS: u64 = 64;
@@ -77,14 +81,17 @@ impl FlowCache {
 
     /// Starts the thread in the network namespace of the caller. It loads the programs when a pod has traffic, or after a
     /// minute. If the kernel refuses them, the status says why.
-    pub fn start(names: &'static Names, steering: Option<Steering>) -> io::Result<Self> {
+    pub fn start(names: &'static Names, steering: Option<Steering>, has_shortcut: bool) -> io::Result<Self> {
         let cache = Self::off();
         let (stop_pipe, writer) = io::pipe()?;
         let (running, ended) = oneshot::channel();
         let published = cache.published.clone();
-        published.send_modify(|it| it.status.state = CacheState::On);
+        published.send_modify(|it| {
+            it.status.state = CacheState::On;
+            it.status.shortcut = has_shortcut.then(ShortcutStatus::default);
+        });
         std::thread::Builder::new().name("weave-flows".to_owned()).spawn(move || {
-            if let Err(error) = run(names, steering, &published, &stop_pipe) {
+            if let Err(error) = run(names, steering, has_shortcut, &published, &stop_pipe) {
                 let reason = format!("{error:#}");
                 tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
                 published.send_modify(|Published { status, .. }| {
@@ -143,6 +150,7 @@ pub fn is_permitted() -> bool {
 fn run(
     names: &'static Names,
     steering: Option<Steering>,
+    has_shortcut: bool,
     published: &watch::Sender<Published>,
     stop_pipe: &PipeReader,
 ) -> Result<()> {
@@ -159,7 +167,9 @@ fn run(
     let programs = load(steering, published);
     // The loader has read the descriptions of all types of the kernel.
     weave_kernel::sys::release_free_memory();
-    Admission::new(names, programs?, published)?.run(stop_pipe)
+    let programs = programs?;
+    let shortcut = has_shortcut.then(|| Shortcut::new(names.vxlan_port));
+    Admission::new(names, programs, shortcut, published)?.run(stop_pipe)
 }
 
 /// Loads all programs, and returns those of the cache.

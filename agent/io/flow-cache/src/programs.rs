@@ -10,10 +10,10 @@ use aya::maps::{Array, HashMap, MapData, RingBuf};
 use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
-use weave_kernel::sys;
+use weave_kernel::sys::{self, TcxHook};
 
 use crate::devices::Device;
-use crate::layout::{Entry, Flow};
+use crate::layout::{Entry, Flow, Node};
 
 /// How long a program stays on a device after it was last needed.
 const PROGRAM_LIFETIME: Duration = Duration::from_secs(60);
@@ -27,14 +27,29 @@ pub(crate) enum Program {
     Witness,
     /// Runs on the bridge, and reports busy flows of the pods whose ports have no program yet.
     Notice,
+    /// Runs on an uplink, removes the outer headers of packets with a lease, and forwards them.
+    Unwrap,
+    /// Runs on an uplink, and notes the outer headers of a packet that `Witness` has seen.
+    Wrapped,
 }
 
 impl Program {
+    const ALL: [Self; 5] = [Self::Repeat, Self::Witness, Self::Notice, Self::Unwrap, Self::Wrapped];
+
+    const fn hook(self) -> TcAttachType {
+        match self {
+            Self::Repeat | Self::Notice | Self::Unwrap => TcAttachType::Ingress,
+            Self::Witness | Self::Wrapped => TcAttachType::Egress,
+        }
+    }
+
     const fn name(self) -> &'static str {
         match self {
             Self::Repeat => "weave_repeat",
             Self::Witness => "weave_witness",
             Self::Notice => "weave_notice",
+            Self::Unwrap => "weave_unwrap",
+            Self::Wrapped => "weave_wrapped",
         }
     }
 }
@@ -42,7 +57,10 @@ impl Program {
 /// The loaded programs and their maps.
 pub(crate) struct Programs {
     object: Ebpf,
-    pub(crate) flows: HashMap<MapData, Flow, Entry>,
+    flows: HashMap<MapData, Flow, Entry>,
+    /// The number of entries by [`Flow::port_group`].
+    ports: Array<MapData, u32>,
+    node: Array<MapData, Node>,
     /// The busy flows.
     pub(crate) reports: RingBuf<MapData>,
     /// The attached programs by the device's index, with the time when they were last needed. Dropping one detaches it.
@@ -54,14 +72,57 @@ impl Programs {
     pub(crate) fn load(loader: &mut EbpfLoader<'_>) -> Result<Self> {
         let object = loader.load(include_bytes_aligned!("../bpf/cache.o"));
         let mut object = object.context("the kernel or a seccomp profile refuses BPF maps")?;
-        for program in [Program::Repeat, Program::Witness, Program::Notice] {
+        for program in Program::ALL {
             let loaded = classifier(&mut object, program)?.load().map_err(shorten);
             loaded.with_context(|| format!("the kernel refuses the program {}", program.name()))?;
         }
         let mut map = |name| object.take_map(name).with_context(|| format!("the map {name} is missing"));
         let (flows, reports) = (map("weave_flows")?.try_into()?, map("weave_reports")?.try_into()?);
+        let ports = map("weave_ports")?.try_into()?;
+        let node = map(".data.weave")?.try_into()?;
         check_support()?;
-        Ok(Self { object, flows, reports, attached: BTreeMap::new() })
+        Ok(Self { object, flows, ports, node, reports, attached: BTreeMap::new() })
+    }
+
+    pub(crate) fn entry(&self, flow: Flow) -> Option<Entry> {
+        self.flows.get(&flow, 0).ok()
+    }
+
+    /// Adds or replaces a flow's entry.
+    pub(crate) fn insert(&mut self, flow: Flow, entry: Entry) -> Result<()> {
+        if self.entry(flow).is_none() {
+            self.count_ports(flow, 1)?;
+        }
+        self.flows.insert(flow, entry, 0).context("cannot add a flow")
+    }
+
+    pub(crate) fn remove(&mut self, flow: Flow) -> Result<()> {
+        self.flows.remove(&flow).context("cannot remove a flow")?;
+        self.count_ports(flow, -1)
+    }
+
+    fn count_ports(&mut self, flow: Flow, change: i32) -> Result<()> {
+        let group = flow.port_group();
+        let entries = self.ports.get(&group, 0)?.saturating_add_signed(change);
+        self.ports.set(group, entries, 0).context("cannot count a flow")
+    }
+
+    /// Changes what the programs know about the node.
+    pub(crate) fn update_node(&mut self, change: impl FnOnce(&mut Node)) -> Result<()> {
+        let mut node = self.node.get(&0, 0)?;
+        change(&mut node);
+        self.node.set(0, node, 0).context("cannot configure the programs")
+    }
+
+    /// Returns whether TCX runs programs on a device that are not these.
+    pub(crate) fn has_others_on(&self, device: &Device) -> Result<bool> {
+        let count = |hook| {
+            sys::tcx_programs(device.index, hook)
+                .with_context(|| format!("cannot count the programs of {}", device.name))
+        };
+        let all = count(TcxHook::Ingress)? + count(TcxHook::Egress)?;
+        let own = self.attached.keys().filter(|(index, _)| *index == device.index).count();
+        Ok(all as usize > own)
     }
 
     /// Attaches a program after the device's other programs, or notes that it is still needed. Attaching takes the kernel some
@@ -71,15 +132,12 @@ impl Programs {
             *needed_at = now;
             return Ok(());
         }
-        // Packets of the TUN device have no Ethernet header, so the programs must know its index.
         if device.is_tun() {
-            let index = self.object.map_mut("weave_tun").context("the map weave_tun is missing")?;
-            Array::<_, u32>::try_from(index)?.set(0, device.index, 0)?;
+            self.update_node(|node| node.tun = device.index)?;
         }
-        let hook = if program == Program::Witness { TcAttachType::Egress } else { TcAttachType::Ingress };
         let classifier = classifier(&mut self.object, program)?;
         let after_others = TcAttachOptions::TcxOrder(LinkOrder::last());
-        match classifier.attach_with_options(&device.name, hook, after_others) {
+        match classifier.attach_with_options(&device.name, program.hook(), after_others) {
             Ok(id) => {
                 self.attached.insert((device.index, program), (classifier.take_link(id)?, now));
             }
@@ -90,6 +148,10 @@ impl Programs {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn detach(&mut self, program: Program, device: u32) {
+        self.attached.remove(&(device, program));
     }
 
     /// Detaches the programs that are no longer needed.
@@ -139,7 +201,9 @@ mod tests {
             let device = Device::named("lo").unwrap();
             let [mut own, mut other] = [(); 2].map(|()| Programs::load(EbpfLoader::new().btf(None)).unwrap());
             own.attach(Program::Witness, &device, Instant::now()).unwrap();
+            assert!(!own.has_others_on(&device).unwrap());
             other.attach(Program::Repeat, &device, Instant::now()).unwrap();
+            assert!(own.has_others_on(&device).unwrap());
             assert!(device.has_only_witness());
             other.attach(Program::Witness, &device, Instant::now()).unwrap();
             assert!(!device.has_only_witness());

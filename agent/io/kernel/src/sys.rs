@@ -106,14 +106,22 @@ pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32, is_after_qui
     os_result(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const program).cast(), len) })
 }
 
-/// Returns how many BPF programs TCX runs for packets that leave by a device. Unlike listing them, this needs no CAP_SYS_ADMIN.
-pub fn egress_programs(device: u32) -> io::Result<u32> {
+/// The packets of a device for which TCX runs a program. The numbers are those of `enum bpf_attach_type`.
+#[derive(Debug, Clone, Copy)]
+pub enum TcxHook {
+    /// Those that arrive.
+    Ingress = 46,
+    /// Those that leave.
+    Egress = 47,
+}
+
+/// Returns how many BPF programs TCX runs at a hook of a device. Unlike listing them, this needs no CAP_SYS_ADMIN.
+pub fn tcx_programs(device: u32, hook: TcxHook) -> io::Result<u32> {
     const BPF_PROG_QUERY: libc::c_long = 16;
-    const BPF_TCX_EGRESS: u32 = 47;
     const COUNT: usize = 6;
     // This is the member `query` of `union bpf_attr`, whose word `COUNT` gets the result.
     let mut query = [0; 16];
-    query[..2].copy_from_slice(&[device, BPF_TCX_EGRESS]);
+    query[..2].copy_from_slice(&[device, hook as u32]);
     // SAFETY: the kernel reads and writes only `query`, because the pointers in it are null.
     os_result(unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_QUERY, &raw mut query, size_of_val(&query)) }
         as libc::c_int)?;

@@ -194,6 +194,13 @@ table! {
         ),
     }
 
+    /// Keep the flow cache off the uplink, so that the firewall sees each outer packet of VXLAN
+    #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_missing_value = "true", value_parser = parse_lenient_switch)]
+    no_shortcut: bool => NO_SHORTCUT("no-shortcut", "WEAVE_NO_SHORTCUT", "false") {
+        sharing: Sharing::Restart,
+    }
+
     /// The range of pods' addresses. All peers need the same
     ///
     /// It must not overlap with a network that the hosts use.

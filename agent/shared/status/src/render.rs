@@ -342,14 +342,8 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
         let packets: u64 = denied.iter().map(|denied| denied.packets).sum();
         out.line("Policies", &format!("{policies}, for {pods} pods of this node ({packets} packets denied)"));
     }
-    if let Some(FlowCacheStatus { state, reason, flows, packets }) = &node.flow_cache {
-        let state = match state {
-            CacheState::On => format!("{flows} flows ({packets} packets forwarded)"),
-            CacheState::Off => "off (--accelerate=never)".to_owned(),
-            CacheState::Unavailable => "unavailable".to_owned(),
-        };
-        let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        out.line("FlowCache", &format!("{state}{reason}"));
+    if let Some(cache) = &node.flow_cache {
+        flow_cache(out, cache);
     }
     if let Some(log) = &node.flow_log {
         out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
@@ -362,6 +356,22 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
     }
     out.counters("Repairs", &node.repairs);
     out.counters("Drops", &node.drops);
+}
+
+fn flow_cache(out: &mut Summary, cache: &FlowCacheStatus) {
+    let state = match cache.state {
+        CacheState::On => format!("{} flows ({} packets forwarded)", cache.flows, cache.packets),
+        CacheState::Off => "off (--accelerate=never)".to_owned(),
+        CacheState::Unavailable => "unavailable".to_owned(),
+    };
+    let reason = cache.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    out.line("FlowCache", &format!("{state}{reason}"));
+    if cache.state != CacheState::On {
+        return;
+    }
+    let Some(shortcut) = &cache.shortcut else { return out.line("Shortcut", "off (--no-shortcut)") };
+    let reason = shortcut.reason.as_ref().map(|reason| format!("; not taken: {reason}")).unwrap_or_default();
+    out.line("Shortcut", &format!("{} packets sent, {} received{reason}", shortcut.sent, shortcut.received));
 }
 
 fn targets(status: &Status) -> String {

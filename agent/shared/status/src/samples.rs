@@ -7,7 +7,7 @@ use weave_proto::local::status::{
     AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption,
     DeniedPackets, EncryptionStatus, FlowCacheStatus, FlowLogStatus, IpamStatus, MethodName, MethodStatus,
     NamespaceConnections, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, RingEntryStatus,
-    RouterStatus, ShareStatus, Status, TargetStatus, WireStatus,
+    RouterStatus, ShareStatus, ShortcutStatus, Status, TargetStatus, WireStatus,
 };
 use weave_proto::peer::{UniverseId, WireVersion};
 use weave_proto::{AddressRange, Nickname, PeerName, PeerUid};
@@ -203,11 +203,21 @@ pub fn sample() -> Status {
             errors: 0,
             denied: vec![denied("NetworkPolicy shop/db", 5432)],
         }),
-        flow_cache: Some(FlowCacheStatus { state: CacheState::On, reason: None, flows: 4, packets: 9000 }),
+        flow_cache: Some(flow_cache()),
         flow_log: Some(flow_log()),
         ..NodeStatus::default()
     };
     with_problems(status)
+}
+
+fn flow_cache() -> FlowCacheStatus {
+    FlowCacheStatus {
+        state: CacheState::On,
+        reason: None,
+        flows: 4,
+        packets: 9000,
+        shortcut: Some(ShortcutStatus { reason: None, sent: 4000, received: 3000 }),
+    }
 }
 
 /// Adds the problems of a status. They begin an hour after the agent has started.

@@ -46,6 +46,7 @@ fn summary_of_a_working_node() {
            Pods: 2
        Policies: 3, for 1 pods of this node (7 packets denied)
       FlowCache: 4 flows (9000 packets forwarded)
+       Shortcut: 4000 packets sent, 3000 received
         FlowLog: 12 flows (0 connections did not fit)
         Repairs: 3 (1 firewall, 2 route)
           Drops: 12 (12 pod_ipv6)

@@ -1,0 +1,80 @@
+//! Finds the *uplink* for a pod of another node: the device by which the VXLAN packets for that pod leave.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd as _;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
+};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use weave_kernel::Netlink;
+
+use crate::devices::Device;
+
+/// Returns the gateway of the route to a pod. Each peer has its own.
+pub(crate) fn gateway_to(route: &Netlink, pod: IpAddr) -> Option<Ipv4Addr> {
+    // A pod's IPv6 address ends with its IPv4 address.
+    let pod = match pod {
+        IpAddr::V4(address) => address,
+        IpAddr::V6(address) => Ipv4Addr::from_bits(address.to_bits() as u32),
+    };
+    let mut request = RouteMessage::default();
+    request.header.address_family = AddressFamily::Inet;
+    request.header.destination_prefix_length = 32;
+    request.attributes.push(RouteAttribute::Destination(RouteAddress::Inet(pod)));
+    let Ok(RouteNetlinkMessage::NewRoute(found)) = route.find(RouteNetlinkMessage::GetRoute(request)) else {
+        return None;
+    };
+    found.attributes.into_iter().find_map(|attribute| {
+        let RouteAttribute::Gateway(RouteAddress::Inet(gateway)) = attribute else { return None };
+        Some(gateway)
+    })
+}
+
+/// Returns the index of the uplink for a gateway. Follows its neighbour entry, the FDB entry, and the route to the peer.
+pub(crate) fn index_for(route: &Netlink, vxlan: &Device, gateway: Ipv4Addr) -> Option<u32> {
+    let find = |family, flags, key| {
+        let mut request = NeighbourMessage::default();
+        request.header.family = family;
+        request.header.flags = flags;
+        request.header.ifindex = vxlan.index;
+        request.attributes.push(key);
+        let reply = route.find(RouteNetlinkMessage::GetNeighbour(request));
+        let Ok(RouteNetlinkMessage::NewNeighbour(found)) = reply else { return None };
+        Some(found.attributes.into_iter())
+    };
+    let gateway = NeighbourAttribute::Destination(NeighbourAddress::Inet(gateway));
+    let mac = find(AddressFamily::Inet, NeighbourFlags::empty(), gateway)?
+        .find(|attribute| matches!(attribute, NeighbourAttribute::LinkLayerAddress(_)))?;
+    let peer = find(AddressFamily::Bridge, NeighbourFlags::Own, mac)?.find_map(|attribute| {
+        let NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) = attribute else { return None };
+        <[u8; 4]>::try_from(octets).ok()
+    })?;
+    route.output_index(None, peer.into()).ok().flatten()
+}
+
+/// Returns the uplink with this index, or an error unless it is an Ethernet card or a veth that stands alone.
+pub(crate) fn plain_ethernet(route: &Netlink, index: u32) -> Result<Device> {
+    const GONE: &str = "an uplink has disappeared";
+    let name = rustix::net::netdevice::index_to_name(route.as_fd(), index).context(GONE)?;
+    let device = route.device(&name)?.context(GONE)?;
+    ensure!(device.header.link_layer_type == LinkLayerType::Ether, "the uplink {name} has no Ethernet");
+    for attribute in &device.attributes {
+        ensure!(
+            !matches!(attribute, LinkAttribute::Controller(_)),
+            "the uplink {name} belongs to another device"
+        );
+        let LinkAttribute::LinkInfo(infos) = attribute else { continue };
+        for info in infos {
+            if let LinkInfo::Kind(kind) = info
+                && *kind != InfoKind::Veth
+            {
+                bail!("the uplink {name} is a device of type {kind}");
+            }
+        }
+    }
+    Ok(Device { index, name, is_port: false })
+}
