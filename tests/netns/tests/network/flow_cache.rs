@@ -3,6 +3,7 @@
 mod limits;
 mod policies;
 mod sequences;
+mod shortcut;
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -325,7 +326,8 @@ fn packets_unlike_the_witnessed_one_take_the_ordinary_way() {
         let (own_link, other_link) =
             (RawLink::open(pair.one.ns(), "eth0")?, RawLink::open(forger.ns(), "eth0")?);
         let (forger_mac, pod_mac) = (forger.mac()?, pair.one.mac()?);
-        let wrong = Capture::start(&*a.ns()?, "weave-vx", "udp port 4000 and udp[8] != 0")?;
+        let inner_datagram = "udp dst port 6784 and udp[28:2] = 0x800 and udp[52:2] = 4000 and udp[58] != 0";
+        let wrong = Capture::start(&*a.ns()?, UPLINK, inner_datagram)?;
         eventually(TIMEOUT, "the flow is cached between the other packets", || {
             let before = counter(a, "ordinary")?;
             for _ in 0..SAMPLE {

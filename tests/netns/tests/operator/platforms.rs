@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
+use weave_netns::capture::Capture;
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
 use weave_netns::vm::{ACCOUNT, Architecture, VM_TIMEOUT, Vm};
 use weave_netns::{Lab, eventually, run_in_lab};
@@ -47,6 +48,7 @@ impl Nodes<'_> {
             self.two.run(&format!("{IP} netns exec server {socat} > /dev/null 2>&1 &"))?;
         }
         self.attach(&self.one, "client")?;
+        self.check_shortcut(&server)?;
         self.check_methods(&server)?;
         self.check_runtime("crun", &server).context("a pod of crun")?;
         self.check_policy(&server)
@@ -88,6 +90,52 @@ impl Nodes<'_> {
     fn fetch(&self, protocol: &str, server: &str) -> Result<()> {
         let socat = format!("timeout 20 socat -u {protocol}:{server}:80,connect-timeout=5 -");
         self.one.run(&format!("{IP} netns exec client {socat} | cmp - {FILE}")).map(drop)
+    }
+
+    /// Checks the shortcut on virtio cards, and that IPsec ends it.
+    fn check_shortcut(&self, server: &str) -> Result<()> {
+        const KEY: &str = "0x0123456789abcdef0123456789abcdef01234567";
+        let vms = [&self.one, &self.two];
+        let shortcut = |vm| -> Result<Value> { Ok(status(vm)?["node"]["flow_cache"]["shortcut"].clone()) };
+        self.two.run(&format!(
+            "{IP} netns exec server socat -b 700 TCP-LISTEN:7,fork,nodelay PIPE > /dev/null 2>&1 &"
+        ))?;
+        let echo = format!(
+            "{IP} netns exec client socat -b 700 -t 20 - TCP:{server}:7,nodelay < {FILE} | cmp - {FILE}"
+        );
+        eventually(VM_TIMEOUT, "both nodes send and receive by the shortcut", || {
+            self.one.run(&echo)?;
+            for vm in vms {
+                let shown = shortcut(vm)?;
+                ensure!(
+                    shown["sent"].as_u64() > Some(200) && shown["received"].as_u64() > Some(200),
+                    "{shown}"
+                );
+            }
+            Ok(())
+        })?;
+        for (vm, pod) in vms.into_iter().zip(["client", "server"]) {
+            let errors = vm.run(&format!("nstat -as; {IP} netns exec {pod} nstat -as"))?;
+            ensure!(!errors.contains("CsumErrors") && !errors.contains("InHdrErrors"), "{errors}");
+            for (from, to) in [(&self.one, &self.two), (&self.two, &self.one)] {
+                let ends = format!("src {} dst {}", from.address(), to.address());
+                let direction = if from.name() == vm.name() { "out" } else { "in" };
+                vm.run(&format!(
+                    "{IP} xfrm state add {ends} proto esp spi 256 aead 'rfc4106(gcm(aes))' {KEY} 128
+                    {IP} xfrm policy add {ends} proto udp dport 6784 dir {direction} tmpl proto esp"
+                ))?;
+            }
+        }
+        let plain = Capture::start(self.lab.underlay(), self.one.name(), "udp port 6784")?;
+        eventually(VM_TIMEOUT, "IPsec carries a cached flow", || {
+            self.one.run(&echo)?;
+            let shown = shortcut(&self.one)?;
+            ensure!(shown["reason"] == "the node has IPsec policies", "{shown}");
+            Ok(())
+        })?;
+        let plain = plain.finish()?;
+        ensure!(plain.is_empty(), "{plain:?}");
+        vms.into_iter().try_for_each(|vm| vm.run(&format!("{IP} xfrm policy flush")).map(drop))
     }
 
     fn check_methods(&self, server: &str) -> Result<()> {

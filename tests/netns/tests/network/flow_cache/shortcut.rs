@@ -1,0 +1,358 @@
+//! The shortcut sends and accepts the same VXLAN packets as the kernel, and only where it skips nothing.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use weave_netns::HostOptions;
+use weave_netns::host::wire;
+
+use super::*;
+
+const VXLAN_PORT: u16 = 6784;
+const VNI: u32 = 6784;
+/// Places in a VXLAN frame.
+const OUTER_IP: usize = 14;
+const OUTER_UDP: usize = 34;
+const INNER_IP: usize = 64;
+
+/// Counts the VXLAN packets that do not take the shortcut.
+const OUTER_COUNTERS: &str = "table inet other {
+    counter input { }
+    counter output { }
+    chain input { type filter hook input priority 10; udp dport 6784 counter name input; }
+    chain output { type filter hook output priority 10; udp dport 6784 counter name output; }
+}";
+
+/// Starts two nodes on one cable, with VXLAN as their only method. Only the second one gets `flags`.
+fn wired_pair(lab: &Lab, flags: &[&str]) -> Result<Pair> {
+    let host = |name| lab.host_with(HostOptions::new(name).without_uplink());
+    let hosts = vec![host("a")?, host("b")?];
+    wire(&hosts[0], &hosts[1])?;
+    for (host, flags) in hosts.iter().zip([&[][..], flags]) {
+        let options = AgentOptions::founder(2, &others(&hosts, host)).capabilities(&SHIPPED_CAPABILITIES);
+        host.launch(&options.flag("--methods=fastdp").flags(flags))?;
+        host.ns()?.nft(&format!("{COUNTERS}\n{OUTER_COUNTERS}"))?;
+    }
+    Pair::from_hosts(hosts)
+}
+
+fn set_offloads(pair: &Pair, offloads: &str) -> Result<()> {
+    pair.hosts
+        .iter()
+        .try_for_each(|host| host.ns()?.run(&format!("ethtool -K {UPLINK} {offloads}")).map(drop))
+}
+
+/// Waits until so many VXLAN packets per echo pass a node's firewall. That is 1 for each direction without the shortcut.
+fn wait_outer_per_echo(host: &Host, flow: &Flow, expected: u8) -> Result<()> {
+    let what = format!("{expected} packets per echo pass the firewall of {}", host.name());
+    eventually(TIMEOUT, &what, || {
+        let before_reset = flow.echoes();
+        host.ns()?.run("nft reset counters")?;
+        let after_reset = flow.echoes();
+        // On a busy machine, many echoes arrive while `nft` runs. Half of them count, and the sample grows with them.
+        flow.wait_echoes((4 * (after_reset - before_reset)).clamp(SAMPLE, 5 * SAMPLE))?;
+        let before_list = flow.echoes();
+        let listed: Value = serde_json::from_str(&host.ns()?.run("nft -j list counters")?)?;
+        let echoes = (before_list + flow.echoes() - before_reset - after_reset) / 2;
+        let packets = |name: &str| {
+            let found =
+                listed["nftables"].as_array().into_iter().flatten().find(|it| it["counter"]["name"] == name);
+            found.and_then(|it| it["counter"]["packets"].as_f64()).context("no counter")
+        };
+        let share = (packets("input")? + packets("output")?) / echoes as f64;
+        ensure!((share - f64::from(expected)).abs() < 0.4, "{share}: {:?}", cache_status(host).ok());
+        Ok(())
+    })
+}
+
+fn wait_shown(host: &Host, text: &str) -> Result<()> {
+    eventually(TIMEOUT, &format!("the status says `{text}`"), || {
+        let shown = host.weave(&["status"])?;
+        ensure!(shown.lines().any(|line| line.contains("Shortcut: ") && line.contains(text)), "{shown}");
+        Ok(())
+    })
+}
+
+/// Returns a socket in each pod. The first is connected to the second.
+fn sockets(pair: &Pair) -> Result<(UdpSocket, UdpSocket)> {
+    let bind = |pod: &Pod| {
+        let address = SocketAddr::new(pod.ip(), BACKEND_PORT);
+        pod.ns().enter(|| UdpSocket::bind(address))
+    };
+    let sender = bind(&pair.one)??;
+    let receiver = bind(&pair.other)??;
+    sender.connect(receiver.local_addr()?)?;
+    receiver.set_read_timeout(Some(TIMEOUT))?;
+    Ok((sender, receiver))
+}
+
+/// Returns the different frames that end with `x`, without the identifications of IPv4 and the checksums that cover them.
+fn captured_frames(capture: &RawLink, ip_headers: &[usize]) -> Result<BTreeSet<Vec<u8>>> {
+    let mut frames = BTreeSet::new();
+    let mut buffer = [0; 2000];
+    while let Some(frame) = capture.receive(Duration::ZERO, &mut buffer)? {
+        if !frame.ends_with(b"xxxx") {
+            continue;
+        }
+        let mut frame = frame.to_vec();
+        for &header in ip_headers {
+            if frame[header] == 0x45 {
+                frame[header + 4..][..2].fill(0);
+                frame[header + 10..][..2].fill(0);
+            }
+        }
+        frames.insert(frame);
+    }
+    Ok(frames)
+}
+
+in_both_families!(captures_are_equal_with_and_without_the_shortcut);
+fn captures_are_equal_with_and_without_the_shortcut(family: Family) {
+    const AF11: u8 = 0x28;
+    family.run_in_lab(|lab| {
+        let pair = wired_pair(lab, &[])?;
+        // The captures then have complete checksums, and the receivers verify them.
+        set_offloads(&pair, "tx off gro on")?;
+        let (sender, receiver) = sockets(&pair)?;
+        let capture = |passing: RangeInclusive<u64>| {
+            let on_cable = RawLink::listen(&*pair.hosts[1].ns()?, UPLINK)?;
+            let in_pod = RawLink::listen(pair.other.ns(), "eth0")?;
+            let sent = counter(&pair.hosts[0], "output")?;
+            let received = counter(&pair.hosts[1], "input")?;
+            for number in 0..SAMPLE as usize {
+                let class = AF11 | (number % 4) as u8;
+                if family == Family::Ipv4 {
+                    sockopt::set_ip_tos(&sender, class)?;
+                } else {
+                    sockopt::set_ipv6_tclass(&sender, class.into())?;
+                }
+                sender.send(&vec![b'x'; [1300, 101, 4][number % 3]])?;
+                receiver.recv(&mut [0])?;
+            }
+            let sent = counter(&pair.hosts[0], "output")? - sent;
+            let received = counter(&pair.hosts[1], "input")? - received;
+            ensure!(
+                passing.contains(&sent) && passing.contains(&received),
+                "{sent} and {received} pass the firewalls"
+            );
+            Ok([captured_frames(&on_cable, &[OUTER_IP, INNER_IP])?, captured_frames(&in_pod, &[OUTER_IP])?])
+        };
+        let with = eventually(TIMEOUT, "both nodes take the shortcut", || capture(0..=SAMPLE / 4))?;
+        for host in &pair.hosts {
+            host.ns()?.run(&format!("tc qdisc add dev {UPLINK} clsact"))?;
+        }
+        let without = eventually(TIMEOUT, "no node takes the shortcut", || capture(SAMPLE..=u64::MAX))?;
+        ensure!(
+            with == without && with.iter().all(|frames| frames.len() == 4 * 3),
+            "{with:x?}\n{without:x?}"
+        );
+        Ok(())
+    });
+}
+
+/// Returns a copy of a frame with other bits in one byte. The checksum of the outer IP header is right, unless it has that byte.
+fn with_flipped(frame: &[u8], at: usize, bits: u8) -> Result<Vec<u8>> {
+    let mut frame = frame.to_vec();
+    frame[at] ^= bits;
+    if at != OUTER_IP + 10 {
+        let (header, _) = etherparse::Ipv4Header::from_slice(&frame[OUTER_IP..])?;
+        frame[OUTER_IP + 10..][..2].copy_from_slice(&header.calc_header_checksum().to_be_bytes());
+    }
+    Ok(frame)
+}
+
+#[test]
+fn forged_and_damaged_packets_of_a_cached_flow_reach_no_pod() {
+    run_in_lab(|lab| {
+        let pair = wired_pair(lab, &[])?;
+        set_offloads(&pair, "tx off gro on")?;
+        let (a, b) = (&pair.hosts[0], &pair.hosts[1]);
+        let (_sender, receiver) = sockets(&pair)?;
+        let [from, to] = [&pair.one, &pair.other].map(|pod| SocketAddrV4::new(pod.address(), BACKEND_PORT));
+        let inner_macs = (b.ns()?.mac("weave-vx")?, a.ns()?.mac("weave-vx")?);
+        let outer_macs = (b.ns()?.mac(UPLINK)?, a.ns()?.mac(UPLINK)?);
+        let frame = |sender, vni, data: &[u8]| {
+            let content = packet::vxlan(vni, &packet::udp_frame(inner_macs, from, to, data));
+            packet::udp_frame(
+                outer_macs,
+                SocketAddrV4::new(sender, 50000),
+                SocketAddrV4::new(b.address(), VXLAN_PORT),
+                &content,
+            )
+        };
+        let right = frame(a.address(), VNI, b"right");
+        let base = frame(a.address(), VNI, b"-xxxx");
+        let stranger = Ipv4Addr::from_bits(a.address().to_bits() + 50);
+        let wrong = [
+            ("sender", frame(stranger, VNI, b"-xxxx")),
+            ("VNI", frame(a.address(), 1, b"-xxxx")),
+            ("MAC address", with_flipped(&base, 5, 1)?),
+            ("congestion mark without ECN", with_flipped(&base, OUTER_IP + 1, 3)?),
+            ("length", with_flipped(&base, OUTER_IP + 2, 1)?),
+            ("fragment", with_flipped(&base, OUTER_IP + 6, 0x20)?),
+            ("IP checksum", with_flipped(&base, OUTER_IP + 10, 1)?),
+            ("UDP checksum", with_flipped(&base, OUTER_UDP + 6, 1)?),
+            ("data", with_flipped(&base, base.len() - 5, 1)?),
+        ];
+        let cable = RawLink::open(&*a.ns()?, UPLINK)?;
+        let in_pod = RawLink::listen(pair.other.ns(), "eth0")?;
+        for (fault, wrong) in wrong {
+            eventually(TIMEOUT, &format!("the flow takes the shortcut next to a wrong {fault}"), || {
+                let before = counter(b, "input")?;
+                for number in 0..SAMPLE {
+                    if number % 10 == 5 {
+                        cable.send(&wrong)?;
+                    }
+                    cable.send(&right)?;
+                    receiver.recv(&mut [0])?;
+                    pause(INTERVAL / 4);
+                }
+                let passed = counter(b, "input")? - before;
+                ensure!(passed < SAMPLE / 2, "{passed} packets pass the firewall: {}", cache_status(b)?);
+                Ok(())
+            })?;
+            let arrived = captured_frames(&in_pod, &[])?;
+            ensure!(arrived.is_empty(), "with a wrong {fault}: {arrived:x?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn ipsec_ends_the_shortcut_and_gets_no_plain_packet() {
+    run_in_lab(|lab| {
+        let pair = wired_pair(lab, &["--no-shortcut"])?;
+        let (a, b) = (&pair.hosts[0], &pair.hosts[1]);
+        let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        wait_outer_per_echo(a, &flow, 0)?;
+        wait_cached(b, &flow)?;
+        wait_outer_per_echo(b, &flow, 2)?;
+        wait_shown(b, "off (--no-shortcut)")?;
+
+        a.ns()?.ip("xfrm policy add dst 192.0.2.1 dir in tmpl proto esp")?;
+        wait_shown(a, "the node has IPsec policies")?;
+        wait_outer_per_echo(a, &flow, 2)?;
+        a.ns()?.ip("xfrm policy flush")?;
+        wait_outer_per_echo(a, &flow, 0)?;
+
+        // Without keys, the kernel drops these packets.
+        a.ns()?.ip(&format!(
+            "xfrm policy add dst {} proto udp dport {VXLAN_PORT} dir out tmpl proto esp",
+            b.address()
+        ))?;
+        wait_shown(a, "the node has IPsec policies")?;
+        let before = counter(b, "input")?;
+        ensure!(!has_echoes(&flow) && counter(b, "input")? == before, "plain packets arrive");
+        Ok(())
+    });
+}
+
+#[test]
+fn long_rules_and_neighbours_of_the_uplink_apply_within_a_lease() {
+    run_in_lab(|lab| {
+        let pair = wired_pair(lab, &[])?;
+        let a = &pair.hosts[0];
+        let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        let peer = pair.hosts[1].address();
+        let dropping = |hook| {
+            format!(
+                "nft add table ip late {{ chain late {{ type filter hook {hook} priority 0; udp dport {VXLAN_PORT} drop; }}; }}"
+            )
+        };
+        for (change, undo) in [
+            (dropping("input"), "nft delete table ip late".to_owned()),
+            (dropping("output"), "nft delete table ip late".to_owned()),
+            (format!("ip route add blackhole {peer}"), format!("ip route delete {peer}")),
+            (
+                format!("ip neigh replace {peer} dev {UPLINK} lladdr 02:00:00:00:00:01"),
+                format!("ip neigh delete {peer} dev {UPLINK}"),
+            ),
+        ] {
+            wait_outer_per_echo(a, &flow, 0)?;
+            a.ns()?.run(&change)?;
+            pause(Duration::from_millis(300));
+            ensure!(!has_echoes(&flow), "the flow continues after `{change}`");
+            a.ns()?.run(&undo)?;
+        }
+        wait_outer_per_echo(a, &flow, 0)?;
+        a.kill_agent()?;
+        wait_outer_per_echo(a, &flow, 2)
+    });
+}
+
+#[test]
+fn long_obstacles_end_the_shortcut_and_are_named() {
+    const DELETE: &str = "nft delete table ip late";
+    run_in_lab(|lab| {
+        let pair = wired_pair(lab, &[])?;
+        let a = &pair.hosts[0];
+        let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        let rule = |action| {
+            format!(
+                "nft add table ip late {{ chain late {{ type filter hook output priority 0; {action}; }}; }}"
+            )
+        };
+        for (change, undo, directions, reason) in [
+            (
+                "tc qdisc add dev eth0 clsact",
+                "tc qdisc delete dev eth0 clsact",
+                2,
+                "eth0 has an ingress qdisc",
+            ),
+            (
+                "tc qdisc add dev weave-vx root pfifo",
+                "tc qdisc delete dev weave-vx root",
+                2,
+                "weave-vx has a qdisc",
+            ),
+            (rule("meta mark set 1").as_str(), DELETE, 1, "marks, changes or diverts"),
+            (rule("ip dscp set af11").as_str(), DELETE, 1, "marks, changes or diverts"),
+            ("ethtool -K weave-vx tx off", "ethtool -K weave-vx tx on", 1, "checksum offload is off"),
+        ] {
+            wait_outer_per_echo(a, &flow, 0)?;
+            a.ns()?.run(change)?;
+            wait_outer_per_echo(a, &flow, directions).with_context(|| change.to_owned())?;
+            wait_shown(a, reason)?;
+            a.ns()?.run(undo)?;
+        }
+        a.ns()?.ip_batch(&format!(
+            "link add lan up type bridge\nlink set {UPLINK} master lan\naddress flush dev {UPLINK}\naddress add {}/24 dev lan\n",
+            a.address()
+        ))?;
+        wait_shown(a, "the uplink lan is a device of type bridge")?;
+        wait_outer_per_echo(a, &flow, 2)
+    });
+}
+
+in_both_families!(long_streams_arrive_whole_and_merged_with_each_offload_off);
+fn long_streams_arrive_whole_and_merged_with_each_offload_off(family: Family) {
+    const BYTES: usize = 16 << 20;
+    const TUNNELS: [&str; 2] = ["tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation"];
+    family.run_in_lab(|lab| {
+        let pair = wired_pair(lab, &[])?;
+        let service = add_service(&pair.hosts[0], 1, pair.other.service(), false)?;
+        let received_packets = || -> Result<u64> {
+            let shown: Value = serde_json::from_str(&pair.other.ns().ip("-j -s link show eth0")?)?;
+            shown[0]["stats64"]["rx"]["packets"].as_u64().context("no counter")
+        };
+        set_offloads(&pair, "gro on")?;
+        // A veth merges packets only if its other end has no TSO. So that is the first.
+        for offload in ["tso", TUNNELS[0], TUNNELS[1], "gso", "sg", "rx", "tx", "gro"] {
+            set_offloads(&pair, &format!("{offload} off"))?;
+            let is_merging = offload != "gro";
+            // In the end, only the ordinary way verifies the checksums of arriving packets.
+            let flow = Flow::tcp(pair.one.ns(), service, INTERVAL)?;
+            wait_outer_per_echo(&pair.hosts[0], &flow, u8::from(!is_merging)).context(offload)?;
+            flow.finish()?;
+            let before = received_packets()?;
+            probe::transfer(pair.one.ns(), service, BYTES).context(offload)?;
+            let mean_len = BYTES as u64 / (received_packets()? - before);
+            ensure!(!is_merging || mean_len > 3000, "without {offload}, packets have {mean_len} bytes");
+        }
+        for ns in [pair.one.ns(), pair.other.ns(), &*pair.hosts[0].ns()?, &*pair.hosts[1].ns()?] {
+            let errors = ns.run("nstat -as *CsumErrors *InHdrErrors")?;
+            ensure!(!errors.contains("Errors"), "{}: {errors}", ns.name());
+        }
+        Ok(())
+    });
+}
