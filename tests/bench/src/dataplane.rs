@@ -29,6 +29,8 @@ const LOAD_TIME: Duration = Duration::from_secs(3);
 const SLICES: u8 = 10;
 /// The part of the hand-made network's speed that fastdp must reach where the flow cache cannot help.
 const SHARE: f64 = 0.95;
+/// The part of their speed that the node's own packets must keep next to the programs on the uplink.
+const UPLINK_SHARE: f64 = 0.98;
 /// The address of a Service that leads to the receiving pod.
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
 /// Weave's address range.
@@ -57,7 +59,7 @@ impl Measurement {
         Self::Connections,
     ];
     /// What is also measured through a Service.
-    pub(crate) const OF_SERVICES: [Self; 2] = [Self::Tcp1, Self::RoundTrip];
+    pub(crate) const OF_SERVICES: [Self; 3] = [Self::Tcp1, Self::Udp, Self::RoundTrip];
 
     /// Returns the measurements of a subset.
     pub(crate) fn named(name: &str) -> Option<&'static [Self]> {
@@ -74,15 +76,15 @@ impl Measurement {
     pub(crate) fn rows(self) -> Vec<(&'static str, &'static str, Goal)> {
         let (high, low) = (Goal::AtLeast(SHARE), Goal::AtMost(1.0 / SHARE));
         match self {
-            Self::Tcp1 => vec![("tcp1", "Gb/s", Goal::AtLeast(1.1))],
+            Self::Tcp1 => vec![("tcp1", "Gb/s", Goal::AtLeast(1.3))],
             Self::Tcp4 => vec![("tcp4", "Gb/s", Goal::AtLeast(1.1))],
-            Self::Udp => vec![("udp_pps", "kpps", Goal::AtLeast(1.25)), ("udp_cpu", "ns", Goal::None)],
-            Self::RoundTrip => vec![("rtt_p50", "us", Goal::AtMost(0.8)), ("rtt_p99", "us", Goal::None)],
+            Self::Udp => vec![("udp_pps", "kpps", Goal::AtLeast(1.8)), ("udp_cpu", "ns", Goal::None)],
+            Self::RoundTrip => vec![("rtt_p50", "us", Goal::AtMost(0.68)), ("rtt_p99", "us", Goal::None)],
             Self::RoundTripLoaded => {
                 vec![("rtt_p50_loaded", "us", low), ("rtt_p99_loaded", "us", Goal::None)]
             }
             Self::Tcp1NoOffload => vec![("tcp1_nooffload", "Gb/s", high)],
-            Self::Connections => vec![("connect_rate", "1/s", high)],
+            Self::Connections => vec![("connect_rate", "1/s", Goal::AtLeast(1.0))],
         }
     }
 
@@ -209,7 +211,26 @@ pub(crate) fn ours(settings: &Settings, rounds: usize, measurements: &[Measureme
             rows.push(Row::paired(&format!("service_{name}"), unit, goal, &values[0], &values[1]));
         }
     }
+    if measurements.contains(&Measurement::Udp) {
+        rows.push(uplink_cost(&lab, &ours, rounds)?);
+    }
     Ok(rows)
+}
+
+/// Compares small packets between two nodes themselves, with and without the flow cache's programs on their uplinks.
+fn uplink_cost(lab: &Lab, with: &WeaveNetwork, rounds: usize) -> Result<Row> {
+    let without = WeaveNetwork::with(lab, "bare", |options| options.flag("--no-shortcut"))?;
+    let paths = [with, &without].map(|it| Path::new(&it.nodes[0], &it.nodes[1], it.hosts[1].address()));
+    let mut ours = Vec::new();
+    let mut reference = Vec::new();
+    for _ in 0..rounds {
+        // An uplink has the programs only for a minute after a busy flow of a pod.
+        Measurement::Udp.take(with.path())?;
+        let rates = &take_turns(Measurement::Udp, &paths, &[], 1)?[0];
+        ours.push(rates[0][0]);
+        reference.push(rates[1][0]);
+    }
+    Ok(Row::paired("uplink_udp_pps", "kpps", Goal::AtLeast(UPLINK_SHARE), &ours, &reference))
 }
 
 /// Compares the hand-made network with the underlay.
