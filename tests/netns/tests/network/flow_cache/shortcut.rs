@@ -356,3 +356,27 @@ fn long_streams_arrive_whole_and_merged_with_each_offload_off(family: Family) {
         Ok(())
     });
 }
+
+#[test]
+fn long_revoked_peer_loses_its_shortcut() {
+    run_in_lab(|lab| {
+        let [admin, lost] = lab.locked_mesh(["admin", "lost"], &["--encrypt=false"])?;
+        admin.ns()?.nft(OUTER_COUNTERS)?;
+        let pair = Pair::from_hosts(vec![lost, admin])?;
+        let (lost, admin) = (&pair.hosts[0], &pair.hosts[1]);
+        pair.wait_methods(["fastdp"; 2])?;
+        let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        wait_outer_per_echo(admin, &flow, 0)?;
+        // Without its agent, the node never learns of its revocation, and goes on sending.
+        lost.stop_agent()?;
+        admin.weave(&["revoke", "--yes", "--no-wait", "lost"])?;
+        eventually(Duration::from_secs(5), "no packet reaches the pod", || {
+            let in_pod = RawLink::listen(pair.other.ns(), "eth0")?;
+            ensure!(
+                in_pod.receive(Duration::from_millis(500), &mut [0; 2000])?.is_none(),
+                "a packet arrives"
+            );
+            Ok(())
+        })
+    });
+}
