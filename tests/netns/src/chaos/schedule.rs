@@ -64,7 +64,7 @@ pub(super) fn rounds(seed: u64, duration: Duration) -> Vec<Round> {
                 return rounds;
             }
             faults.sort();
-            let hold = if is_first { FIRST_HOLD } else { Duration::from_secs(pick(&mut rng, &HOLDS)) };
+            let hold = if is_first { FIRST_HOLD } else { Duration::from_secs(rng.pick(&HOLDS)) };
             end += hold + CHECK_TIME;
             rounds.push(Round { faults: faults.to_vec(), hold, end });
         }
@@ -75,31 +75,21 @@ pub(super) fn rounds(seed: u64, duration: Duration) -> Vec<Round> {
 /// Returns one fault of each kind, in random order.
 fn deck(rng: &mut SeededRng) -> [Fault; 10] {
     // The first node's agent runs from start to end, so that its leaks add up.
-    let mortal = |rng: &mut SeededRng| 1 + below(rng, NODES - 1);
+    let mortal = |rng: &mut SeededRng| 1 + rng.index(NODES - 1);
     let mut deck = [
-        Fault::Loss { node: below(rng, NODES), percent: pick(rng, &[5, 20, 50]) },
-        Fault::Partition { nodes: [below(rng, NODES), below(rng, NODES)] },
-        Fault::FullDisk { node: below(rng, NODES) },
+        Fault::Loss { node: rng.index(NODES), percent: rng.pick(&[5, 20, 50]) },
+        Fault::Partition { nodes: [rng.index(NODES), rng.index(NODES)] },
+        Fault::FullDisk { node: rng.index(NODES) },
         Fault::ChangePolicy,
-        Fault::FlushRules { node: below(rng, NODES) },
-        Fault::DeleteDevice { node: below(rng, NODES), choice: below(rng, 12) },
-        Fault::Pause { node: below(rng, NODES) },
+        Fault::FlushRules { node: rng.index(NODES) },
+        Fault::DeleteDevice { node: rng.index(NODES), choice: rng.index(12) },
+        Fault::Pause { node: rng.index(NODES) },
         Fault::Kill { node: mortal(rng) },
-        Fault::ChurnPods { colour: pick(rng, &COLOURS) },
+        Fault::ChurnPods { colour: rng.pick(&COLOURS) },
         Fault::Replace { node: mortal(rng) },
     ];
-    for last in 1..deck.len() {
-        deck.swap(last, below(rng, last + 1));
-    }
+    rng.shuffle(&mut deck);
     deck
-}
-
-fn pick<T: Copy>(rng: &mut SeededRng, choices: &[T]) -> T {
-    choices[below(rng, choices.len())]
-}
-
-fn below(rng: &mut SeededRng, bound: usize) -> usize {
-    usize::try_from(rng.below(bound as u64)).unwrap_or_default()
 }
 
 #[cfg(test)]
