@@ -52,6 +52,7 @@ help: ## show this text
 	@echo "  make test-netns STAGE=long  run the long stage of the namespace tests; also for test-unit and k8s-test"
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
 	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
+	@echo "  make chaos OPERATORS=4      mix faults with an operator's commands, on four locked fleets side by side"
 	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels peers cni tables policies flows domains updates rest handmade"
 
 demo: ## start three nodes with six pods, kill an agent, switch off a node, and clean up (root)
@@ -116,9 +117,11 @@ test-vm: tools build ## run the tests in virtual machines, on amd64 and arm64; n
 
 # In seconds. Without SEED, each run has another schedule.
 DURATION ?= 600
+# The number of locked fleets that `make chaos` runs side by side in place of its cluster.
+OPERATORS ?= 0
 
-chaos: tools build ## run five nodes through ten minutes of random faults, and check them after each (root)
-	@cargo run $(LOCKED) --quiet -p weave-netns --bin chaos -- $(DURATION) $(SEED)
+chaos: tools build $(if $(filter 0,$(OPERATORS)),,last-release) ## run five nodes through ten minutes of random faults, and check them after each (root)
+	@cargo run $(LOCKED) --quiet -p weave-netns --bin chaos -- $(DURATION) $(OPERATORS) $(SEED)
 
 .PHONY: explore
 explore: ## run properties, simulations and fuzz targets with new seeds for DURATION=600 seconds

@@ -109,8 +109,10 @@ impl AgentOptions {
             format!("--data-dir={}", node.data_dir.display()),
             format!("--run-dir={}", node.run_dir.display()),
             format!("--nickname={}", node.nickname),
-            format!("--machine-id={}", node.machine_id),
         ];
+        if !self.has_flag("--machine-id") {
+            arguments.push(format!("--machine-id={}", node.machine_id));
+        }
         arguments.extend(self.init.iter().map(|init| format!("--ipalloc-init={init}")));
         arguments.extend(self.range.iter().map(|range| format!("--ipalloc-range={range}")));
         if let Some(secret) = &self.secret {

@@ -7,6 +7,8 @@
 //!
 //! The agents run with `--kubernetes`, and get their Nodes and the policy from an [`ApiServer`](crate::api_server::ApiServer).
 //! The seed decides the faults. Timing, names of peers and lost packets differ from run to run.
+//!
+//! [`operator`] mixes faults with commands instead, on a locked mesh.
 
 #![expect(clippy::print_stdout, reason = "a run of ten minutes shows its progress")]
 
@@ -14,6 +16,7 @@ mod checks;
 mod cluster;
 mod faults;
 mod leaks;
+pub mod operator;
 mod schedule;
 mod traffic;
 

@@ -40,6 +40,13 @@ impl Disk {
         Ok(())
     }
 
+    /// Deletes all files.
+    pub fn erase(&self) -> Result<()> {
+        let erased = Command::new("find").arg(&self.0).args(["-mindepth", "1", "-delete"]).status()?;
+        ensure!(erased.success(), "cannot erase a tmpfs");
+        Ok(())
+    }
+
     /// Reverts [`Self::fill`].
     pub fn free(&self) -> Result<()> {
         std::fs::remove_file(self.0.join("junk")).context("freeing the disk")
