@@ -29,7 +29,7 @@ const MIN_RESTART_DELAY: Duration = Duration::from_millis(300);
 /// Agents restart at random times, so that most links stay. The period has this length for each member, up to the next limit.
 const SPREAD_PER_MEMBER: Duration = Duration::from_millis(100);
 const MAX_SPREAD_MEMBERS: usize = 100;
-/// The time until a list is tried again that the node could not apply.
+/// The time until a list is tried again that the node could not apply or save.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Checks whether an agent could start now, and changes nothing. Returns the values of the mesh that it would find in the store.
@@ -67,7 +67,11 @@ impl ListFollower {
                 Some(list) => self.follow(list, &view).await?,
                 None => true,
             };
-            if is_settled {
+            if !self.published.is_saved() {
+                let current = self.published.subscribe().borrow().clone();
+                block_in_place(|| self.published.publish(&current, &self.notes));
+            }
+            if is_settled && self.published.is_saved() && self.policies.is_saved() {
                 self.members.changed().await?;
             } else if let Ok(changed) = timeout(RETRY_INTERVAL, self.members.changed()).await {
                 changed?;

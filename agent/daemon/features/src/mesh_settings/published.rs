@@ -72,13 +72,18 @@ impl PublishedSettings {
         warnings
     }
 
+    /// Returns whether the file has the expected values. Otherwise, [`Self::publish`] tries to write it.
+    pub(super) fn is_saved(&self) -> bool {
+        self.saved.as_ref() == Some(&self.expected)
+    }
+
     pub fn publish(&mut self, resolved: &Resolved, notes: &Notes) {
         let mut warnings = self.warnings(resolved);
-        if self.saved.as_ref() != Some(&self.expected) {
+        if !self.is_saved() {
             match self.file.write_json(&self.expected) {
                 Ok(_) => self.saved = Some(self.expected.clone()),
                 Err(error) => warnings.push(format!(
-                    "the next start cannot warn of forgotten options: {error}; repair the disk, and restart the agent"
+                    "the next start cannot warn of forgotten options: {error}; free or repair the disk"
                 )),
             }
         }

@@ -23,6 +23,7 @@ pub struct MeshPolicies {
     /// The file of a folder's last good policies, unless the node has a folder. By it, a later start without policies knows that it
     /// must remove their rules, also that of an older release.
     saved_file: Option<DataFile>,
+    is_saved: bool,
     awaited_since: Option<Instant>,
 }
 
@@ -30,8 +31,13 @@ impl MeshPolicies {
     /// Begins with the stored bundle. If that is unreadable, the saved policies stand in.
     pub fn open(saved_file: Option<DataFile>, bundle: Option<Arc<PolicyBundle>>) -> Self {
         let saved = saved_file.as_ref().filter(|_| bundle.is_some()).and_then(|file| file.load(json));
-        let mut opened =
-            Self { bundle: None, policies: watch::Sender::new(saved), saved_file, awaited_since: None };
+        let mut opened = Self {
+            bundle: None,
+            policies: watch::Sender::new(saved),
+            saved_file,
+            is_saved: true,
+            awaited_since: None,
+        };
         if bundle.is_some() {
             // The next call returns the same error.
             let _ = opened.set(bundle);
@@ -66,17 +72,27 @@ impl MeshPolicies {
     /// Returns an error, and changes nothing, if the bundle is unreadable for this release.
     pub fn set(&mut self, bundle: Option<Arc<PolicyBundle>>) -> Result<(), String> {
         self.awaited_since = None;
-        if bundle.is_some() && bundle == self.bundle {
-            return Ok(());
+        if bundle.is_none() || bundle != self.bundle {
+            let policies = bundle.as_deref().map(read).transpose()?;
+            self.is_saved = self.save(policies.as_ref());
+            self.bundle = bundle;
+            self.policies.send_replace(policies);
+        } else if !self.is_saved {
+            let policies = self.policies.borrow().clone();
+            self.is_saved = self.save(policies.as_ref());
         }
-        let policies = bundle.as_deref().map(read).transpose()?;
-        if let Some(file) = &self.saved_file {
-            // The status shows a failed write.
-            let _ = policies.as_ref().map_or_else(|| file.remove(), |it| file.write_json(it).map(drop));
-        }
-        self.bundle = bundle;
-        self.policies.send_replace(policies);
         Ok(())
+    }
+
+    /// Returns false if [`Self::set`] could not write the file. Its next call tries again.
+    pub(crate) const fn is_saved(&self) -> bool {
+        self.is_saved
+    }
+
+    /// Writes or removes the file, and returns whether that has worked. The status shows a failed write.
+    fn save(&self, policies: Option<&FolderPolicies>) -> bool {
+        let Some(file) = &self.saved_file else { return true };
+        policies.map_or_else(|| file.remove(), |it| file.write_json(it).map(drop)).is_ok()
     }
 }
 

@@ -96,6 +96,30 @@ fn command_on_a_full_disk_changes_nothing() {
 }
 
 #[test]
+fn files_are_saved_when_a_full_disk_has_room_again() {
+    run_in_lab(|lab| {
+        let admin = lab.host("admin")?;
+        let disk = Disk::mount(admin.data_dir())?;
+        admin.found_locked(&[])?;
+        admin.weave(&["policy", "apply", "--yes", &policy(&admin, "shop", 0)?])?;
+        admin.stop_agent()?;
+        let files = ["policy-dir.json", "expected-options.json"];
+        for name in files {
+            fs::remove_file(admin.data_dir().join(name))?;
+        }
+        disk.fill();
+        admin.relaunch()?;
+        for name in files {
+            wait_output(&admin, &["status"], name)?;
+        }
+        disk.free()?;
+        wait_no_problems(&admin)?;
+        ensure!(files.iter().all(|name| admin.data_dir().join(name).exists()), "a file is still missing");
+        Ok(())
+    });
+}
+
+#[test]
 fn restored_node_changes_only_what_the_operator_names() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &["--encrypt=false"])?;
