@@ -8,6 +8,8 @@
 //! An agent of 0.3.0 ends in step 3. docs/adr/0033-the-old-agent-stands-by.md has the reasons.
 
 use std::fs::{File, TryLockError};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -21,8 +23,9 @@ use tokio::time::{sleep, timeout};
 use weave_base::run_dir;
 use weave_features::mesh_settings::restart;
 use weave_proto::local::control::{Request, SOCKET};
-use weave_settings::PathSettings;
+use weave_proto::ports::SLEEVE_PORT;
 use weave_settings::sources::Invocation;
+use weave_settings::{ListenAddress, PathSettings, Settings};
 
 use crate::plan;
 
@@ -30,6 +33,8 @@ use crate::plan;
 const STANDBY_VARIABLE: &str = "_WEAVE_STANDBY";
 /// Time limit for an answer of the other agent, and for its end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit for the end of the former agent's sockets.
+const SOCKETS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two looks at the store while the predecessor stops.
 const STOP_INTERVAL: Duration = Duration::from_millis(5);
 /// Time between two looks at the store while an agent stands by.
@@ -100,12 +105,15 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<(Option<Claim>, Fitnes
     if !stands_by && weave_store::is_in_use(&paths.data_dir) {
         let checked = plan::check_successor(own.clone()).await;
         checked.context("the running agent keeps this node, because this one could not work")?;
-        return stop_predecessor(paths).await;
+        let turn = stop_predecessor(paths).await?;
+        wait_for_sockets(&own.settings).await;
+        return Ok(turn);
     }
     loop {
         if let Some(claim) = Claim::take(&paths.run_dir)?
             && !weave_store::is_in_use(&paths.data_dir)
         {
+            wait_for_sockets(&own.settings).await;
             return Ok((Some(claim), Fitness::default()));
         }
         sleep(STANDBY_INTERVAL).await;
@@ -131,6 +139,29 @@ async fn stop_predecessor(paths: &PathSettings) -> Result<(Option<Claim>, Fitnes
     }
     tracing::info!("taking the node over from the previous agent");
     Ok((claim, stopped.unwrap_or_default()))
+}
+
+/// Waits until the former agent has closed its sockets, which outlast its store. If another program has one, the start says so.
+async fn wait_for_sockets(settings: &Settings) {
+    let deadline = Instant::now() + SOCKETS_TIMEOUT;
+    while is_any_socket_taken(settings) && Instant::now() < deadline {
+        sleep(STOP_INTERVAL).await;
+    }
+}
+
+fn is_any_socket_taken(settings: &Settings) -> bool {
+    let is_in_use = |error: io::Error| error.kind() == io::ErrorKind::AddrInUse;
+    let host = settings.mesh.host.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
+    let is_udp_taken = |port: u16| UdpSocket::bind((host, port)).is_err_and(is_in_use);
+    let is_taken = |address: &ListenAddress| match address {
+        ListenAddress::Tcp(address) => TcpListener::bind(address).is_err_and(is_in_use),
+        ListenAddress::Unix(path) => std::os::unix::net::UnixStream::connect(path).is_ok(),
+        ListenAddress::Off => false,
+    };
+    let mut listeners = vec![settings.watch.http_addr.clone(), settings.watch.metrics_addr.clone()];
+    listeners.extend([SOCKET, "cni.sock"].map(|name| ListenAddress::Unix(settings.paths.run_dir.join(name))));
+    listeners.extend(settings.network.tcp_port.map(|port| ListenAddress::Tcp((host, port.get()).into())));
+    is_udp_taken(settings.mesh.port.get()) || is_udp_taken(SLEEVE_PORT) || listeners.iter().any(is_taken)
 }
 
 async fn request_stop(run_dir: &Path) -> Result<Fitness> {
