@@ -2,15 +2,19 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use weave_base::time::{timestamp, unix_time};
 use weave_proto::local::control::SOCKET;
 use weave_settings::DEFAULT_RUN_DIR;
 
 pub(crate) const FILE: &str = "last-failure";
+/// How long an ended agent may take to close its socket.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the run directory if the words start an agent. The parser cannot say that, because it may refuse them.
 pub(crate) fn launch_dir(words: &[OsString]) -> Option<PathBuf> {
@@ -40,13 +44,23 @@ pub(crate) fn keep<T>(run_dir: &Path, err: &mut dyn Write, launch: impl FnOnce(&
     let printed = String::from_utf8_lossy(&printed);
     // The parser adds the usage after an empty line.
     let reason = printed.split("\n\n").next().unwrap_or_default().trim().trim_start_matches("weave: ");
-    let _ = if reason.is_empty() || UnixStream::connect(run_dir.join(SOCKET)).is_ok() {
+    let _ = if has_other_agent(&run_dir.join(SOCKET)) || reason.is_empty() {
         fs::remove_file(&file)
     } else {
         let text = format!("the agent has failed at {} UTC: {reason}", timestamp(unix_time()));
         weave_files::replace_without_sync(&file, text.as_bytes(), 0o600)
     };
     result
+}
+
+/// Returns whether another agent listens. This process may still be closing its own socket, which ends the first connection.
+fn has_other_agent(socket: &Path) -> bool {
+    let _ended = UnixStream::connect(socket).and_then(|mut first| {
+        first.set_read_timeout(Some(CLOSE_TIMEOUT))?;
+        first.shutdown(Shutdown::Write)?;
+        first.read_to_end(&mut Vec::new())
+    });
+    UnixStream::connect(socket).is_ok()
 }
 
 /// Returns why the last agent with this socket has failed. `None` if it was stopped, or the next one has started.
