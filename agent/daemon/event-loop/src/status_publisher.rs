@@ -392,11 +392,6 @@ impl StatusPublisher {
         let mut ipam = router.ipam_status(now);
         for share in &mut ipam.shares {
             share.node_deleted = !share.reachable && self.deleted_nodes.contains(&share.peer);
-            // The router forgets a revoked peer before its addresses are free.
-            if share.nickname.is_none() {
-                let mut revoked = self.base.membership.iter().flat_map(|mesh| &mesh.revoked);
-                share.nickname = revoked.find(|it| it.name == share.peer).map(|it| it.nickname.clone());
-            }
         }
         Status {
             ipam: Some(ipam),

@@ -138,7 +138,10 @@ impl Router {
             Some(view) => Some(view.advertisement.nickname.clone()),
             None => {
                 let saved = self.topology.known_peer(peer).map(|saved| saved.nickname.clone());
-                saved.or_else(|| self.outside.nickname(peer))
+                let revoked = || {
+                    self.members().list.as_ref()?.revoked.iter().find(|it| it.name == peer)?.nickname.clone()
+                };
+                saved.or_else(|| self.outside.nickname(peer)).or_else(revoked)
             }
         }
     }

@@ -42,7 +42,9 @@ fn marked_and_revoked_nodes_may_be_absent() {
         wait_output(&hub, &["status"], "2 of 3 peers unreachable")?;
         hub.weave(&["revoke", "--yes", "--no-wait", "stolen"])?;
         hub.weave(&["set", &format!("often-off=shop,{}", invited["id"].as_str().context("no ID")?)])?;
-        wait_no_problems(&hub)?;
+        wait_output(&hub, &["status"], "(stolen) are not freed yet")?;
+        let status = hub.weave(&["status"])?;
+        ensure!(!status.contains("peers unreachable"), "{status}");
         let checked = hub.try_weave(&["check"])?;
         ensure!(checked.success() && checked.stderr.contains("stolen (revoked)"), "{checked:?}");
         hub.ensure_fails(&["check", "stolen"], "is revoked")?;
