@@ -118,7 +118,7 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
-  # To warn of an update strategy that would stop encrypted packets.
+  # To warn of an update strategy that would stop encrypted packets, and to tell an update from a removal.
   - apiGroups: [apps]
     resources: [daemonsets]
     resourceNames: [weave-net]

@@ -98,9 +98,8 @@ pub fn run(launch: Launch, check: Check, report_end: ReportEnd) -> ExitCode {
         run_on(words, &backend, &mut Terminal { out: &mut out, err, shows_progress, is_interactive })
     };
     let Some(run_dir) = last_failure::launch_dir(&words) else { return run(&mut io::stderr()).into() };
-    let exit = last_failure::keep(&run_dir, &mut io::stderr(), run);
-    node_report::after_launch(&words, &run_dir, exit, report_end);
-    exit.into()
+    let run_agent = || last_failure::keep(&run_dir, &mut io::stderr(), run);
+    node_report::around_launch(&words, &run_dir, report_end, run_agent).into()
 }
 
 /// Runs the command in `words`, which begin with the program's name.

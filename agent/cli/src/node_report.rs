@@ -1,6 +1,8 @@
 //! Lets `weave launch --kubernetes` report its end at the Node, also if the parser has refused its options.
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use clap::{Arg, FromArgMatches};
@@ -9,7 +11,7 @@ use weave_proto::names;
 use weave_settings::Settings;
 
 use crate::args::{self, Action, CommandLine};
-use crate::client::AgentClient;
+use crate::client::{AgentClient, PRESENCE_FILE};
 use crate::error::Exit;
 use crate::last_failure;
 
@@ -32,15 +34,31 @@ const NEEDED_OPTIONS: [&str; 12] = [
     "lower-no-proxy",
 ];
 
-/// Reports how the agent of a Node has ended, unless another agent serves the node.
-pub(super) fn after_launch(words: &[OsString], run_dir: &Path, exit: Exit, report: ReportEnd) {
-    if !words.iter().any(|word| word == "--kubernetes") || AgentClient::at(run_dir).is_running() {
-        return;
+/// Calls `launch`. On a Node, reports how the agent has ended, unless another one runs or stands by.
+pub(super) fn around_launch(
+    words: &[OsString],
+    run_dir: &Path,
+    report: ReportEnd,
+    launch: impl FnOnce() -> Exit,
+) -> Exit {
+    if !words.iter().any(|word| word == "--kubernetes") {
+        return launch();
     }
-    let Some(settings) = needed_settings(words) else { return };
-    let saved = last_failure::read(&run_dir.join(SOCKET));
-    let error = saved.as_deref().unwrap_or("the agent has failed: see its log");
-    report(&settings, (exit != Exit::Done).then_some(error));
+    // An agent that stands by has no socket. So each agent shows its presence by a shared lock.
+    let file = File::options().append(true).create(true).mode(0o600).open(run_dir.join(PRESENCE_FILE));
+    let presence = file.ok().filter(|file| file.lock_shared().is_ok());
+    let exit = launch();
+    let is_last = presence.is_none_or(|file| file.unlock().is_ok() && file.try_lock().is_ok());
+    // An agent of 0.3.0 takes no lock. Only an answer shows it, because this agent's own socket may still be open.
+    if is_last
+        && AgentClient::at(run_dir).status().is_err()
+        && let Some(settings) = needed_settings(words)
+    {
+        let saved = last_failure::read(&run_dir.join(SOCKET));
+        let error = saved.as_deref().unwrap_or("the agent has failed: see its log");
+        report(&settings, (exit != Exit::Done).then_some(error));
+    }
+    exit
 }
 
 /// Parses only [`NEEDED_OPTIONS`] and their variables. All other settings have their defaults.
@@ -70,7 +88,25 @@ fn is_needed(option: Option<&str>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
+
+    #[test]
+    fn failure_is_reported_only_by_the_last_agent() {
+        static REPORTS: AtomicUsize = AtomicUsize::new(0);
+        let count: ReportEnd = |_, _| {
+            REPORTS.fetch_add(1, Ordering::Relaxed);
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let words = ["weave", "launch", "--kubernetes"].map(OsString::from);
+        around_launch(&words, dir.path(), count, || {
+            let exit = around_launch(&words, dir.path(), count, || Exit::Failed);
+            assert_eq!(REPORTS.load(Ordering::Relaxed), 0);
+            exit
+        });
+        assert_eq!(REPORTS.load(Ordering::Relaxed), 1);
+    }
 
     #[test]
     fn needed_options_are_found_among_wrong_ones() {

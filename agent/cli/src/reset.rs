@@ -21,7 +21,7 @@ use weave_status::render;
 use weave_store::Store;
 
 use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
-use super::client::{AgentClient, ClientError};
+use super::client::{AgentClient, ClientError, PRESENCE_FILE};
 use super::cni_files::{self, CniDirs};
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
@@ -114,7 +114,7 @@ pub(super) fn reset(
         items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
     }
     let key_file = AccessKeyFile::at(run_dir).path().to_owned();
-    for file in [key_file, run_dir.join(DERIVED_KEYS), run_dir.join(HANDOVER)] {
+    for file in [key_file, run_dir.join(DERIVED_KEYS), run_dir.join(HANDOVER), run_dir.join(PRESENCE_FILE)] {
         items.push(ResetItem::of_file(file.display().to_string(), fs::remove_file(&file)));
     }
     for dir in [run_dir, &args.data_dir] {

@@ -36,7 +36,8 @@ impl Cluster {
             let reached = reached_peers(&status.borrow_and_update());
             let is_separated = cache
                 .borrow_and_update()
-                .current()
+                .objects
+                .as_ref()
                 .is_some_and(|nodes| is_cut_off(nodes, &self.node, &reached));
             since = is_separated.then(|| since.unwrap_or_else(Instant::now));
             let has_lasted = since.is_some_and(|since| since.elapsed() >= CUT_OFF_DELAY);
