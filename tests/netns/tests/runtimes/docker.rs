@@ -101,6 +101,24 @@ impl Scene {
         })
     }
 
+    /// Connects the running `db` to a second network, and disconnects it.
+    fn check_second_network(&self) -> Result<()> {
+        self.ensure_refused("docker network connect one db", "give IPv6 to all of them")?;
+        self.docker.run(&format!("{CREATE} --ipv6 another"))?;
+        self.docker.run("docker network connect --alias further another db")?;
+        // Docker lists the networks by name, so these are the new addresses.
+        let further = self.wait_found("further", "db")?;
+        ping(self.far.ns(), self.address("db", "GlobalIPv6Address")?)?;
+        self.host.weave(&["trace", &further.to_string(), "far"])?;
+        // Some hosts save their firewall in this way.
+        self.host.bare_pod("saved")?.nft(&self.host.ns()?.run("nft list table inet weave")?)?;
+        self.docker.run("docker network disconnect another db")?;
+        eventually(TIMEOUT, "the address is not translated", || {
+            ensure!(!self.host.ns()?.run("nft list map inet weave translations")?.contains("elements"));
+            Ok(())
+        })
+    }
+
     fn check_names_of_db(&self) -> Result<()> {
         let Self { host: home, other: other_node, docker, .. } = self;
         Database { home, docker, namespace: "default", other_node, client: "far", has_policies: false }
@@ -151,7 +169,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
             scene.other.weave(&["trace", "far", name])?;
         }
         scene.check_names_of_db()?;
-        scene.ensure_refused("docker network connect one db", "give IPv6 to all of them")?;
+        scene.check_second_network()?;
         let db6 = scene.address("db", "GlobalIPv6Address")?;
         Client::new(far.ns(), &scene.other)?.wait("db.weave.local AAAA", &[db6])?;
         ping(far.ns(), db6)?;

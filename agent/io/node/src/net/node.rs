@@ -76,6 +76,11 @@ impl NodeNetwork {
         publish(&self.spec, Some(SharedSpec { without_pods, pods }));
     }
 
+    /// Returns the address of the interface to which a further address of a container leads. `None` for all other addresses.
+    pub fn translation(&self, address: IpAddr) -> Option<IpAddr> {
+        self.spec.borrow().as_ref()?.without_pods.options.translations.as_ref()?.get(&address).copied()
+    }
+
     /// Waits until the reconciler has tried to apply the newest spec.
     ///
     /// # Errors

@@ -96,8 +96,11 @@ impl Tracer {
         })
     }
 
-    pub async fn send(&self, asker: PeerName, request: TracePacket) -> Result<TraceReport, Failure> {
+    pub async fn send(&self, asker: PeerName, mut request: TracePacket) -> Result<TraceReport, Failure> {
         let status = complete_status(&self.status).await;
+        // A container sends only from the address of its interface.
+        request.from =
+            request.from.map(|from| self.node.translation(status.node.to_ipv4(from)).unwrap_or(from));
         let sender = sender(&status, asker, &request)?;
         let source = self.source(&status, &sender, &request)?;
         drop(status);
