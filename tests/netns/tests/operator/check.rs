@@ -17,7 +17,10 @@ fn check(host: &Host, arguments: &[&str]) -> Result<(Option<i32>, String)> {
 
 /// Checks that one row of the table contains all these words.
 fn ensure_row(output: &str, words: &[&str]) -> Result<()> {
-    let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+    let has_all = |line: &str| {
+        let unpadded = Vec::from_iter(line.split_whitespace()).join(" ");
+        words.iter().all(|word| unpadded.contains(word))
+    };
     ensure!(output.lines().any(has_all), "no row has {words:?}:\n{output}");
     Ok(())
 }

@@ -266,7 +266,6 @@ fn long_container_without_its_interface_is_named_until_it_restarts() {
 
         host.stop_agent()?;
         host.reset()?;
-        host.setup_cni()?;
         host.relaunch()?;
         wait_named(true)
     });
