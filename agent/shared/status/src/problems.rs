@@ -22,8 +22,8 @@ use std::sync::Arc;
 use weave_base::notes::{HOW_TO_SET, ProblemKind};
 use weave_node::firewall::DropReason;
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, MethodName, MethodStatus, NodeStatus, PeerStatus, ProblemCategory,
-    ProblemStatus, Status,
+    ConnectionState, ConnectionStatus, InvitationState, MethodName, MethodStatus, NodeStatus, PeerStatus,
+    ProblemCategory, ProblemStatus, Status,
 };
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::text::abridged;
@@ -118,6 +118,8 @@ pub struct ProblemTracker {
     drops: BTreeMap<&'static str, DropCounter>,
     /// The problems that [`Self::update_readiness`] keeps from the last update.
     periodic: Arc<[Problem]>,
+    /// The first targets of this run. Only these can come from an invitation.
+    first_targets: BTreeSet<String>,
     has_run: bool,
 }
 
@@ -174,7 +176,12 @@ impl ProblemTracker {
         // A problem at the first call may be older than the agent. It counts from the agent's start.
         let noticed = if self.has_run { now } else { status.started_at };
         self.has_run = true;
-        let mut periodic = find_periodic(self.names, status);
+        let targets = &status.router.targets;
+        if self.first_targets.is_empty() {
+            self.first_targets.extend(targets.iter().map(|it| it.target.clone()));
+        }
+        let has_new_targets = targets.iter().any(|it| !self.first_targets.contains(&it.target));
+        let mut periodic = find_periodic(self.names, status, has_new_targets);
         periodic.extend(self.track_drops(&status.node, now));
         self.periodic = periodic.into();
         let problems = self.update_readiness(status, raised);
@@ -252,13 +259,13 @@ struct OtherPeer<'a> {
 
 type OtherPeers<'a> = BTreeMap<PeerName, OtherPeer<'a>>;
 
-fn find_periodic(names: &Names, status: &Status) -> Vec<Problem> {
+fn find_periodic(names: &Names, status: &Status, has_new_targets: bool) -> Vec<Problem> {
     let peers = other_peers(status);
     let found = [
         lost_containers(status),
         no_path(&peers),
         unreachable_peers(names, status, &peers),
-        failed_connections(status, &peers),
+        failed_connections(status, &peers, has_new_targets),
         secret_mismatch(status),
         slow_path(names, status, &peers),
         few_addresses(status),
@@ -440,9 +447,13 @@ fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> 
     if_affected(ProblemKind::UnreachablePeers, summary, affected, Some(&remedy))
 }
 
-fn failed_connections(status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
+fn failed_connections(status: &Status, peers: &OtherPeers<'_>, has_new_targets: bool) -> Option<Problem> {
+    let is_connected = peers.values().any(|peer| peer.is_reachable);
+    // A target of `weave connect` may be mistyped.
+    let may_excuse = is_connected && !has_new_targets && may_all_be_excused(status);
     let failing =
         status.router.connections.iter().filter(|it| has_error(it) && !is_explained(it, status, peers));
+    let failing = failing.filter(|it| !(may_excuse && may_lead_to_former_member(it, status)));
     let affected = failing.map(|ConnectionStatus { address, outbound, info, .. }| {
         if address.ip().is_unspecified() {
             // The target's host name could not be resolved. `info` names it.
@@ -480,13 +491,7 @@ fn has_error(connection: &ConnectionStatus) -> bool {
 fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPeers<'_>) -> bool {
     let locked = status.membership.iter().filter(|membership| membership.locked);
     let mut revoked = locked.flat_map(|membership| &membership.revoked);
-    let Some(name) = connection.peer else {
-        let is_connected = peers.values().any(|peer| peer.is_reachable);
-        return is_connected
-            && is_unknown_and_silent(connection)
-            && status.membership.is_some()
-            && may_all_be_excused(status);
-    };
+    let Some(name) = connection.peer else { return false };
     // The operator cannot stop a stolen node from dialling.
     if revoked.any(|peer| peer.name == name) {
         return true;
@@ -505,19 +510,32 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
         && (is_listed || connection.other_secret || connection.unanswered)
 }
 
-fn is_unknown_and_silent(connection: &ConnectionStatus) -> bool {
-    connection.outbound
-        && connection.peer.is_none()
-        && has_error(connection)
-        && (connection.unanswered || connection.tcp)
+/// Returns whether a dial to an unknown peer gets no answer, or reaches a revoked one. An invitation can have the addresses of nodes
+/// that have left since. A missing member is another problem.
+fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> bool {
+    let Some(membership) = status.membership.as_ref().filter(|membership| membership.locked) else {
+        return false;
+    };
+    if !connection.outbound || connection.peer.is_some() || !has_error(connection) {
+        return false;
+    }
+    let names_revoked =
+        membership.revoked.iter().any(|peer| connection.info.contains(&peer.name.to_string()));
+    connection.unanswered || connection.tcp || names_revoked
 }
 
-/// Returns whether revoked and marked nodes can explain all silent targets, while another target is left. An invitation can have their
-/// addresses. A missing member is another problem.
+/// Returns whether revoked, reset and marked nodes can explain all such dials, while another target is left.
 fn may_all_be_excused(status: &Status) -> bool {
-    let silent = Vec::from_iter(status.router.connections.iter().filter(|it| is_unknown_and_silent(it)));
-    let hosts = BTreeSet::from_iter(silent.iter().map(|it| it.address.ip()));
-    hosts.len() <= excused(status).len() && silent.len() != status.router.targets.len()
+    let Some(mesh) = &status.membership else { return false };
+    let failing =
+        Vec::from_iter(status.router.connections.iter().filter(|it| may_lead_to_former_member(it, status)));
+    let hosts = BTreeSet::from_iter(failing.iter().map(|it| it.address.ip()));
+    // Of a node that was reset, the list keeps only the used invitation.
+    let of_members = BTreeSet::from_iter(mesh.members.iter().filter_map(|it| it.invitation.as_deref()));
+    let used = mesh.invitations.iter().filter(|it| it.state == InvitationState::Used);
+    let departed = used.filter(|it| !of_members.contains(it.id.as_str())).count();
+    let reset = departed.saturating_sub(mesh.revoked.len());
+    hosts.len() <= excused(status).len() + reset && failing.len() != status.router.targets.len()
 }
 
 fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {

@@ -1,6 +1,9 @@
 //! Breaks a healthy status in one way after the other, and checks the reported problem.
 
-use weave_proto::local::status::{MembershipStatus, Obstacle, RejectedMethod, Severity, ShareStatus};
+use weave_proto::local::status::{
+    InvitationStatus, MembershipStatus, Obstacle, RejectedMethod, RevokedStatus, Severity, ShareStatus,
+    TargetStatus,
+};
 
 use super::*;
 use crate::samples::{connection, nickname, peer, sample};
@@ -68,6 +71,53 @@ fn joiner_with_another_secret_needs_a_new_invitation() {
         let lines = ProblemTracker::default().lines(&status, START);
         let mut remedies = lines.iter().filter_map(|line| line.remedy.as_ref());
         assert_eq!(remedies.any(|remedy| remedy.contains("new invitation")), expected, "{lines:?}");
+    }
+}
+
+/// Returns a locked mesh from which one node was reset.
+fn mesh_after_reset() -> MembershipStatus {
+    let used =
+        InvitationStatus { id: "1".to_owned(), state: InvitationState::Used, uses_left: 0, expires_at: None };
+    MembershipStatus { locked: true, invitations: vec![used], ..MembershipStatus::default() }
+}
+
+/// Returns the status of a member with this number of targets, one of which fails.
+fn with_failing_target(mesh: &MembershipStatus, info: &str, targets: usize) -> Status {
+    let mut status = healthy();
+    status.membership = Some(Arc::new(mesh.clone()));
+    status.router.targets =
+        (0..targets).map(|it| TargetStatus { target: it.to_string(), problem: None }).collect();
+    let dial = connection(9, ConnectionState::Retrying, info);
+    status.router.connections.push(ConnectionStatus { unanswered: info == NO_ANSWER, ..dial });
+    status
+}
+
+#[test]
+fn former_member_is_no_problem_unless_it_is_the_only_target() {
+    let whole = MembershipStatus { locked: true, ..MembershipStatus::default() };
+    let reset = mesh_after_reset();
+    let old = RevokedStatus { name: peer(9), nickname: nickname(9) };
+    let revoked = MembershipStatus { revoked: vec![old], ..mesh_after_reset() };
+    let refusal = format!("peer {}(old) was revoked", peer(9));
+    for (mesh, info, targets, expected) in [
+        (&whole, NO_ANSWER, 2, 1),
+        (&reset, NO_ANSWER, 2, 0),
+        (&reset, NO_ANSWER, 1, 1),
+        (&revoked, refusal.as_str(), 2, 0),
+        (&revoked, refusal.as_str(), 1, 1),
+        (&revoked, "another version", 2, 1),
+    ] {
+        let found = ProblemTracker::default().lines(&with_failing_target(mesh, info, targets), START);
+        assert_eq!(found.len(), expected, "{info} with {targets} targets: {found:?}");
+    }
+}
+
+#[test]
+fn former_member_does_not_excuse_a_new_target() {
+    let mut tracker = ProblemTracker::default();
+    for (targets, expected) in [(2, 0), (3, 1), (2, 0)] {
+        let status = with_failing_target(&mesh_after_reset(), NO_ANSWER, targets);
+        assert_eq!(tracker.lines(&status, START).len(), expected, "{targets} targets");
     }
 }
 
