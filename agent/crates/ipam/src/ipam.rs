@@ -88,6 +88,8 @@ pub struct Ipam {
     departure: Option<departures::Departure>,
     /// Set while this peer waits for a neighbour's state: see [`CATCH_UP_TIMEOUT`].
     catch_up_until: Option<Instant>,
+    /// Whether the stored ring is not compared with a neighbour's yet. Unlike `catch_up_until`, this has no timeout.
+    may_have_old_ring: bool,
     /// Set while a new peer reaches less than a fifth of the owners: see [`ROUTES_TIMEOUT`].
     routes_until: Option<Instant>,
     rejections: RejectionCounts,
@@ -134,6 +136,7 @@ impl Ipam {
             heir: restored.heir_of(config.me),
             departure: None,
             catch_up_until: None,
+            may_have_old_ring: false,
             routes_until: None,
             phase: Phase::restore(&config, restored.state.take(), now)?,
             allocations: Allocations::new(range),
@@ -158,6 +161,7 @@ impl Ipam {
         ipam.digest = hash::digest(&ipam.state());
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
         ipam.catch_up_until = has_others.then_some(now + CATCH_UP_TIMEOUT);
+        ipam.may_have_old_ring = has_others;
         ipam.allocations.restore(ipam.usable_ranges(), restored, now)?;
         if let (Some(founding), Phase::Electing(_)) = (configured_split, &ipam.phase) {
             ipam.create_universe(founding, now)?;
@@ -207,8 +211,9 @@ impl Ipam {
 
     /// Handles the hash of a neighbour's state.
     pub fn handle_digest(&mut self, digest: u64, now: Instant) {
-        if digest == self.digest && self.catch_up_until.is_some() {
+        if digest == self.digest && self.may_have_old_ring {
             self.catch_up_until = None;
+            self.note_current_ring();
             self.process(None, now);
         }
     }

@@ -3,7 +3,9 @@
 //! The admin node requests their removal as `weave rmpeer` does, and so becomes their heir. The request follows from the member
 //! list and the ring, so it is made again after a restart, and by a new admin node. The voters do not look at the list.
 //!
-//! An owner that the list merely lacks is never removed, because the list may be an old one.
+//! An owner that the list merely lacks is never removed, because the list may be an old one. The ring may be an old one, too, in
+//! which all other voters are revoked. The admin node would then decide alone, and fork the ring. So after a start, it first
+//! compares its ring with that of another member.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -58,12 +60,19 @@ impl Ipam {
         &self.absent_newcomers() | &founded.awaited_for_removal(&revoked)
     }
 
+    /// Notes that a neighbour has no later ring. The next step makes the requests that have waited for that.
+    pub(super) fn note_current_ring(&mut self) {
+        self.is_presence_stale |= std::mem::take(&mut self.may_have_old_ring);
+    }
+
     /// Requests the removal of the revoked owners, if this peer is the admin node.
     pub(super) fn request_removal_of_revoked(&mut self) {
         let mut revoked = self.revoked_owners();
         revoked.retain(|owner| !self.reaches(*owner));
         let may_inherit = self.membership.is_admin && self.heir.is_none() && self.departure.is_none();
+        let awaits_ring = self.may_have_old_ring && self.membership.members.len() > 1;
         if may_inherit
+            && !awaits_ring
             && !revoked.is_empty()
             && self.absent_newcomers().is_empty()
             && let Phase::Founded(founded) = &mut self.phase

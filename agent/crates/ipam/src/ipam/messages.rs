@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weave_proto::peer::checkpoint::CheckpointState;
+use weave_proto::peer::checkpoint::{Base, CheckpointState};
 use weave_proto::peer::ipam::{Candidacy, Donation, IpamPhase, IpamState, SpaceNeed};
 use weave_proto::peer::{SpaceMessage, UniverseId};
 use weave_proto::{Cidr, PeerName};
@@ -158,7 +158,15 @@ impl Ipam {
         self.catch_up_until = None;
         self.update_presence(now);
         let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
-        ours.merge(theirs)
+        let their_checkpoint = match &theirs.base {
+            Base::Checkpoint(signed) => signed.checkpoint.number,
+            Base::FirstSplit | Base::Imported(_) => 0,
+        };
+        let result = ours.merge(theirs);
+        if their_checkpoint <= ours.checkpoint_number() {
+            self.note_current_ring();
+        }
+        result
     }
 
     /// Merges the state of a peer that knows no first split.

@@ -129,7 +129,8 @@ impl Router {
         let membership = locked.map(|list| Membership {
             members: list.members.iter().map(|member| member.name).collect(),
             revoked: list.revoked.iter().map(|peer| peer.name).collect(),
-            is_admin: view.is_admin,
+            // A restored list may lack members, whose addresses a removal would take.
+            is_admin: view.is_admin && !view.is_restored,
         });
         self.ipam.handle_membership(membership.unwrap_or_default(), now);
         self.outputs.push_back(Output::Members(view));

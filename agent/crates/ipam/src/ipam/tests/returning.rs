@@ -169,3 +169,29 @@ fn returning_machine_adopts_a_checkpoint_of_unknown_voters() {
     assert_eq!(peers.checkpoint_of(returning), peers.checkpoint_of(heir));
     assert_eq!(peers.get(returning).own_ranges(), addresses);
 }
+
+#[test]
+fn restored_admin_node_removes_no_owner_from_its_old_ring() {
+    let mut peers = Peers::with_founders(1..=2);
+    let backup = Restored { state: Some(peers.get(1).state()), ..Restored::default() };
+    peers.connect(&[1, 2, 3]);
+    peers.donate(2, "10.32.12.0/24", 3);
+    let share = peers.get(3).ranges().remove(&name(3));
+
+    let now = peers.now;
+    peers.all.insert(1, Ipam::new(config(1, Mode::Observer), backup, 0, now).unwrap());
+    peers.gossip(&[1]);
+    // The member list arrives before the ring.
+    let membership =
+        Membership { members: [1, 3].map(name).into(), revoked: [name(2)].into(), is_admin: true };
+    let now = peers.now;
+    peers.get(1).handle_membership(membership, now);
+    peers.connect(&[1, 3]);
+    peers.gossip(&[1]);
+    assert_eq!(peers.get(1).revoked_owners(), [name(2)].into());
+
+    peers.gossip(&[1, 3]);
+    peers.gossip(&[1, 3]);
+    assert!(peers.get(1).revoked_owners().is_empty());
+    assert_eq!(peers.get(1).ranges().remove(&name(3)), share);
+}
