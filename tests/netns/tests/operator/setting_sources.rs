@@ -39,6 +39,7 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
             let shown = setting(&admin, "admin", name)?;
             ensure!(shown["value"] == value, "{name}: {shown}");
         }
+        ensure_says(&admin, &["settings"], "weave invite --temporary")?;
         ensure_says(&admin, &["settings", "--all"], "WEAVE_FORWARD_ACCEPT=VALUE")?;
         eventually(TIMEOUT, "the gateway forwards", || ask_through(&door))?;
         ensure!(ask_through(&admin).is_err(), "another node is open");

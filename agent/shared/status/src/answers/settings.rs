@@ -36,10 +36,9 @@ pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Depl
             });
             decision.add(&Vec::from_iter(names).join(","), Source::Mesh);
         }
-        settings.insert(
-            setting.name.to_owned(),
-            SettingStatus { decision, change: setting.advice("NODE,…", true) },
-        );
+        // A setting that takes no nodes names its own command.
+        let change = (setting.normalise)("node").err().unwrap_or_else(|| setting.advice("NODE,…", true));
+        settings.insert(setting.name.to_owned(), SettingStatus { decision, change });
     }
     settings
 }
