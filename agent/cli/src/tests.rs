@@ -457,7 +457,7 @@ fn environment_variables_of_weave_net_are_applied() {
         "no_masq_local: Some(true)",
         "expect_npc: false",
         "Tcp(127.0.0.1:7784), metrics_addr: Tcp(0.0.0.0:6782)",
-        "data_dir: \"/d\", proc_sys: \"/p\", run_dir: \"/r\"",
+        "data_dir: \"/d\", proc_sys: \"/p\", handover: false, run_dir: \"/r\"",
     ] {
         assert!(settings.contains(part), "{part:?} is not in {settings}");
     }

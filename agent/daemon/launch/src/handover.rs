@@ -166,7 +166,9 @@ fn is_any_socket_taken(settings: &Settings) -> bool {
 
 async fn request_stop(run_dir: &Path) -> Result<Fitness> {
     let answer = ask(run_dir, &Request::Status {}).await?;
-    ask(run_dir, &Request::Shutdown {}).await?;
+    ensure!(answer["status"].is_object(), "the agent has sent no status");
+    // An agent may end before it has answered this request. The caller sees at the store whether it stops.
+    let _ = ask(run_dir, &Request::Shutdown {}).await;
     Ok(Fitness::of(&answer["status"]))
 }
 
@@ -177,8 +179,7 @@ async fn ask(run_dir: &Path, request: &Request) -> Result<Value> {
     stream.shutdown().await?;
     let mut answer = Vec::new();
     timeout(STOP_TIMEOUT, stream.read_to_end(&mut answer)).await??;
-    // An agent may end before it has answered a request to stop.
-    Ok(serde_json::from_slice(&answer).unwrap_or_default())
+    Ok(serde_json::from_slice(&answer)?)
 }
 
 /// Waits until this agent works as well as its predecessor. From then on, `weave prime` succeeds in its container.

@@ -134,7 +134,11 @@ async fn run(own: Invocation) -> Result<()> {
     let is_restarting = ended.as_ref().is_err_and(|error| error.is::<Restart>() || error.is::<Replaced>());
     restart::mark(&paths.run_dir, is_restarting);
     if let Some(agent) = agent {
-        agent.end().await?;
+        let stored = agent.end().await;
+        // If a replaced agent exited, the kubelet would start it again, and it would replace its successor.
+        if !ended.as_ref().is_err_and(anyhow::Error::is::<Replaced>) {
+            stored?;
+        }
     }
     // The next agent would not get a signal that has arrived meanwhile.
     if is_restarting && signals.any().now_or_never().is_some() {
