@@ -3,7 +3,7 @@
 //! The first of these meanings that a name has counts:
 //!
 //! 1. a [service](crate::services) of the client's own namespace, even if it has no address now
-//! 2. all containers and addresses with that name
+//! 2. the host name of a container in that namespace, or else all containers and addresses with that name
 //! 3. `NAME.NAMESPACE`
 //! 4. `HOST.node`
 //! 5. the container whose ID begins with these twelve digits, which are also its default host name
@@ -22,6 +22,8 @@ use crate::services::{Services, announcement_name, is_announcement};
 
 /// The last label of the nodes' names.
 const NODES: &str = "node";
+/// Marks a container's host name in the directory. It holds only in its namespace, because it is often that of a real host.
+pub const HOST_NAME_SUFFIX: &str = "._host";
 /// The domain of the containers on podman's own bridges.
 const PODMAN_SUFFIX: &str = ".dns.podman";
 /// Follows the project in the name of Compose's default network. Docker answers `NAME.NETWORK`.
@@ -67,7 +69,8 @@ impl Scope<'_> {
     /// Returns the addresses of a name without the domain. `None` if the mesh does not have the name.
     pub(crate) fn addresses(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
         let own = self.client_namespace().and_then(|namespace| self.in_namespace(name, &namespace));
-        own.or_else(|| non_empty(self.in_all_namespaces(name)))
+        own.or_else(|| self.by_host_name(name))
+            .or_else(|| non_empty(self.in_all_namespaces(name)))
             .or_else(|| self.qualified(name))
             .or_else(|| self.by_id(name))
     }
@@ -76,19 +79,33 @@ impl Scope<'_> {
     ///
     /// A container's name hides an outside name only from its own namespace, and only while it runs.
     pub(crate) fn dotted(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let mut own = self.holders(name);
-        if !own.is_empty() {
-            let namespace = self
-                .identities
-                .namespace_of(self.client)
-                .map(str::to_owned)
-                .or_else(|| self.client_namespace());
-            own.retain(|(_, its)| Some(its) == namespace.as_ref());
-        }
-        non_empty(own.into_iter().map(|(address, _)| address).collect())
+        self.among_own(name)
+            .or_else(|| self.by_host_name(name))
             .or_else(|| self.short_qualified(name))
             .or_else(|| self.qualified(name.strip_suffix(DEFAULT_NETWORK_SUFFIX)?))
             .or_else(|| self.addresses(name.strip_suffix(PODMAN_SUFFIX)?))
+    }
+
+    /// Returns the running containers with a name in the client's namespace, which may be `default`.
+    fn among_own(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        let holders = self.holders(name);
+        if holders.is_empty() {
+            return None;
+        }
+        let namespace = self
+            .identities
+            .namespace_of(self.client)
+            .map(str::to_owned)
+            .or_else(|| self.client_namespace())?;
+        non_empty(
+            holders.into_iter().filter(|(_, its)| *its == namespace).map(|(address, _)| address).collect(),
+        )
+    }
+
+    fn by_host_name(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        let mut addresses = self.among_own(&format!("{name}{HOST_NAME_SUFFIX}"))?;
+        addresses.extend(self.among_own(name).unwrap_or_default());
+        Some(addresses)
     }
 
     fn by_id(&self, id: &str) -> Option<BTreeSet<IpAddr>> {
@@ -125,7 +142,11 @@ impl Scope<'_> {
         let lacks_own =
             |namespace: String| self.in_namespace(name, &namespace).is_none_or(|own| own.is_empty());
         match self.identities.of(self.client) {
-            Identified::Pending => is_service() || (name.contains('.') && !self.holders(name).is_empty()),
+            Identified::Pending => {
+                is_service()
+                    || !self.holders(&format!("{name}{HOST_NAME_SUFFIX}")).is_empty()
+                    || (name.contains('.') && !self.holders(name).is_empty())
+            }
             // Docker starts containers before its API answers. The node and the containers of podman have names without it.
             Identified::Unknown if namespaces > 1 && !self.is_node() && self.client_entry().is_none() => true,
             Identified::Unknown | Identified::Known(_) => {

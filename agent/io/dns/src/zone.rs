@@ -14,7 +14,7 @@ use weave_proto::addr::family_bits;
 use weave_proto::peer::directory::Listing;
 
 use crate::domain::Domain;
-use crate::scope::Scope;
+use crate::scope::{HOST_NAME_SUFFIX, Scope};
 use crate::services::is_announcement;
 
 /// The longest answer by UDP with EDNS in bytes. It fits into the smallest packet of IPv6.
@@ -133,7 +133,9 @@ impl Zone {
 /// Names of containers come first, and of these the longest. With Compose, that is the container's own: `shop-db-1`, not `db`.
 pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Option<&'a str> {
     let entries = listings.iter().flat_map(|listing| &listing.entries.names);
-    let entries = entries.filter(|entry| entry.address == address && !is_announcement(entry));
+    let entries = entries.filter(|entry| {
+        entry.address == address && !is_announcement(entry) && !entry.name.ends_with(HOST_NAME_SUFFIX)
+    });
     let best =
         entries.min_by_key(|entry| (entry.container.is_empty(), Reverse(entry.name.len()), &entry.name));
     best.map(|entry| entry.name.as_str())

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_dns::ServiceRegistry;
+use weave_dns::{HOST_NAME_SUFFIX, ServiceRegistry};
 use weave_http_client::{API_TIMEOUT, BodyReader};
 use weave_proto::local::cni::ContainerDescription;
 
@@ -300,9 +300,9 @@ fn names(container: &Value, endpoint: &Value) -> Vec<String> {
     let (id, config) = (text(&container["Id"]), &container["Config"]);
     let aliases = endpoint["Aliases"].as_array().into_iter().flatten().map(text);
     // The short ID is the default host name, and in some versions an alias. DNS finds it without an entry.
-    let aliases = aliases
-        .chain([text(&config["Hostname"])])
-        .filter(|alias| !alias.is_empty() && id.get(..12) != Some(alias));
+    let is_chosen = |name: &String| !name.is_empty() && id.get(..12) != Some(name.as_str());
+    let host_name = Some(text(&config["Hostname"]).trim_end_matches('.').to_owned()).filter(is_chosen);
+    let aliases = aliases.filter(is_chosen).chain(host_name.map(|it| format!("{it}{HOST_NAME_SUFFIX}")));
     let host = format!("{}.{}", text(&config["Hostname"]), text(&config["Domainname"]));
     let name = text(&container["Name"]).trim_start_matches('/').to_owned();
     [name].into_iter().chain(aliases).chain([format!("{}.", host.trim_end_matches('.'))]).collect()

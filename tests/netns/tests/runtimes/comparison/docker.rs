@@ -134,7 +134,9 @@ fn compose_file_works_across_nodes_as_on_one_host() {
         shop.compare()?;
 
         let stranger = member.pod("stranger")?;
-        crate::dns::Client::new(stranger.ns(), member)?.wait("auth.example.test", &[OUTSIDE])?;
+        let client = crate::dns::Client::new(stranger.ns(), member)?;
+        client.wait("host", &[""; 0])?;
+        client.wait("auth.example.test", &[OUTSIDE])?;
         wait_warning(admin, UNSEPARATED, true)?;
         wait_warning(admin, WITHOUT_DNS, true)?;
         back.run("docker kill shop-worker-1")?;
