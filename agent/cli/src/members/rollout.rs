@@ -24,7 +24,7 @@ use crate::terminal::Terminal;
 
 /// How long a list may take to reach all connected nodes.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this time, a node that has never answered and is unreachable counts as offline. All restarts are over by then.
+/// After this time, a node that has never answered and is unreachable is no longer awaited. All restarts are over by then.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between two rounds of queries. An agent accepts about six per second from one peer.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -91,14 +91,19 @@ pub(crate) fn wait_for_nodes(
     loop {
         let mut answers = ask(agent, waiting.iter().copied().collect());
         silent.retain(|peer| !answers.contains_key(peer));
-        // A node that had just lost its power still counted as connected. One that the change has ended has answered before.
+        // A node that had just lost its power still counted as connected.
         if !silent.is_empty()
             && start.elapsed() >= SILENCE_TIMEOUT
             && let Ok(now) = agent.status()
         {
             for peer in &silent - &reachable_peers(&now) {
                 waiting.remove(&peer);
-                states.remove(&peer);
+                // New settings may have cut the node off before its first answer. Then it stays unconfirmed.
+                if before.membership.as_ref().map(|it| &it.settings)
+                    == now.membership.as_ref().map(|it| &it.settings)
+                {
+                    states.remove(&peer);
+                }
             }
         }
         waiting.retain(|peer| {
