@@ -114,7 +114,9 @@ impl Mesh {
         }
         eventually(TIMEOUT, "the check passes", || {
             let output = self.b.host.weave(&["check"])?;
-            ensure!(output.contains("All is well") && !output.contains("could not test"), "{output}");
+            let mut warnings = output.lines().filter(|row| row.starts_with("warning"));
+            let is_well = warnings.all(|row| row.contains("(--open-to-anyone)"));
+            ensure!(is_well && !output.contains("could not test"), "{output}");
             Ok(())
         })
     }

@@ -139,10 +139,14 @@ fn check_update_and_reboot(release: Version) {
         send_between(&nodes, &addresses)?;
         eventually(TIMEOUT, "all paths are encrypted", || {
             let checked = nodes[0].run(readme("weave check")?)?;
-            ensure!(
-                checked.contains("6 paths must be encrypted") && checked.contains("All is well"),
-                "{checked}"
-            );
+            // A node with a token of 0.2.0 warns that it encrypts only because the others require it.
+            let warnings = Vec::from_iter(checked.lines().filter(|row| row.starts_with("warning")));
+            let is_well = if release == Version::Oldest {
+                matches!(warnings[..], [only] if only.contains("this start lacks --encrypt"))
+            } else {
+                checked.contains("All is well")
+            };
+            ensure!(checked.contains("6 paths must be encrypted") && is_well, "{checked}");
             Ok(())
         })?;
 
