@@ -57,7 +57,11 @@ impl Ipam {
         if !revoked.iter().any(|owner| founded.presence.is_away(*owner)) {
             return BTreeSet::new();
         }
-        &self.absent_newcomers() | &founded.awaited_for_removal(&revoked)
+        let mut awaited = &self.absent_newcomers() | &founded.awaited_for_removal(&revoked);
+        if self.may_have_old_ring && self.membership.is_admin && awaited.is_empty() {
+            awaited.extend(self.membership.members.iter().filter(|member| !self.reaches(**member)));
+        }
+        awaited
     }
 
     /// Notes that a neighbour has no later ring. The next step makes the requests that have waited for that.
