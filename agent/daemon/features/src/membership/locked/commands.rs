@@ -212,6 +212,12 @@ impl MemberCommands {
         uses: u32,
         addresses: &[String],
     ) -> Result<MembersAnswer, Failure> {
+        if view.is_restored {
+            return Err(refused(
+                "no member has returned since the restore, so a new node could get addresses that are in use: wait for one, \
+                 or run `weave admin accept` if none will return",
+            ));
+        }
         let signer = new_key()?;
         let keys = view.admin_key.map(|admin_key| InvitationKeys { admin_key, seed: *signer.seed() });
         let command = self.inviter.command(parse_targets(addresses)?, keys);
