@@ -15,6 +15,7 @@ use weave_proto::PeerName;
 use weave_proto::local::control::{Request, SOCKET};
 use weave_proto::local::status::Status;
 use weave_settings::access_key::AccessKeyFile;
+use weave_settings::sources::HTTP_PORTS;
 use weave_settings::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, DOCKER_SOCKET};
 use weave_status::peers::locked_membership;
 use weave_status::render;
@@ -114,7 +115,13 @@ pub(super) fn reset(
         items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
     }
     let key_file = AccessKeyFile::at(run_dir).path().to_owned();
-    for file in [key_file, run_dir.join(DERIVED_KEYS), run_dir.join(HANDOVER), run_dir.join(PRESENCE_FILE)] {
+    for file in [
+        key_file,
+        run_dir.join(DERIVED_KEYS),
+        run_dir.join(HANDOVER),
+        run_dir.join(HTTP_PORTS),
+        run_dir.join(PRESENCE_FILE),
+    ] {
         items.push(ResetItem::of_file(file.display().to_string(), fs::remove_file(&file)));
     }
     for dir in [run_dir, &args.data_dir] {

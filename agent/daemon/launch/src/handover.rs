@@ -9,7 +9,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -24,7 +24,7 @@ use weave_base::run_dir;
 use weave_features::mesh_settings::restart;
 use weave_proto::local::control::{Request, SOCKET};
 use weave_proto::ports::SLEEVE_PORT;
-use weave_settings::sources::Invocation;
+use weave_settings::sources::{HTTP_PORTS, Invocation};
 use weave_settings::{ListenAddress, PathSettings, Settings};
 
 use crate::plan;
@@ -103,7 +103,7 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<(Option<Claim>, Fitnes
     }
     let stands_by = std::env::var_os(STANDBY_VARIABLE).is_some();
     if !stands_by && weave_store::is_in_use(&paths.data_dir) {
-        let checked = plan::check_successor(own.clone()).await;
+        let checked = plan::check_successor(own.clone()).await.and_then(|()| check_http_ports(&own.settings));
         checked.context("the running agent keeps this node, because this one could not work")?;
         let turn = stop_predecessor(paths).await?;
         wait_for_sockets(&own.settings).await;
@@ -118,6 +118,35 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<(Option<Claim>, Fitnes
         }
         sleep(STANDBY_INTERVAL).await;
     }
+}
+
+fn http_addresses(settings: &Settings) -> Vec<SocketAddr> {
+    let mut addresses = Vec::new();
+    for address in [&settings.watch.http_addr, &settings.watch.metrics_addr] {
+        if let ListenAddress::Tcp(address) = address {
+            addresses.push(*address);
+        }
+    }
+    addresses
+}
+
+/// Tells a successor which ports this agent has. Without the file, the successor tries none.
+pub(crate) fn note_http_ports(settings: &Settings) {
+    if settings.paths.handover {
+        let ports = Vec::from_iter(http_addresses(settings).iter().map(|address| address.port().to_string()));
+        let _ = std::fs::write(settings.paths.run_dir.join(HTTP_PORTS), ports.join("\n"));
+    }
+}
+
+/// Fails if another program than the predecessor has a port for HTTP.
+fn check_http_ports(settings: &Settings) -> Result<()> {
+    let noted = std::fs::read_to_string(settings.paths.run_dir.join(HTTP_PORTS)).unwrap_or_default();
+    for address in http_addresses(settings) {
+        if !noted.is_empty() && noted.lines().all(|port| port.parse() != Ok(address.port())) {
+            TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+        }
+    }
+    Ok(())
 }
 
 async fn stop_predecessor(paths: &PathSettings) -> Result<(Option<Claim>, Fitness)> {
@@ -160,7 +189,6 @@ fn is_any_socket_taken(settings: &Settings) -> bool {
     };
     let mut listeners = vec![settings.watch.http_addr.clone(), settings.watch.metrics_addr.clone()];
     listeners.extend([SOCKET, "cni.sock"].map(|name| ListenAddress::Unix(settings.paths.run_dir.join(name))));
-    listeners.extend(settings.network.tcp_port.map(|port| ListenAddress::Tcp((host, port.get()).into())));
     is_udp_taken(settings.mesh.port.get()) || is_udp_taken(SLEEVE_PORT) || listeners.iter().any(is_taken)
 }
 

@@ -186,6 +186,7 @@ async fn start(
     membership.save(&start.resolved, &store, &mut loaded)?;
     let secrets = trust.secrets(settings)?.cached_in(settings.paths.run_dir.join(DERIVED_KEYS));
     let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
+    handover::note_http_ports(settings);
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
     *fallback = start.fallback.take();

@@ -16,6 +16,9 @@ use crate::values::list_items;
 /// The variable in which an agent that restarts in place passes its state to the next one.
 pub const RESTART_VARIABLE: &str = "_WEAVE_RESTART";
 
+/// The file in the run directory that lists the HTTP ports of an agent with `--handover`.
+pub const HTTP_PORTS: &str = "http-ports";
+
 /// The options whose values never leave the agent, and their variables.
 pub const SECRETS: [(&str, &str); 3] =
     [("--token", TOKEN), ("--password", PASSWORD), ("--https-proxy", "HTTPS_PROXY")];

@@ -7,7 +7,7 @@ use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::run_in_lab;
 use weave_netns::pair::{Pair, PathKind};
-use weave_netns::probe::Flow;
+use weave_netns::probe::{Flow, Server};
 use weave_netns::program::Version;
 use weave_netns::wait::eventually;
 use weave_netns::{Host, Lab};
@@ -40,6 +40,9 @@ fn successor_with_a_wrong_value_costs_no_packet() {
         ensure_ends_with(host, "the running agent keeps this node")?;
         host.launch_successor(&["--host=192.0.2.99"])?;
         ensure_ends_with(host, "cannot listen on 192.0.2.99")?;
+        let _other_program = Server::start(&*host.ns()?, "other", 9100)?;
+        host.launch_successor(&["--metrics-addr=127.0.0.1:9100"])?;
+        ensure_ends_with(host, "cannot listen on 127.0.0.1:9100")?;
         flow.wait_echoes(20)?;
         let report = flow.finish()?;
         ensure!(report.lost == 0 && !host.log().contains("stands by"), "{report:?}");
