@@ -44,6 +44,7 @@ pub(super) struct ClusterMembership {
 }
 
 /// Joins the cluster, and adds its peers and secret to the plan.
+#[expect(clippy::too_many_arguments, reason = "one caller passes the parts that it has opened")]
 pub(super) async fn join(
     cluster: Cluster,
     settings: &Settings,
