@@ -184,7 +184,8 @@ fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
         let warning = wait_warnings(&a.host, &[OUTSIDE])?;
         ask(OUTSIDE)?;
         let mut steps = commands(&warning);
-        let shown = a.run(steps.pop().context("the warning names no command")?)?;
+        ensure!(steps.pop() == Some("weave settings --all"), "{warning}");
+        let shown = a.host.weave(&["settings", "--all"])?;
         ensure!(shown.contains("WEAVE_FORWARD_ACCEPT=VALUE"), "{shown}");
         let setting = steps.pop().context("the warning names no setting")?;
         a.run(&steps.join("\n"))?;
