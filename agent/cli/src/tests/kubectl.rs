@@ -2,9 +2,13 @@
 
 use super::*;
 
-/// Lists one pod. For other commands, prints its arguments and its input.
+/// Lists two pods, and the Node of one is deleted. For other commands, prints its arguments and its input.
 const KUBECTL: &str = r#"#!/bin/sh
-case $* in *'get pods'*) echo agent ;; *) printf '%s|' "$@"; cat ;; esac"#;
+case $* in
+    *'get pods'*) echo node1 agent; echo node2 orphan ;;
+    *'get node node2'*) ;;
+    *) printf '%s|' "$@"; cat ;;
+esac"#;
 
 /// Runs a line of a shell, and returns its output and its errors.
 fn shell(line: &str) -> String {
