@@ -91,8 +91,9 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     let (client, _) = create_pod(cluster, 1)?;
     let (server_namespace, server) = create_pod(cluster, 2)?;
     let _server = Server::start(&server_namespace, "server", probe::PORT)?;
-    let stream =
-        eventually(CLUSTER_TIMEOUT, "the pods connect", || Flow::tcp(&client, server, PING_INTERVAL))?;
+    // At the rollback, both ends restart in turn, and TCP's retransmissions can miss the time between them.
+    let connect = || Flow::tcp_with_timeout(&client, server, PING_INTERVAL, CLUSTER_TIMEOUT);
+    let stream = eventually(CLUSTER_TIMEOUT, "the pods connect", connect)?;
     let observer =
         Observer { prometheus: start_prometheus(lab, cluster)?, client, server, faults: RefCell::default() };
 
@@ -105,9 +106,11 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     run_bad_updates(cluster, &observer)?;
     observer.step("a scale-down", Expected::Nothing, || {
         kubectl(cluster, "drain node3 --ignore-daemonsets")?;
-        drop(cluster.machines.pop());
-        kubectl(cluster, "delete node node3")?;
+        let machine = cluster.machines.pop();
+        // Prometheus needs much of the shortened delay to forget a target.
         observer.prometheus.set_targets(&hosts(cluster))?;
+        drop(machine);
+        kubectl(cluster, "delete node node3")?;
         // The others must first notice that the node is gone.
         pause(ALERT_DELAY * 3);
         cluster.kubectl.run(&["weave", "check"]).map(drop)
