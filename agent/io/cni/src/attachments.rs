@@ -69,6 +69,11 @@ impl Attachment {
         all.iter().find(|other| other.is_interface_of(&joined.sandbox))
     }
 
+    /// Returns whether this endpoint has used the interface of another one, which is gone.
+    pub(crate) fn has_lost_interface(&self, all: &[Self]) -> bool {
+        self.joined.as_ref().is_some_and(|it| !it.has_interface) && self.shared_interface(all).is_none()
+    }
+
     /// Returns whether the file exists only for the container's name and labels. It then names no network, so that no GC of
     /// `weave-ipam` takes it for its own.
     pub const fn is_only_description(&self) -> bool {

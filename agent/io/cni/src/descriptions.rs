@@ -23,6 +23,8 @@ pub struct AttachedContainer {
     pub port: PodPort,
     /// `None` until Docker or podman has reported it, and for a pod without labels.
     pub description: Option<ContainerDescription>,
+    /// True if Docker has removed the interface that this endpoint shared with another network.
+    pub has_lost_interface: bool,
 }
 
 /// What has attached a container.
@@ -70,13 +72,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             allocations.into_iter().filter_map(|it| Some((it.key, it.port?))).collect();
         let mut descriptions = BTreeMap::new();
         let files = self.files.clone();
-        for Attachment { key, port, description, .. } in self.blocking(move || files.list()).await {
+        let all = self.blocking(move || files.list()).await;
+        let lost: Vec<_> =
+            all.iter().filter(|it| it.has_lost_interface(&all)).map(|it| it.key.clone()).collect();
+        for Attachment { key, port, description, .. } in all {
             ports.extend(port.map(|port| (key.clone(), port)));
             descriptions.extend(description.map(|description| (key, description)));
         }
         let container = |(key, port)| {
             let description = descriptions.remove(&key);
-            AttachedContainer { key, port, description }
+            let has_lost_interface = lost.contains(&key);
+            AttachedContainer { key, port, description, has_lost_interface }
         };
         Ok(ports.into_iter().map(container).collect())
     }

@@ -54,11 +54,15 @@ pub async fn watch(
             attached = Vec::from_iter(local.borrow_and_update().values().cloned());
             local.changed().await?;
         }
+        // These need no first check, because the agent knows of their loss without asking Docker.
+        earlier.extend(
+            local.borrow().values().filter(|it| it.attached.has_lost_interface).map(LocalContainer::name),
+        );
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Returns the names of the runtime's running containers that are missing in `attached`.
+/// Returns the names of the runtime's running containers that have no interface in `attached`.
 async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec<String>> {
     let networks = get_json(socket, "/networks").await?;
     let containers = get_json(socket, "/containers/json").await?;
@@ -71,7 +75,10 @@ async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec
                 continue;
             };
             // A newer container may have got the same address.
-            let mut holders = attached.iter().map(|it| &it.attached).filter(|it| it.port.address == address);
+            let mut holders = attached
+                .iter()
+                .map(|it| &it.attached)
+                .filter(|it| it.port.address == address && !it.has_lost_interface);
             if !holders.any(|it| {
                 it.runtime() == Runtime::Podman || is_recovered(it) || endpoint["EndpointID"] == it.port.netns
             }) {

@@ -61,7 +61,7 @@ impl LocalContainer {
     /// Returns whether this is an allocation of Nomad whose namespace was not passed. Its ID is a UUID. Nomad names the network
     /// namespace by that ID, or lets Docker create it.
     pub(crate) fn lacks_nomad_namespace(&self) -> bool {
-        let AttachedContainer { key, port, description } = &self.attached;
+        let AttachedContainer { key, port, description, .. } = &self.attached;
         key.container.split('-').map(str::len).eq([8, 4, 4, 4, 12])
             && (port.netns.ends_with(&key.container) || port.netns.contains("/docker/netns/"))
             && port.pod.is_none()

@@ -8,6 +8,7 @@ use super::rules::{LocalContainer, Unidentified};
 pub(crate) fn container(number: u8, name: &str, labels: &[(&str, &str)]) -> LocalContainer {
     let labels = labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
     LocalContainer::new(AttachedContainer {
+        has_lost_interface: false,
         key: AttachmentKey { container: "0123456789abcdef".to_owned(), interface: "eth0".to_owned() },
         port: PodPort {
             host_interface: format!("veth{number}"),

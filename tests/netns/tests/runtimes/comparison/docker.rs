@@ -13,6 +13,7 @@ use crate::dns::wait_warning;
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/runtimes/comparison/compose.yaml");
 const UNSEPARATED: &str = "`weave policy suggest shop`";
 const WITHOUT_DNS: &str = "the container shop-worker-1 finds no outside names";
+const DETACHED: &str = "have lost their interface of weave: shop-db-1";
 /// Only `api` may connect to the services.
 const POLICY: &str = "
 apiVersion: networking.k8s.io/v1
@@ -120,6 +121,15 @@ impl Application<'_> {
     }
 }
 
+/// Takes from `db` the network that has given it its interface, and follows the advice of the status.
+fn check_disconnect(shop: &Application<'_>, admin: &Host) -> Result<()> {
+    shop.back.run("docker network connect shop_default shop-db-1")?;
+    shop.back.run("docker network disconnect shop_back shop-db-1")?;
+    wait_warning(admin, DETACHED, true)?;
+    shop.back.run("docker restart shop-db-1")?;
+    shop.ask("api", &[same("db", "db")])
+}
+
 #[test]
 fn compose_file_works_across_nodes_as_on_one_host() {
     run_in_lab(|lab| {
@@ -142,6 +152,7 @@ fn compose_file_works_across_nodes_as_on_one_host() {
         back.run("docker kill shop-worker-1")?;
         wait_warning(admin, WITHOUT_DNS, false)?;
         shop.check_second_day(admin)?;
+        check_disconnect(&shop, admin)?;
         back.run("docker kill shop-api shop-db-1")?;
         admin.wait_allocations(&[].into(), super::TIMEOUT)?;
         Ok(())
