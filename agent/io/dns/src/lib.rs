@@ -28,7 +28,7 @@ pub use domain::{Domain, NameError};
 pub use host::{HostDns, RESOLV_CONF, ROUTING_MARKER, set_resolv_conf_entry};
 pub use namespaces::shared_service;
 pub use registry::NameRegistry;
-pub use scope::{HOST_NAME_SUFFIX, NodeNames, node_name, node_names};
+pub use scope::{ClientNetworks, HOST_NAME_SUFFIX, NodeNames, node_name, node_names};
 pub use server::{Network, Server, ServerInputs};
 pub use service_registry::ServiceRegistry;
 pub use services::is_announcement;

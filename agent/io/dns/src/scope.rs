@@ -34,6 +34,9 @@ const COMMON_DOMAINS: [&str; 10] = ["ai", "app", "co", "com", "dev", "edu", "gov
 /// The nodes' DNS names without the domain, by their own addresses in the range.
 pub type NodeNames = BTreeMap<IpAddr, String>;
 
+/// The names of the networks of weave that each container of Docker on this node is in, by its addresses.
+pub type ClientNetworks = BTreeMap<IpAddr, BTreeSet<String>>;
+
 /// Returns the DNS name for a node's nickname, such as `hub.node` for `Hub.example.com`.
 pub fn node_name(nickname: &str) -> Option<String> {
     // The first numbers of an address are the same on many nodes.
@@ -60,6 +63,7 @@ pub(crate) struct Scope<'a> {
     pub(crate) listings: &'a [&'a Listing],
     pub(crate) identities: &'a IdentityTable,
     pub(crate) services: &'a Services,
+    pub(crate) networks: &'a ClientNetworks,
     pub(crate) nodes: &'a NodeNames,
     /// Whether the agent has just started, so that listings of other peers may be missing.
     pub(crate) is_starting: bool,
@@ -84,6 +88,24 @@ impl Scope<'_> {
             .or_else(|| self.short_qualified(name))
             .or_else(|| self.qualified(name.strip_suffix(DEFAULT_NETWORK_SUFFIX)?))
             .or_else(|| self.addresses(name.strip_suffix(PODMAN_SUFFIX)?))
+            .or_else(|| self.in_own_network(name))
+    }
+
+    /// Returns the addresses of `NAME.NETWORK` in the client's namespace, if the client is in that network. Both parts may have dots.
+    fn in_own_network(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+        self.networks.get(&self.client)?.iter().find_map(|network| {
+            let first = name.strip_suffix(network.to_ascii_lowercase().as_str())?.strip_suffix('.')?;
+            self.by_host_name(first).or_else(|| self.among_own(first))
+        })
+    }
+
+    /// Returns whether a name may be `NAME.NETWORK` for a client that its runtime has not reported yet.
+    pub(crate) fn needs_networks(&self, name: &str) -> bool {
+        let Some((first, last)) = name.rsplit_once('.') else { return false };
+        self.identities.of(self.client) == Identified::Pending
+            && !COMMON_DOMAINS.contains(&last)
+            && !self.holders(first).is_empty()
+            && self.dotted(name).is_none()
     }
 
     /// Returns the running containers with a name in the client's namespace, which may be `default`.

@@ -322,6 +322,7 @@ impl Server {
             listings: &self.live_listings(&directory),
             identities: &identities.borrow(),
             services: &services.known(),
+            networks: &services.networks(),
             nodes: &nodes.borrow(),
             is_starting: self.started.elapsed() < LISTINGS_TIMEOUT,
         };

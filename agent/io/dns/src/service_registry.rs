@@ -11,6 +11,7 @@ use weave_base::time::unix_time;
 use weave_proto::identity::IdentityTable;
 use weave_proto::peer::directory::{Directory, MAX_NAMES, NameEntry};
 
+use crate::scope::ClientNetworks;
 use crate::services::Services;
 
 /// The minimum interval between two writes, and the time until a failed one is repeated.
@@ -26,6 +27,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct ServiceRegistry {
     services: watch::Sender<Services>,
+    /// Not saved, because a starting agent asks Docker.
+    networks: watch::Sender<ClientNetworks>,
     file: DataFile,
 }
 
@@ -33,12 +36,25 @@ impl ServiceRegistry {
     /// Reads the services of the last run.
     pub fn open(data_dir: &Path, notes: &Notes) -> Self {
         let file = DNS_SERVICES.at(data_dir).reporting_to(notes);
-        Self { services: watch::Sender::new(file.load(json).unwrap_or_default()), file }
+        Self {
+            services: watch::Sender::new(file.load(json).unwrap_or_default()),
+            networks: watch::Sender::default(),
+            file,
+        }
     }
 
     /// Notes that a namespace has a service, which may not have started yet.
     pub fn add(&self, name: &str, namespace: &str) {
         self.services.send_if_modified(|services| services.add_local(name, namespace, today()));
+    }
+
+    /// Replaces the networks by which containers can ask for a service, as `NAME.NETWORK`.
+    pub fn set_networks(&self, networks: ClientNetworks) {
+        self.networks.send_replace(networks);
+    }
+
+    pub(crate) fn networks(&self) -> watch::Ref<'_, ClientNetworks> {
+        self.networks.borrow()
     }
 
     /// Adds the announcements of this node's services to the names of its listing, as far as that has room.

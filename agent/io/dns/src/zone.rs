@@ -42,7 +42,10 @@ impl Zone {
     pub(crate) fn must_wait(&self, request: &Message, scope: &Scope<'_>) -> bool {
         let [query] = &request.queries[..] else { return false };
         let name = text(&query.name);
-        scope.must_wait(self.domain.strip(&name).unwrap_or(&name))
+        match self.domain.strip(&name) {
+            Some(relative) => scope.must_wait(relative),
+            None => scope.must_wait(&name) || scope.needs_networks(&name),
+        }
     }
 
     /// Returns the answer to a request. `None` if the host's resolvers must answer.

@@ -24,11 +24,10 @@ pub(super) struct ContainerNetworks {
 }
 
 impl ContainerNetworks {
-    /// Reads an entry of Docker's list. That names no drivers, but Docker's own give no address the prefix length 32.
+    /// Reads an entry of Docker's list.
     pub(super) fn from_docker(listed: &Value) -> Self {
         let networks = listed["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-        let of_weave =
-            networks.filter(|(_, it)| it["IPPrefixLen"] == 32).map(|(name, _)| name.clone()).collect();
+        let of_weave = networks.filter(|(_, it)| is_of_weave(it)).map(|(name, _)| name.clone()).collect();
         Self { namespace: namespace(&listed["Labels"]), of_weave, dns_warning: None }
     }
 
@@ -47,6 +46,11 @@ impl ContainerNetworks {
             networks.iter().filter(|it| it["driver"] == "weave").map(|it| text(&it["name"])).collect();
         Self { namespace: namespace(&details["Config"]["Labels"]), of_weave, dns_warning }
     }
+}
+
+/// Returns whether an endpoint is weave's. Docker names no driver there, but its own give no address the prefix length 32.
+pub(super) fn is_of_weave(endpoint: &Value) -> bool {
+    endpoint["IPPrefixLen"] == 32
 }
 
 fn namespace(object: &Value) -> String {

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_dns::{HOST_NAME_SUFFIX, ServiceRegistry};
+use weave_dns::{ClientNetworks, HOST_NAME_SUFFIX, ServiceRegistry};
 use weave_http_client::{API_TIMEOUT, BodyReader};
 use weave_proto::local::cni::ContainerDescription;
 
@@ -151,6 +151,10 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             list => list?,
         };
         let list = list.as_array().map_or(&[][..], Vec::as_slice);
+        // The networks come before the labels, which release a new container's first query.
+        if let Some(services) = &self.dns_services {
+            services.set_networks(client_networks(list));
+        }
         let endpoint_ids: Vec<_> = known.keys().cloned().collect();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
         for listed in list {
@@ -285,6 +289,21 @@ pub fn own_names(listed: &Value) -> impl Iterator<Item = &str> {
     let names = listed["Names"].as_array().into_iter().flatten().filter_map(Value::as_str);
     // A name such as `/web/db` comes from `--link`, and is not the container's own.
     names.map(|name| name.trim_start_matches('/')).filter(|name| !name.contains('/'))
+}
+
+fn client_networks(list: &[Value]) -> ClientNetworks {
+    let mut clients = ClientNetworks::new();
+    for listed in list {
+        let networks = ContainerNetworks::from_docker(listed).of_weave;
+        clients.extend(weave_addresses(listed).map(|address| (address, networks.clone())));
+    }
+    clients
+}
+
+/// Returns the IPv4 addresses of a container in the networks of weave.
+fn weave_addresses(container: &Value) -> impl Iterator<Item = IpAddr> {
+    let own = endpoints(container).filter(|(_, it)| differences::is_of_weave(it));
+    own.filter_map(|(_, it)| it["IPAddress"].as_str()?.parse::<IpAddr>().ok())
 }
 
 /// Returns the ID and the description of each endpoint of a container.

@@ -22,6 +22,7 @@ pub(crate) struct Knowledge {
     pub(crate) listings: Vec<Listing>,
     pub(crate) identities: IdentityTable,
     pub(crate) services: Services,
+    pub(crate) networks: ClientNetworks,
     pub(crate) nodes: NodeNames,
     pub(crate) is_starting: bool,
 }
@@ -35,6 +36,7 @@ impl Knowledge {
             listings,
             identities,
             services,
+            networks: &self.networks,
             nodes,
             is_starting: self.is_starting,
         })
@@ -165,6 +167,24 @@ fn dotted_name_holds_only_in_its_project_while_it_runs() {
     assert_eq!(ask(&known, OUTSIDER), None);
     known.listings.pop();
     assert_eq!(ask(&known, WEB), None);
+}
+
+#[test]
+fn name_with_a_network_holds_only_for_its_members() {
+    let (mut known, _) = next_to_blog();
+    known.listings.push(listing(&[("db", "10.40.0.4"), ("shop-db-1", "10.40.0.4")]));
+    known.networks.insert(WEB.into(), ["shop_back".to_owned(), "My.Net".to_owned()].into());
+    let ask = |client, name: &str| known.with_scope(client, |scope| scope.dotted(name));
+    for name in ["db.shop_back", "db.my.net"] {
+        assert_eq!(ask(WEB, name), Some([[10, 40, 0, 4].into()].into()));
+        assert_eq!(ask(OUTSIDER, name), None);
+    }
+    for name in ["db.shop_front", "dbmy.net", "www.my.net", "blog-db-1.my.net"] {
+        assert_eq!(ask(WEB, name), None, "{name}");
+    }
+    known.identities.local.insert(OUTSIDER.into(), None);
+    let waits = |name: &str| known.with_scope(OUTSIDER, |scope| scope.needs_networks(name));
+    assert_eq!(["db.shop_back", "db.shop", "db.com", "www.test"].map(waits), [true, false, false, false]);
 }
 
 #[test]
