@@ -69,10 +69,12 @@ pub(super) fn unreachable_dns_warning(details: &Value) -> Option<String> {
     })
 }
 
-/// Returns the warning about all containers of one runtime. Networks do not matter in the namespaces that have policies.
+/// Returns the warning about all containers of one runtime, which ends with `further`.
+/// Networks do not matter in the namespaces that have policies.
 pub(super) fn warning<'a>(
     containers: impl IntoIterator<Item = &'a ContainerNetworks>,
     policy_namespaces: &BTreeSet<String>,
+    further: Vec<String>,
 ) -> Option<String> {
     let mut warnings = Vec::new();
     let mut used = BTreeMap::<&str, BTreeSet<&str>>::new();
@@ -92,5 +94,6 @@ pub(super) fn warning<'a>(
             ));
         }
     }
+    warnings.extend(further);
     (!warnings.is_empty()).then(|| abridged_with(". Also, ", &warnings, MAX_NAMED))
 }

@@ -28,6 +28,7 @@ use weave_proto::local::cni::ContainerDescription;
 use super::api::{NetworkSharer, description, labels};
 use super::compose;
 use super::differences::{self, ContainerNetworks};
+use super::local_answers::{self, ResolverClient, ResolverOptions};
 use super::registry::Identities;
 
 /// The shortest and the longest time between two attempts. It grows slowly, because most containers start within a second.
@@ -42,8 +43,16 @@ const EVENTS: &str =
 /// Docker's answer for [`EVENTS`], with one event per line.
 type Events = Lines<BodyReader>;
 
-/// The DNS warnings of containers outside weave, by ID. They do not change, and each needs a request.
-type DnsWarnings = BTreeMap<String, Option<String>>;
+/// What Docker has last reported, for the warning about differences from one host.
+#[derive(Default)]
+struct ObservedContainers {
+    networks: Vec<ContainerNetworks>,
+    clients: Vec<ResolverClient>,
+    /// The DNS warnings of containers outside weave, by ID. They do not change, and each needs a request.
+    dns_warnings: BTreeMap<String, Option<String>>,
+    /// The options of containers in weave, by ID. Each needs a request, too.
+    options: BTreeMap<String, ResolverOptions>,
+}
 
 /// The task that asks Docker.
 pub struct DockerWatch<A, P> {
@@ -69,11 +78,11 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         // This cannot fail, because `self` has the sender.
         drop(self.identities.table().wait_for(|table| !table.is_starting).await);
         let (mut interval, mut events) = (MIN_INTERVAL, None);
-        let mut dns_warnings = DnsWarnings::new();
+        let mut observed = ObservedContainers::default();
         let mut policies = self.identities.policy_namespaces.subscribe();
         let mut attached = self.identities.local();
         loop {
-            let named = self.name_endpoints(engine, &mut events, &mut dns_warnings).await;
+            let named = self.name_endpoints(engine, &mut events, &mut observed).await;
             self.identities.set_failing(Runtime::Docker, named.is_err());
             let warning = named.as_ref().err().map(|error| {
                 format!(
@@ -86,8 +95,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 tokio::select! {
                     () = self.joined.notified() => {}
                     Ok(()) = policies.changed() => {}
-                    Ok(()) = attached.changed(), if dns_warnings.values().any(Option::is_some) => {}
+                    Ok(()) = attached.changed(), if observed.dns_warnings.values().any(Option::is_some) => {}
                     () = self.wait_for_event(&mut events) => {}
+                    () = self.report_differences(&observed) => {}
                 }
             };
             if matches!(named, Ok(true)) {
@@ -131,7 +141,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         &self,
         engine: &Path,
         events: &mut Option<Events>,
-        dns_warnings: &mut DnsWarnings,
+        observed: &mut ObservedContainers,
     ) -> Result<bool> {
         // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it is updated below.
         let mut known = self.cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?;
@@ -139,7 +149,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         if known.is_empty() {
             self.notes.set(ProblemKind::DockerSharedNetwork, None);
             self.notes.set(ProblemKind::MixedProjects, None);
-            self.notes.set(ProblemKind::DockerDifferences, None);
+            *observed = ObservedContainers::default();
             return Ok(true);
         }
         if events.is_none() {
@@ -190,32 +200,59 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 list.iter().find_map(|it| self.sharing_warning(it, list)),
             );
         }
-        self.report_differences(engine, list, dns_warnings).await;
+        self.observe(engine, list, observed).await;
         Ok(have_names(&known))
     }
 
-    async fn report_differences(&self, engine: &Path, list: &[Value], dns_warnings: &mut DnsWarnings) {
-        dns_warnings.retain(|id, _| list.iter().any(|listed| listed["Id"] == *id));
-        let mut containers = Vec::new();
+    /// Notes the networks of the listed containers, and asks once for the details of those that need them.
+    async fn observe(&self, engine: &Path, list: &[Value], observed: &mut ObservedContainers) {
+        let mut earlier = std::mem::take(observed);
         for listed in list {
             let id = listed["Id"].as_str().unwrap_or_default();
+            let path = format!("/containers/{id}/json");
             let mut networks = ContainerNetworks::from_docker(listed);
             let has_address = endpoints(listed).any(|(_, it)| it["IPPrefixLen"] != 0);
             // `weave attach` adds an interface that Docker does not know.
             let is_in_weave = !networks.of_weave.is_empty()
                 || self.identities.local.borrow().keys().any(|key| key.container == id);
             if has_address && !is_in_weave && compose::service(listed).is_some() {
-                if !dns_warnings.contains_key(id) {
-                    // A container that hangs is not asked for again, because the names of new ones would wait each time.
-                    let details = get(engine, &format!("/containers/{id}/json")).await.unwrap_or_default();
-                    dns_warnings.insert(id.to_owned(), differences::unreachable_dns_warning(&details));
-                }
-                networks.dns_warning.clone_from(&dns_warnings[id]);
+                // A container that hangs is not asked for again, because the names of new ones would wait each time.
+                networks.dns_warning = match earlier.dns_warnings.remove(id) {
+                    Some(warning) => warning,
+                    None => {
+                        differences::unreachable_dns_warning(&get(engine, &path).await.unwrap_or_default())
+                    }
+                };
+                observed.dns_warnings.insert(id.to_owned(), networks.dns_warning.clone());
             }
-            containers.push(networks);
+            let address = weave_addresses(listed).next().filter(|_| self.dns_services.is_some());
+            if let Some(address) = address {
+                let options = match earlier.options.remove(id) {
+                    Some(options) => options,
+                    None => ResolverOptions::new(&get(engine, &path).await.unwrap_or_default()),
+                };
+                observed.options.insert(id.to_owned(), options.clone());
+                observed.clients.push(ResolverClient {
+                    address,
+                    networks: networks.of_weave.clone(),
+                    options,
+                });
+            }
+            observed.networks.push(networks);
         }
-        let warning = differences::warning(&containers, &self.identities.policy_namespaces.borrow());
-        self.notes.set(ProblemKind::DockerDifferences, warning);
+    }
+
+    /// Keeps the warning about differences up to date while containers of other nodes start and end. Never returns.
+    async fn report_differences(&self, observed: &ObservedContainers) {
+        let mut table = self.identities.table();
+        loop {
+            let hidden = local_answers::warnings(&observed.clients, &table.borrow_and_update());
+            let warning =
+                differences::warning(&observed.networks, &self.identities.policy_namespaces.borrow(), hidden);
+            self.notes.set(ProblemKind::DockerDifferences, warning);
+            // This cannot fail, because `self` has the sender.
+            let _ = table.changed().await;
+        }
     }
 
     /// Finds out, once per endpoint, whether its container was started with `--dns`.

@@ -15,6 +15,7 @@ mod compose;
 pub mod detached;
 mod differences;
 pub mod docker;
+mod local_answers;
 pub mod podman;
 mod registry;
 mod rules;

@@ -88,7 +88,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 };
                 known.extend(networks.map(|networks| (key, networks)));
             }
-            let warning = differences::warning(known.values(), &policies.borrow_and_update());
+            let warning = differences::warning(known.values(), &policies.borrow_and_update(), Vec::new());
             self.notes.set(ProblemKind::PodmanDifferences, warning);
             // These cannot fail, because `self` has the senders.
             tokio::select! {

@@ -17,6 +17,7 @@ services:
     <<: *common
     command: web
     links: ["api.test:linked"]
+    external_links: ["${COMPOSE_PROJECT_NAME}-api:external"]
     extra_hosts: ["extra:$OUTSIDE"]
   api.test:
     <<: *common

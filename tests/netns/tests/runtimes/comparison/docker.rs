@@ -1,4 +1,4 @@
-//! The comparison for Docker and Compose. Across nodes, only `web` runs on the second one.
+//! The comparison for Docker and Compose. Across nodes, only `web` and a replica of `db` run on the second one.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,8 @@ use crate::dns::wait_warning;
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/runtimes/comparison/compose.yaml");
 const UNSEPARATED: &str = "`weave policy suggest shop`";
 const WITHOUT_DNS: &str = "the container shop-worker-1 finds no outside names";
+const REMOTE_LINK: &str = "the container shop-web-1 does not find shop-api as external";
+const LOCAL_REPLICAS: &str = "the container shop-api finds only this node's replicas of db";
 const DETACHED: &str = "have lost their interface of weave: shop-db-1";
 /// Only `api` may connect to the services.
 const POLICY: &str = "
@@ -90,12 +92,17 @@ impl Application<'_> {
                 same("host.corp.test", NOBODY),
                 same("worker", NOBODY),
                 ("linked", ["api", NOBODY]),
+                ("external", ["api", NOBODY]),
+                same(&format!("inner.{project}_back"), NOBODY),
                 ("db", [NOBODY, "db"]),
                 ("inner", [NOBODY, "api"]),
                 (private, [NOBODY, "api"]),
             ],
         )?;
-        self.ask("db-1", &[same("inner", "api"), same(private, "api")])?;
+        self.ask(
+            "db-1",
+            &[same("inner", "api"), same(&format!("inner.{project}_back"), "api"), same(private, "api")],
+        )?;
         self.ask("api", &[same("web", "web"), same("db", "db"), same(public, "api"), same(private, "api")])?;
         self.ask("worker-1", &[same(OUTSIDE, "outside")])
     }
@@ -121,9 +128,19 @@ impl Application<'_> {
     }
 }
 
+/// Runs a second `db` next to `web`. It finds `api` by its network, and the node of `api` warns while it runs.
+fn check_replica(shop: &Application<'_>, admin: &Host) -> Result<()> {
+    wait_warning(admin, LOCAL_REPLICAS, false)?;
+    shop.compose(shop.front, "up --detach db")?;
+    ask(shop.layout, &[same("inner.shop_back", "api")], |words| shop.front.exec("shop-db-1", words))?;
+    wait_warning(admin, LOCAL_REPLICAS, true)?;
+    shop.front.run("docker kill shop-db-1")?;
+    wait_warning(admin, LOCAL_REPLICAS, false)
+}
+
 /// Takes from `db` the network that has given it its interface, and follows the advice of the status.
 fn check_disconnect(shop: &Application<'_>, admin: &Host) -> Result<()> {
-    shop.back.run("docker network connect shop_default shop-db-1")?;
+    shop.back.run("docker network connect --alias db shop_default shop-db-1")?;
     shop.back.run("docker network disconnect shop_back shop-db-1")?;
     wait_warning(admin, DETACHED, true)?;
     shop.back.run("docker restart shop-db-1")?;
@@ -151,6 +168,8 @@ fn compose_file_works_across_nodes_as_on_one_host() {
         wait_warning(admin, WITHOUT_DNS, true)?;
         back.run("docker kill shop-worker-1")?;
         wait_warning(admin, WITHOUT_DNS, false)?;
+        wait_warning(member, REMOTE_LINK, true)?;
+        check_replica(&shop, admin)?;
         shop.check_second_day(admin)?;
         check_disconnect(&shop, admin)?;
         back.run("docker kill shop-api shop-db-1")?;
