@@ -78,3 +78,32 @@ pub(crate) fn plain_ethernet(route: &Netlink, index: u32) -> Result<Device> {
     }
     Ok(Device { index, name, is_port: false })
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_lab::TempNetns;
+
+    use super::*;
+
+    #[test]
+    fn only_an_ethernet_device_that_stands_alone_is_plain() {
+        let node = TempNetns::new();
+        node.run("ip link add lan type bridge");
+        node.run("ip link add port master lan type veth peer name card");
+        node.run("ip link add link card name stacked type macvlan");
+        node.run("ip tuntap add vpn mode tun");
+        node.inside(|| {
+            let route = Netlink::open_route().unwrap();
+            let check = |name: &str| plain_ethernet(&route, Device::named(name).unwrap().index);
+            assert_eq!(check("card").unwrap().name, "card");
+            for (name, reason) in [
+                ("lan", "is a device of type bridge"),
+                ("port", "belongs to another device"),
+                ("stacked", "is a device of type macvlan"),
+                ("vpn", "has no Ethernet"),
+            ] {
+                assert_eq!(check(name).unwrap_err().to_string(), format!("the uplink {name} {reason}"));
+            }
+        });
+    }
+}
