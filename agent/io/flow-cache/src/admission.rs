@@ -209,11 +209,8 @@ impl<'a> Admission<'a> {
 
     fn tick(&mut self, now: Instant) -> Result<()> {
         self.report_counts.clear();
-        self.devices.forget_qdiscs();
         let attached = self.attach_to_node(now);
         self.review_uplinks(now);
-        // That list may have the port of a starting pod, whose qdiscs the plugin `bandwidth` adds a moment later.
-        self.devices.forget_qdiscs();
         let ended = self.end_permits(now);
         self.programs.detach_unused(now);
         attached.and(ended)

@@ -10,13 +10,18 @@ use std::os::fd::AsFd as _;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcHandle, TcMessage};
+use netlink_sys::protocols::NETLINK_ROUTE;
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink, read_u32, sys};
 use weave_proto::Names;
 
+use crate::notifications::Notifications;
+
 /// The devices between pods of different nodes.
 pub(crate) const TUNNELS: [&str; 3] = [VXLAN, VXLAN6, TUN];
 
+/// The netlink group for changes of qdiscs.
+const RTMGRP_TC: u32 = 8;
 /// Where the index is in `struct tcmsg`.
 const DEVICE_INDEX: usize = 4;
 /// Where the handle and the parent are in `struct tcmsg`.
@@ -90,11 +95,14 @@ pub(crate) struct Devices {
     names: &'static Names,
     /// The qdiscs by device, as they were last listed.
     qdiscs: BTreeMap<u32, Qdiscs>,
+    qdisc_changes: Notifications,
 }
 
 impl Devices {
     pub(crate) fn open(names: &'static Names) -> Result<Self, KernelError> {
-        Ok(Self { route: Netlink::open_route()?, names, qdiscs: BTreeMap::new() })
+        let qdisc_changes = Notifications::subscribe(NETLINK_ROUTE, RTMGRP_TC)
+            .map_err(|error| KernelError::Socket { what: "netlink", error })?;
+        Ok(Self { route: Netlink::open_route()?, names, qdiscs: BTreeMap::new(), qdisc_changes })
     }
 
     /// Returns the device of the route to an address, if that is a pod's port or one of the [`TUNNELS`].
@@ -116,16 +124,15 @@ impl Devices {
         &self.route
     }
 
+    /// Returns the qdiscs that a device has now. Lists them only after a change, or for a new device.
     pub(crate) fn qdiscs_of(&mut self, device: &Device) -> io::Result<Qdiscs> {
+        if self.qdisc_changes.discard() {
+            self.qdiscs.clear();
+        }
         if !self.qdiscs.contains_key(&device.index) {
             self.qdiscs = self.list_qdiscs()?;
         }
         Ok(*self.qdiscs.entry(device.index).or_insert(Qdiscs::Default))
-    }
-
-    /// Makes the next call of [`Self::qdiscs_of`] ask the kernel.
-    pub(crate) fn forget_qdiscs(&mut self) {
-        self.qdiscs.clear();
     }
 
     /// Returns the qdiscs of the devices that are up, by index.
@@ -146,5 +153,30 @@ impl Devices {
             devices.entry(device).and_modify(|known| *known = kind.max(*known)).or_insert(kind);
         }
         Ok(devices)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_lab::TempNetns;
+
+    use super::*;
+
+    #[test]
+    fn changed_qdisc_of_a_listed_device_is_seen_at_once() {
+        let node = TempNetns::new();
+        node.run("ip link add port up type veth peer name pod");
+        let mut devices = node.inside(|| Devices::open(&weave_proto::names::USUAL).unwrap());
+        let port = node.inside(|| Device::named("port").unwrap());
+        assert_eq!(devices.qdiscs_of(&port).unwrap(), Qdiscs::Default);
+        for (change, expected) in [
+            ("add dev port root pfifo", Qdiscs::Egress),
+            ("add dev port ingress", Qdiscs::Ingress),
+            ("delete dev port ingress", Qdiscs::Egress),
+            ("delete dev port root", Qdiscs::Default),
+        ] {
+            node.run(&format!("tc qdisc {change}"));
+            assert_eq!(devices.qdiscs_of(&port).unwrap(), expected, "{change}");
+        }
     }
 }

@@ -1,12 +1,11 @@
 //! Finds out whether the node uses IPsec, by the netlink protocol of xfrm.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::protocols::NETLINK_XFRM;
-use netlink_sys::{Socket, SocketAddr};
-use rustix::net::{RecvFlags, recv};
 use weave_kernel::{Netlink, attribute};
+
+use crate::notifications::Notifications;
 
 const XFRM_MSG_GETSPDINFO: u16 = 0x25;
 const NLM_F_REQUEST: u16 = 1;
@@ -17,16 +16,15 @@ const REQUEST_LEN: usize = 20;
 /// `struct xfrmu_spdinfo` begins with six numbers: the policies of the node and those of sockets, in three directions.
 const COUNTS_LEN: usize = 24;
 
-/// Its descriptor is readable after a change of the policies.
 pub(crate) struct Ipsec {
     requests: Netlink,
-    changes: Socket,
+    /// The changes of the policies.
+    pub(crate) changes: Notifications,
 }
 
 impl Ipsec {
     pub(crate) fn open() -> io::Result<Self> {
-        let mut changes = Socket::new(NETLINK_XFRM)?;
-        changes.bind(&SocketAddr::new(0, XFRMGRP_POLICY))?;
+        let changes = Notifications::subscribe(NETLINK_XFRM, XFRMGRP_POLICY)?;
         Ok(Self { requests: Netlink::open(NETLINK_XFRM)?, changes })
     }
 
@@ -39,16 +37,5 @@ impl Ipsec {
         let reply = self.requests.get(&request)?;
         let counts = attribute(reply.attributes(), XFRMA_SPD_INFO).and_then(|info| info.get(..COUNTS_LEN));
         Ok(counts.ok_or(io::ErrorKind::InvalidData)? != [0; COUNTS_LEN])
-    }
-
-    /// Discards the waiting notifications.
-    pub(crate) fn discard_changes(&self) {
-        while recv(&self.changes, &mut [0; 1], RecvFlags::DONTWAIT).is_ok() {}
-    }
-}
-
-impl AsFd for Ipsec {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.changes.as_fd()
     }
 }

@@ -23,6 +23,7 @@ mod admission;
 mod devices;
 mod ipsec;
 mod layout;
+mod notifications;
 mod programs;
 mod shortcut;
 mod steering;

@@ -23,6 +23,7 @@ use weave_kernel::names::VXLAN;
 
 use crate::devices::{Device, Devices, Qdiscs};
 use crate::ipsec::Ipsec;
+use crate::notifications::Notifications;
 use crate::programs::{Program, Programs};
 use crate::uplink;
 
@@ -54,15 +55,15 @@ impl Shortcut {
     }
 
     /// Returns what becomes readable when [`Self::suspend`] must be called.
-    pub(crate) fn ipsec(&self) -> Option<&Ipsec> {
-        self.ipsec.as_ref().ok()
+    pub(crate) fn ipsec(&self) -> Option<&Notifications> {
+        self.ipsec.as_ref().ok().map(|ipsec| &ipsec.changes)
     }
 
     /// Ends the shortcut of all flows, also within their leases, until an uplink passes the checks again.
     pub(crate) fn suspend(&self, programs: &mut Programs) -> Result<()> {
         let suspended = programs.update_node(|node| node.vxlan = 0);
         if let Some(ipsec) = self.ipsec() {
-            ipsec.discard_changes();
+            ipsec.discard();
         }
         suspended
     }
