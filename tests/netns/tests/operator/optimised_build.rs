@@ -38,8 +38,10 @@ struct Scene {
 impl Scene {
     /// Creates the pods, then restarts the first agent with policies. `wrapper` is the program that runs it.
     fn new(lab: &Lab, wrapper: &[&str]) -> Result<Self> {
-        let encrypted =
-            |options: AgentOptions| options.secret(&"0123456789abcdef".repeat(3)).flag("--encrypt");
+        // The golden firewall keeps the addresses of clients, which is the default only on Kubernetes.
+        let encrypted = |options: AgentOptions| {
+            options.secret(&"0123456789abcdef".repeat(3)).flag("--encrypt").flag("--no-masq-local")
+        };
         let hosts = lab.mesh_with(&["a", "b"], encrypted)?;
         let (server, friend, stranger) =
             (hosts[0].pod("server")?, hosts[1].pod("friend")?, hosts[1].pod("stranger")?);
@@ -113,11 +115,15 @@ fn ensure_equal(written: &Netns, expected: &Netns, table: &str, kind: &str) -> R
     Ok(())
 }
 
-/// Returns a namespace that has the golden firewall, with the address of this node.
-fn golden_firewall(host: &Host) -> Result<Netns> {
+/// Returns a namespace that has the golden firewall, with the address of this node. It lacks the rules with a text of `omitted`.
+fn golden_firewall(host: &Host, omitted: &[&str]) -> Result<Netns> {
     let reference = host.bare_pod(&format!("golden-{}", host.name()))?;
     let address = host.weave(&["expose"])?;
-    reference.nft(&GOLDEN_FIREWALL.replace(GOLDEN_ADDRESS, address.trim()))?;
+    let golden: String = GOLDEN_FIREWALL
+        .split_inclusive('\n')
+        .filter(|line| !omitted.iter().any(|text| line.contains(text)))
+        .collect();
+    reference.nft(&golden.replace(GOLDEN_ADDRESS, address.trim()))?;
     Ok(reference)
 }
 
@@ -126,10 +132,13 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
     run_in_lab(|lab| {
         let Scene { hosts, server, cluster, .. } = &Scene::new(lab, &[])?;
         // Only the second agent runs without Kubernetes, and so has a DNS server and translations.
-        let second_reference = golden_firewall(&hosts[1])?;
-        let (node, reference) = (hosts[0].ns()?, golden_firewall(&hosts[0])?);
-        for chain in ["dns_of_pods", "dns_of_node", "translate_for_pods", "translate_for_node", "hairpin"] {
+        let second_reference = golden_firewall(&hosts[1], &[])?;
+        let node = hosts[0].ns()?;
+        let reference = golden_firewall(&hosts[0], &["dnat ip to", "@hairpins"])?;
+        for chain in ["before_dnat", "into_overlay", "dns_of_node", "translate_for_node"] {
             ensure_equal(&*hosts[1].ns()?, &second_reference, "inet weave", &format!("chain {chain}"))?;
+        }
+        for chain in ["dns_of_node", "translate_for_node"] {
             reference.nft(&format!("delete chain inet weave {chain}"))?;
         }
         for table in ["inet weave", "bridge weave"] {

@@ -36,6 +36,8 @@ pub(super) const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 pub(super) const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
 pub(super) const PORT: Field = Field::DESTINATION_PORT;
 
+/// The agent's only nat chain before routing. Each further one would slow down all new connections.
+pub(super) const BEFORE_DNAT: &str = "before_dnat";
 /// The chain that gives packets the node's address when they enter the overlay.
 pub(super) const INTO_OVERLAY: &str = "into_overlay";
 

@@ -9,7 +9,7 @@ use weave_nftables::{BaseHook, Field, Hook, Rule, Table};
 use weave_proto::Names;
 use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
 
-use super::common::{DESTINATION, DSTNAT, PORT, base_chain, rule};
+use super::common::{BEFORE_DNAT, DESTINATION, DSTNAT, PORT, base_chain, prepend, rule};
 use crate::firewall::elements::device;
 
 /// Before the rules of other programs, such as those for a container that publishes port 53.
@@ -20,10 +20,7 @@ pub(super) fn extend(table: &mut Table, names: &Names, server: IpAddr) {
     let to_address = rule().ipv4().equals(DESTINATION, DNS_ADDRESS.octets());
     let from_pods = to_address.clone().equals(Field::INPUT_NAME, device(names.bridge));
     let translate = |rule: Rule| rule.equals(PORT, DNS_PORT.to_be_bytes()).destination_nat(server);
-    for (name, hook, queries) in
-        [("dns_of_pods", Hook::Prerouting, from_pods), ("dns_of_node", Hook::Output, to_address)]
-    {
-        let rules = vec![translate(queries.clone().udp()), translate(queries.tcp())];
-        table.chains.push(base_chain(name, BaseHook::nat(hook, PRIORITY), rules));
-    }
+    let rules = |queries: Rule| vec![translate(queries.clone().udp()), translate(queries.tcp())];
+    prepend(table, BEFORE_DNAT, rules(from_pods));
+    table.chains.push(base_chain("dns_of_node", BaseHook::nat(Hook::Output, PRIORITY), rules(to_address)));
 }

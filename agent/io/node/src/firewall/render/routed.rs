@@ -54,8 +54,8 @@ use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, DESTINATION6, DSTNAT, EMBEDDED_SOURCE, FRAME_FROM, ICMP_TYPE, INTO_OVERLAY, LOCAL,
-    MASQUERADE_MARK, PORT, REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX,
+    BEFORE_DNAT, DESTINATION, DESTINATION6, DSTNAT, EMBEDDED_SOURCE, FRAME_FROM, ICMP_TYPE, INTO_OVERLAY,
+    LOCAL, MASQUERADE_MARK, PORT, REDIRECT, SOURCE, SOURCE_PORT, SOURCE6, SRCNAT, TO_HOST, TUNNEL_PREFIX,
     base_chain, chain, count_and_drop, differs_network, equals_network, equals_prefix, except_devices,
     leaving_overlay, rule, to_agent_port, to_vxlan,
 };
@@ -317,10 +317,10 @@ fn redirects(names: &Names) -> Chain {
     chain("redirects", rules)
 }
 
-/// Drops connections from other hosts and pods to 127.0.0.0/8, before other rules translate their destination.
+/// Drops connections from other hosts and pods to 127.0.0.0/8, before other programs translate their destination.
 fn loopback() -> Chain {
     let from_outside =
         equals_prefix(rule().ipv4(), DESTINATION, [127, 0, 0, 0], 8).differs(Field::INPUT_NAME, device("lo"));
     let rules = vec![count_and_drop(from_outside, DropReason::ToLoopback)];
-    base_chain("loopback", BaseHook::nat(Hook::Prerouting, DSTNAT - 10), rules)
+    base_chain(BEFORE_DNAT, BaseHook::nat(Hook::Prerouting, DSTNAT - 10), rules)
 }

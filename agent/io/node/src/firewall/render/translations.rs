@@ -4,7 +4,7 @@
 
 use weave_nftables::{BaseHook, Hook, IpFamily, Table};
 
-use super::common::{DSTNAT, SRCNAT, base_chain, rule};
+use super::common::{BEFORE_DNAT, DSTNAT, INTO_OVERLAY, base_chain, prepend, rule};
 use super::inputs::SkeletonInputs;
 use crate::firewall::elements::Set;
 
@@ -24,9 +24,14 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
             rule().ip(family.ip).within([family.ip.source(), family.ip.destination()], pairs.name());
         hairpins.extend(family.address.map(|address| to_itself.source_nat(address)));
     }
-    table.chains.extend([
-        base_chain("translate_for_pods", BaseHook::nat(Hook::Prerouting, DSTNAT - 4), translations.clone()),
-        base_chain("translate_for_node", BaseHook::nat(Hook::Output, DSTNAT - 4), translations),
-        base_chain("hairpin", BaseHook::nat(Hook::Postrouting, SRCNAT - 9), hairpins),
-    ]);
+    prepend(table, BEFORE_DNAT, translations.clone());
+    table.chains.push(base_chain(
+        "translate_for_node",
+        BaseHook::nat(Hook::Output, DSTNAT - 4),
+        translations,
+    ));
+    // A node without an address lacks this chain.
+    if table.chains.iter().any(|chain| chain.name == INTO_OVERLAY) {
+        prepend(table, INTO_OVERLAY, hairpins);
+    }
 }
