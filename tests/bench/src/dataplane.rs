@@ -59,7 +59,7 @@ impl Measurement {
         Self::Connections,
     ];
     /// What is also measured through a Service.
-    pub(crate) const OF_SERVICES: [Self; 3] = [Self::Tcp1, Self::Udp, Self::RoundTrip];
+    pub(crate) const OF_SERVICES: [Self; 4] = [Self::Tcp1, Self::Udp, Self::RoundTrip, Self::Connections];
 
     /// Returns the measurements of a subset.
     pub(crate) fn named(name: &str) -> Option<&'static [Self]> {
@@ -106,14 +106,14 @@ impl Measurement {
 }
 
 /// Two nodes of the hand-made network, with one pod each.
-struct HandMade {
+pub(crate) struct HandMade {
     hosts: [Arc<Host>; 2],
     nodes: [Arc<Netns>; 2],
     pods: [ReferencePod; 2],
 }
 
 impl HandMade {
-    fn set_up(lab: &Lab) -> Result<Self> {
+    pub(crate) fn set_up(lab: &Lab) -> Result<Self> {
         let hosts = pair(lab, "hand")?;
         let made = [ReferenceNode::set_up(&hosts[0], 1)?, ReferenceNode::set_up(&hosts[1], 2)?];
         made[0].add_peer(&hosts[0], &made[1])?;
@@ -125,7 +125,7 @@ impl HandMade {
         Ok(Self { hosts, nodes, pods })
     }
 
-    fn path(&self) -> Path<'_> {
+    pub(crate) fn path(&self) -> Path<'_> {
         Path::new(&self.pods[0].namespace, &self.pods[1].namespace, self.pods[1].address)
     }
 

@@ -16,7 +16,7 @@ use weave_policy::{
 };
 
 use crate::dataplane::Measurement::{self, Connections, RoundTrip, Tcp1, Tcp4, Udp};
-use crate::dataplane::{WeaveNetwork, take_turns, through_service};
+use crate::dataplane::{HandMade, WeaveNetwork, take_turns, through_service};
 use crate::rows::{Goal, Row};
 
 const NAMESPACES: u32 = 100;
@@ -44,12 +44,14 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     for node in with.nodes() {
         load(node, &cluster, &with.addresses())?;
     }
-    let direct = [with.path(), without.path()];
+    let hand_made = HandMade::set_up(&lab)?;
+    let direct = [with.path(), without.path(), hand_made.path()];
     let of_pods = [Tcp1, Tcp4, Udp, RoundTrip, Connections].map(|it| ("policy", it, direct));
     let of_services = Measurement::OF_SERVICES.map(|it| ("policy_service", it, direct.map(through_service)));
     for (prefix, measurement, paths) in of_pods.into_iter().chain(of_services) {
         let ((name, unit, goal), values) =
             (measurement.rows()[0], &take_turns(measurement, &paths, &[], rounds)?[0]);
+        rows.push(Row::paired(&format!("{prefix}_{name}_to_handmade"), unit, goal, &values[0], &values[2]));
         let goal = if matches!(goal, Goal::AtMost(_)) {
             Goal::AtMost(1.0 + COST)
         } else {

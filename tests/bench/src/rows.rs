@@ -87,11 +87,11 @@ pub(crate) fn table(rows: &[Row]) -> String {
     let head = ["measurement", "unit", "ours", "reference", "ratio", "spread", "goal"];
     let [name, unit, ours, reference, ratio, spread, goal] = head;
     let mut text =
-        format!("\n{name:<34} {unit:<5} {ours:>10} {reference:>10} {ratio:>7} {spread:>7}  {goal}\n");
+        format!("\n{name:<39} {unit:<5} {ours:>10} {reference:>10} {ratio:>7} {spread:>7}  {goal}\n");
     for row in rows {
         let _ = writeln!(
             text,
-            "{:<34} {:<5} {:>10.3} {:>10.3} {:>7.3} {:>7.3}  {}",
+            "{:<39} {:<5} {:>10.3} {:>10.3} {:>7.3} {:>7.3}  {}",
             row.name,
             row.unit,
             row.ours,
