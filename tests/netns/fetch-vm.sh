@@ -14,11 +14,11 @@ case ${1:-} in
     arm64) qemu='qemu-system-arm' ;;
     *) fail "name the architecture of the nodes: amd64 or arm64" ;;
 esac
-open_cache "weave-vm-$1" "${@:2}"
+NEEDS=has-ethtool open_cache "weave-vm-$1" "${@:2}"
 cache=$(realpath "$cache")
 unpack trixie "$cache/qemu" "$qemu"
 ARCHITECTURE=$1 unpack trixie "$cache/node" "linux-image-cloud-$1" linux-sysctl-defaults busybox-static libgcc-s1 procps iproute2 \
-    socat crun
+    socat crun ethtool
 cd "$cache/node/root"
 mv boot/vmlinuz-* "$cache/vmlinuz"
 rm -rf boot usr/share
@@ -30,4 +30,4 @@ find lib/modules/ -name '*.ko.xz' -exec busybox unxz {} +
 busybox depmod -b . "$(ls lib/modules)"
 find . | busybox cpio -o -H newc > "$cache/root.cpio"
 rm -rf "$cache/node"
-touch "$cache/complete"
+touch "$cache/has-ethtool" "$cache/complete"

@@ -1,5 +1,7 @@
 //! Two nodes as virtual machines with Debian's kernel, on amd64 and on arm64.
 
+use std::time::Instant;
+
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
@@ -48,7 +50,13 @@ impl Nodes<'_> {
             self.two.run(&format!("{IP} netns exec server {socat} > /dev/null 2>&1 &"))?;
         }
         self.attach(&self.one, "client")?;
-        self.check_shortcut(&server)?;
+        self.two.run(&format!(
+            "{IP} netns exec server socat -b 700 -t 5 TCP-LISTEN:7,fork,nodelay PIPE > /dev/null 2>&1 &"
+        ))?;
+        eventually(VM_TIMEOUT, "the server answers", || self.echo(&server))?;
+        self.check_offloads(&server)?;
+        self.check_stacked_uplinks(&server)?;
+        self.check_ipsec(&server)?;
         self.check_methods(&server)?;
         self.check_runtime("crun", &server).context("a pod of crun")?;
         self.check_policy(&server)
@@ -92,31 +100,101 @@ impl Nodes<'_> {
         self.one.run(&format!("{IP} netns exec client {socat} | cmp - {FILE}")).map(drop)
     }
 
-    /// Checks the shortcut on virtio cards, and that IPsec ends it.
-    fn check_shortcut(&self, server: &str) -> Result<()> {
-        const KEY: &str = "0x0123456789abcdef0123456789abcdef01234567";
-        let vms = [&self.one, &self.two];
-        let shortcut = |vm| -> Result<Value> { Ok(status(vm)?["node"]["flow_cache"]["shortcut"].clone()) };
-        self.two.run(&format!(
-            "{IP} netns exec server socat -b 700 TCP-LISTEN:7,fork,nodelay PIPE > /dev/null 2>&1 &"
-        ))?;
-        let echo = format!(
-            "{IP} netns exec client socat -b 700 -t 20 - TCP:{server}:7,nodelay < {FILE} | cmp - {FILE}"
-        );
-        eventually(VM_TIMEOUT, "both nodes send and receive by the shortcut", || {
-            self.one.run(&echo)?;
-            for vm in vms {
-                let shown = shortcut(vm)?;
-                ensure!(
-                    shown["sent"].as_u64() > Some(200) && shown["received"].as_u64() > Some(200),
-                    "{shown}"
-                );
-            }
-            Ok(())
+    /// Sends the file to the server in small pieces, and compares what returns.
+    fn echo(&self, server: &str) -> Result<()> {
+        let socat = format!("socat -b 700 -t 20 - TCP:{server}:7,nodelay");
+        self.one.run(&format!("{IP} netns exec client {socat} < {FILE} | cmp - {FILE}")).map(drop)
+    }
+
+    fn run_on_both(&self, script: &str) -> Result<()> {
+        self.one.run(script)?;
+        self.two.run(script).map(drop)
+    }
+
+    /// Sends traffic until these counters of the shortcut have risen on both nodes. Each echo must be right.
+    fn wait_shortcut(&self, server: &str, counters: &[&str]) -> Result<()> {
+        const MIN_PACKETS: u64 = 100;
+        let caches = || -> Result<[Value; 2]> { Ok([flow_cache(&self.one)?, flow_cache(&self.two)?]) };
+        let before = eventually(VM_TIMEOUT, "all earlier flows are counted", || {
+            let shown = caches()?;
+            ensure!(shown.iter().all(|cache| cache["flows"] == 0), "{shown:?}");
+            Ok(shown)
         })?;
-        for (vm, pod) in vms.into_iter().zip(["client", "server"]) {
+        let has_risen = |old: &Value, new: &Value| {
+            counters.iter().all(|&counter| {
+                let packets = |cache: &Value| cache["shortcut"][counter].as_u64().unwrap_or_default();
+                packets(new) > packets(old) + MIN_PACKETS
+            })
+        };
+        let start = Instant::now();
+        loop {
+            self.echo(server)?;
+            let after = caches()?;
+            if before.iter().zip(&after).all(|(old, new)| has_risen(old, new)) {
+                return Ok(());
+            }
+            ensure!(
+                start.elapsed() < VM_TIMEOUT,
+                "few packets take the shortcut: {before:?}, then {after:?}"
+            );
+        }
+    }
+
+    fn wait_obstacle(&self, server: &str, reason: &str) -> Result<()> {
+        eventually(VM_TIMEOUT, &format!("a flow is cached, and the status says `{reason}`"), || {
+            self.echo(server)?;
+            let shown = flow_cache(&self.one)?;
+            ensure!(shown["shortcut"]["reason"] == reason, "{shown}");
+            Ok(())
+        })
+    }
+
+    /// Checks the shortcut while the virtio cards lose one offload after the other. They cannot switch off `rx`.
+    fn check_offloads(&self, server: &str) -> Result<()> {
+        // Checksums are computed and verified only from `tx off` on.
+        for change in ["gro on", "tso off", "gso off", "rx-gro-hw off", "sg off", "tx off", "gro off"] {
+            self.run_on_both(&format!("ethtool -K eth0 {change}"))?;
+            // In the end, only the ordinary way verifies the checksums of arriving packets.
+            let counters: &[&str] = if change == "gro off" { &["sent"] } else { &["sent", "received"] };
+            self.wait_shortcut(server, counters).context(change)?;
+            self.fetch("TCP", server).context(change)?;
+        }
+        for (vm, pod) in [(&self.one, "client"), (&self.two, "server")] {
             let errors = vm.run(&format!("nstat -as; {IP} netns exec {pod} nstat -as"))?;
             ensure!(!errors.contains("CsumErrors") && !errors.contains("InHdrErrors"), "{errors}");
+        }
+        self.run_on_both("ethtool -K eth0 tx on sg on tso on gso on gro on rx-gro-hw on")
+    }
+
+    /// Checks that a VLAN and a bond carry cached flows without the shortcut.
+    fn check_stacked_uplinks(&self, server: &str) -> Result<()> {
+        // The bond's port is a second VLAN, because the scripts arrive by the card itself.
+        self.run_on_both(&format!(
+            "{IP} link add link eth0 name vlan5 up type vlan id 5
+            {IP} link add link eth0 name vlan6 type vlan id 6
+            {IP} link add bond6 type bond mode active-backup
+            {IP} link set vlan6 master bond6
+            {IP} link set bond6 up"
+        ))?;
+        for (uplink, kind) in [("vlan5", "vlan"), ("bond6", "bond")] {
+            for (from, to) in [(&self.one, &self.two), (&self.two, &self.one)] {
+                from.run(&format!(
+                    "{IP} route replace {} dev {uplink} src {}",
+                    to.address(),
+                    from.address()
+                ))?;
+            }
+            self.wait_obstacle(server, &format!("the uplink {uplink} is a device of type {kind}"))?;
+        }
+        self.run_on_both(&format!("for name in bond6 vlan6 vlan5; do {IP} link delete $name; done"))?;
+        eventually(VM_TIMEOUT, "the card carries the packets again", || self.echo(server))
+    }
+
+    /// Checks that IPsec ends the shortcut.
+    fn check_ipsec(&self, server: &str) -> Result<()> {
+        const KEY: &str = "0x0123456789abcdef0123456789abcdef01234567";
+        self.wait_shortcut(server, &["sent", "received"])?;
+        for vm in [&self.one, &self.two] {
             for (from, to) in [(&self.one, &self.two), (&self.two, &self.one)] {
                 let ends = format!("src {} dst {}", from.address(), to.address());
                 let direction = if from.name() == vm.name() { "out" } else { "in" };
@@ -127,15 +205,10 @@ impl Nodes<'_> {
             }
         }
         let plain = Capture::start(self.lab.underlay(), self.one.name(), "udp port 6784")?;
-        eventually(VM_TIMEOUT, "IPsec carries a cached flow", || {
-            self.one.run(&echo)?;
-            let shown = shortcut(&self.one)?;
-            ensure!(shown["reason"] == "the node has IPsec policies", "{shown}");
-            Ok(())
-        })?;
+        self.wait_obstacle(server, "the node has IPsec policies")?;
         let plain = plain.finish()?;
         ensure!(plain.is_empty(), "{plain:?}");
-        vms.into_iter().try_for_each(|vm| vm.run(&format!("{IP} xfrm policy flush")).map(drop))
+        self.run_on_both(&format!("{IP} xfrm policy flush"))
     }
 
     fn check_methods(&self, server: &str) -> Result<()> {
@@ -206,6 +279,10 @@ impl Nodes<'_> {
             self.fetch("SCTP", server)
         })
     }
+}
+
+fn flow_cache(vm: &Vm<'_>) -> Result<Value> {
+    Ok(status(vm)?["node"]["flow_cache"].clone())
 }
 
 fn status(vm: &Vm<'_>) -> Result<Value> {
