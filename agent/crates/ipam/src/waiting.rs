@@ -41,6 +41,11 @@ pub enum WaitingFor {
     /// This peer has just returned, and does not know yet what it still owns.
     #[error("waiting for other peers to confirm which addresses this one owns")]
     Neighbours,
+    #[error(
+        "this node is restored from a backup, so its addresses may be in use elsewhere: wait until a member connects, or run \
+         `weave admin accept` if none is left"
+    )]
+    Member,
     /// This machine is outside a cluster, and no Node has confirmed its new addresses.
     #[error(
         "waiting until the Kubernetes cluster has saved this machine's new addresses: that needs a Node in reach and the API \

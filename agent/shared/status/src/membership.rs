@@ -9,7 +9,7 @@ use weave_proto::peer::members::{EndReason, MemberList};
 use weave_proto::{Nickname, PeerName};
 
 /// The warning of a restored admin node.
-pub const RESTORED: &str = "this node is restored from a backup, and may be out of date until a member connects: it needs the lost \
+pub const RESTORED: &str = "this node is restored from a backup, so joins and new containers wait until a member connects: it needs the lost \
                             node's address and ports, and the present mesh secret; if no member is left, run `weave admin accept`";
 
 /// Returns whether only members are admitted. That includes a node that waits for its first list.

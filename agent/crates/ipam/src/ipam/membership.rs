@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use weave_proto::PeerName;
 
-use super::{Ipam, Phase};
+use super::{CATCH_UP_TIMEOUT, Ipam, Phase};
 
 /// What the allocator needs of the member list. The default is a mesh that is not locked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,12 +23,19 @@ pub struct Membership {
     pub revoked: BTreeSet<PeerName>,
     /// Whether this peer is the admin node.
     pub is_admin: bool,
+    /// Whether this peer comes from a backup, and has met no member. It may have given away any of its addresses since.
+    pub is_restored: bool,
 }
 
 impl Ipam {
     /// Sets the members of a locked mesh.
     pub fn handle_membership(&mut self, membership: Membership, now: Instant) {
         if self.membership != membership {
+            self.may_have_old_ring |= membership.is_restored;
+            // A member's list arrives before its ring.
+            if self.membership.is_restored && self.may_have_old_ring {
+                self.catch_up_until = Some(now + CATCH_UP_TIMEOUT);
+            }
             self.membership = membership;
             self.is_presence_stale = true;
             self.process(None, now);

@@ -249,7 +249,9 @@ impl Ipam {
             Phase::Electing(election) => return election.waiting_for(&self.peers.keys().copied().collect()),
             Phase::Founded(founded) => founded,
         };
-        if self.is_in_doubt() {
+        if self.membership.is_restored {
+            WaitingFor::Member
+        } else if self.is_in_doubt() {
             WaitingFor::Neighbours
         } else if !self.unsaved.is_empty() {
             WaitingFor::Roster

@@ -182,6 +182,10 @@ impl Gate {
         else {
             return;
         };
+        // The invitation may be used or cancelled by now, and the new node would pass for a member that has returned.
+        if self.view.is_restored && matches!(request.action, MemberAction::Join { .. }) {
+            return;
+        }
         match check_request(list, &request, &*self.me.signer) {
             Ok(RequestState::Pending) => drop(self.admin.requests.insert(request.key(), (from, request))),
             Err(denial) if self.comparing_until.is_none() => {

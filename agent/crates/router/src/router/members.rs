@@ -131,6 +131,7 @@ impl Router {
             revoked: list.revoked.iter().map(|peer| peer.name).collect(),
             // A restored list may lack members, whose addresses a removal would take.
             is_admin: view.is_admin && !view.is_restored,
+            is_restored: view.is_restored,
         });
         self.ipam.handle_membership(membership.unwrap_or_default(), now);
         self.outputs.push_back(Output::Members(view));

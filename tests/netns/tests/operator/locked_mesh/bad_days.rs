@@ -136,6 +136,8 @@ fn restored_node_changes_only_what_the_operator_names() {
         ensure!(restore(&new, &backup)?.contains("Nothing has changed"));
         let set = new.try_weave(&["set", "flow-readers=all"])?;
         ensure!(set.success() && set.output().contains("may be out of date"), "{set:?}");
+        new.ensure_fails(&["invite"], "weave admin accept")?;
+        new.ensure_fails(&["prime", "--timeout=0"], "no addresses yet")?;
         new.weave(&["policy", "apply", "--yes", &policy(&new, "shop", 0)?])?;
         member.launch(&AgentOptions::secured().flag(&new.address().to_string()))?;
 

@@ -182,8 +182,12 @@ fn restored_admin_node_removes_no_owner_from_its_old_ring() {
     peers.all.insert(1, Ipam::new(config(1, Mode::Observer), backup, 0, now).unwrap());
     peers.gossip(&[1]);
     // The member list arrives before the ring.
-    let membership =
-        Membership { members: [1, 3].map(name).into(), revoked: [name(2)].into(), is_admin: true };
+    let membership = Membership {
+        members: [1, 3].map(name).into(),
+        revoked: [name(2)].into(),
+        is_admin: true,
+        is_restored: false,
+    };
     let now = peers.now;
     peers.get(1).handle_membership(membership, now);
     peers.connect(&[1, 3]);
@@ -194,4 +198,18 @@ fn restored_admin_node_removes_no_owner_from_its_old_ring() {
     peers.gossip(&[1, 3]);
     assert!(peers.get(1).revoked_owners().is_empty());
     assert_eq!(peers.get(1).ranges().remove(&name(3)), share);
+}
+
+#[test]
+fn restored_admin_node_gives_out_addresses_only_after_the_wait_for_a_ring() {
+    let now = start();
+    let mut ipam = alone(1, now);
+    ipam.handle_membership(Membership { is_restored: true, ..Membership::default() }, now);
+    let error = allocate(&mut ipam, "pod", now).unwrap_err().to_string();
+    assert!(error.contains("weave admin accept"), "{error}");
+
+    let later = now + Duration::from_secs(60);
+    ipam.handle_membership(Membership::default(), later);
+    assert!(ipam.is_in_doubt());
+    allocate(&mut ipam, "pod", later).unwrap();
 }

@@ -391,6 +391,25 @@ fn restored_admin_node_denies_no_invitation_while_it_compares() {
 }
 
 #[test]
+fn invitation_of_a_backup_waits_until_the_operator_accepts_it() {
+    let mut mesh = Mesh::locked(2, &[[2, 1]]);
+    mesh.invite(1);
+    mesh.disconnect(LinkId(0), &"silent".into());
+    let mut saved = mesh.nodes[&1].stored.clone();
+    saved.journal.is_restored = true;
+    let admin: Arc<dyn Signer> = Arc::new(Named(name(ADMIN_KEY)));
+    mesh.start(1, MembersConfig { is_enabled: true, saved, admin: Some(admin), ..MembersConfig::default() });
+    mesh.join(3, 1);
+    mesh.run(9);
+    assert_eq!(mesh.view(3).refusal.as_ref().unwrap().code, RefusalCode::AdmissionPending);
+
+    mesh.command(1, MembersCommand::Accept);
+    mesh.connect(3, 1);
+    mesh.run(2);
+    assert!(mesh.knows(1, 3));
+}
+
+#[test]
 fn invitation_that_the_admin_node_lacks_is_denied() {
     for through in [1, 2] {
         let mut mesh = Mesh::locked(2, &[[2, 1]]);
