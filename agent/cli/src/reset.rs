@@ -26,9 +26,10 @@ use super::client::{AgentClient, ClientError, PRESENCE_FILE};
 use super::cni_files::{self, CniDirs};
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
+use super::members::{Outcome, report};
 use super::netavark::NetavarkArgs;
 use super::stop;
-use super::terminal::Terminal;
+use super::terminal::{JsonArgs, Terminal};
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct ResetArgs {
@@ -60,6 +61,9 @@ pub(super) struct ResetArgs {
 
     #[command(flatten)]
     pub docker: DockerArgs,
+
+    #[command(flatten)]
+    pub output: JsonArgs,
 }
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -83,6 +87,19 @@ pub(super) fn reset(
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
+    if args.output.json {
+        return report(args.output, terminal, |terminal| remove(agent, args, paths, backend, terminal));
+    }
+    remove(agent, args, paths, backend, terminal)?.error.map_or(Ok(()), Err)
+}
+
+fn remove(
+    agent: &AgentClient,
+    args: &ResetArgs,
+    paths: &ResetPaths,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
     if !backend.is_privileged() {
         return Err(CommandError::needs_root("reset this node, which needs the capability NET_ADMIN"));
     }
@@ -111,28 +128,22 @@ pub(super) fn reset(
     items.extend(args.docker.remove(run_dir));
     terminal.print_notes(detachment_note(backend.attached_containers()));
     items.extend(backend.reset(paths));
-    for socket in [SOCKET, "cni.sock", DOCKER_SOCKET].map(|socket| run_dir.join(socket)) {
-        items.push(ResetItem::of_file(socket.display().to_string(), fs::remove_file(&socket)));
-    }
+    let run_files = [SOCKET, "cni.sock", DOCKER_SOCKET, DERIVED_KEYS, HANDOVER, HTTP_PORTS, PRESENCE_FILE];
     let key_file = AccessKeyFile::at(run_dir).path().to_owned();
-    for file in [
-        key_file,
-        run_dir.join(DERIVED_KEYS),
-        run_dir.join(HANDOVER),
-        run_dir.join(HTTP_PORTS),
-        run_dir.join(PRESENCE_FILE),
-    ] {
+    for file in run_files.into_iter().map(|name| run_dir.join(name)).chain([key_file]) {
         items.push(ResetItem::of_file(file.display().to_string(), fs::remove_file(&file)));
     }
     for dir in [run_dir, &args.data_dir] {
         items.extend(remove_empty(dir));
     }
-    let result = show(&items, terminal);
-    if let Some(handover) = handover {
+    let mut outcome = show(&items, terminal)?;
+    if let Some(handover) = &handover {
         writeln!(terminal.out, "{handover}")?;
     }
-    result?;
-    if is_late { Err(CommandError::Printed(Exit::NotReady)) } else { Ok(()) }
+    if is_late {
+        outcome.error.get_or_insert(CommandError::Printed(Exit::NotReady));
+    }
+    Ok(outcome.with("message", handover))
 }
 
 /// What became of a running agent's addresses and membership.
@@ -162,7 +173,11 @@ fn detachment_note(containers: usize) -> Option<String> {
 }
 
 /// Removes what Weave Net left, or shows it.
-fn reset_weave_net(args: &ResetArgs, backend: &impl Backend, terminal: &mut Terminal<'_>) -> CommandResult {
+fn reset_weave_net(
+    args: &ResetArgs,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
     if !args.dry_run {
         weave_net::ensure_stopped(&args.data_dir)?;
     }
@@ -257,8 +272,8 @@ fn remove_empty(dir: &Path) -> Option<ResetItem> {
     }
 }
 
-/// Prints what was removed, and the failures. Returns an error if a removal has failed.
-fn show(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResult {
+/// Prints what was removed, and the failures. The outcome has an error if a removal has failed.
+fn show(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
     for ResetItem { what, outcome } in items {
         match outcome {
             Ok(ResetOutcome::Removed) => writeln!(terminal.out, "removed {what}")?,
@@ -274,5 +289,10 @@ fn show(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResult {
         writeln!(terminal.out, "there was nothing to remove")?;
     }
     let has_failed = items.iter().any(|item| item.outcome.is_err());
-    if has_failed { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+    let [removed, kept] = [ResetOutcome::Removed, ResetOutcome::Kept].map(|wanted| {
+        Vec::from_iter(items.iter().filter(|item| item.outcome == Ok(wanted)).map(|item| item.what.as_str()))
+    });
+    let mut outcome = Outcome::new(!removed.is_empty(), None);
+    outcome.error = has_failed.then_some(CommandError::Printed(Exit::Failed));
+    Ok(outcome.with("removed", removed).with("would_remove", kept))
 }

@@ -62,7 +62,15 @@ fn changes_are_logged_can_be_repeated_and_undone() {
         twice(&format!("invite --cancel {}", invitation["id"].as_str().unwrap_or_default()), "Cancelled")?;
         twice("revoke --yes --no-wait member", "revoked a node")?;
         twice("unlock --yes", "key=locked new=false old=true")?;
-        twice("lock --yes", "key=locked new=true old=false").map(drop)
+        twice("lock --yes", "key=locked new=true old=false")?;
+        member.stop_agent()?;
+        let folders = member.folder_flags().join(" ");
+        let reset = format!("reset {folders} --netavark-dir={}", member.netavark_dir().display());
+        for is_first in [true, false] {
+            let outcome = run_json(&member, &reset)?;
+            ensure!(outcome["changed"] == is_first, "{outcome}");
+        }
+        Ok(())
     });
 }
 
