@@ -215,6 +215,7 @@ impl Gate {
             other_admin: neighbours.filter(|it| it.transfer.has_rejected()).map(|it| it.name).collect(),
             losses: self.lists.current().map(|list| journal.describe(list)).unwrap_or_default(),
             is_restored: journal.is_restored,
+            decisions: self.admin.decisions,
         };
         if view != self.view {
             self.outputs.push_back(GateOutput::View(view.clone()));

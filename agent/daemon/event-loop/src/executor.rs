@@ -4,7 +4,7 @@
 //! in one transaction before any other effect, so a hundred pods that start together share a few commits.
 //!
 //! While the disk cannot be written, the executor is *blocked*: it refuses new addresses, and delays messages about who owns
-//! which addresses. Everything else continues.
+//! which addresses. The admin node also delays its admissions and merges. Everything else continues.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use weave_members::MembersView;
 use weave_peer::PeerNet;
 use weave_peer::send_queue::SendQueue;
 use weave_proto::PeerName;
-use weave_proto::peer::{Hello, Message};
+use weave_proto::peer::{Hello, MembersMessage, Message};
 use weave_router::{NodeSnapshot, Output, QueryId, StoreOp};
 use weave_store::{RETRY_INTERVAL, Store, StoreError};
 use weave_topology::LinkId;
@@ -66,10 +66,20 @@ pub struct Executor {
 struct Blocked {
     /// Why the last write failed.
     reason: String,
-    /// Messages about ownership, by link.
+    /// The delayed messages, by link.
     messages: BTreeMap<LinkId, SendQueue>,
     /// The agent must restart as a new peer.
     rejoin: bool,
+    /// This node has signed a list that is not on the disk. Other lists must still spread, because they may revoke a node.
+    has_unstored_decision: bool,
+}
+
+impl Blocked {
+    const fn delays(&self, message: &Message) -> bool {
+        matches!(message, Message::Ipam(_) | Message::Donations(_) | Message::Directed(_))
+            || (self.has_unstored_decision
+                && matches!(message, Message::Members(MembersMessage::Inventory(_))))
+    }
 }
 
 /// Limit of batches whose changes are committed together.
@@ -193,8 +203,12 @@ impl Executor {
     /// after a restart.
     fn perform_blocked(&self, effect: Effect, blocked: &mut Blocked, lookups: &mut task::TaskGroup<()>) {
         match effect {
-            Effect::Output(Output::Send { link, message }) if may_change_ownership(&message) => {
+            Effect::Output(Output::Send { link, message }) if blocked.delays(&message) => {
                 blocked.messages.entry(link).or_default().push(message);
+            }
+            Effect::Output(Output::Members(view)) => {
+                blocked.has_unstored_decision |= view.decisions != self.members.borrow().decisions;
+                self.members.send_replace(view);
             }
             Effect::Output(Output::Rejoin) => blocked.rejoin = true,
             Effect::Ack(done) => drop(done.send(Err(blocked.reason.clone()))),
@@ -239,10 +253,6 @@ impl Executor {
             let _ = self.rejoin.try_send(());
         }
     }
-}
-
-const fn may_change_ownership(message: &Message) -> bool {
-    matches!(message, Message::Ipam(_) | Message::Donations(_) | Message::Directed(_))
 }
 
 /// Refuses a request. Frees its address before the caller can repeat the request.

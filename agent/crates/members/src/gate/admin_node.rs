@@ -36,6 +36,7 @@ pub(super) struct AdminState {
     next_prune: Instant,
     /// While a proposal is being stored, no other change may use its stamps.
     has_proposal: bool,
+    pub(super) decisions: u64,
 }
 
 impl AdminState {
@@ -49,6 +50,7 @@ impl AdminState {
             batches,
             next_prune: now,
             has_proposal: false,
+            decisions: 0,
         }
     }
 
@@ -87,8 +89,10 @@ impl Gate {
     /// Returns an error if this node may not make the change, or the list does not allow it.
     pub fn change(&mut self, change: Change, now: Instant) -> Result<ChangeOutcome, ChangeError> {
         let admin = self.check_author(self.admin.identity.as_ref(), &change)?;
+        let is_decision = matches!(change, Change::Request(_)) || self.lists.signed().len() > 1;
         let outcome = self.lists.change(admin, change, self.admin.unix_seconds(now))?;
         if outcome.is_new {
+            self.admin.decisions += u64::from(is_decision);
             self.note_changed_lists();
         }
         Ok(outcome)

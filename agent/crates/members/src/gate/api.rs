@@ -56,6 +56,8 @@ pub struct MembersView {
     pub losses: Vec<String>,
     /// True from the restore of a backup until this node has all lists of one neighbour.
     pub is_restored: bool,
+    /// How many requests and merges this agent has signed. Unlike commands, they are not stored beforehand.
+    pub decisions: u64,
 }
 
 /// What the operator asks for.

@@ -5,6 +5,7 @@ use weave_base::identity::{Identity, Machine};
 use weave_peer::{PeerEvent, Secrets, Settings};
 use weave_proto::PeerUid;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
+use weave_proto::peer::member_exchange::Inventory;
 
 use super::*;
 
@@ -21,7 +22,7 @@ async fn peer() -> (PeerNet, watch::Sender<Hello>, mpsc::Receiver<PeerEvent>) {
 }
 
 #[tokio::test]
-async fn delayed_messages_are_dropped_with_their_link() {
+async fn unstored_changes_are_delayed_and_dropped_with_their_link() {
     let (peers, hello, mut events) = peer().await;
     let (other, _hello, _events) = peer().await;
     peers.dial(weave_topology::DialId(1), other.local_addr().unwrap());
@@ -53,4 +54,14 @@ async fn delayed_messages_are_dropped_with_their_link() {
     }
     executor.block(&mut blocked, "no space left".to_owned());
     assert_eq!(blocked.unwrap().messages.into_keys().collect::<Vec<_>>(), [up.link]);
+
+    let mut blocked = Blocked::default();
+    for decisions in [0, 1] {
+        let view = MembersView { decisions, ..MembersView::default() };
+        let message = Message::Members(MembersMessage::Inventory(Inventory::default()));
+        for output in [Output::Members(view), Output::Send { link: up.link, message }] {
+            executor.perform_blocked(Effect::Output(output), &mut blocked, &mut lookups);
+        }
+        assert_eq!(blocked.messages.is_empty(), decisions == 0);
+    }
 }

@@ -308,6 +308,7 @@ fn simultaneous_joins_share_lists_and_the_surplus_is_refused() {
     mesh.run(2);
     assert_eq!(mesh.take_list_lengths(2).len(), 3);
     assert!((10..20).all(|node| mesh.knows(1, node)));
+    assert_eq!([mesh.view(1).decisions, mesh.view(2).decisions], [10, 0]);
     assert_eq!(mesh.view(20).refusal, Some(Denial::InvitationUsed.into()));
 }
 
