@@ -16,12 +16,12 @@ use weave_settings::table::{
 };
 use weave_settings::values::{did_you_mean, list_items};
 use weave_settings::{Mtu, Networks};
-use weave_status::peers::{member_names, resolve_member};
+use weave_status::peers::{is_revoked, member_names, resolve_member};
 use weave_status::render::Table;
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
-use super::members::invite::require_known;
+use super::members::invite::{refuse_old_agents, require_known};
 use super::members::{Goal, Outcome, admin_status, locked_status, report, wait_for_nodes};
 use super::settings::consequences;
 use super::terminal::{JsonArgs, Terminal};
@@ -115,13 +115,17 @@ fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> C
     if let Some(refusal) = refusal(&before, &after, status.node.ipv6_range.is_some()) {
         return Err(CommandError::usage(refusal));
     }
+    if after.contains_key(OFTEN_OFF.name) && !before.contains_key(OFTEN_OFF.name) {
+        refuse_old_agents(agent, &status)?;
+    }
     terminal.print_notes(consequences(agent, &status, &after, Source::Mesh)?);
     agent.members(MembersRequest::Set { settings: changes })?;
     let mut changed = Vec::new();
     for setting in shared_settings().filter(|setting| after.get(setting.name) != before.get(setting.name)) {
         let key = setting.name;
         changed.push(json!({ "key": key, "old": before.get(key), "new": after.get(key) }));
-        let [old, new] = [&before, &after].map(|values| values.get(key).map_or("", String::as_str));
+        let [old, new] =
+            [&before, &after].map(|values| shown_value(&status, values, setting).unwrap_or_default());
         // A closed pipe must not end the command with success before the nodes have answered.
         let _ = writeln!(terminal.out, "Set {key}={new}. Before: {key}={old}");
         terminal.print_notes(setting.after_change);
@@ -172,23 +176,31 @@ fn resolve_members(status: &Status, key: &str, text: &str) -> CommandResult<Stri
     Ok(list_items(text).map(resolve).collect::<CommandResult<Vec<_>>>()?.join(","))
 }
 
+/// Returns a value with host names in place of peer names. The mark of a revoked node has no effect, and is left out.
+fn shown_value(status: &Status, values: &Values, setting: &Setting) -> Option<String> {
+    let members = member_names(status);
+    let mut shown = Vec::new();
+    for item in values.get(setting.name)?.split(',') {
+        match item.parse().ok().filter(|_| !setting.has_option()) {
+            Some(peer) if setting.name == OFTEN_OFF.name && is_revoked(status, peer) => {}
+            Some(peer) => shown.push(members.get(&peer).map_or(item, String::as_str)),
+            None => shown.push(item),
+        }
+    }
+    (!shown.is_empty()).then(|| shown.join(","))
+}
+
 fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let mut values = status.membership.clone().unwrap_or_default().settings.clone();
     values.entry(FLOW_READERS.name.to_owned()).or_insert_with(|| FLOW_READERS.default.to_owned());
     if output.json {
         return terminal.print_json(&values);
     }
-    let members = member_names(status);
-    let host_name =
-        |item| str::parse(item).ok().and_then(|peer| members.get(&peer)).map_or(item, String::as_str);
     let mut table = Table::default();
     table.row(["KEY", "VALUE"].map(str::to_owned));
     for setting in shared_settings() {
-        let value = if setting.has_option() {
-            values.get(setting.name).map_or("(each node's own)", String::as_str).to_owned()
-        } else {
-            Vec::from_iter(list_items(value_in(&values, setting)).map(host_name)).join(",")
-        };
+        let unset = if setting.has_option() { "(each node's own)" } else { setting.default };
+        let value = shown_value(status, &values, setting).unwrap_or_else(|| unset.to_owned());
         table.row([setting.name.to_owned(), value]);
     }
     Ok(write!(terminal.out, "{table}")?)

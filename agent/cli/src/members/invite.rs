@@ -100,7 +100,7 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
 }
 
 /// Refuses a mark while an agent of 0.3.0 is connected, which would warn of the unknown setting. It does not know this query either.
-fn refuse_old_agents(agent: &AgentClient, status: &Status) -> CommandResult {
+pub(crate) fn refuse_old_agents(agent: &AgentClient, status: &Status) -> CommandResult {
     let peers = Vec::from_iter(reachable_peers(status));
     let mut names = member_names(status);
     let mut old = Vec::new();

@@ -231,3 +231,12 @@ fn backup_is_private_keeps_other_files_and_survives_editors() {
         assert_eq!(fs::read_to_string(&file).unwrap(), kept);
     }
 }
+
+#[test]
+fn revoked_node_is_not_shown_as_often_off() {
+    let node = locked_node();
+    let marked = format!("{},{},{INVITATION}", peer(3), peer(4));
+    node.agent.change_list(|list| list.settings = [("often-off".to_owned(), marked)].into());
+    check(&node, "revoke --yes node4", Exit::Done, &[]);
+    check(&node, "set", Exit::Done, &["node3,5e1f09c2"]);
+}

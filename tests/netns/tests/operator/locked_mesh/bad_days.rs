@@ -241,7 +241,8 @@ fn long_released_member_fails_a_change_only_as_a_gateway() {
         let old = lab.host("old")?;
         old.install(Released, Released)?;
         old.join(&admin.invite(&[])?, &[])?;
-        admin.weave(&["set", "gateways=admin"])?;
+        admin.ensure_fails(&["set", "often-off=old"], "first update the agents of old")?;
+        ensure!(admin.weave(&["set", "gateways=admin"])?.contains("Set gateways=admin."));
         admin.weave(&["set", "multicast=true"])?;
         admin.ensure_fails(&["set", "gateways=old"], "update it")
     });
