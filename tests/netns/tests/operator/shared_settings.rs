@@ -80,8 +80,10 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         old.weave(&["status", "multicast"])?;
         flow.wait_echoes(5)?;
         ensure!(flow.finish()?.lost == 0, "the restarts have cut a connection");
+        fs::remove_dir(&own_folder)?;
         check_policies(&admin, &client, &server)?;
         wait_warnings(&old, &OVERRULED)?;
+        fs::create_dir(&own_folder)?;
         wait_warnings(&admin, &[])?;
 
         // The first container of a returning node waits for its restart, and does not need the admin node.

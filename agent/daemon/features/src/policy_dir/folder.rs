@@ -120,7 +120,11 @@ impl Folder {
     }
 
     /// Saves and publishes the policies after each change, and reports the folder's errors. Runs until the agent stops.
-    pub(super) async fn watch(mut self, notes: &Notes) -> Result<()> {
+    pub(super) async fn watch(
+        mut self,
+        mesh: watch::Receiver<Option<FolderPolicies>>,
+        notes: &Notes,
+    ) -> Result<()> {
         self.saved_file = self.saved_file.reporting_to(notes);
         if let Some(error) = self.read_error.take() {
             self.saved_file.handle_damage(&error);
@@ -134,7 +138,8 @@ impl Folder {
                     self.policies.send_replace(objects.clone());
                 }
             }
-            notes.set(ProblemKind::PolicyFiles, self.warning());
+            // While the mesh has policies, another warning advises removing the option.
+            notes.set(ProblemKind::PolicyFiles, self.warning().filter(|_| mesh.borrow().is_none()));
             // The end of this task closes the channel, so that the thread does not delay a restart.
             let (_running, stopped) = mpsc::channel();
             self = spawn_blocking(move || {

@@ -116,6 +116,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
     async fn run(self, folder: Option<Folder>, mut policies: PolicySources) -> Result<()> {
         let (cni, notes) = (Arc::clone(&self.cni), self.notes.clone());
+        let folder = folder.map(|folder| folder.watch(policies.mesh.clone(), &notes));
         let local = self.identities.local();
         let (resolv_conf, engine) = (self.resolv_conf.clone(), self.engine.clone());
         let identities = self.identities.clone();
@@ -123,7 +124,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         tokio::select! {
             result = self.update_engine(policies.clone(), host_resolvers.subscribe()) => result,
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
-            Some(result) = OptionFuture::from(folder.map(|folder| folder.watch(&notes))) => result,
+            Some(result) = OptionFuture::from(folder) => result,
             () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),
             () = warnings::watch(local, || policies.current(), &notes) => Ok(()),
         }
