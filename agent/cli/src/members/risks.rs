@@ -13,7 +13,7 @@ pub(super) const MAX_NAMED: usize = 20;
 pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String> {
     let mut risks = Vec::new();
     let members = status.membership.iter().flat_map(|membership| &membership.members);
-    for member in members.filter(|member| member.has_admin_key && revoked.contains(&member.name)) {
+    for member in members.clone().filter(|member| member.has_admin_key && revoked.contains(&member.name)) {
         risks.push(format!(
             "{} was the admin node. If its disk or a copy still has the admin key, it can take over the mesh. \
              Unless you can rule that out, run `weave admin new-key` next",
@@ -22,6 +22,14 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
     }
     let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
     let (leaving, staying): (Vec<_>, Vec<_>) = others.partition(|peer| revoked.contains(&peer.name));
+    let remaining = members.filter(|member| !revoked.contains(&member.name)).count();
+    if leaving.is_empty() && remaining == 1 && !revoked.is_empty() {
+        risks.push(
+            "this node will take all addresses. If it runs from an old snapshot, members that joined later keep using some \
+             of them: let one connect first"
+                .to_owned(),
+        );
+    }
     let is_last_public_node = status.router.nat.is_some()
         && leaving.iter().any(|peer| is_public(peer))
         && !staying.iter().any(|peer| is_public(peer));

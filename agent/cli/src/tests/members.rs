@@ -240,3 +240,12 @@ fn revoked_node_is_not_shown_as_often_off() {
     check(&node, "revoke --yes node4", Exit::Done, &[]);
     check(&node, "set", Exit::Done, &["node3,5e1f09c2"]);
 }
+
+#[test]
+fn cut_off_admin_node_warns_before_it_revokes_all_members() {
+    let node = locked_node();
+    node.agent.change(|status| status.router.peers[1].reachable = false);
+    check(&node, "revoke node2 node3 node4", Exit::Usage, &["may be out of date", "old snapshot"]);
+    assert!(!check(&node, "revoke node2", Exit::Usage, &[]).err.contains("old snapshot"));
+    assert!(changes(&node).is_empty());
+}
