@@ -464,7 +464,7 @@ impl Ipam {
 
     /// Returns true while this peer may own less than it knows. Then it gives no address to a container or to another peer.
     fn is_in_doubt(&self) -> bool {
-        self.membership.is_restored
+        self.awaits_member()
             || self.catch_up_until.is_some()
             || self.founded().is_none_or(Universe::may_have_lost_addresses)
     }

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weave_proto::PeerName;
+use weave_proto::local::cni::AttachmentKey;
 
 use super::{CATCH_UP_TIMEOUT, Ipam, Phase};
 
@@ -69,6 +70,11 @@ impl Ipam {
             awaited.extend(self.membership.members.iter().filter(|member| !self.reaches(**member)));
         }
         awaited
+    }
+
+    /// Returns whether a restore keeps this peer from giving out addresses. The node's own is exempt, because its bridge needs it.
+    pub(super) fn awaits_member(&self) -> bool {
+        self.membership.is_restored && self.allocations.by_key.contains_key(&AttachmentKey::expose())
     }
 
     /// Notes that a neighbour has no later ring. The next step makes the requests that have waited for that.

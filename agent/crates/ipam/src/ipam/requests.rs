@@ -126,6 +126,7 @@ impl Ipam {
             // A claim may have given an address to a key for which a second request waits.
             self.answer_pending(|ipam, waiting| ipam.renew(&waiting.operation));
             while self.wants_address()
+                && !self.awaits_member()
                 && let Some(address) = self.allocations.space.next_free(now)
             {
                 self.allocate_first(address);
@@ -249,7 +250,7 @@ impl Ipam {
             Phase::Electing(election) => return election.waiting_for(&self.peers.keys().copied().collect()),
             Phase::Founded(founded) => founded,
         };
-        if self.membership.is_restored {
+        if self.awaits_member() {
             WaitingFor::Member
         } else if self.is_in_doubt() {
             WaitingFor::Neighbours

@@ -205,6 +205,7 @@ fn restored_admin_node_gives_out_addresses_only_after_the_wait_for_a_ring() {
     let now = start();
     let mut ipam = alone(1, now);
     ipam.handle_membership(Membership { is_restored: true, ..Membership::default() }, now);
+    reply_to(&mut ipam, Request::Allocate { key: AttachmentKey::expose(), port: None }, now).unwrap();
     let error = allocate(&mut ipam, "pod", now).unwrap_err().to_string();
     assert!(error.contains("weave admin accept"), "{error}");
 
