@@ -30,7 +30,7 @@ use std::time::Instant;
 
 use weave_ipam::{Answer, Ipam, Mode, ReachablePeer, Request, RequestError, RequestId};
 use weave_members::{ConnectionId, Gate};
-use weave_overlay::{Method, Overlay, ProbeReply, TransportEvent};
+use weave_overlay::{Method, Overlay, Path, ProbeReply, TransportEvent};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::{
@@ -101,6 +101,7 @@ impl Router {
         let me = config.topology.name;
         config.topology.features = features(&config);
         let known = config.topology.known.iter().map(|peer| peer.name).collect();
+        let resumes_tcp = has_needed_tcp(&config);
         let overlay = weave_overlay::Config {
             own_features: config.topology.features,
             encryption: config.encryption,
@@ -138,6 +139,9 @@ impl Router {
             refused: RejectionCounters::default(),
             terminations: 0,
         };
+        if resumes_tcp {
+            router.topology.resume_tcp(now);
+        }
         router.update_outside_peer(me);
         router.pass_outside_peers(now);
         router.request_own_address(now);
@@ -712,6 +716,18 @@ impl Router {
     fn persist(&mut self, op: StoreOp) {
         self.outputs.push_back(Output::Persist(vec![op]));
     }
+}
+
+/// Returns whether the last run seems to have dialled TCP, which carries only the method `quic`.
+fn has_needed_tcp(config: &Config) -> bool {
+    let by_quic = config.paths.iter().filter(|saved| saved.path == Some(Path::direct(Method::Quic)));
+    let peers: BTreeSet<_> = by_quic.map(|saved| saved.peer).collect();
+    // A hub has such paths, too, but to peers that use TCP themselves.
+    config
+        .topology
+        .known
+        .iter()
+        .any(|peer| peers.contains(&peer.name) && !peer.features.has(Features::USES_TCP))
 }
 
 /// Returns the features of the data plane, and those that follow from the configuration.

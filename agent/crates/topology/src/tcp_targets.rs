@@ -15,7 +15,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::RefusalCode;
 
 use crate::address_book::{AddressBook, Phase, STABLE_AFTER};
-use crate::backoff::Backoff;
+use crate::backoff::{Backoff, with_jitter};
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
 use crate::target_resolver::TargetResolver;
@@ -23,6 +23,10 @@ use crate::{DialId, Notice, Output, Reason, Target};
 
 /// How long UDP is tried alone. A link by UDP takes milliseconds, and an attempt without an answer fails within this time.
 pub(crate) const FALLBACK_DELAY: Duration = Duration::from_secs(3);
+/// For how long after the end of a link by TCP no backoff applies. The other agent may be restarting, and cannot dial back.
+const RESTART_PERIOD: Duration = Duration::from_secs(1);
+/// Time between two attempts within [`RESTART_PERIOD`].
+const RESTART_INTERVAL: Duration = Duration::from_millis(80);
 
 #[derive(Debug, Default)]
 pub(crate) struct TcpTarget {
@@ -34,6 +38,8 @@ pub(crate) struct TcpTarget {
     needed_since: Option<Instant>,
     retry_at: Option<Instant>,
     backoff: Backoff,
+    /// The end of the [`RESTART_PERIOD`].
+    restarting_until: Option<Instant>,
     pub(crate) last_error: Option<Reason>,
 }
 
@@ -61,6 +67,13 @@ impl TcpTargets {
     pub(crate) fn add(&mut self, target: Target) {
         let state = self.0.entry(target).or_default();
         (state.retry_at, state.backoff, state.last_error) = (None, Backoff::default(), None);
+    }
+
+    /// Lets the targets that are needed now be dialled without the [`FALLBACK_DELAY`].
+    pub(crate) fn skip_delay(&mut self, now: Instant) {
+        for state in self.0.values_mut() {
+            state.needed_since = now.checked_sub(FALLBACK_DELAY);
+        }
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(&Target) -> bool) {
@@ -119,7 +132,8 @@ impl TcpTargets {
 
     /// Notes that an attempt has led to a link. The backoff grows here too, because the other peer may still refuse the link.
     pub(crate) fn on_link(&mut self, dial: DialId, peer: PeerName, rng: &mut impl Rng, now: Instant) {
-        if let Some((_, state)) = self.end_attempt(dial, rng, now) {
+        if let Some((_, state)) = self.end_attempt(dial) {
+            state.retry_at = Some(now + state.backoff.next(rng));
             (state.peer, state.last_error) = (Some(peer), None);
         }
     }
@@ -132,7 +146,10 @@ impl TcpTargets {
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Output> {
-        let (target, state) = self.end_attempt(dial, rng, now)?;
+        let (target, state) = self.end_attempt(dial)?;
+        let is_restarting = state.restarting_until.is_some_and(|until| now < until);
+        let delay = if is_restarting { with_jitter(RESTART_INTERVAL, rng) } else { state.backoff.next(rng) };
+        state.retry_at = Some(now + delay);
         let notice = Notice::TcpDialFailed { target: target.clone(), text: reason.text.clone() };
         let is_new = state.last_error.replace(reason.clone()) != Some(reason);
         (is_new && !state.is_own_address()).then_some(Output::Notify(notice))
@@ -148,18 +165,18 @@ impl TcpTargets {
                 state.last_error = Some(reason.clone());
                 // UDP had its time while the link was up.
                 state.needed_since = now.checked_sub(FALLBACK_DELAY);
+                let may_restart =
+                    link.is_confirmed() && reason.refused.is_none_or(|code| code == RefusalCode::Goodbye);
+                if may_restart {
+                    state.restarting_until = Some(now + RESTART_PERIOD);
+                }
             }
         }
     }
 
-    fn end_attempt(
-        &mut self,
-        dial: DialId,
-        rng: &mut impl Rng,
-        now: Instant,
-    ) -> Option<(&Target, &mut TcpTarget)> {
+    fn end_attempt(&mut self, dial: DialId) -> Option<(&Target, &mut TcpTarget)> {
         let (target, state) = self.0.iter_mut().find(|(_, state)| state.dial == Some(dial))?;
-        (state.dial, state.retry_at) = (None, Some(now + state.backoff.next(rng)));
+        state.dial = None;
         Some((target, state))
     }
 }

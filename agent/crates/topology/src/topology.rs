@@ -347,6 +347,13 @@ impl Topology {
         self.finish_update(now);
     }
 
+    /// Dials the TCP targets now, next to UDP, because the last run needed them. A link by UDP still replaces theirs.
+    pub fn resume_tcp(&mut self, now: Instant) {
+        self.connector.tcp.skip_delay(now);
+        self.connector.invalidate();
+        self.finish_update(now);
+    }
+
     /// Makes the next [`Self::connect`] dial these targets also in a large mesh, if they are few. It is for targets that only
     /// this peer gets.
     pub fn insist(&mut self, targets: &[Target]) {

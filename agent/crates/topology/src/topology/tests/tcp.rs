@@ -97,3 +97,28 @@ fn refused_link_by_tcp_is_dialled_again_with_backoff() {
     assert!((10..25).contains(&dials), "{dials} dials");
     assert!(topology.connections(now).iter().any(|it| it.tcp && it.info.ends_with("another range")));
 }
+
+#[test]
+fn restart_of_either_end_is_followed_by_prompt_dials() {
+    let start = now();
+    let mut now = start;
+    let mut topology = with_both_targets(start);
+    topology.resume_tcp(now);
+    let (at, dial) = tcp_dials(run_until(&mut topology, &mut now, start + FALLBACK_DELAY))[0];
+    assert!(at < start + Duration::from_millis(50));
+    let up = LinkUp { is_tcp: true, dial: Some(dial), ..link_up(1, Direction::Outbound, 2, 1, 2) };
+    accept(&mut topology, up, now);
+    let stopped = start + MINUTE;
+    run_until(&mut topology, &mut now, stopped);
+
+    topology.handle_link_down(LinkId(1), Reason::from("the agent stops"), now);
+    let mut delays = Vec::new();
+    while now < stopped + MINUTE {
+        let next = now + Duration::from_millis(10);
+        for (at, dial) in tcp_dials(run_until(&mut topology, &mut now, next)) {
+            delays.push(at - stopped);
+            topology.handle_dial_failed(dial, Reason::from("connection refused"), now);
+        }
+    }
+    assert!(delays[3] < Duration::from_millis(500) && delays.len() < 25, "{delays:?}");
+}
