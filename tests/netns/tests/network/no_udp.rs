@@ -141,13 +141,21 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         node.stop_agent()?;
         node.launch(&AgentOptions::joining(&hub.token()?).flag(&format!("--https-proxy={}", proxy.url())))?;
         node.wait_ready()?;
+        ensure!(!node.log().contains("lacks --tcp-port"), "a port that was never open counts as lost");
         node.stop_agent()?;
         node.launch(&options.flag("--no-proxy=172.30.0.0/24"))?;
         let pair = Pair::from_hosts(vec![node, hub])?;
         pair.hosts[1].kill_agent()?;
         pair.hosts[1].relaunch()?;
         pair.wait_reachable("the pods connect after a restart of the hub")?;
-        pair.ensure_methods(["quic"; 2])
+        pair.ensure_methods(["quic"; 2])?;
+        let hub = &pair.hosts[1];
+        hub.stop_agent()?;
+        hub.launch(&AgentOptions::secured().flag("--encrypt"))?;
+        eventually(TIMEOUT, "the hub warns of its lost port", || {
+            ensure!(hub.log().contains("lacks --tcp-port"), "no warning");
+            Ok(())
+        })
     });
 }
 

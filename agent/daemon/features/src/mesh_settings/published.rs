@@ -10,7 +10,7 @@ use weave_proto::peer::Features;
 use weave_settings::Mtu;
 use weave_settings::advice::Deployment;
 use weave_settings::resolve::Resolved;
-use weave_settings::table::{ENCRYPT, MTU, POLICY_DIR, Values};
+use weave_settings::table::{ENCRYPT, MTU, POLICY_DIR, TCP_PORT, Values};
 use weave_settings::warnings::GUESSED;
 use weave_store::Loaded;
 
@@ -23,6 +23,8 @@ pub struct PublishedSettings {
     read_error: Option<String>,
     expected: Values,
     last_warnings: Vec<String>,
+    /// Whether the agent has started, and listens on its `--tcp-port`.
+    has_tcp_port: bool,
 }
 
 impl PublishedSettings {
@@ -47,7 +49,7 @@ impl PublishedSettings {
             }
         }
         let current = watch::Sender::new(resolved.clone());
-        Self { current, file, saved, read_error, expected, last_warnings: Vec::new() }
+        Self { current, file, saved, read_error, expected, last_warnings: Vec::new(), has_tcp_port: false }
     }
 
     pub fn subscribe(&self) -> watch::Receiver<Resolved> {
@@ -63,13 +65,24 @@ impl PublishedSettings {
     pub fn warnings(&mut self, resolved: &Resolved) -> Vec<String> {
         let mut warnings = resolved.settings.notes.clone();
         warnings.extend(self.read_error.clone());
+        let last_port = self.expected.get(TCP_PORT.name).cloned();
         warnings.extend(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
+        if resolved.settings.network.tcp_port.is_some() && !self.has_tcp_port {
+            self.expected.remove(TCP_PORT.name);
+            self.expected.extend(last_port.map(|port| (TCP_PORT.name.to_owned(), port)));
+        }
         warnings.extend(resolved.ignored_options());
         if resolved.settings.network.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
             let remedy = MTU.advice(&Mtu::MAX_JUMBO.to_string(), resolved.settings.is_locked);
             warnings.push(format!("--mtu is too large for jumbo frames: {remedy}"));
         }
         warnings
+    }
+
+    /// Lets later starts expect the `--tcp-port`. A port that has never worked is no loss.
+    pub fn confirm_tcp_port(&mut self, resolved: &Resolved, notes: &Notes) {
+        self.has_tcp_port = true;
+        self.publish(resolved, notes);
     }
 
     /// Returns whether the file has the expected values. Otherwise, [`Self::publish`] tries to write it.

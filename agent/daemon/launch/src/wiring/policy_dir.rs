@@ -53,7 +53,10 @@ impl Wiring {
         cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         engine: Option<(ContainerUpdates, UpdateRequests)>,
     ) -> watch::Receiver<Option<u64>> {
-        let RuleSources { folder, policies, start, published, tunnel_error } = sources;
+        let RuleSources { folder, policies, start, mut published, tunnel_error } = sources;
+        if self.tcp_port.is_some() {
+            published.confirm_tcp_port(&start.resolved, &self.notes);
+        }
         let saved_file =
             folder.is_none().then(|| FOLDER_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes));
         let policies = MeshPolicies::open(saved_file, policies);
