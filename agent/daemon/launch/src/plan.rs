@@ -3,6 +3,7 @@
 //! A start and a [`check`] make the same [`StartPlan`], so a check finds the reasons for which a start is refused.
 
 use std::net::UdpSocket;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use weave_base::data_dir::SECRET;
@@ -123,6 +124,7 @@ pub fn check(own: Invocation) -> Result<Vec<String>> {
     let mut warnings = published.warnings(&start.resolved);
     warnings.extend(derived::hidden_peer_warning(&start.resolved.settings, &trust.targets));
     warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
+    warnings.extend(check_resolv_conf(&start.resolved.settings).err().map(|error| format!("{error:#}")));
     warnings.extend(trust.warning);
     warnings.extend(start.resolved.refusals);
     Ok(warnings)
@@ -133,6 +135,7 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     let StartPlan { start, mut trust, .. } = StartPlan::rehearse(own)?;
     let settings = &start.resolved.settings;
     check_tunnels(settings)?;
+    check_resolv_conf(settings)?;
     if settings.kubernetes.kubernetes {
         let loaded = Store::preview(&settings.paths.data_dir, &machine(settings))?;
         open_cluster(settings, &loaded)?.check_access().await.map_err(anyhow::Error::msg)?;
@@ -147,6 +150,17 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
 fn check_tunnels(settings: &Settings) -> Result<()> {
     if derived::carries_packets(settings) {
         weave_kernel::tun::open_clone_device().context("this node cannot encrypt")?;
+    }
+    Ok(())
+}
+
+/// Fails if the file that the operator has named is unreadable. A start accepts that, because DHCP may write the file later.
+fn check_resolv_conf(settings: &Settings) -> Result<()> {
+    let file = settings.dns.resolv_conf.as_path();
+    if settings.serves_dns() && file != Path::new(weave_dns::RESOLV_CONF) {
+        weave_dns::resolvers(file).with_context(|| {
+            format!("containers would find no outside names: cannot read --resolv-conf {}", file.display())
+        })?;
     }
     Ok(())
 }

@@ -40,6 +40,8 @@ fn successor_with_a_wrong_value_costs_no_packet() {
         ensure_ends_with(host, "the running agent keeps this node")?;
         host.launch_successor(&["--host=192.0.2.99"])?;
         ensure_ends_with(host, "cannot listen on 192.0.2.99")?;
+        host.launch_successor(&["--resolv-conf=/missing"])?;
+        ensure_ends_with(host, "cannot read --resolv-conf /missing")?;
         let _other_program = Server::start(&*host.ns()?, "other", 9100)?;
         host.launch_successor(&["--metrics-addr=127.0.0.1:9100"])?;
         ensure_ends_with(host, "cannot listen on 127.0.0.1:9100")?;
