@@ -1,7 +1,9 @@
 //! `weave stop`: stops the agent, and leaves the pods' network in the kernel.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use weave_base::run_dir::HANDOVER;
 use weave_proto::local::control::Request;
 
 use super::client::{AgentClient, ClientError};
@@ -36,8 +38,9 @@ pub(super) fn end(agent: &AgentClient) -> CommandResult {
     while agent.is_running() {
         if started.elapsed() > STOP_TIMEOUT {
             let message = format!(
-                "an agent still runs {} s after it was stopped: if a service manager restarts it, stop the service first",
-                STOP_TIMEOUT.as_secs()
+                "an agent still runs {} s after it was stopped: {}",
+                STOP_TIMEOUT.as_secs(),
+                advice(agent.run_dir())
             );
             return Err(CommandError::failed(message));
         }
@@ -45,9 +48,31 @@ pub(super) fn end(agent: &AgentClient) -> CommandResult {
     }
     std::thread::sleep(RESTART_TIME);
     if agent.is_running() {
-        let message =
-            "the agent has stopped, and was started again: with systemd, use `systemctl stop weave`";
+        let message = format!("the agent has stopped, and was started again: {}", advice(agent.run_dir()));
         return Err(CommandError::failed(message));
     }
     Ok(())
+}
+
+/// Says how to stop an agent that returns.
+fn advice(run_dir: &Path) -> &'static str {
+    if run_dir.join(HANDOVER).exists() {
+        "with --handover, a replaced agent stands by and takes the node back; repeat the command to stop that one too, or stop \
+         the service or the DaemonSet that starts them"
+    } else {
+        "stop the service that starts it; with systemd, use `systemctl stop weave`"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_names_the_standby_only_with_handover() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(advice(dir.path()).contains("systemctl stop weave"));
+        weave_base::run_dir::open_handover(dir.path()).unwrap();
+        assert!(advice(dir.path()).contains("stands by"));
+    }
 }
