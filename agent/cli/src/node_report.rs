@@ -1,8 +1,13 @@
 //! Lets `weave launch --kubernetes` report its end at the Node, also if the parser has refused its options.
+//!
+//! A killed agent cannot report. So each agent notes its start in the presence file, and empties that file at its end. The next
+//! agent reports the starts that are left, before it needs much memory itself.
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use clap::{Arg, FromArgMatches};
@@ -17,6 +22,12 @@ use crate::last_failure;
 
 /// Reports at the Node that the agent has stopped, or has failed with this error.
 pub type ReportEnd = fn(&Settings, Option<&str>);
+
+/// How many killed agents are reported. After a single one, the kubelet starts the next at once.
+const MIN_KILLS: usize = 2;
+/// For how long a start counts, in the kernel's ticks of 10 ms. The kubelet waits up to five minutes between two starts.
+const START_LIFETIME: u64 = 15 * 60 * 100;
+const KILLED: &str = "the agent was killed repeatedly, for example for its memory: `kubectl describe pod` shows how it has ended";
 
 /// The options that the report needs. A mistake in any other option does not prevent it.
 const NEEDED_OPTIONS: [&str; 12] = [
@@ -45,9 +56,22 @@ pub(super) fn around_launch(
         return launch();
     }
     // An agent that stands by has no socket. So each agent shows its presence by a shared lock.
-    let file = File::options().append(true).create(true).mode(0o600).open(run_dir.join(PRESENCE_FILE));
+    let file =
+        File::options().read(true).append(true).create(true).mode(0o600).open(run_dir.join(PRESENCE_FILE));
+    let is_first = file.as_ref().is_ok_and(|file| file.try_lock().is_ok() && file.unlock().is_ok());
     let presence = file.ok().filter(|file| file.lock_shared().is_ok());
+    let kills = presence.as_ref().and_then(note_start).unwrap_or_default();
+    if is_first
+        && kills >= MIN_KILLS
+        && UnixStream::connect(run_dir.join(SOCKET)).is_err()
+        && let Some(settings) = needed_settings(words)
+    {
+        report(&settings, Some(KILLED));
+    }
     let exit = launch();
+    if let Some(file) = &presence {
+        let _ = file.set_len(0);
+    }
     let is_last = presence.is_none_or(|file| file.unlock().is_ok() && file.try_lock().is_ok());
     // An agent of 0.3.0 takes no lock. Only an answer shows it, because this agent's own socket may still be open.
     if is_last
@@ -59,6 +83,25 @@ pub(super) fn around_launch(
         report(&settings, (exit != Exit::Done).then_some(error));
     }
     exit
+}
+
+/// Adds this process to the presence file. Returns the number of recent starts without an end, or `None` at a restart in place.
+fn note_start(mut file: &File) -> Option<usize> {
+    let own = start_time()?;
+    let noted = io::read_to_string(file).ok()?;
+    let starts: Vec<u64> = noted.lines().filter_map(|line| line.parse().ok()).collect();
+    if starts.contains(&own) {
+        return None;
+    }
+    writeln!(file, "{own}").ok()?;
+    Some(starts.iter().filter(|&&start| own.abs_diff(start) < START_LIFETIME).count())
+}
+
+/// Returns the field `starttime` of proc_pid_stat(5), which stays when the process executes its program again.
+fn start_time() -> Option<u64> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_whitespace().nth(19)?.parse().ok()
 }
 
 /// Parses only [`NEEDED_OPTIONS`] and their variables. All other settings have their defaults.
@@ -106,6 +149,27 @@ mod tests {
             exit
         });
         assert_eq!(REPORTS.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn only_repeated_kills_are_reported_before_a_start() {
+        static REPORTS: AtomicUsize = AtomicUsize::new(0);
+        let count: ReportEnd = |_, error| {
+            REPORTS.fetch_add(usize::from(error == Some(KILLED)), Ordering::Relaxed);
+        };
+        let words = ["weave", "launch", "--kubernetes"].map(OsString::from);
+        let own = start_time().unwrap();
+        for (ages, expected) in [(vec![1], 0), (vec![2, 1], 1), (vec![2, 1, 0], 0)] {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join(PRESENCE_FILE);
+            let starts = Vec::from_iter(ages.iter().map(|age: &u64| format!("{}\n", own - age)));
+            fs::write(&file, starts.concat()).unwrap();
+            around_launch(&words, dir.path(), count, || {
+                assert_eq!(REPORTS.swap(0, Ordering::Relaxed), expected, "{ages:?}");
+                Exit::Done
+            });
+            assert_eq!(fs::read_to_string(&file).unwrap(), "");
+        }
     }
 
     #[test]
