@@ -40,7 +40,7 @@ pub enum DropReason {
     ForgedSource,
     /// A packet to the pods' range would have left by a device outside the overlay.
     AroundOverlay,
-    /// A packet from the bridge was a broadcast or multicast.
+    /// A packet from the bridge or from a pod's port was a broadcast or multicast.
     NotUnicast,
     /// A pod or another host sent to the node's loopback addresses.
     ToLoopback,

@@ -101,7 +101,7 @@ pub(super) fn create_veth(name: &str, peer: &str, has_ipv6: bool) -> Vec<Vec<u8>
     let veth = device_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(by_name(peer, []))));
     let mut requests = vec![create(NewLink(up(by_name(name, [veth]))))];
     if has_ipv6 {
-        // The kernel would announce a link-local address, and the firewall would count these packets as forged.
+        // The kernel would announce a link-local address, and the firewall would count these packets as dropped.
         requests.push(modify_device(by_name(peer, [no_ipv6_addresses()])));
     }
     requests.push(modify_device(up(by_name(peer, []))));

@@ -123,6 +123,8 @@ impl SkeletonInputs {
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             from_group(TUNNEL_GROUP).goto("from_tunnel"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
+            // The kernel sends reports of multicast groups by itself, also before a port has joined the bridge.
+            count_and_drop(from_port.clone().differs(Field::PACKET_TYPE, TO_HOST), DropReason::NotUnicast),
             count_and_drop(from_port, DropReason::ForgedSource),
         ]);
         for family in self.families() {

@@ -141,6 +141,26 @@ fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
 }
 
 #[test]
+fn group_reports_at_an_unbridged_port_are_not_forged() {
+    let _lab = lab();
+    let host = Host::new();
+    let node = host.node();
+    apply(&node, spec(1));
+    let inside = Host::new();
+    let mac = "5e:00:0a:21:00:63";
+    let namespace = inside.name();
+    host.run(&format!("ip link add vethwenew address {mac} up type veth peer name eth0 netns {namespace}"));
+    inside.run("ip link set eth0 up");
+    eventually("the kernel's reports are dropped", || dropped(&node, NotUnicast) > 0);
+    assert_eq!(dropped(&node, ForgedSource), 0);
+
+    inside.run("ip address add 10.33.0.99/16 dev eth0");
+    inside.run(&format!("ip neigh replace 10.33.0.1 lladdr {mac} dev eth0 nud permanent"));
+    assert!(!inside.ping("10.33.0.1"));
+    assert!(dropped(&node, ForgedSource) > 0, "unicast still counts as forged");
+}
+
+#[test]
 fn a_detached_pod_is_removed_completely() {
     let _lab = lab();
     let two = two_pods();
