@@ -344,6 +344,11 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
     return redirect(shortcut->uplink, 0);
 }
 
+// Returns whether more data follows a TCP segment that the uplink has not merged. `weave-vx` merges such segments.
+INLINE int awaits_merging(struct __sk_buff *skb, const struct packet *packet) {
+    return packet->flow.protocol == TCP && packet->data_len && !(packet->flags & PSH) && !skb->gso_size;
+}
+
 // Runs where packets arrive by an uplink. It changes a flow's state only for a packet that the lease covers.
 SECTION("classifier") int weave_unwrap(struct __sk_buff *skb) {
     if (!is_vxlan(skb) || opening_or_closing(skb, OUTER_LEN))
@@ -368,7 +373,7 @@ SECTION("classifier") int weave_unwrap(struct __sk_buff *skb) {
     }
     // Only the ordinary way copies a router's mark of congestion to the inner header.
     if (ticket != shortcut->witnessed_ticket || shortcut->is_queued || !is_covered(entry, packet, now) || packet->ttl <= 1 ||
-        (packet->outer.tos ^ outer_tos(packet)) & ECN_BITS || remove_outer(skb, packet)) {
+        (packet->outer.tos ^ outer_tos(packet)) & ECN_BITS || awaits_merging(skb, packet) || remove_outer(skb, packet)) {
         skb->tc_index = ticket;
         shortcut->is_queued = 1;
         return NEXT;

@@ -10,7 +10,7 @@
 #define GOLDEN_RATIO 0x9e3779b1u
 
 enum { IPV4 = 0x0800, IPV6 = 0x86dd, TCP = 6, UDP = 17 };
-enum { VERSION4_WITHOUT_OPTIONS = 0x45, FRAGMENT_BITS = 0x3fff, FIN_SYN_RST = 0x07, SYN = 0x02, RST = 0x04 };
+enum { VERSION4_WITHOUT_OPTIONS = 0x45, FRAGMENT_BITS = 0x3fff, FIN_SYN_RST = 0x07, SYN = 0x02, RST = 0x04, PSH = 0x08 };
 
 static void *(*const lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
 static __u64 (*const coarse_time)(void) = (void *)BPF_FUNC_ktime_get_coarse_ns;

@@ -335,7 +335,19 @@ fn long_streams_arrive_whole_and_merged_with_each_offload_off(family: Family) {
             let shown: Value = serde_json::from_str(&pair.other.ns().ip("-j -s link show eth0")?)?;
             shown[0]["stats64"]["rx"]["packets"].as_u64().context("no counter")
         };
-        set_offloads(&pair, "gro on")?;
+        let mean_len_of_stream = || -> Result<u64> {
+            let before = received_packets()?;
+            probe::transfer(pair.one.ns(), service, BYTES)?;
+            Ok(BYTES as u64 / (received_packets()? - before))
+        };
+        set_offloads(&pair, &format!("gro off {} off {} off", TUNNELS[0], TUNNELS[1]))?;
+        let flow = Flow::tcp(pair.one.ns(), service, INTERVAL)?;
+        wait_outer_per_echo(&pair.hosts[1], &flow, 0)?;
+        flow.finish()?;
+        let mean_len = mean_len_of_stream()?;
+        ensure!(mean_len > 3000, "behind an uplink that merges nothing, packets have {mean_len} bytes");
+
+        set_offloads(&pair, &format!("gro on {} on {} on", TUNNELS[0], TUNNELS[1]))?;
         // A veth merges packets only if its other end has no TSO. So that is the first.
         for offload in ["tso", TUNNELS[0], TUNNELS[1], "gso", "sg", "rx", "tx", "gro"] {
             set_offloads(&pair, &format!("{offload} off"))?;
@@ -344,9 +356,7 @@ fn long_streams_arrive_whole_and_merged_with_each_offload_off(family: Family) {
             let flow = Flow::tcp(pair.one.ns(), service, INTERVAL)?;
             wait_outer_per_echo(&pair.hosts[0], &flow, u8::from(!is_merging)).context(offload)?;
             flow.finish()?;
-            let before = received_packets()?;
-            probe::transfer(pair.one.ns(), service, BYTES).context(offload)?;
-            let mean_len = BYTES as u64 / (received_packets()? - before);
+            let mean_len = mean_len_of_stream().context(offload)?;
             ensure!(!is_merging || mean_len > 3000, "without {offload}, packets have {mean_len} bytes");
         }
         for ns in [pair.one.ns(), pair.other.ns(), &*pair.hosts[0].ns()?, &*pair.hosts[1].ns()?] {
