@@ -201,8 +201,11 @@ INLINE long translate(struct __sk_buff *skb, const struct flow *flow, const stru
     const __u32 start = ETHERNET_LEN + (is_ipv4 ? offsetof(struct ipv4, transport) : offsetof(struct ipv6, transport));
     const __u32 checksum = start + (is_udp ? UDP_CHECKSUM : TCP_CHECKSUM);
     const __u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
-    return update_checksum(skb, checksum, 0, entry->difference, flags | BPF_F_PSEUDO_HDR) ||
-           update_checksum(skb, checksum, flow->ends.ports, to->ports, flags | sizeof(to->ports)) ||
+    if (update_checksum(skb, checksum, 0, entry->difference, flags | BPF_F_PSEUDO_HDR))
+        return 1;
+    if (flow->ends.ports == to->ports)
+        return 0;
+    return update_checksum(skb, checksum, flow->ends.ports, to->ports, flags | sizeof(to->ports)) ||
            store(skb, start, &to->ports, sizeof(to->ports), 0);
 }
 
