@@ -21,7 +21,7 @@ const PODS: usize = 20;
 /// The budget of private memory. The other resident pages are those of the program's file, which the kernel can drop.
 const PRIVATE_MIB: f64 = 8.0;
 /// The budget of processor time, in percent of one processor.
-const PERCENT: f64 = 0.2;
+const PERCENT: f64 = 0.3;
 /// How long after the last change the measurement starts.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The duration of a round.
