@@ -492,8 +492,8 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
     let locked = status.membership.iter().filter(|membership| membership.locked);
     let mut revoked = locked.flat_map(|membership| &membership.revoked);
     let Some(name) = connection.peer else { return false };
-    // The operator cannot stop a stolen node from dialling.
-    if revoked.any(|peer| peer.name == name) {
+    // The operator cannot stop a stolen node from dialling, also under a new name.
+    if revoked.any(|peer| peer.name == name) || connection.info.ends_with(") was revoked") {
         return true;
     }
     if let Some(peer) = peers.get(&name) {

@@ -155,8 +155,10 @@ impl Topology {
 
     /// Returns a refusal as this node's status shows it. The text that is sent addresses the operator of the other node.
     fn for_own_operator(&self, hello: &Hello, refusal: &Refusal) -> Refusal {
+        // A revoked node that learns of its removal from the ring returns under a new name, which no list has.
+        let succeeds_revoked = *refusal == Refusal::from(Denial::Revoked);
         let state = match self.members.list() {
-            Some(list) if list.is_revoked(hello.name) => "was revoked",
+            Some(list) if list.is_revoked(hello.name) || succeeds_revoked => "was revoked",
             Some(_) => "is not a member of this locked mesh",
             None => "has sent no member list with the admin key that this node trusts",
         };

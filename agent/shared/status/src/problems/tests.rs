@@ -113,6 +113,16 @@ fn former_member_is_no_problem_unless_it_is_the_only_target() {
 }
 
 #[test]
+fn revoked_node_with_a_new_name_is_no_problem() {
+    for (state, expected) in [("was revoked", 0), ("is not a member of this locked mesh", 1)] {
+        let mut status = healthy();
+        let refused = connection(9, ConnectionState::Failed, &format!("peer {}(old) {state}", peer(9)));
+        status.router.connections.push(ConnectionStatus { outbound: false, peer: Some(peer(9)), ..refused });
+        assert_eq!(ProblemTracker::default().lines(&status, START).len(), expected, "{state}");
+    }
+}
+
+#[test]
 fn former_member_does_not_excuse_a_new_target() {
     let mut tracker = ProblemTracker::default();
     for (targets, expected) in [(2, 0), (3, 1), (2, 0)] {
