@@ -12,10 +12,13 @@ use std::net::IpAddr;
 use weave_base::text::trim;
 use weave_base::time::{timestamp, unix_time};
 pub(super) use weave_flow_log::period;
-use weave_flow_log::{Flow, FlowReport, GapKind, Protocol, RETENTION};
+use weave_flow_log::{Flow, FlowReport, Gap, GapKind, Protocol, RETENTION};
 use weave_proto::Cidr;
+use weave_proto::local::status::Status;
 use weave_proto::peer::flows::FlowFilter;
 use weave_settings::values::{PortArg, Since};
+use weave_status::absence::excused;
+use weave_status::peers::expected_nodes;
 use weave_status::render::clean_lines;
 
 pub(super) use self::gather::gather;
@@ -138,7 +141,21 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
     for warning in report.warnings() {
         let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
     }
+    if node.is_none() && !have_all_answered(&report) {
+        remove_excused_gaps(&mut report, &agent.status()?);
+    }
     if have_all_answered(&report) { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Removes one missing answer for each node that may be absent. Two nodes can have the same host name.
+fn remove_excused_gaps(report: &mut FlowReport, status: &Status) {
+    let nodes = expected_nodes(status);
+    for name in excused(status).keys().filter_map(|peer| nodes.get(peer)) {
+        let is_silence = |gap: &Gap| gap.kind == GapKind::NoAnswer && gap.node.as_ref() == Some(name);
+        if let Some(position) = report.gaps.iter().position(is_silence) {
+            report.gaps.remove(position);
+        }
+    }
 }
 
 /// Returns whether all nodes have answered, and at least one has a log.

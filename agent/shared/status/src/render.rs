@@ -23,7 +23,7 @@ use weave_proto::text::abridged;
 use weave_proto::{Cidr, Ipv6Range, Nickname, PeerName};
 
 use super::containers::{find, label, short_id};
-use super::peers::locked_membership;
+use super::peers::{is_revoked, locked_membership};
 use super::problems::has_left;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -198,7 +198,9 @@ fn problems(status: &Status, out: &mut Summary) {
     }
     if status.problems.is_empty() && status.is_ready() {
         let present = status.router.peers.iter().filter(|peer| !has_left(status, peer));
+        let is_one_absent = crate::absence::excused(status).keys().any(|peer| !is_revoked(status, *peer));
         let peers = match present.count().saturating_sub(1) {
+            _ if is_one_absent => "only peers that may be absent are offline".to_owned(),
             0 => "no other peer is known".to_owned(),
             1 => "the other peer is reachable".to_owned(),
             others => format!("all {others} other peers are reachable"),

@@ -34,6 +34,10 @@ fn marked_and_revoked_nodes_may_be_absent() {
         laptop.stop_agent()?;
         wait_output(&shop, &["nodes"], "offline (often off)")?;
         wait_no_problems(&shop)?;
+        wait_output(&hub, &["status"], "only peers that may be absent are offline")?;
+        let flows = hub.try_weave(&["flows"])?;
+        ensure!(flows.success() && flows.stderr.contains("no answer from laptop"), "{flows:?}");
+        hub.ensure_fails(&["flows", "--node=laptop"], "no answer from laptop")?;
         let metrics = shop.ns()?.run("curl -s http://127.0.0.1:6784/metrics")?;
         ensure!(metrics.contains("stolen") && !metrics.contains("laptop"), "{metrics}");
 
