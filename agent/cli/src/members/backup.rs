@@ -73,6 +73,7 @@ pub(super) fn restore(
         Backup::read(&read(source)?, data_dir)
     };
     let backup = backup.map_err(failed)?;
+    backup.check_earlier_restore(data_dir).map_err(failed)?;
     let peer = backup.peer;
     if !agent.is_running() {
         DirBuilder::new().recursive(true).mode(0o700).create(data_dir).map_err(failed)?;

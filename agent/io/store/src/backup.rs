@@ -121,6 +121,22 @@ impl Backup {
         found.identity.as_ref().and_then(|row| row.name().ok()) == Some(self.peer)
     }
 
+    /// Fails if an earlier restore of this node has brought another mesh secret, and no member has accepted that.
+    pub fn check_earlier_restore(&self, data_dir: &Path) -> io::Result<()> {
+        let awaits_member = stored_rows(data_dir)
+            .is_some_and(|found| self.has_peer_of(&found) && found.members.lists.journal.is_restored);
+        if awaits_member
+            && let Some(own) = &self.state.secret
+            && read_text(SECRET, data_dir)?.is_some_and(|present| present != *own)
+        {
+            return Err(Error::other(
+                "this node is already restored with another mesh secret: to replace that, first run \
+                 `weave reset --force --delete-admin-key`",
+            ));
+        }
+        Ok(())
+    }
+
     /// Leaves the backup for the agent's next start. Fails if the directory belongs to another node that is in use.
     pub fn stage(&self, data_dir: &Path) -> io::Result<()> {
         if let Some(found) = stored_rows(data_dir).filter(|found| !self.has_peer_of(found))

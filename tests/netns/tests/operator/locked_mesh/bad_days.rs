@@ -142,6 +142,10 @@ fn restored_node_changes_only_what_the_operator_names() {
         new.found_locked(&[])?;
         restore(&new, &backup)?;
         ensure!(restore(&new, &backup)?.contains("Nothing has changed"));
+        let other = format!("{backup}.other");
+        fs::write(&other, fs::read_to_string(&backup)?.replacen(r#""secret":""#, r#""secret":"0"#, 1))?;
+        let refusal = restore(&new, &other).map_err(|error| format!("{error:#}"));
+        ensure!(refusal.as_ref().is_err_and(|text| text.contains("another mesh secret")), "{refusal:?}");
         let set = new.try_weave(&["set", "flow-readers=all"])?;
         ensure!(set.success() && set.output().contains("may be out of date"), "{set:?}");
         new.ensure_fails(&["invite"], "weave admin accept")?;
