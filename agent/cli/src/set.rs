@@ -7,8 +7,8 @@ use clap::Args;
 use serde_json::json;
 use weave_base::text::trim;
 use weave_proto::ipv6::IPV6_MIN_MTU;
-use weave_proto::local::members::MembersRequest;
-use weave_proto::local::status::Status;
+use weave_proto::local::members::{AbsenceMark, MembersRequest};
+use weave_proto::local::status::{MembershipStatus, Status};
 use weave_settings::sources::Source;
 use weave_settings::table::{
     ENCRYPT, FLOW_READERS, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, OFTEN_OFF, Setting, Sharing, TABLE,
@@ -16,6 +16,7 @@ use weave_settings::table::{
 };
 use weave_settings::values::{did_you_mean, list_items};
 use weave_settings::{Mtu, Networks};
+use weave_status::absence::marks;
 use weave_status::peers::{is_revoked, member_names, resolve_member};
 use weave_status::render::Table;
 
@@ -130,12 +131,31 @@ fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> C
         let _ = writeln!(terminal.out, "Set {key}={new}. Before: {key}={old}");
         terminal.print_notes(setting.after_change);
     }
+    terminal.print_notes(lost_marks(&status, &after));
     let starts_encrypting = value_in(&before, &ENCRYPT) != "true" && value_in(&after, &ENCRYPT) == "true";
     if starts_encrypting && !after.contains_key(TRUSTED_SUBNETS.name) {
         terminal.print_notes(["nodes keep their own --trusted-subnets, unless you set trusted-subnets=off"]);
     }
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
     Ok(Outcome::new(before != after, Some(rollout)).with("changes", changed))
+}
+
+/// Returns a note for each member whose mark ends with these values. The old value may have only the ID of its invitation.
+fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
+    let mesh = status.membership.as_deref().cloned().unwrap_or_default();
+    let old = marks(&mesh);
+    let new = marks(&MembershipStatus { settings: after.clone(), ..mesh });
+    let mut notes = Vec::new();
+    for (peer, name) in member_names(status) {
+        match old.get(&peer).filter(|mark| new.get(&peer) != Some(mark)) {
+            Some(AbsenceMark::OftenOff) => notes.push(format!("{name} no longer counts as often off")),
+            Some(AbsenceMark::Temporary(_)) => {
+                notes.push(format!("{name} is no longer revoked after an absence"))
+            }
+            None => {}
+        }
+    }
+    notes
 }
 
 fn value_in<'a>(values: &'a Values, setting: &Setting) -> &'a str {

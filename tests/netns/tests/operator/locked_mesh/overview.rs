@@ -45,6 +45,8 @@ fn marked_and_revoked_nodes_may_be_absent() {
         stolen.stop_agent()?;
         wait_output(&hub, &["status"], "2 of 3 peers unreachable")?;
         hub.weave(&["revoke", "--yes", "--no-wait", "stolen"])?;
+        let replaced = hub.try_weave(&["set", "often-off=shop"])?;
+        ensure!(replaced.stderr.contains("laptop no longer counts as often off"), "{replaced:?}");
         hub.weave(&["set", &format!("often-off=shop,{}", invited["id"].as_str().context("no ID")?)])?;
         wait_output(&hub, &["status"], "(stolen) are not freed yet")?;
         let status = hub.weave(&["status"])?;
