@@ -131,7 +131,8 @@ impl Router {
         let names = self.describe(&self.lockout.saved.locked_out)?;
         Some(format!(
             "this node has locked out {names}, which did not connect after the mesh secret was changed: start the agent \
-             there with the new secret, or if the node is lost, run `weave rmpeer` with its name"
+             there with the new secret, or if the node is lost, run `weave rmpeer` with its name, or `weave revoke` \
+             in a locked mesh"
         ))
     }
 
