@@ -104,6 +104,8 @@ struct scratch {
     __u32 index;
     // The tickets with which the packet has arrived by `weave-vx`, or has left by it.
     __u16 arrived_ticket, left_ticket;
+    // The `port_and_len` of a segment that waits in the queue of `weave-vx`, to be merged with the following ones.
+    __u32 merging;
 };
 
 struct slot {
@@ -310,6 +312,7 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
     scratch->awaits_witness = 0;
     scratch->arrived_ticket = 0;
     scratch->left_ticket = 0;
+    scratch->merging = 0;
     if (is_of_short_connection(skb, scratch) || !read_packet(skb, packet))
         return NEXT;
     struct entry *entry = lookup(&weave_flows, &packet->flow);
@@ -357,7 +360,10 @@ SECTION("classifier") int weave_unwrap(struct __sk_buff *skb) {
     if (!is_vxlan(skb) || opening_or_closing(skb, OUTER_LEN))
         return NEXT;
     struct scratch *scratch = own_scratch();
-    if (!scratch || !read_vxlan(skb, &scratch->later))
+    if (!scratch)
+        return NEXT;
+    // A search for each further segment would cost such a stream a tenth of its speed.
+    if ((scratch->merging && scratch->merging == port_and_len(skb)) || !read_vxlan(skb, &scratch->later))
         return NEXT;
     struct packet *packet = &scratch->later;
     struct entry *entry = lookup(&weave_flows, &packet->flow);
@@ -379,6 +385,7 @@ SECTION("classifier") int weave_unwrap(struct __sk_buff *skb) {
         (packet->outer.tos ^ outer_tos(packet)) & ECN_BITS || awaits_merging(skb, packet) || remove_outer(skb, packet)) {
         skb->tc_index = ticket;
         shortcut->is_queued = 1;
+        scratch->merging = awaits_merging(skb, packet) ? port_and_len(skb) : 0;
         return NEXT;
     }
     scratch->awaits_witness = 0;

@@ -101,6 +101,14 @@ INLINE int is_vxlan(struct __sk_buff *skb) {
     return outer->protocol == UDP && outer->port == weave_node.vxlan_port && outer->type == BIG_ENDIAN16(IPV4);
 }
 
+// Returns the outer UDP source port and length, which the full segments of one flow share. This copies nothing.
+INLINE __u32 port_and_len(struct __sk_buff *skb) {
+    const struct outer *outer = (void *)(long)skb->data;
+    if ((void *)outer->vxlan > (void *)(long)skb->data_end)
+        return 0;
+    return (__u32)outer->source_port << 16 | outer->udp_len;
+}
+
 // Reads a packet for which `is_vxlan` holds. Returns whether it is whole, has no mark, and the cache can carry its content.
 INLINE int read_vxlan(struct __sk_buff *skb, struct packet *packet) {
     const struct outer *outer = &packet->outer;
