@@ -58,7 +58,8 @@ impl Fleet<'_> {
         let losses = self.losses()?;
         if !losses.is_empty() {
             self.announce(&format!("the operator accepts: {losses}"));
-            self.hub().weave(&["admin", "accept"])?;
+            // The merge that has dropped the change may also restart the agent.
+            wait_for("the hub accepts the losses", || self.hub().weave(&["admin", "accept"]))?;
         }
         for position in self.members() {
             let node = &mut self.nodes[position];
