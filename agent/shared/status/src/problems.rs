@@ -492,8 +492,8 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
     let locked = status.membership.iter().filter(|membership| membership.locked);
     let mut revoked = locked.flat_map(|membership| &membership.revoked);
     let Some(name) = connection.peer else { return false };
-    // The operator cannot stop a stolen node from dialling, also under a new name.
-    if revoked.any(|peer| peer.name == name) || connection.info.ends_with(") was revoked") {
+    // The operator cannot stop a stolen node from dialling.
+    if revoked.any(|peer| peer.name == name) || has_met_revoked(connection) {
         return true;
     }
     if let Some(peer) = peers.get(&name) {
@@ -513,15 +513,16 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
 /// Returns whether a dial to an unknown peer gets no answer, or reaches a revoked one. An invitation can have the addresses of nodes
 /// that have left since. A missing member is another problem.
 fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> bool {
-    let Some(membership) = status.membership.as_ref().filter(|membership| membership.locked) else {
-        return false;
-    };
-    if !connection.outbound || connection.peer.is_some() || !has_error(connection) {
+    let is_locked = status.membership.as_ref().is_some_and(|membership| membership.locked);
+    if !is_locked || !connection.outbound || connection.peer.is_some() || !has_error(connection) {
         return false;
     }
-    let names_revoked =
-        membership.revoked.iter().any(|peer| connection.info.contains(&peer.name.to_string()));
-    connection.unanswered || connection.tcp || names_revoked
+    connection.unanswered || connection.tcp || has_met_revoked(connection)
+}
+
+/// Returns whether this agent has refused the other end as revoked. That node may have a new name, which no list has.
+fn has_met_revoked(connection: &ConnectionStatus) -> bool {
+    connection.info.ends_with(") was revoked")
 }
 
 /// Returns whether revoked, reset and marked nodes can explain all such dials, while another target is left.

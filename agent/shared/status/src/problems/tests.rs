@@ -105,6 +105,7 @@ fn former_member_is_no_problem_unless_it_is_the_only_target() {
         (&reset, NO_ANSWER, 1, 1),
         (&revoked, refusal.as_str(), 2, 0),
         (&revoked, refusal.as_str(), 1, 1),
+        (&revoked, &format!("peer {}(old) was revoked", peer(10)), 2, 0),
         (&revoked, "another version", 2, 1),
     ] {
         let found = ProblemTracker::default().lines(&with_failing_target(mesh, info, targets), START);
