@@ -17,7 +17,8 @@ fn long_check_of_5000_nodes_tests_a_sample_with_every_node() {
     let start = "5000 of 5000 nodes tested 74880 paths.\nThis is a sample of all 24995000 paths";
     assert!(output.out.starts_with(start), "{}", output.out);
     assert!(output.out.ends_with("All is well on the tested paths.\n"), "{}", output.out);
-    assert_eq!(node.agent.requests().len(), 5000);
+    // Each node gets one query for its paths, and one for its problems.
+    assert_eq!(node.agent.requests().len(), 2 * 5000);
     assert_eq!(node.weave(&["check", "--all"]).exit, Exit::Usage);
 }
 
