@@ -200,7 +200,7 @@ impl Nodes<'_> {
                 let direction = if from.name() == vm.name() { "out" } else { "in" };
                 vm.run(&format!(
                     "{IP} xfrm state add {ends} proto esp spi 256 aead 'rfc4106(gcm(aes))' {KEY} 128
-                    {IP} xfrm policy add {ends} proto udp dport 6784 dir {direction} tmpl proto esp"
+                    {IP} xfrm policy add {ends} proto 17 dport 6784 dir {direction} tmpl proto esp"
                 ))?;
             }
         }
