@@ -7,13 +7,17 @@ use weave_netns::Lab;
 use weave_netns::pair::Pair;
 use weave_netns::probe::Flow;
 use weave_netns::settings::Settings;
-use weave_netns::wait::eventually;
+use weave_netns::wait::{eventually, pause};
 
 use crate::rows::Row;
 
 const BUDGET_SECONDS: f64 = 0.5;
 const INTERVAL: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of pods whose ports have programs of the flow cache, which end with the agent.
+const BUSY_PODS: usize = 40;
+/// The time in which the flow cache finds those pods.
+const CACHE_DELAY: Duration = Duration::from_secs(5);
 
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let lab = Lab::new(settings)?;
@@ -30,7 +34,17 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let set = row("pause_weave_set", &pair, rounds, |round| {
         admin.weave(&["set", &format!("dns-domain=round{round}.internal")]).map(drop)
     })?;
-    Ok(vec![restart, handover, set])
+    let mut busy_pods = Vec::new();
+    for number in 0..BUSY_PODS {
+        let pod = admin.pod(&format!("busy{number}"))?;
+        busy_pods.push((Flow::udp(pod.ns(), pair.other.service(), INTERVAL)?, pod));
+    }
+    let busy = row("pause_restart_busy", &pair, rounds, |_| {
+        pause(CACHE_DELAY);
+        admin.stop_agent()?;
+        admin.relaunch()
+    })?;
+    Ok(vec![restart, handover, set, busy])
 }
 
 /// Measures the longest time without an echo around `replace`, which gets the number of the round.

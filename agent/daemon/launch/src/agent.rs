@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use weave_base::task::TaskGroup;
+use weave_flow_cache::CacheThread;
 use weave_kube::RemovedForGood;
 use weave_settings::PathSettings;
 
@@ -17,6 +18,9 @@ pub(super) const EXECUTOR: &str = "the store";
 
 /// Time limit for closing the links. A single link gives up after a second.
 pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time limit for ending the flow cache. systemd and the kubelet allow 10 s for the whole stop.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(super) struct Signals {
     terminate: Signal,
@@ -42,6 +46,7 @@ pub(super) struct Agent {
     pub(super) tasks: TaskGroup<TaskExit>,
     /// The names of the tasks that have something to do when the agent ends. [`Self::end`] waits for them.
     pub(super) closing: BTreeSet<&'static str>,
+    pub(super) flow_cache: Option<CacheThread>,
     stop: mpsc::Receiver<()>,
     /// Receives the request to restart as a new peer, after the mesh has removed this one.
     pub(super) rejoin: mpsc::Receiver<()>,
@@ -57,7 +62,14 @@ pub(super) struct TaskExit {
 impl Agent {
     pub(super) fn new(stop: mpsc::Receiver<()>, rejoin: mpsc::Receiver<()>) -> Self {
         let shutdown = watch::Sender::new(false);
-        Self { tasks: TaskGroup::new("agent"), closing: BTreeSet::new(), stop, rejoin, shutdown }
+        Self {
+            tasks: TaskGroup::new("agent"),
+            closing: BTreeSet::new(),
+            flow_cache: None,
+            stop,
+            rejoin,
+            shutdown,
+        }
     }
 
     /// Waits for a signal, a request to stop, or the failure of a task.
@@ -81,6 +93,10 @@ impl Agent {
     ///
     /// Returns an error if the store has failed. That error is the cause, even if `run` has seen another task end first.
     pub(super) async fn end(mut self) -> Result<()> {
+        // The kernel needs about 20 ms to detach the programs of each busy pod. The tunnels must still carry packets meanwhile.
+        if let Some(thread) = self.flow_cache.take() {
+            let _ = tokio::time::timeout(DETACH_TIMEOUT, thread.stop()).await;
+        }
         self.shutdown.send_replace(true);
         let mut stored = Ok(());
         let end = async {

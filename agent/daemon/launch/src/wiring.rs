@@ -417,8 +417,11 @@ impl Wiring {
     fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
         let flow_cache = match settings.node.accelerate {
             Accelerate::Auto => {
-                FlowCache::start(settings.names, parts.steering, !settings.network.no_shortcut)
-                    .context("cannot start the flow cache")?
+                let (cache, thread) =
+                    FlowCache::start(settings.names, parts.steering, !settings.network.no_shortcut)
+                        .context("cannot start the flow cache")?;
+                self.agent.flow_cache = Some(thread);
+                cache
             }
             Accelerate::Never => FlowCache::off(),
         };

@@ -66,23 +66,42 @@ struct Published {
 
 /// The handle of the cache's thread. The cache ends when it is dropped.
 #[derive(Debug)]
+pub struct CacheThread {
+    /// Closing the pipe stops the thread.
+    writer: PipeWriter,
+    /// The channel closes when the thread has ended.
+    ended: oneshot::Receiver<()>,
+}
+
+impl CacheThread {
+    /// Returns when all flows take the ordinary way, and connection tracking is corrected.
+    pub async fn stop(self) {
+        drop(self.writer);
+        drop(self.ended.await);
+    }
+}
+
+/// The status and the counters of the cache.
+#[derive(Debug)]
 pub struct FlowCache {
     published: watch::Sender<Published>,
     changes: watch::Receiver<Published>,
-    /// Closing the pipe stops the thread. The channel closes when the thread has ended.
-    thread: Option<(PipeWriter, oneshot::Receiver<()>)>,
 }
 
 impl FlowCache {
     /// Returns a cache that the operator has switched off.
     pub fn off() -> Self {
         let (published, changes) = watch::channel(Published::default());
-        Self { published, changes, thread: None }
+        Self { published, changes }
     }
 
     /// Starts the thread in the network namespace of the caller. It loads the programs when a pod has traffic, or after a
     /// minute. If the kernel refuses them, the status says why.
-    pub fn start(names: &'static Names, steering: Option<Steering>, has_shortcut: bool) -> io::Result<Self> {
+    pub fn start(
+        names: &'static Names,
+        steering: Option<Steering>,
+        has_shortcut: bool,
+    ) -> io::Result<(Self, CacheThread)> {
         let cache = Self::off();
         let (stop_pipe, writer) = io::pipe()?;
         let (running, ended) = oneshot::channel();
@@ -101,15 +120,7 @@ impl FlowCache {
             }
             drop(running);
         })?;
-        Ok(Self { thread: Some((writer, ended)), ..cache })
-    }
-
-    /// Returns when all flows take the ordinary way, and connection tracking is corrected.
-    pub async fn stop(&mut self) {
-        if let Some((writer, ended)) = self.thread.take() {
-            drop(writer);
-            drop(ended.await);
-        }
+        Ok((cache, CacheThread { writer, ended }))
     }
 
     /// Returns the status. Its counters are up to a second old.

@@ -156,8 +156,7 @@ impl NodeSync {
                 // The node's address can arrive later, without a change of health.
                 changed = bridge.changed() => if changed.is_err() { return },
                 () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
-                    self.leave_packets_to_kernel().await;
-                    return self.flow_cache.stop().await;
+                    return self.leave_packets_to_kernel().await;
                 }
                 _ = interval.tick() => {
                     self.read_traffic(&mut counters).await;
