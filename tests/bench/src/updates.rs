@@ -15,7 +15,7 @@ const BUDGET_SECONDS: f64 = 0.5;
 const INTERVAL: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of pods whose ports have programs of the flow cache, which end with the agent.
-const BUSY_PODS: usize = 40;
+const BUSY_PODS: usize = 110;
 /// The time in which the flow cache finds those pods.
 const CACHE_DELAY: Duration = Duration::from_secs(5);
 
@@ -37,7 +37,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let mut busy_pods = Vec::new();
     for number in 0..BUSY_PODS {
         let pod = admin.pod(&format!("busy{number}"))?;
-        busy_pods.push((Flow::udp(pod.ns(), pair.other.service(), INTERVAL)?, pod));
+        busy_pods.push((Flow::udp(pod.ns(), pair.other.service(), 2 * INTERVAL)?, pod));
     }
     let busy = row("pause_restart_busy", &pair, rounds, |_| {
         pause(CACHE_DELAY);
