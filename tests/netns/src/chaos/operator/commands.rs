@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::fleet::{Fleet, next_site};
+use super::fleet::{Fleet, next_site, wait_for};
 use super::model::{Claim, Subject, Values};
 use super::probes::OPEN_PORT;
 use super::schedule::{Command, GUARDED_PORTS, HUB, NODES};
@@ -42,6 +42,12 @@ impl Fleet<'_> {
 
     /// Repeats the commands that the fault has prevented. They must succeed now.
     pub(super) fn repeat_failed_commands(&mut self) -> Result<()> {
+        // An agent notices free space only at its next attempt to write.
+        wait_for("the hub can write again", || {
+            let problems = self.nodes[HUB].problems()?.concat();
+            ensure!(!problems.contains("cannot write to the store"), "{problems}");
+            Ok(())
+        })?;
         for command in std::mem::take(&mut self.failed_commands) {
             if self.choose_site(&command).as_ref() == Some(&command) {
                 self.perform(&command)?;
