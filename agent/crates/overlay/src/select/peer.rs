@@ -170,8 +170,6 @@ pub(crate) struct PeerState {
     pub(super) is_on_demand: bool,
     /// Until when a distant peer needs a session because of its traffic.
     pub(super) session_until: Option<Instant>,
-    /// The path and its MTU from before the restart. The search for the path MTU starts there.
-    saved_mtu: Option<(PathId, u32)>,
 }
 
 impl PeerState {
@@ -186,7 +184,6 @@ impl PeerState {
                 basis: SelectionBasis::Restored,
                 mtu: saved.mtu,
             }),
-            saved_mtu: saved.path.map(PathId::of).zip(saved.mtu),
             ..Self::default()
         }
     }
@@ -261,9 +258,10 @@ impl PeerState {
             self.path_ids().filter_map(|id| Some((id, self.usable(id, context).ok()?))).collect();
         self.paths.retain(|id, _| usable.contains_key(id));
         for (id, (path, max_packet)) in usable {
-            let saved_mtu = self.saved_mtu.filter(|(saved, _)| *saved == id).map(|(_, mtu)| mtu);
+            let last_mtu =
+                self.selected.filter(|selected| selected.id == id).and_then(|selected| selected.mtu);
             let state = self.paths.entry(id).or_insert_with(|| {
-                let pmtu = Pmtu::new(max_packet, saved_mtu, now);
+                let pmtu = Pmtu::new(max_packet, last_mtu, now);
                 Box::new(PathState { path, health: Health::new(now), pmtu })
             });
             state.path = path;

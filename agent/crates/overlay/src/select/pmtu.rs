@@ -2,7 +2,8 @@
 //!
 //! | state | how the fields show it | what the probes do |
 //! |---|---|---|
-//! | trusting | `too_large` is `None` | they verify `max_packet` at intervals |
+//! | trusting | `too_large` is `None`, and `max_packet` is in use | they verify it at intervals |
+//! | raising | `too_large` is `None`, and a smaller size is in use | they confirm that size, and then try `max_packet` |
 //! | searching | sizes are left between `confirmed` and `too_large` | they narrow that gap |
 //! | settled | no size is left between the two | they verify the confirmed size at intervals |
 //!
@@ -37,6 +38,15 @@ struct SizeTest {
     size: u32,
     /// When each probe of this size was sent, by nonce.
     sent: BTreeMap<u64, Instant>,
+    /// Whether the path worked between the first probe and the last. Otherwise one outage may explain the loss of all.
+    spans_a_reply: bool,
+}
+
+impl SizeTest {
+    /// Returns whether a small probe was answered that was sent after this test began.
+    fn has_path_replied(&self, health: &Health) -> bool {
+        self.sent.values().any(|&sent| health.last_answered_probe > Some(sent))
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -59,18 +69,19 @@ pub(crate) struct Pmtu {
 }
 
 impl Pmtu {
-    /// Starts with `max_packet`, or with a smaller size that is known from an earlier run of the agent.
-    pub(crate) fn new(max_packet: u32, saved: Option<u32>, now: Instant) -> Self {
-        let saved = saved.filter(|saved| (MIN_PLPMTU..max_packet).contains(saved));
+    /// Starts with `max_packet`, or with a smaller size that the path last used. That size is no limit, because a restart may have
+    /// interrupted its search.
+    pub(crate) fn new(max_packet: u32, last_used: Option<u32>, now: Instant) -> Self {
+        let current = last_used.filter(|size| (MIN_PLPMTU..max_packet).contains(size)).unwrap_or(max_packet);
         Self {
             max_packet,
-            current: saved.unwrap_or(max_packet),
-            last_result: saved.unwrap_or(max_packet),
-            confirmed: saved,
-            too_large: saved.map(|saved| saved + 1),
+            current,
+            last_result: current,
+            confirmed: None,
+            too_large: None,
             test: None,
             next_probe_at: now,
-            raise_at: saved.map(|_| now + MIN_RAISE_INTERVAL),
+            raise_at: None,
             raise_interval: MIN_RAISE_INTERVAL,
         }
     }
@@ -130,16 +141,28 @@ impl Pmtu {
         if now < self.next_probe_at {
             return None;
         }
-        if self.test.as_ref().is_some_and(|test| test.sent.len() >= MIN_LOST_PROBES) {
-            self.conclude_loss(health, in_use, nonce, now);
-            return None;
+        if let Some(test) = self.test.as_ref().filter(|test| test.sent.len() >= MIN_LOST_PROBES) {
+            if test.spans_a_reply {
+                self.conclude_loss(in_use, nonce, now);
+                return None;
+            }
+            if !test.has_path_replied(health) {
+                // The whole path may be down, so the test is repeated. An idle path sends small probes rarely. It repeats
+                // without a pause, so that the next small probe falls within a test.
+                self.test = None;
+                self.next_probe_at = if in_use { now + health.reply_timeout } else { now };
+                return None;
+            }
+            // The path has replied only after the last probe, so one more probe decides.
         }
         let is_raise_due = self.raise_at.is_some_and(|at| at <= now);
         if is_raise_due && self.test.is_none() {
             (self.too_large, self.raise_at) = (None, None);
         }
         let size = self.test.as_ref().map_or_else(|| self.next_size(), |test| test.size);
-        let test = self.test.get_or_insert_with(|| SizeTest { size, sent: BTreeMap::new() });
+        let test =
+            self.test.get_or_insert_with(|| SizeTest { size, sent: BTreeMap::new(), spans_a_reply: false });
+        test.spans_a_reply = test.has_path_replied(health);
         test.sent.insert(nonce, now);
         // The next probe is needed only if this one is lost. Without traffic, and after the last one, wait until that is certain.
         let waits_for_loss = !in_use || test.sent.len() >= MIN_LOST_PROBES;
@@ -162,17 +185,9 @@ impl Pmtu {
         Some(sent)
     }
 
-    /// Ends a test of which all probes are lost. The size is too large if small probes were answered meanwhile.
-    fn conclude_loss(&mut self, health: &Health, in_use: bool, nonce: u64, now: Instant) {
+    /// Ends a test of which all probes are lost although the path works. So the size is too large.
+    fn conclude_loss(&mut self, in_use: bool, nonce: u64, now: Instant) {
         let Some(test) = self.test.take() else { return };
-        let first_sent = test.sent.values().min().copied().unwrap_or(now);
-        let was_small_probe_answered = health.last_answered_probe.is_some_and(|sent| sent >= first_sent);
-        if !was_small_probe_answered {
-            // The whole path may be down, so the test is repeated. An idle path sends small probes rarely. It repeats
-            // without a pause, so that the next small probe falls within a test.
-            self.next_probe_at = if in_use { now + health.reply_timeout } else { now };
-            return;
-        }
         self.too_large = Some(self.too_large.map_or(test.size, |old| old.min(test.size)));
         // If this size was confirmed earlier, the path has shrunk.
         self.confirmed = self.confirmed.filter(|confirmed| *confirmed < test.size);
@@ -198,14 +213,18 @@ impl Pmtu {
         }
     }
 
+    /// Returns whether a larger size than the one in use is still to be tried.
     fn is_searching(&self) -> bool {
+        let Some(high) = self.too_large else { return self.current < self.max_packet };
         let low = self.confirmed.unwrap_or(0);
-        self.too_large.is_some_and(|high| high > low + SEARCH_PRECISION && high > MIN_PLPMTU)
+        high > low + SEARCH_PRECISION && high > MIN_PLPMTU
     }
 
     /// Returns the next size to test: a likely one between the bounds, or their middle.
     fn next_size(&self) -> u32 {
-        let Some(high) = self.too_large else { return self.max_packet };
+        let Some(high) = self.too_large else {
+            return if self.confirmed.is_some() { self.max_packet } else { self.current };
+        };
         if !self.is_searching() {
             return self.current;
         }

@@ -148,3 +148,63 @@ fn peer_keeps_its_path_while_its_agent_is_down_and_after() {
         assert_eq!(sim.table(), before);
     }
 }
+
+#[test]
+fn restart_of_the_peer_at_any_moment_keeps_the_mtu() {
+    const STEP: Duration = Duration::from_millis(100);
+    // The size is verified every 5 s with traffic, and after 45 to 75 s without.
+    let busy = (50..105).map(|steps| (true, STEP * steps));
+    let idle = (40..80).map(|seconds| (false, secs(seconds)));
+    for (has_traffic, start) in busy.chain(idle) {
+        for pause in [STEP * 9, STEP * 14, secs(2), secs(4), secs(12)] {
+            let mut sim = Simulation::new(encrypting(&[]), Vec::new());
+            sim.busy.retain(|_| has_traffic);
+            sim.open(SLEEVE);
+            sim.report_all_up();
+            sim.run(start);
+            sim.cut(SLEEVE);
+            sim.run(pause);
+            sim.open(SLEEVE);
+            sim.run(secs(10));
+            assert_eq!(sim.mtu(), Some(MAX_PACKET), "a pause of {pause:?} after {start:?}");
+        }
+    }
+}
+
+/// Restarts a node that has saved one size for a path that now carries another.
+fn restarted_with_mtu(saved: u32, carried: u32) -> Simulation {
+    let mut sim = Simulation::new(encrypting(&[]), vec![SavedPath { mtu: Some(saved), ..SAVED_SLEEVE }]);
+    sim.open.insert((PEER, SLEEVE), carried);
+    sim.report_all_up();
+    sim
+}
+
+#[test]
+fn mtu_that_was_saved_during_a_search_is_raised_at_once() {
+    for has_traffic in [true, false] {
+        let mut sim = restarted_with_mtu(1380, MAX_PACKET);
+        sim.busy.retain(|_| has_traffic);
+        assert_eq!(sim.mtu(), Some(1380));
+        sim.run(secs(1));
+        assert_eq!(sim.mtu(), Some(MAX_PACKET));
+    }
+}
+
+#[test]
+fn mtu_that_shrank_during_a_restart_is_lowered_at_once() {
+    let mut sim = restarted_with_mtu(1380, 1250);
+    sim.run(secs(2));
+    assert!(sim.mtu() <= Some(1250), "{:?}", sim.mtu());
+}
+
+#[test]
+fn new_session_starts_with_the_last_mtu_and_not_the_saved_one() {
+    for carried in [1250, MAX_PACKET] {
+        let mut sim = restarted_with_mtu(1380, carried);
+        sim.run(secs(60));
+        let found = sim.mtu();
+        sim.down(PEER, Transport::Direct(Method::Sleeve));
+        sim.up(PEER, Transport::Direct(Method::Sleeve));
+        assert_eq!(sim.mtu(), found, "{carried}");
+    }
+}
