@@ -14,6 +14,7 @@ use weave_diagnose::weave_net::{self, WeaveNetPaths};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Request, SOCKET};
 use weave_proto::local::status::Status;
+use weave_proto::peer::members::Denial;
 use weave_settings::access_key::AccessKeyFile;
 use weave_settings::sources::HTTP_PORTS;
 use weave_settings::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, DOCKER_SOCKET};
@@ -228,6 +229,11 @@ fn end_agent(
 /// Lets the agent hand its addresses to another peer.
 fn leave_mesh(agent: &AgentClient, status: &Status, is_locked: bool) -> Departure {
     let name = status.name;
+    // A revoked node gets no new list, so only the refusal of its peers shows the revocation.
+    if status.waiting_for.iter().any(|reason| reason.contains(&Denial::Revoked.to_string())) {
+        let text = format!("This peer was {name}; it is revoked, so it has no addresses to hand over.");
+        return Departure { text, is_late: false };
+    }
     let left = agent.execute(&Request::Leave {});
     let admin = locked_membership(status).and_then(|membership| membership.admin);
     let is_late = left.is_err() && admin.is_some_and(|admin| admin != name) && !misses_admin_node(status);

@@ -32,6 +32,22 @@ fn forced_reset_stops_the_agent_and_names_the_next_step() {
 }
 
 #[test]
+fn forced_reset_of_a_revoked_node_tries_no_handover() {
+    let node = node();
+    let refusal = weave_proto::peer::members::Denial::Revoked;
+    node.agent.change(|status| status.waiting_for = vec![refusal.to_string()]);
+    let folder = node.dir.path().join("absent");
+    let mut args = vec!["reset", "--force", "--run-dir", node.run_dir()];
+    for option in ["--data-dir", "--bin-dir", "--conf-dir", "--netavark-dir", "--docker-plugin-dir"] {
+        args.extend([option, folder.to_str().unwrap()]);
+    }
+    let output = weave(&FakeBackend::default(), &args);
+    assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));
+    assert!(output.out.ends_with("it has no addresses to hand over.\n"), "{}", output.out);
+    assert_eq!(node.agent.requests(), ["shutdown"]);
+}
+
+#[test]
 fn forced_reset_removes_nothing_if_the_agent_is_restarted() {
     let (node, backend) = (node(), FakeBackend::default());
     let socket = node.dir.path().join(weave_proto::local::control::SOCKET);

@@ -63,6 +63,8 @@ fn timed_revocation_ends_all_methods_names_and_queries() {
         let backup = lab.scratch().join("backup").display().to_string();
         admin.weave(&["admin", "backup", &backup])?;
         lost.host.ensure_fails(&["admin", "take-over", &backup], "weave invite")?;
+        let reset = lost.host.reset()?;
+        ensure!(reset.contains("it is revoked") && !reset.contains("weave revoke"), "{reset}");
         ensure_lasted(connection)
     });
 }
