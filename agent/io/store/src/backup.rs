@@ -1,7 +1,9 @@
 //! Reads and restores the backup of an admin node.
 //!
-//! Its first line is the private admin key, which is all that a backup of 0.3.0 has. JSON with the node's state follows. The node
-//! returns as the same peer, so the members accept it however old its list is, and refuse it while the original runs.
+//! Its first line is the private admin key, which is all that a backup of 0.3.0 has. JSON with the node's state follows, and then
+//! the checksum of that JSON. The key needs none, because it must match the member list.
+//!
+//! The node returns as the same peer, so the members accept it however old its list is, and refuse it while the original runs.
 
 use std::collections::BTreeMap;
 use std::io::{self, Error};
@@ -13,6 +15,7 @@ use weave_base::data_dir::{FileKind, MESH_OPTIONS, RESTORE, SECRET};
 use weave_base::identity::{Identity, Machine};
 use weave_base::text;
 use weave_members::StoredLists;
+use weave_proto::hash::fnv1a;
 use weave_proto::name::{bytes_from_hex, bytes_to_hex};
 use weave_proto::{PeerName, PeerUid};
 
@@ -43,6 +46,11 @@ pub fn read_text(kind: &'static FileKind, data_dir: &Path) -> io::Result<Option<
     kind.at(data_dir).read(|reader| text::decode(text::read_bytes(reader, MAX_BACKUP_MIB)?))
 }
 
+/// Returns the last line of a backup. It reveals accidental damage, not forgery.
+fn checksum(json: &str) -> String {
+    format!("checksum-{:016x}", fnv1a(json.bytes()))
+}
+
 /// The part of a backup that follows the key.
 #[derive(Default, Serialize, Deserialize)]
 pub struct NodeState {
@@ -56,6 +64,15 @@ pub struct NodeState {
 }
 
 impl NodeState {
+    /// Reads the lines after the key. `None` if the checksum is missing or wrong.
+    fn parse(lines: &str) -> Option<Self> {
+        let (json, last_line) = lines.rsplit_once(char::is_whitespace)?;
+        if last_line != checksum(json.trim()) {
+            return None;
+        }
+        serde_json::from_str(json).ok()
+    }
+
     fn row<T: DeserializeOwned>(&self, table: Table, key: &str) -> Option<T> {
         serde_json::from_str(self.tables.get(table.name())?.get(key)?).ok()
     }
@@ -90,9 +107,9 @@ impl Backup {
     pub fn read(text: &str, data_dir: &Path) -> io::Result<Self> {
         let key = parse_key(text)
             .ok_or_else(|| Error::other("it has no admin key: use a file of `weave admin backup`"))?;
-        if let Some((_, json)) = text::trim(text).split_once(char::is_whitespace) {
-            let backup = serde_json::from_str(json).ok().and_then(|state| Self::new(&key, state));
-            return backup.ok_or_else(|| Error::other("it is incomplete or damaged"));
+        if let Some((_, rest)) = text::trim(text).split_once(char::is_whitespace) {
+            let backup = NodeState::parse(rest).and_then(|state| Self::new(&key, state));
+            return backup.ok_or_else(|| Error::other("it is incomplete or damaged: use another copy"));
         }
         let mut error = Error::other(
             "it has only the admin key, as in 0.3.0: name a copy of the lost data directory, or run \
@@ -114,7 +131,8 @@ impl Backup {
     }
 
     pub fn to_text(&self) -> io::Result<String> {
-        Ok(format!("{}{}\n", key_to_text(&self.key), serde_json::to_string(&self.state)?))
+        let json = serde_json::to_string(&self.state)?;
+        Ok(format!("{}{json}\n{}\n", key_to_text(&self.key), checksum(&json)))
     }
 
     fn has_peer_of(&self, found: &StoredRows) -> bool {

@@ -33,6 +33,14 @@ fn back_up(admin: &Host) -> Result<String> {
     admin.weave(&["admin", "backup", &file]).map(|_| file)
 }
 
+/// Makes an edited backup valid. Its third line has the hash FNV-1a of the second.
+fn with_new_checksum(backup: &str) -> String {
+    let lines = Vec::from_iter(backup.lines());
+    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    let hash = lines[1].bytes().fold(0xcbf2_9ce4_8422_2325, step);
+    format!("{}\n{}\nchecksum-{hash:016x}\n", lines[0], lines[1])
+}
+
 fn restore(host: &Host, backup: &str) -> Result<String> {
     host.weave(&["admin", "restore", backup, &format!("--data-dir={}", host.data_dir().display())])
 }
@@ -143,9 +151,13 @@ fn restored_node_changes_only_what_the_operator_names() {
         restore(&new, &backup)?;
         ensure!(restore(&new, &backup)?.contains("Nothing has changed"));
         let other = format!("{backup}.other");
-        fs::write(&other, fs::read_to_string(&backup)?.replacen(r#""secret":""#, r#""secret":"0"#, 1))?;
-        let refusal = restore(&new, &other).map_err(|error| format!("{error:#}"));
-        ensure!(refusal.as_ref().is_err_and(|text| text.contains("another mesh secret")), "{refusal:?}");
+        let changed = fs::read_to_string(&backup)?.replacen(r#""secret":""#, r#""secret":"0"#, 1);
+        for (content, reason) in [(with_new_checksum(&changed), "another mesh secret"), (changed, "damaged")]
+        {
+            fs::write(&other, content)?;
+            let refusal = restore(&new, &other).map_err(|error| format!("{error:#}"));
+            ensure!(refusal.as_ref().is_err_and(|text| text.contains(reason)), "{refusal:?}");
+        }
         let set = new.try_weave(&["set", "flow-readers=all"])?;
         ensure!(set.success() && set.output().contains("may be out of date"), "{set:?}");
         new.ensure_fails(&["invite"], "weave admin accept")?;

@@ -126,6 +126,35 @@ fn no_mesh_is_founded_next_to_an_admin_key() {
 }
 
 #[test]
+fn backup_survives_editors_but_is_refused_if_damaged() {
+    use weave_base::text::{decode, encodings};
+
+    for archive in weave_lab::releases::archives_with(ADMIN_KEY.name) {
+        let copy = TempDir::new().unwrap();
+        weave_lab::releases::unpack(&archive, copy.path());
+        let key = read_text(ADMIN_KEY, copy.path()).unwrap().unwrap();
+        let mut backup = Backup::read(&key, copy.path()).unwrap();
+        backup.state.secret = Some("secret-one".to_owned());
+        let text = backup.to_text().unwrap();
+        for bytes in encodings(&format!("{text}\n \n")) {
+            let read = Backup::read(&decode(bytes).unwrap(), copy.path()).unwrap();
+            assert_eq!(read.to_text().unwrap(), text);
+        }
+        let other_key = format!("weave-admin-secret-{}", "1".repeat(64));
+        for damaged in [
+            text.replace("secret-one", "secret-ona"),
+            text.replace("\"secret\"", "\"secrat\""),
+            text.replace(key.trim(), &other_key),
+            text[..text.len() - 2].to_owned(),
+            text[..text.rfind("checksum").unwrap()].to_owned(),
+        ] {
+            let error = Backup::read(&damaged, copy.path()).map(drop).unwrap_err();
+            assert!(error.to_string().contains("damaged"), "{error}");
+        }
+    }
+}
+
+#[test]
 fn released_data_directory_is_restored_on_another_machine() {
     for archive in weave_lab::releases::archives_with(ADMIN_KEY.name) {
         let copy = TempDir::new().unwrap();
