@@ -69,7 +69,9 @@ fn documented(page: &str) -> String {
                 .map(|word| if word == "shop.yaml" { manifests.to_str().unwrap() } else { word })
                 .collect();
             assert!(!matches!(args[0], "reset" | "setup-cni"), "{example:?} would change this machine");
-            let output = node().weave(&args);
+            let node = node();
+            node.agent.change(|status| env!("CARGO_PKG_VERSION").clone_into(&mut status.version));
+            let output = node.weave(&args);
             out.extend([example, "\n"]);
             out.extend(output.out.lines().chain(output.err.lines()).flat_map(|line| [line.trim_end(), "\n"]));
             out.push_str("```\n");
