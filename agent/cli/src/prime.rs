@@ -6,7 +6,6 @@ use clap::{ArgAction, Args};
 use weave_base::run_dir;
 use weave_proto::local::status::{ProblemCategory, Status};
 use weave_settings::values::{parse_lenient_switch, parse_seconds};
-use weave_status::membership::RESTORED;
 
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};
@@ -76,10 +75,7 @@ fn awaited_addresses(status: &Status) -> Option<&str> {
         Some(ipam) if !ipam.ready => Some(&ipam.state),
         // In a locked mesh, containers also wait for the node's admission and for the mesh's settings.
         Some(_) if is_set_up && status.membership.as_ref().is_some_and(|mesh| mesh.locked) => {
-            let problem = status
-                .problems
-                .iter()
-                .find(|it| it.category == ProblemCategory::NotReady || RESTORED.starts_with(&it.summary))?;
+            let problem = status.problems.iter().find(|it| it.category == ProblemCategory::NotReady)?;
             Some(problem.detail.as_ref().unwrap_or(&problem.summary))
         }
         Some(_) if is_set_up => None,

@@ -18,7 +18,6 @@ use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
 use weave_settings::table::MTU;
 use weave_status::encryption;
-use weave_status::membership::RESTORED;
 use weave_status::render::Table;
 use weave_status::selection::MAX_ALL_PAIRS;
 
@@ -135,8 +134,7 @@ impl Summary {
         let mut groups = health::by_problem(&self.health);
         groups.retain(|problem, _| !tested.contains(&problem.category));
         let lines = groups.into_iter().take(MAX_LINES).map(|(problem, peers)| Line {
-            // A restored node attaches no container, and its list may lack the nodes that should be tested.
-            is_warning: problem.severity == Severity::Warning && !RESTORED.starts_with(&problem.text),
+            is_warning: problem.severity == Severity::Warning,
             nodes: self.list(&peers),
             problem: "its status has a problem",
             reason: problem.text,

@@ -8,7 +8,7 @@ use weave_proto::name::bytes_to_hex;
 use weave_proto::peer::members::{EndReason, MemberList};
 use weave_proto::{Nickname, PeerName};
 
-/// The warning of a restored admin node.
+/// Why a restored admin node is not ready.
 pub const RESTORED: &str = "this node is restored from a backup, so joins and new containers wait until a member connects: it needs the lost \
                             node's address and ports, and the present mesh secret; if no member is left, run `weave admin accept`";
 

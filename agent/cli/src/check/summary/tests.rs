@@ -184,20 +184,6 @@ fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
 }
 
 #[test]
-fn restored_node_without_a_member_fails_the_check() {
-    use weave_status::answers::health::NodeHealth;
-
-    let mut summary = summary(1, &[], &[]);
-    for (text, is_ok) in [("another warning", true), (RESTORED, false)] {
-        let problem =
-            json!({ "kind": ProblemCategory::Warning, "severity": "warning", "since": 0, "summary": text });
-        let answer = serde_json::from_value(json!({ "problems": [problem] }));
-        summary.health.insert(peer(1), NodeHealth::from_answer(Ok(answer)));
-        assert_eq!(summary.is_ok(), is_ok, "{summary}");
-    }
-}
-
-#[test]
 fn error_of_a_node_fails_the_check_and_silence_warns() {
     use weave_status::answers::health::NodeHealth;
 

@@ -91,6 +91,8 @@ kinds! {
         Membership: NotReady,
         /// The members of a locked mesh refuse this node, or wait for the admin node to admit it.
         NotAdmitted: NotReady,
+        /// The admin node is restored from a backup, and no member has connected yet.
+        RestoredAdmin: NotReady,
         /// The bridge has no room for another pod.
         FullBridge: NotReady,
         /// Pods must have only IPv6, and cannot get it.
@@ -312,8 +314,6 @@ kinds! {
         OtherAdminKey: Warning,
         /// A merge of member lists or a new admin key has undone changes.
         LostChanges: Warning,
-        /// The admin node is restored from a backup, and no member has connected yet.
-        RestoredAdmin: Warning,
         /// The mark of a locked mesh cannot be saved.
         UnsavedLockMark: Warning,
         /// The event loop does not answer a request for the status.

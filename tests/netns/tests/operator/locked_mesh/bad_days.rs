@@ -160,7 +160,9 @@ fn restored_node_changes_only_what_the_operator_names() {
         }
         let set = new.try_weave(&["set", "flow-readers=all"])?;
         ensure!(set.success() && set.output().contains("may be out of date"), "{set:?}");
-        new.ensure_fails(&["invite"], "weave admin accept")?;
+        for command in ["invite", "status", "check"] {
+            new.ensure_fails(&[command], "weave admin accept")?;
+        }
         new.ensure_fails(&["prime", "--timeout=0"], "no addresses yet")?;
         new.weave(&["policy", "apply", "--yes", &policy(&new, "shop", 0)?])?;
         member.launch(&AgentOptions::secured().flag(&new.address().to_string()))?;
