@@ -104,13 +104,13 @@ fn show(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> Comma
     let membership = membership(status)?;
     let (key, is_local) = (&membership.admin_key, membership.admin == Some(status.name));
     if output.json {
-        let (node, peer, locked) = (&membership.admin_nickname, membership.admin, membership.locked);
+        let node = weave_status::peers::admin_name(status);
         return terminal.print_json(
-            &json!({ "node": node, "peer": peer, "key": key, "local": is_local, "locked": locked }),
+            &json!({ "node": node, "peer": membership.admin, "key": key, "local": is_local, "locked": membership.locked }),
         );
     }
     let remark = if is_local { " (this node)" } else { "" };
-    terminal.print_line(&format!("Admin node: {}{remark}\nAdmin key:  {key}", admin_name(membership)))?;
+    terminal.print_line(&format!("Admin node: {}{remark}\nAdmin key:  {key}", admin_name(status)))?;
     if !membership.locked {
         terminal.print_notes(["the mesh is unlocked. `weave lock` on the admin node locks it again"]);
     }
@@ -140,7 +140,7 @@ fn take_over(
     if before.admin != Some(status.name) {
         terminal.print_notes([format!(
             "the disk of {} may still have the admin key. If you cannot trust that node, revoke it and run `weave admin new-key`",
-            admin_name(before)
+            admin_name(status)
         )]);
     }
     let rollout = wait_for_nodes(agent, status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;

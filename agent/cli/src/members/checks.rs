@@ -3,7 +3,7 @@
 use weave_proto::local::members::{LockPreview, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
 use weave_status::membership::RESTORED;
-use weave_status::peers::{locked_membership, reachable_peers};
+use weave_status::peers::{self, locked_membership, reachable_peers};
 
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
@@ -55,7 +55,7 @@ pub(crate) fn admin_status(
     if membership.admin != Some(status.name) {
         return Err(CommandError::failed(format!(
             "only the admin node {} can change this mesh: run the command there. If that node is lost, see `weave admin --help`",
-            admin_name(membership)
+            admin_name(&status)
         )));
     }
     terminal.print_notes(doubt(&status));
@@ -76,10 +76,6 @@ pub(super) fn membership(status: &Status) -> CommandResult<&MembershipStatus> {
     status.membership.as_deref().ok_or_else(|| CommandError::failed(NOT_LOCKED))
 }
 
-pub(super) fn admin_name(membership: &MembershipStatus) -> String {
-    match (&membership.admin_nickname, membership.admin) {
-        (Some(nickname), _) => nickname.to_string(),
-        (None, Some(peer)) => peer.to_string(),
-        (None, None) => "unknown".to_owned(),
-    }
+pub(super) fn admin_name(status: &Status) -> String {
+    peers::admin_name(status).unwrap_or_else(|| "unknown".to_owned())
 }

@@ -48,8 +48,8 @@ pub(crate) fn lock(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Outcome> {
     let status = agent.status()?;
-    if let Some(membership) = locked_membership(&status) {
-        let admin = admin_name(membership);
+    if locked_membership(&status).is_some() {
+        let admin = admin_name(&status);
         terminal.print_line(&format!("The mesh is locked already. Its admin node is {admin}."))?;
         return Ok(Outcome::new(false, None));
     }

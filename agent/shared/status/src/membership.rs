@@ -72,11 +72,10 @@ fn invitations(list: &MemberList) -> Vec<InvitationStatus> {
 }
 
 /// Returns the value of the line `Members` in `weave status`.
-pub(super) fn summary(status: &MembershipStatus) -> String {
-    let Some(admin) = status.admin else { return "unknown (this node waits to be admitted)".to_owned() };
+pub(super) fn summary(status: &MembershipStatus, admin_name: Option<String>) -> String {
+    let Some(admin) = admin_name else { return "unknown (this node waits to be admitted)".to_owned() };
     if !status.locked {
         return "all nodes with the mesh secret (the mesh is unlocked)".to_owned();
     }
-    let admin = status.admin_nickname.as_ref().map_or_else(|| admin.to_string(), ToString::to_string);
     format!("{} (the mesh is locked; its admin node is {admin})", status.members.len())
 }

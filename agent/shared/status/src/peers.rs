@@ -199,3 +199,9 @@ pub fn member_names(status: &Status) -> BTreeMap<PeerName, String> {
     }
     names
 }
+
+/// Returns the present host name of the admin node. After a restore, the member list still has that of the lost machine.
+pub fn admin_name(status: &Status) -> Option<String> {
+    let admin = status.membership.as_ref()?.admin?;
+    Some(member_names(status).remove(&admin).unwrap_or_else(|| admin.to_string()))
+}

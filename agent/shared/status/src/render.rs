@@ -224,7 +224,7 @@ fn router_summary(status: &Status, out: &mut Summary) {
     out.line("Encryption", &super::encryption::summary(router));
     out.line("ControlTrust", trust(router.encryption.control, locked_membership(status).is_some()));
     if let Some(membership) = &status.membership {
-        out.line("Members", &super::membership::summary(membership));
+        out.line("Members", &super::membership::summary(membership, super::peers::admin_name(status)));
     }
     out.line("PeerDiscovery", if router.discovery { "enabled" } else { "disabled" });
     if let Some(NatStatus { kind, address }) = router.nat {

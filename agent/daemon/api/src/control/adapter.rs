@@ -29,6 +29,7 @@ use weave_proto::{Cidr, PeerName};
 use weave_settings::KubernetesSettings;
 use weave_status::StatusReceiver;
 use weave_status::answers::policies::Resolved;
+use weave_status::peers::{admin_name, locked_membership};
 use weave_topology::Target;
 
 use crate::control::Control;
@@ -97,8 +98,8 @@ impl Control for ControlAdapter {
     }
 
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
-        if let Some(locked) = self.status.borrow().membership.as_ref().filter(|it| it.locked) {
-            let name = locked.admin_nickname.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
+        if locked_membership(&self.status.borrow()).is_some() {
+            let name = admin_name(&self.status.borrow()).map(|name| format!(" {name}")).unwrap_or_default();
             let message = format!(
                 "the mesh is locked, so a token admits no node: run `weave invite` on the admin node{name}"
             );

@@ -169,6 +169,10 @@ fn restored_node_changes_only_what_the_operator_names() {
 
         wait_output(&new, &["status"], "were replaced")?;
         wait_output(&member, &["policy", "show"], "shop")?;
+        // Advice that names the lost machine could make the operator revoke its replacement.
+        wait_output(&member, &["status"], "its admin node is new")?;
+        wait_output(&member, &["invite"], "the admin node new")?;
+        wait_output(&member, &["token"], "the admin node new")?;
         let values = run_json(&member, "set")?;
         ensure!(values["encrypt"] == "true" && values["flow-readers"] == "all", "{values}");
         eventually(TIMEOUT, "the loss is accepted", || new.weave(&["admin", "accept"]))?;
