@@ -48,8 +48,8 @@ pub enum ChangeError {
     #[error("only a member can change the mesh: {0}")]
     AuthorNotMember(Denial),
     #[error(
-        "this is not the admin key of the mesh, which is {0}; if that key is lost, run `weave admin new-key`; if this \
-         machine replaces a lost admin node, run `weave admin restore FILE`"
+        "this is not the admin key of the mesh, which is {0}: try another backup; if that key is lost, run \
+         `weave admin new-key`; if this machine replaces a lost admin node, run `weave admin restore FILE`"
     )]
     WrongKey(PeerKey),
     #[error("the new admin key is the present one; run `weave admin take-over` to use it on this node")]

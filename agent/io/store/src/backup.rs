@@ -105,15 +105,16 @@ impl Backup {
 
     /// Reads a backup. If it has only the key, takes the state from `data_dir`, where an agent may be running.
     pub fn read(text: &str, data_dir: &Path) -> io::Result<Self> {
-        let key = parse_key(text)
-            .ok_or_else(|| Error::other("it has no admin key: use a file of `weave admin backup`"))?;
+        let key = parse_key(text).ok_or_else(|| {
+            Error::other("its first line is no admin key: use an unchanged file of `weave admin backup`")
+        })?;
         if let Some((_, rest)) = text::trim(text).split_once(char::is_whitespace) {
             let backup = NodeState::parse(rest).and_then(|state| Self::new(&key, state));
             return backup.ok_or_else(|| Error::other("it is incomplete or damaged: use another copy"));
         }
         let mut error = Error::other(
-            "it has only the admin key, as in 0.3.0: name a copy of the lost data directory, or run \
-             `weave admin take-over FILE` on a member",
+            "it has only the admin key, so it is cut off or from 0.3.0: name another backup or a copy of the lost \
+             data directory, or run `weave admin take-over FILE` on a member",
         );
         // An agent archives the store of another machine, so the archives count, too.
         for path in file::files(data_dir) {
