@@ -21,9 +21,12 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/package/build.sh");
 
 /// Enters the control group $1, and runs the script $2 with the arguments $3 and $4 in new namespaces.
+///
+/// The node needs its own group in each hierarchy in which systemd tracks processes. In a shared one, another node's systemd can
+/// remove a unit's new group, and that unit then fails with status 219.
 const ENTER: &str = r#"set -eu
-for hierarchy in /sys/fs/cgroup/systemd /sys/fs/cgroup; do
-    if [ -e "$hierarchy/cgroup.procs" ]; then mkdir -p "$hierarchy/$1"; echo $$ > "$hierarchy/$1/cgroup.procs"; break; fi
+for hierarchy in /sys/fs/cgroup/{systemd,unified,pids} /sys/fs/cgroup; do
+    if [ -e "$hierarchy/cgroup.procs" ]; then mkdir -p "$hierarchy/$1"; echo $$ > "$hierarchy/$1/cgroup.procs"; fi
 done
 exec unshare --fork --kill-child --pid --mount --cgroup --uts --propagation private bash -c "$2" boot "$3" "$4""#;
 
@@ -185,12 +188,12 @@ fn kill_repeatedly(node: &SystemdNode) -> Result<()> {
 fn update(node: &SystemdNode, command: &str, plugins: &str) -> Result<()> {
     let before = agent_and_bridge(node)?;
     node.run(&format!("echo '#edited' >> /etc/weave/weave.env; echo old > {plugins}/weave-net"))?;
-    node.run(command)?;
+    let output = node.run(&format!("{command} 2>&1"))?;
     eventually(TIMEOUT, "the new agent is ready", || node.ensure_ready())?;
     let after = agent_and_bridge(node)?;
     ensure!(
         before.0 != after.0 && before.1 == after.1,
-        "not restarted, or a new network: {before:?} {after:?}"
+        "not restarted, or a new network: {before:?} {after:?}\n{output}"
     );
     node.run(&format!("cmp /usr/bin/weave-net {plugins}/weave-net"))
         .context("the CNI plugin is an old one")?;
