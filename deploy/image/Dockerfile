@@ -1,5 +1,5 @@
 # Builds weave's image from a registry's base image, for amd64 and arm64. `make release` builds the same offline.
-#   docker buildx build -f deploy/image/Dockerfile --platform linux/amd64,linux/arm64 -t REGISTRY/weave-net:0.4.0 .
+#   docker buildx build -f deploy/image/Dockerfile --platform linux/amd64,linux/arm64 -t REGISTRY/weave-net:0.5.0 .
 FROM rust:1-bookworm AS binaries
 RUN apt-get update && apt-get install -y --no-install-recommends cmake iptables && rm -rf /var/lib/apt/lists/*
 WORKDIR /weave
