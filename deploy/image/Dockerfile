@@ -1,17 +1,23 @@
-# Builds weave's image from a registry's base image, for amd64 and arm64. `make release` builds the same offline.
-#   docker buildx build -f deploy/image/Dockerfile --platform linux/amd64,linux/arm64 -t REGISTRY/weave-net:0.5.0 .
-FROM rust:1-bookworm AS binaries
-RUN apt-get update && apt-get install -y --no-install-recommends cmake iptables && rm -rf /var/lib/apt/lists/*
+# Builds weave's image for amd64 and arm64 with the scripts of `make release`: docs/reference/kubernetes.md has the options.
+# Every command runs in the builder's own architecture, so the build needs no emulator.
+FROM --platform=$BUILDPLATFORM rust:1.95-bookworm AS build
+ARG TARGETARCH
 WORKDIR /weave
+
+COPY deploy/image/toolchain.sh deploy/release/packages.sh /scripts/
+RUN /scripts/toolchain.sh "$TARGETARCH" /machine && /scripts/packages.sh /packages "$(cat /machine)"
+
 COPY . .
-# The CNI plugin runs on the host, which may have another C library. So it is linked statically.
-RUN target="$(rustc -vV | sed -n 's/^host: //p')" \
-    && cargo build --locked --release -p weave-agent \
-    && RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --release -p weave-cni --target "$target" \
-    && mkdir /binaries && cp target/release/weave "target/$target/release/weave-net" /binaries/ \
-    && deploy/image/root.sh /binaries /root-of-image
+# Cargo compares the times of files. Without `touch`, it would keep the cached binaries of another checkout that is newer.
+RUN --mount=type=cache,id=weave-target,target=/weave/target,sharing=locked \
+    find . -path ./target -prune -o -type f -exec touch {} + \
+    && cargo fetch --locked \
+    && mkdir /binaries \
+    && deploy/release/licences.sh > /binaries/LICENSES.txt \
+    && deploy/release/binaries.sh "$(cat /machine)" /binaries \
+    && deploy/image/root.sh /binaries /image "$(cat /machine)" /packages
 
 FROM scratch
-COPY --from=binaries /root-of-image/ /
+COPY --from=build /image/ /
 ENV PATH=/usr/sbin:/usr/bin:/sbin:/bin
 ENTRYPOINT ["/usr/bin/weave"]

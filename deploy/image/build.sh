@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds weave's image for this machine's architecture, without a registry. deploy/image/Dockerfile builds the same image from
-# a registry's base image, and `make release` builds it for several architectures.
+# Builds weave's image for this machine's architecture, without a registry. deploy/image/Dockerfile and `make release`
+# build it for amd64 and arm64.
 # usage: build.sh FOLDER-OF-BINARIES ARCHIVE [NAME:TAG]
 set -euo pipefail
 

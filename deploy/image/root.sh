@@ -1,21 +1,43 @@
 #!/usr/bin/env bash
 # Creates the folder of files for weave's image: weave, its CNI plugin, iptables and their libraries, but no shell.
-# usage: root.sh FOLDER-OF-BINARIES ROOT [MACHINE SYSTEM]
-# iptables and the libraries come from this machine. For a release, they come from the folder SYSTEM, with unpacked Debian
-# packages for the machine type MACHINE, for example aarch64.
+# usage: root.sh FOLDER-OF-BINARIES ROOT [MACHINE PACKAGES]
+# iptables and the libraries come from this machine. With a machine type, for example aarch64, they come from the directory
+# PACKAGES that deploy/release/packages.sh has filled. The image then also gets their licences, and the binaries' LICENSES.txt.
 set -euo pipefail
 umask 022
 export LC_ALL=C
 
-binaries=$1 root=$2 machine=${3:-$(uname -m)} system=${4:-}
+binaries=$1
+root=$2
+machine=${3:-}
+packages=${4:-}
+system=
+strip="strip"
 
+if [ -n "$machine" ]; then
+    [ -d "$packages/$machine" ] || { echo "$packages/$machine is missing: run \`make release-tools\`" >&2; exit 1; }
+    strip=$machine-linux-gnu-strip
+    system=$(mktemp -d)
+    trap 'rm -rf "$system"' EXIT
+    # Debian's directories /lib and /lib64 are links.
+    mkdir -p "$system"/usr/lib{,64}
+    ln -s usr/lib usr/lib64 "$system/"
+    for package in "$packages/$machine"/*.deb; do
+        dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C "$system"
+    done
+    install -D -m 644 -t "$root/usr/share/doc/weave" "$binaries/LICENSES.txt"
+    install -D -m 644 -t "$root/usr/share/common-licenses" /usr/share/common-licenses/{GPL-2,GPL-3,LGPL-2.1}
+    for file in "$system"/usr/share/doc/*/copyright; do install -D -m 644 "$file" "$root${file#"$system"}"; done
+fi
+
+command -v "$strip" > /dev/null || { echo "$strip is missing: install binutils" >&2; exit 1; }
 for binary in weave weave-net; do
     [ -x "$binaries/$binary" ] || { echo "$binaries/$binary is missing: run \`make build\`" >&2; exit 1; }
-    install -D -s --strip-program="$machine-linux-gnu-strip" "$binaries/$binary" "$root/usr/bin/$binary"
+    install -D -s --strip-program="$strip" "$binaries/$binary" "$root/usr/bin/$binary"
 done
 for variant in nft legacy; do
     program=usr/sbin/xtables-$variant-multi
-    [ -x "$system/$program" ] || { echo "$system/$program is missing: run \`make tools\`" >&2; exit 1; }
+    [ -x "$system/$program" ] || { echo "$system/$program is missing: install iptables with its $variant backend" >&2; exit 1; }
     install -D "$system/$program" "$root/$program"
     for name in ip{,6}tables-"$variant"{,-save,-restore}; do ln -s "xtables-$variant-multi" "$root/usr/sbin/$name"; done
 done
@@ -26,15 +48,25 @@ extensions=$(dirname "$(find "$system"/usr/lib* -name libxt_comment.so -print -q
 mkdir -p "$root${extensions#"$system"}"
 cp "$extensions"/lib{xt,ipt,ip6t}_*.so "$root${extensions#"$system"}/"
 
-# The loader lists the libraries of a program instead of starting it if this variable is set. `ldd` does the same.
-if [ -n "$system" ]; then
-    list=("qemu-$machine" -L "$system" -E LD_TRACE_LOADED_OBJECTS=1)
-else
-    list=(env LD_TRACE_LOADED_OBJECTS=1)
-fi
-for program in "$root/usr/bin/weave" "$root"/usr/sbin/xtables-*; do "${list[@]}" "$program"; done |
-    grep -oE '/[^ ]+\.so[^ ]*' | sort -u | while read -r library; do
-    # An absolute link in SYSTEM refers to a file in SYSTEM.
+# Prints the paths of the loader and of all libraries that the file $1 needs.
+list_libraries() {
+    local library
+    if [ -z "$system" ]; then
+        # With this variable, the loader lists the libraries instead of starting the binary. `ldd` does the same.
+        LD_TRACE_LOADED_OBJECTS=1 "$1" | grep -oE '/[^ ]+\.so[^ ]*'
+        return
+    fi
+    # The loader of another architecture cannot run here.
+    readelf --program-headers "$1" | sed -n 's/.*program interpreter: \(.*\)]$/\1/p'
+    for library in $(readelf --dynamic "$1" | sed -n "s|.*(NEEDED).*\[\(lib.*\)]\$|/lib/$machine-linux-gnu/\1|p"); do
+        [ -e "$system$library" ] || { echo "$1 needs $library: add its package to deploy/release/packages.sh" >&2; exit 1; }
+        echo "$library"
+        list_libraries "$system$library"
+    done
+}
+
+for program in "$root/usr/bin/weave" "$root"/usr/sbin/xtables-*; do list_libraries "$program"; done | sort -u | while read -r library; do
+    # An absolute link in a package refers to a file of the packages.
     file=$system$library link=$(readlink "$system$library" || true)
     if [[ $link == /* ]]; then file=$system$link; fi
     install -D "$file" "$root$library"

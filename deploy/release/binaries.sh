@@ -6,8 +6,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 machine=$1 folder=$2
 target=$machine-unknown-linux-gnu
-linker=CARGO_TARGET_$(tr 'a-z-' 'A-Z_' <<< "$target")_LINKER
-export "$linker=$machine-linux-gnu-gcc"
+# Build scripts use the linker of this machine's architecture. Both are set, so that both builds share the compiled scripts.
+export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=x86_64-linux-gnu-gcc
+export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 
 # Paths of this machine must not get into the binaries.
 flags="--remap-path-prefix=$PWD=/weave --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"

@@ -45,15 +45,6 @@ pack() {
         gzip -9n > "$new/$1"
 }
 
-# Unpacks the Debian packages for a machine type. Debian's directories /lib and /lib64 are links.
-unpack() {
-    mkdir -p "$2"/usr/lib{,64}
-    ln -s usr/lib usr/lib64 "$2/"
-    for package in "$debian/$1"/*.deb; do
-        dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C "$2"
-    done
-}
-
 # Runs a program of the image, which must find its libraries there.
 run() { "qemu-$machine" -L "$work/$machine/image" "$work/$machine/image/$1" "${@:2}"; }
 
@@ -72,12 +63,7 @@ for machine in aarch64 x86_64; do
         deploy/package/build.sh "$binaries" "$new/$package" "$version" "$machine"
     done
 
-    unpack "$machine" "$work/$machine/system"
-    deploy/image/root.sh "$binaries" "$work/$machine/image" "$machine" "$work/$machine/system"
-    # The licences of the programs and of the Debian packages.
-    install -D -m 644 -t "$work/$machine/image/usr/share/doc/weave" "$work/LICENSES.txt"
-    install -D -m 644 -t "$work/$machine/image/usr/share/common-licenses" /usr/share/common-licenses/{GPL-2,GPL-3,LGPL-2.1}
-    (cd "$work/$machine/system" && cp --parents usr/share/doc/*/copyright ../image/)
+    deploy/image/root.sh "$binaries" "$work/$machine/image" "$machine" "$debian"
     run usr/bin/weave version
     CNI_COMMAND=VERSION run usr/bin/weave-net < /dev/null
     for variant in nft legacy; do run "usr/sbin/iptables-$variant-restore" --version; done

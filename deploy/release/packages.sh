@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Downloads the Debian packages whose files are in the image, for amd64 and arm64. They come from the Debian version and the
 # mirrors of this machine, with its security updates. The machine's apt configuration does not change.
-# usage: packages.sh FOLDER      creates FOLDER/x86_64 and FOLDER/aarch64
+# usage: packages.sh FOLDER [MACHINE]      creates FOLDER/MACHINE, by default for x86_64 and aarch64
 set -euo pipefail
 export LC_ALL=C
 
@@ -11,7 +11,7 @@ folder=$1
 new=$folder.new
 rm -rf "$new"
 trap 'rm -rf "$new"' EXIT
-for machine in x86_64 aarch64; do
+for machine in ${2:-x86_64 aarch64}; do
     architecture=$(sed 's/x86_64/amd64/; s/aarch64/arm64/' <<< "$machine")
     mkdir -p "$new/$machine" "$new/lists/partial"
     options=(-o "APT::Architecture=$architecture" -o "APT::Architectures::=$architecture" -o "Dir::State::Lists=$new/lists"
