@@ -1,4 +1,5 @@
-# Builds the files of a tag, and attaches them to a draft. A maintainer compares, signs and publishes them: docs/development/releasing.md.
+# Builds the files of a tag, pushes its image and chart, and attaches the files to a draft.
+# A maintainer compares, signs and publishes them: docs/development/releasing.md.
 name: Release
 
 on:
@@ -12,7 +13,7 @@ jobs:
   check:
     uses: ./.github/workflows/check.yml
     with:
-      targets: '["lint", "test", "k8s-test", "test-long"]'
+      targets: '["lint", "test", "test-system", "k8s-test", "test-long"]'
 
   build:
     runs-on: ubuntu-24.04
@@ -38,9 +39,39 @@ jobs:
           path: target/dist
           if-no-files-found: error
 
+  # Only this job may write to the registry. The runner has skopeo and Helm.
+  push:
+    needs: [check, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+          path: target/dist
+      - name: Log in to the registry
+        run: |
+          skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
+        env:
+          TOKEN: ${{ github.token }}
+      # The name of an image must be in lower case.
+      - run: deploy/release/publish.sh "ghcr.io/${GITHUB_REPOSITORY,,}" target/dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/dist
+          if-no-files-found: error
+
   # Only this job may write to the repository, and it runs no code of the build.
   draft:
-    needs: [check, build]
+    needs: push
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -48,7 +79,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: dist
+          name: release
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "weave ${GITHUB_REF_NAME#v}" --notes-file release-notes.md ./*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,15 +1,16 @@
-//! `make push`, with a registry in the lab.
+//! `make push` and the script that publishes a release, with a registry in the lab.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_k8s::Cluster;
 use weave_k8s::http_client::HTTP_PORT;
-use weave_k8s::programs::in_repository;
+use weave_k8s::programs::{in_repository, program};
+use weave_k8s::{Cluster, ControlPlane};
+use weave_netns::command::Finished;
 use weave_netns::userland::Userland;
-use weave_netns::{command, run_in_lab};
+use weave_netns::{Lab, command, run_in_lab};
 
 /// Returns the command `make push`. It uses the image that exists.
 fn make_push(operator: &Userland, registry: &str, manifest: &Path) -> Result<Command> {
@@ -20,6 +21,7 @@ fn make_push(operator: &Userland, registry: &str, manifest: &Path) -> Result<Com
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_nodes_pull_the_pushed_image_by_digest_and_become_ready() {
     run_in_lab(|lab| {
         let cluster = Cluster::with_images(lab, &["node1", "node2"], Vec::new())?;
@@ -74,13 +76,14 @@ fn check_printed_helm_command(cluster: &Cluster, output: &str, image: &str) -> R
     let chart = in_repository("deploy/chart").display().to_string();
     let rendered = cluster.plane().helm()?.run(&["template", &chart, "--set", settings])?;
     let is_update =
-        |line: &str| line.contains("upgrade --reset-then-reuse-values") && line.ends_with(settings);
+        |line: &str| line.contains("upgrade --atomic --reset-then-reuse-values") && line.ends_with(settings);
     ensure!(output.lines().any(is_update), "no update that keeps the values: {output}");
     ensure!(rendered.matches(&format!("image: {image}\n")).count() == 2, "{rendered}");
     Ok(())
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn failed_push_names_the_cause_and_keeps_the_manifest() {
     run_in_lab(|lab| {
         let host = lab.host("operator")?;
@@ -111,4 +114,103 @@ fn failed_push_names_the_cause_and_keeps_the_manifest() {
         ensure!(!done.success() && done.stderr.contains("skopeo is missing"), "{done:?}");
         Ok(())
     });
+}
+
+/// Writes the files of a release that `publish.sh` reads. The image holds only `true`.
+const WRITE_RELEASE: &str = r#"install -D /usr/bin/true root/true
+mkdir dist
+cd dist
+"$DEPLOY/image/archive.sh" "weave-net-$VERSION-image.tar" "weave-net:$VERSION" ../root -- /true
+helm package "$DEPLOY/chart"
+mv "weave-net-$VERSION.tgz" "weave-net-$VERSION-chart.tgz"
+cp "$DEPLOY/weave-daemonset.yaml" .
+sha256sum weave* > SHA256SUMS"#;
+
+const PUBLISH: &str = r#""$DEPLOY/release/publish.sh" "$REGISTRY" dist"#;
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// A machine with a release in `dist`, and a registry that it trusts.
+struct Publisher {
+    userland: Userland,
+    plane: ControlPlane,
+    registry: String,
+    home: PathBuf,
+}
+
+impl Publisher {
+    fn start(lab: &Lab) -> Result<Self> {
+        let plane = ControlPlane::start(lab, &[])?;
+        let registry = format!("{}/owner/weave", plane.start_registry()?);
+        let userland = Userland::start(&*lab.host("publisher")?)?;
+        let home = lab.scratch().join("publisher-home");
+        fs::create_dir(&home)?;
+        std::os::unix::fs::symlink(program("helm")?, home.join("helm"))?;
+        let publisher = Self { userland, plane, registry, home };
+        publisher.run(WRITE_RELEASE)?;
+        Ok(publisher)
+    }
+
+    fn try_run(&self, script: &str) -> Result<Finished> {
+        let mut shell = self.userland.command("bash")?;
+        shell.args(["-euo", "pipefail", "-c", &format!("cd; PATH=$HOME:$PATH; {script}")]);
+        shell.env("HOME", &self.home).env("SSL_CERT_FILE", self.plane.ca_certificate());
+        shell.env("DEPLOY", in_repository("deploy")).env("REGISTRY", &self.registry).env("VERSION", VERSION);
+        command::finish(shell, "")
+    }
+
+    fn run(&self, script: &str) -> Result<String> {
+        let done = self.try_run(script)?;
+        ensure!(done.success(), "{script}: {done:?}");
+        Ok(done.stdout)
+    }
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
+fn long_published_chart_and_manifest_name_the_image_by_digest() {
+    run_in_lab(|lab| {
+        let publisher = Publisher::start(lab)?;
+        check_failed_publications(&publisher)?;
+        let built_sums = publisher.run("cat dist/SHA256SUMS")?;
+        // A maintainer may run the workflow's job again.
+        publisher.run(PUBLISH)?;
+        let output = publisher.run(PUBLISH)?;
+        let added_sum =
+            publisher.run("cd dist; sha256sum --quiet -c SHA256SUMS; sha256sum weave-net.yaml")?;
+        let sums = publisher.run("cat dist/SHA256SUMS")?;
+        ensure!(sums == built_sums + &added_sum, "{sums}");
+
+        let digest = |image| publisher.run(&format!("skopeo inspect --raw {image} | sha256sum | cut -c-64"));
+        let built = digest("oci-archive:dist/weave-net-$VERSION-image.tar")?;
+        let pushed = digest("docker://$REGISTRY/weave-net:$VERSION")?;
+        ensure!(pushed == built, "the registry has {pushed}, and the release has {built}");
+        let line = format!("image: {}/weave-net:{VERSION}@sha256:{built}", publisher.registry);
+        let (_, arguments) = output.split_once("helm install").context("no command for Helm")?;
+        let rendered = publisher.run(&format!("helm template {arguments}"))?;
+        let manifest = publisher.run("cat dist/weave-net.yaml")?;
+        for objects in [&rendered, &manifest] {
+            ensure!(objects.matches(&line).count() == 2, "expected {line} twice: {objects}");
+        }
+        publisher.plane.kubectl()?.apply(&manifest)?;
+        Ok(())
+    });
+}
+
+/// Checks that each failure names its cause, and leaves a copy of the release unchanged.
+fn check_failed_publications(publisher: &Publisher) -> Result<()> {
+    let refuse_chart = r#"helm() { [ "$1" != push ] && command helm "$@"; }; export -f helm"#;
+    for (fault, cause) in [
+        ("REGISTRY=$REGISTRY/Upper", "is not HOST[:PORT][/PATH]"),
+        ("rm dist/*.tgz", "chart.tgz is missing"),
+        ("truncate -s 1 dist/*.tar", "do not match SHA256SUMS"),
+        ("(cd dist; truncate -s 1 *.yaml; sha256sum weave* > SHA256SUMS)", "check out the release's tag"),
+        ("unset SSL_CERT_FILE", "cannot push to"),
+        (refuse_chart, "cannot push the chart"),
+    ] {
+        publisher.run("mkdir copy; cp -r dist copy/")?;
+        let done = publisher.try_run(&format!("cd copy; {fault}; cp -r dist before; {PUBLISH}"))?;
+        ensure!(!done.success() && done.stderr.contains(cause), "{fault}: {done:?}");
+        publisher.run("diff -r copy/before copy/dist; rm -r copy")?;
+    }
+    Ok(())
 }
