@@ -425,7 +425,7 @@ fn launched_with(variables: &[(&str, &str)]) -> String {
 }
 
 #[test]
-#[ignore = "launched_with runs this in another process"]
+#[ignore = "not a test: launched_with runs this in another process"]
 fn print_settings() {
     let backend = FakeBackend::default();
     let output = weave(&backend, &["launch"]);

@@ -36,6 +36,7 @@ fn single(version: &str, plugin: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn portmap_and_bandwidth_work_after_the_shim() {
     require_plugins(&["portmap", "bandwidth"]);
     let node = Node::new();
@@ -93,6 +94,7 @@ fn receive_through_host_port(pod: &TempNetns, outside: &TempNetns) -> String {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn del_cleans_up_after_a_later_plugin_has_failed() {
     require_plugins(&["portmap"]);
     let node = Node::new();
@@ -108,6 +110,7 @@ fn del_cleans_up_after_a_later_plugin_has_failed() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn check_reports_only_changes_that_interrupt_the_network() {
     require_plugins(&["tuning", "sbr"]);
     let node = Node::new();
@@ -129,6 +132,7 @@ fn check_reports_only_changes_that_interrupt_the_network() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn shim_appends_to_the_result_of_an_earlier_plugin() {
     require_plugins(&[]);
     let node = Node::new();
@@ -192,6 +196,7 @@ impl HostLocal {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn host_local_can_assign_the_address() {
     require_plugins(&["host-local"]);
     let lab = HostLocal::new();
@@ -221,6 +226,7 @@ fn host_local_can_assign_the_address() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn failed_add_releases_the_address_of_host_local() {
     require_plugins(&["host-local"]);
     let mut lab = HostLocal::new();
@@ -254,6 +260,7 @@ fn failed_add_releases_the_address_of_host_local() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn weave_ipam_assigns_addresses_for_ptp_and_bridge() {
     require_plugins(&["ptp", "bridge"]);
     let node = Node::new();
@@ -278,6 +285,7 @@ fn weave_ipam_assigns_addresses_for_ptp_and_bridge() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn gc_and_status_work_with_version_1_1_0() {
     require_plugins(&[]);
     let node = Node::new();
@@ -296,6 +304,7 @@ fn gc_and_status_work_with_version_1_1_0() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn error_of_another_ipam_plugin_names_the_plugin() {
     require_plugins(&[]);
     let node = Node::new();

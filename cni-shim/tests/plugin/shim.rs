@@ -500,6 +500,7 @@ fn missing_ipam_plugin_is_named() {
 // ---- loopback -------------------------------------------------------------------------------------------------
 
 #[test]
+#[ignore = "needs root: make test"]
 fn loopback_sets_the_interface_up_without_an_agent() {
     let pod = weave_lab::TempNetns::new();
     pod.ip("link set lo down");

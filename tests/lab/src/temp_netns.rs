@@ -16,7 +16,7 @@ impl TempNetns {
     #[expect(clippy::new_without_default, reason = "it changes the machine")]
     pub fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        crate::require_root("sudo -E make test").unwrap();
+        crate::require_root("sudo make test").unwrap();
         let name = format!("lab-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         Self(Netns::create(&name).unwrap())
     }

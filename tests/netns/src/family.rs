@@ -24,17 +24,23 @@ impl Family {
     }
 }
 
-/// Makes the tests `NAME::ipv4` and `NAME::ipv6` of a function that takes a [`Family`].
+/// Makes the tests `NAME::ipv4` and `NAME::ipv6` of a function that takes a [`Family`]. They belong to `make test`, unless `ignore`
+/// names another command.
 #[macro_export]
 macro_rules! in_both_families {
     ($test:ident) => {
+        $crate::in_both_families!($test, ignore = "needs root: make test");
+    };
+    ($test:ident, ignore = $reason:literal) => {
         mod $test {
             #[test]
+            #[ignore = $reason]
             fn ipv4() {
                 super::$test($crate::Family::Ipv4);
             }
 
             #[test]
+            #[ignore = $reason]
             fn ipv6() {
                 super::$test($crate::Family::Ipv6);
             }

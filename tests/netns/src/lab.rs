@@ -1,6 +1,6 @@
 //! The lab: an underlay, its nodes, and their complete removal.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -53,8 +53,11 @@ impl Lab {
         let scratch = settings.scratch.join(&tag);
         std::fs::create_dir_all(&scratch).with_context(|| format!("creating {}", scratch.display()))?;
         let underlay = Netns::create(&format!("{tag}-underlay"))?;
-        underlay.sysctl("net.bridge.bridge-nf-call-iptables", "0")?;
-        underlay.sysctl("net.bridge.bridge-nf-call-ip6tables", "0")?;
+        // These settings exist only with the kernel module br_netfilter, which the demonstration does not need.
+        if Path::new("/proc/sys/net/bridge").exists() {
+            underlay.sysctl("net.bridge.bridge-nf-call-iptables", "0")?;
+            underlay.sysctl("net.bridge.bridge-nf-call-ip6tables", "0")?;
+        }
         underlay.sysctl("net.ipv4.ip_forward", "1")?;
         underlay.ip_batch(&format!(
             "link add {BRIDGE} address {GATEWAY_MAC} type bridge mcast_snooping 0\n\
@@ -266,7 +269,7 @@ fn summary(error: &anyhow::Error) -> String {
 
 #[expect(clippy::print_stderr, reason = "prints why a test failed")]
 fn attempt(settings: &Settings, test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
-    crate::require_root("sudo -E make test")?;
+    crate::require_root("sudo make test")?;
     let mut lab = Lab::new(settings)?;
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(&lab)))
         .unwrap_or_else(|_| Err(anyhow::anyhow!("the test panicked; its message is above")));

@@ -26,7 +26,7 @@
 //! **Errors.** A function fails if a command fails, if a tool or a privilege is missing, or if a condition does not hold in
 //! time. The error contains the command's output or the last observed state.
 //!
-//! Without root privileges, the tests fail.
+//! The tests need root, so `cargo test` ignores them. `tests/README.md` says how to run them.
 
 pub mod agent;
 pub mod api_server;

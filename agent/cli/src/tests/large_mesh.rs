@@ -10,6 +10,7 @@ fn node(nodes: u16) -> Node {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_check_of_5000_nodes_tests_a_sample_with_every_node() {
     let node = node(5000);
     let output = node.weave(&["check"]);
@@ -23,6 +24,7 @@ fn long_check_of_5000_nodes_tests_a_sample_with_every_node() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_check_of_named_nodes_tests_a_sample_or_all_their_paths() {
     let node = node(5000);
     let out = node.weave(&["check", "node4000", "node4001"]).out;
@@ -40,6 +42,7 @@ fn check_tests_all_paths_of_200_nodes_and_more_on_request() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_bundle_of_5000_nodes_has_a_selection_unless_others_are_chosen() {
     let node = Node::serving(FakeAgent::new(mesh_with_faults()));
     let bundle = |args: &[&str]| {

@@ -76,6 +76,7 @@ fn why_names_the_rule_or_the_policies_that_isolate_the_pod() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_answers_about_150000_pods_have_only_the_needed_ones() {
     let node = node_with(150_000);
     let pods = |selection| AgentClient::at(node.dir.path()).policies(selection).unwrap().cluster.pods.len();

@@ -193,6 +193,7 @@ fn scan_becomes_one_flow_and_displaces_nothing() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_full_log_keeps_all_connections_and_the_flows_of_other_namespaces() {
     let (web, db, mut log) = (workload("shop", "web"), workload("shop", "db"), FlowLog::new(START));
     add(&mut log, &tcp(&web, &db, 5432), 1, START);

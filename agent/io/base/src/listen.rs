@@ -39,6 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root: make test"]
     fn wildcard_accepts_ipv4_even_if_bindv6only_is_set() {
         weave_lab::TempNetns::new().inside(|| {
             std::fs::write("/proc/sys/net/ipv6/bindv6only", "1").unwrap();

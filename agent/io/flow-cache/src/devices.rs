@@ -163,6 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root: make test"]
     fn changed_qdisc_of_a_listed_device_is_seen_at_once() {
         let node = TempNetns::new();
         node.run("ip link add port up type veth peer name pod");

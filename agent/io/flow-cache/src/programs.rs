@@ -196,6 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root: make test"]
     fn another_program_for_leaving_packets_is_noticed() {
         TempNetns::new().inside(|| {
             let device = Device::named("lo").unwrap();

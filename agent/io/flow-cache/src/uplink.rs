@@ -86,6 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root: make test"]
     fn only_an_ethernet_device_that_stands_alone_is_plain() {
         let node = TempNetns::new();
         node.run("ip link add lan type bridge");

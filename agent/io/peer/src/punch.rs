@@ -50,6 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root: make test"]
     fn kernel_accepts_punches_of_both_families() {
         for ip in [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)] {
             let receiver = UdpSocket::bind((ip, 0)).unwrap();

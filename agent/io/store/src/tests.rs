@@ -306,6 +306,7 @@ fn file_that_is_no_store_is_refused_and_unchanged() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_flipped_bit_is_harmless_or_an_error() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join(FILE_NAME);

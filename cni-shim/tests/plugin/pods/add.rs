@@ -7,6 +7,7 @@ use super::*;
 use weave_proto::names::USUAL;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn two_pods_of_a_node_reach_each_other() {
     let node = Node::new();
     let (one, two) = (TempNetns::new(), TempNetns::new());
@@ -22,6 +23,7 @@ fn two_pods_of_a_node_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn every_cni_version_can_add_check_and_delete() {
     let node = Node::new();
     for version in VERSIONS {
@@ -43,6 +45,7 @@ fn every_cni_version_can_add_check_and_delete() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn add_configures_both_ends_of_the_link() {
     let node = Node::new();
     let pod = TempNetns::new();
@@ -82,6 +85,7 @@ fn add_configures_both_ends_of_the_link() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_can_have_ipv6_addresses() {
     let mut node = Node::with_range("fd00:32::/64", "fd00:32::1", "fd00:32::2");
     node.start();
@@ -108,6 +112,7 @@ fn pods_can_have_ipv6_addresses() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn mac_addresses_are_stable_and_set_at_creation() {
     let node = Node::new();
     let macs: Vec<_> = (0..2)
@@ -129,6 +134,7 @@ fn mac_addresses_are_stable_and_set_at_creation() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn settings_of_the_configuration_are_applied_or_refused() {
     let node = Node::new();
     let add = |conf: &Value| {
@@ -162,6 +168,7 @@ fn settings_of_the_configuration_are_applied_or_refused() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn existing_interface_is_an_error_and_stays_unchanged() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
@@ -187,6 +194,7 @@ fn existing_interface_is_an_error_and_stays_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn add_succeeds_if_only_an_old_attachment_exists() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
@@ -203,6 +211,7 @@ fn add_succeeds_if_only_an_old_attachment_exists() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn add_uses_the_next_name_if_the_first_is_taken() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
@@ -225,6 +234,7 @@ fn add_uses_the_next_name_if_the_first_is_taken() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn failed_add_leaves_nothing_behind() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
@@ -250,6 +260,7 @@ fn failed_add_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn add_is_undone_if_the_shim_disconnects() {
     let node = Node::new();
     let pod = TempNetns::new();
@@ -277,6 +288,7 @@ fn add_is_undone_if_the_shim_disconnects() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn fifty_pods_can_be_added_at_once() {
     let node = Node::new();
     let pods: Vec<_> = (0..50).map(|number| (format!("pod{number}"), TempNetns::new())).collect();

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn del_works_without_the_namespace() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
@@ -28,6 +29,7 @@ fn del_works_without_the_namespace() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn del_works_if_the_link_or_the_attachment_is_missing() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
@@ -55,6 +57,7 @@ fn del_works_if_the_link_or_the_attachment_is_missing() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn del_while_the_agent_is_down_is_completed_at_its_start() {
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
@@ -74,6 +77,7 @@ fn del_while_the_agent_is_down_is_completed_at_its_start() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_can_be_deleted_while_the_agent_is_down() {
     let mut node = Node::new();
     let conf_dir = node.folder.join("net.d");
@@ -95,6 +99,7 @@ fn pods_can_be_deleted_while_the_agent_is_down() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn shim_does_not_remove_interfaces_of_other_programs() {
     let node = Node::without_agent();
     let pod = TempNetns::new();
@@ -104,6 +109,7 @@ fn shim_does_not_remove_interfaces_of_other_programs() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pending_del_is_performed_when_it_appears() {
     let node = Node::new();
     let pod = TempNetns::new();
@@ -119,6 +125,7 @@ fn pending_del_is_performed_when_it_appears() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pending_del_is_performed_before_the_next_add() {
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
@@ -133,6 +140,7 @@ fn pending_del_is_performed_before_the_next_add() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn older_del_does_not_remove_a_newer_attachment() {
     let node = Node::new();
     let conf = node.conf("1.0.0");

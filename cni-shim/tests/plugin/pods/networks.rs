@@ -26,6 +26,7 @@ fn assert_leaves_by(pod: &TempNetns, interface: &str, lookup: &str) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn second_network_keeps_existing_routes() {
     let (node, pod) = (Node::new(), TempNetns::new());
     pod.ip("link add eth0 address 02:00:00:00:00:05 type bridge");
@@ -48,6 +49,7 @@ fn second_network_keeps_existing_routes() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn two_weave_networks_of_a_pod_are_independent() {
     let (node, pod) = (Node::new(), TempNetns::new());
     let add = |interface: &str| {
@@ -77,6 +79,7 @@ fn two_weave_networks_of_a_pod_are_independent() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn gc_does_not_remove_pods_that_are_being_added_to_another_network() {
     let node = Node::new();
     let pods: Vec<_> = (0..20).map(|_| TempNetns::new()).collect();

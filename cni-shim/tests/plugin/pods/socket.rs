@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn invalid_request_gets_an_error() {
     let node = Node::new();
     let socket = node.folder.join("cni.sock");
@@ -59,6 +60,7 @@ fn invalid_request_gets_an_error() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn socket_is_private_and_a_new_agent_replaces_it() {
     let mut node = Node::new();
     let socket = node.folder.join("cni.sock");
@@ -71,6 +73,7 @@ fn socket_is_private_and_a_new_agent_replaces_it() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn running_requests_finish_when_the_agent_stops() {
     let mut node = Node::new();
     let pods: Vec<_> = (0..8).map(|_| TempNetns::new()).collect();

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_succeeds_after_add_and_names_each_difference() {
     let node = Node::new();
     let conf = node.conf("1.1.0");
@@ -52,6 +53,7 @@ fn check_succeeds_after_add_and_names_each_difference() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_without_an_agent_needs_only_a_working_interface() {
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
@@ -69,6 +71,7 @@ fn check_without_an_agent_needs_only_a_working_interface() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_compares_the_prev_result_and_allows_additions() {
     let node = Node::new();
     let conf = node.conf("1.0.0");
@@ -104,6 +107,7 @@ fn check_compares_the_prev_result_and_allows_additions() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn gc_removes_only_unlisted_pods_of_its_network() {
     let node = Node::new();
     let conf = node.conf("1.1.0");
@@ -128,6 +132,7 @@ fn gc_removes_only_unlisted_pods_of_its_network() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_frees_addresses_of_vanished_pods_at_its_start() {
     let mut node = Node::new();
     let conf = node.conf("1.0.0");
@@ -146,6 +151,7 @@ fn agent_frees_addresses_of_vanished_pods_at_its_start() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn description_that_a_power_failure_has_emptied_is_removed_at_the_start() {
     let mut node = Node::new();
     let pod = TempNetns::new();
@@ -163,6 +169,7 @@ fn description_that_a_power_failure_has_emptied_is_removed_at_the_start() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_reports_why_add_would_fail() {
     let mut node = Node::new();
     let status = |node: &Node| node.cni("STATUS", "", "", &node.conf("1.1.0"));
@@ -182,6 +189,7 @@ fn status_reports_why_add_would_fail() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn weave_ipam_assigns_checks_and_releases_addresses() {
     let mut node = Node::new();
     let conf = with(node.conf("1.1.0"), "ipam", &json!({ "type": "weave-ipam" }));

@@ -125,7 +125,7 @@ fn the_protocol_description_shows_the_actual_bytes() {
 }
 
 #[test]
-#[ignore = "writes files that are missing; never changes one"]
+#[ignore = "not a test: writes files that are missing; never changes one"]
 fn golden_files_that_are_missing_are_written() {
     for (name, message) in pinned() {
         let frame = encode(&message, V1).unwrap();

@@ -17,6 +17,7 @@ use weave_netns::wait::{eventually_true, throughout};
 use weave_netns::{Host, Lab, Pod, probe, run_in_lab};
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["node1", "node2", "node3"])?;
@@ -61,11 +62,13 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn agents_in_sequence_and_outside_machines_share_a_universe() {
     check_shared_universe(Version::Released);
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_outside_machines_join_a_cluster_with_the_oldest_release() {
     check_shared_universe(Version::Oldest);
 }
@@ -199,6 +202,7 @@ fn check_policy_names_container(cluster: &Agents, named: &Pod, other: &Pod) -> R
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn partitioned_agents_share_a_universe_but_no_address() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["node1", "node2", "node3"])?;
@@ -247,6 +251,7 @@ fn partitioned_agents_share_a_universe_but_no_address() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn only_agents_without_a_ring_wait_for_the_api_server() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["node1", "node2"])?;
@@ -285,6 +290,7 @@ fn only_agents_without_a_ring_wait_for_the_api_server() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["node1", "node2"])?;
@@ -359,6 +365,7 @@ fn check_restored_secret(cluster: &Agents, backup: &Value) -> Result<()> {
 
 /// An attacker with an agent's token may fill the ConfigMap first, after the manifest was deleted and applied.
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn forged_first_split_is_refused_by_old_and_new_agents() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["node1", "node2", "node3"])?;
@@ -422,11 +429,13 @@ fn forged_first_split_is_refused_by_old_and_new_agents() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn deleted_node_is_reclaimed_and_returns_as_a_new_peer() {
     run_in_lab(|lab| check_return_of_deleted_node(lab, false));
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn deleted_node_gives_out_no_address_once_a_late_api_server_answers() {
     run_in_lab(|lab| check_return_of_deleted_node(lab, true));
 }
@@ -495,12 +504,14 @@ fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn range_that_contains_services_is_refused() {
     run_in_lab(|lab| check_overlap_is_refused(&Agents::start(lab, &["node1"])?, SERVICE_RANGE));
 }
 
 /// Without ServiceCIDRs, the agent knows only the address of the API server's Service.
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn range_that_contains_services_is_refused_on_the_oldest_kubernetes() {
     run_in_lab(|lab| check_overlap_is_refused(&Agents::start_oldest(lab, &["node1"])?, API_SERVICE));
 }

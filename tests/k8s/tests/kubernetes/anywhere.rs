@@ -65,6 +65,7 @@ impl Workload {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
     run_in_lab(|lab| {
         let (hub, plant, proxy) = (lab.host("hub")?, lab.host("plant")?, Proxy::start(lab)?);

@@ -38,6 +38,7 @@ fn check_refused(result: Result<String>, reason: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     let helm = program("helm")?;
     let rendered = output(Command::new(in_repository("deploy/chart/manifest.sh")).arg(&helm))?;
@@ -89,6 +90,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn encryption_raises_the_request_unless_the_operator_has_chosen_one() -> Result<()> {
     for (settings, first_request) in [
         ("env.WEAVE_ENCRYPT=false", "cpu: 50m"),
@@ -115,6 +117,7 @@ fn encryption_raises_the_request_unless_the_operator_has_chosen_one() -> Result<
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn chart_accepts_large_numbers_a_parent_chart_and_another_namespace() -> Result<()> {
     let mut install = command::words(program("helm")?, ["install", "weave-net", "--dry-run=client"]);
     install.arg(in_repository("deploy/chart")).args(["--namespace", "network", "--values", "-"]);
@@ -126,6 +129,7 @@ fn chart_accepts_large_numbers_a_parent_chart_and_another_namespace() -> Result<
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn chart_keeps_the_cluster_secret_on_upgrade_and_leaves_nothing() {
     run_in_lab(|lab| {
         let plane = ControlPlane::start(lab, &[])?;
@@ -188,6 +192,7 @@ fn check_dropped_encryption(plane: &ControlPlane, release: &[&str]) -> Result<()
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn chart_renders_the_usual_values_of_a_pod() -> Result<()> {
     check_rendered("podLabels.team=net", "name: weave-net\n        team: net")?;
     check_rendered("podAnnotations.team=net", "      annotations:\n        team: net")?;
@@ -205,6 +210,7 @@ fn chart_renders_the_usual_values_of_a_pod() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn kustomized_agents_create_events_only_in_the_default_namespace() {
     run_in_lab(|lab| {
         let plane = ControlPlane::start(lab, &[])?;
@@ -235,6 +241,7 @@ fn kustomized_agents_create_events_only_in_the_default_namespace() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn upgrade_that_changes_a_range_in_use_is_refused() {
     const REFUSAL: &str = "from 10.42.0.0/16 to 10.32.0.0/12";
     run_in_lab(|lab| {
@@ -270,6 +277,7 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn service_monitor_follows_the_names_and_ports_of_the_agents() -> Result<()> {
     for (settings, name, address, port) in [
         ("secondNames=false", "weave-net", ":6782", 6782),
@@ -295,6 +303,7 @@ fn service_monitor_follows_the_names_and_ports_of_the_agents() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn chart_contains_the_alerts_and_the_dashboard_unchanged() -> Result<()> {
     for (value, file, line_break) in [
         ("prometheusRule", "deploy/prometheus-alerts.yaml", "\n  "),
@@ -310,6 +319,7 @@ fn chart_contains_the_alerts_and_the_dashboard_unchanged() -> Result<()> {
 
 /// `helm upgrade --reuse-values` renders the chart with the values of an older one.
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn values_that_older_charts_lack_may_be_missing() -> Result<()> {
     let missing = "image.digest=null,nodeSelector=null,priorityClassName=null,podLabels=null,podAnnotations=null,\
                    extraVolumes=null,extraVolumeMounts=null,updateStrategy=null,\

@@ -61,6 +61,7 @@ fn check_setting(name: &str, variable: &str, options: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn each_advice_for_helm_gives_the_agent_its_value() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;

@@ -21,6 +21,7 @@ const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
 /// The nodes have the image of `make image`, and run kube-proxy in different modes.
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn one_apply_makes_all_nodes_ready_and_pods_and_services_work() {
     run_in_lab(|lab| {
         let cluster = Cluster::start(lab)?;
@@ -40,6 +41,7 @@ fn one_apply_makes_all_nodes_ready_and_pods_and_services_work() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn pods_outlast_an_update_and_restarts_and_a_deleted_node_is_reclaimed() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
@@ -105,6 +107,7 @@ fn check_deleted_node_is_reclaimed(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_killed_agents_leave_nothing_and_the_manifest_can_be_reinstalled() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;

@@ -6,6 +6,7 @@ use weave_k8s::ControlPlane;
 use weave_netns::run_in_lab;
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn api_server_keeps_its_state_after_a_restart() {
     run_in_lab(|lab| {
         let plane = ControlPlane::start(lab, &["node1"])?;

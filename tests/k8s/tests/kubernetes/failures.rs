@@ -29,6 +29,7 @@ fn wait_for_report(agents: &Agents, node: &str, reason: &str, ready: &str) -> Re
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn missing_quorum_is_reported() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1"])?;
@@ -56,6 +57,7 @@ fn missing_quorum_is_reported() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn exhausted_range_is_reported_until_an_address_is_free() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1"])?;
@@ -79,6 +81,7 @@ fn exhausted_range_is_reported_until_an_address_is_free() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn other_nodes_report_a_node_with_another_secret() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2"])?;
@@ -93,6 +96,7 @@ fn other_nodes_report_a_node_with_another_secret() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn pods_and_agents_start_while_the_api_server_is_paused() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2"])?;
@@ -121,6 +125,7 @@ fn pods_and_agents_start_while_the_api_server_is_paused() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn agent_lists_nodes_again_after_http_410() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2", "node3"])?;
@@ -150,6 +155,7 @@ fn agent_lists_nodes_again_after_http_410() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn agent_notices_that_its_connections_to_the_api_server_are_dead() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2"])?;
@@ -170,6 +176,7 @@ fn agent_notices_that_its_connections_to_the_api_server_are_dead() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn conditions_that_another_program_changes_are_written_again() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1"])?;
@@ -197,6 +204,7 @@ fn conditions_that_another_program_changes_are_written_again() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn unwritten_conflist_makes_the_agent_unready() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1"])?;
@@ -218,6 +226,7 @@ fn unwritten_conflist_makes_the_agent_unready() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn node_without_an_agent_is_closed_unless_it_is_needed() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2"])?;
@@ -249,6 +258,7 @@ fn node_without_an_agent_is_closed_unless_it_is_needed() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_cut_off_node_is_closed_until_all_are_cut_off() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2", "node3"])?;

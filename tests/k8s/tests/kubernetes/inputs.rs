@@ -20,6 +20,7 @@ const MAX_GAP: Duration = Duration::from_secs(1);
 const MAX_PORTS: usize = 1023;
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn each_broken_input_is_named_as_a_problem() {
     run_in_lab(|lab| {
         let agents = start(lab)?;
@@ -64,6 +65,7 @@ fn each_broken_input_is_named_as_a_problem() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn timed_denied_connection_is_denied_again_within_a_second() {
     run_in_lab(|lab| {
         let agents = start(lab)?;
@@ -92,6 +94,7 @@ fn timed_denied_connection_is_denied_again_within_a_second() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn agent_is_not_ready_while_its_bridge_is_full() {
     run_in_lab(|lab| {
         let agents = start(lab)?;
@@ -119,6 +122,7 @@ fn agent_is_not_ready_while_its_bridge_is_full() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn cluster_policies_stay_when_their_version_is_withdrawn() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1"])?;
@@ -158,6 +162,7 @@ fn cluster_policies_stay_when_their_version_is_withdrawn() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn sandbox_of_a_deleted_pod_gets_no_rights_of_its_successor() {
     run_in_lab(|lab| {
         let agents = start(lab)?;

@@ -18,11 +18,13 @@ const NODE_PORT: u16 = 30080;
 const PODS: [(&str, &str); 3] = [("server", "node1"), ("near", "node1"), ("far", "node2")];
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_pods_services_and_policies_work_in_both_families() {
     check_cluster(Families::Ipv6First);
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_pods_services_and_policies_work_without_ipv4() {
     check_cluster(Families::Ipv6);
 }

@@ -248,6 +248,7 @@ fn finish((flow, _server): (Flow, Server)) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_cluster_leaves_weave_net_for_encrypted_tunnels_without_a_lost_connection() {
     run_in_lab(|lab| {
         let migration = Migration::start(lab, WEAVE_NET, "weave-net2")?;
@@ -292,6 +293,7 @@ fn long_cluster_leaves_weave_net_for_encrypted_tunnels_without_a_lost_connection
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn cluster_leaves_flannel_without_a_lost_connection() {
     run_in_lab(|lab| {
         let migration = Migration::start(lab, FLANNEL, "weave-net")?;

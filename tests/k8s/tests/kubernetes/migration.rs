@@ -44,6 +44,7 @@ END
 mv /etc/cni/net.d/10-weave.conflist.new /etc/cni/net.d/10-weave.conflist"#;
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_cluster_migrates_from_weave_net_and_one_node_back() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;

@@ -11,6 +11,7 @@ use weave_netns::wait::throughout;
 use weave_netns::{Host, probe, run_in_lab};
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn new_pool_takes_over_at_once_and_a_later_blocked_node_waits() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["founder", "pool1", "pool2", "blocked"])?;
@@ -60,6 +61,7 @@ fn new_pool_takes_over_at_once_and_a_later_blocked_node_waits() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn reset_node_joins_the_mesh_of_its_new_cluster_when_its_pods_are_gone() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["worker", "fresh"])?;
@@ -110,6 +112,7 @@ fn reset_node_joins_the_mesh_of_its_new_cluster_when_its_pods_are_gone() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn reset_node_joins_a_cluster_with_another_range() {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["worker"])?;

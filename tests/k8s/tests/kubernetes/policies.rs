@@ -43,6 +43,7 @@ const POLICIES: usize = 10;
 const CLUSTER_POLICIES: &str = "policy.networking.k8s.io/v1alpha2";
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn policies_decide_who_reaches_a_pod() {
     run_in_lab(|lab| {
         let cluster = start(lab)?;
@@ -138,6 +139,7 @@ fn check_enforcement_can_be_switched_off(cluster: &Agents, client: &Pod, server:
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn new_pod_is_isolated_from_its_first_packet_on_also_without_the_api_server() {
     run_in_lab(|lab| {
         let cluster = start(lab)?;
@@ -179,6 +181,7 @@ fn new_pod_is_isolated_from_its_first_packet_on_also_without_the_api_server() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn policies_see_pods_behind_services_and_the_addresses_of_clients() {
     run_in_lab(|lab| {
         let cluster = start(lab)?;

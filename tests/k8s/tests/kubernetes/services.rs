@@ -23,6 +23,7 @@ const INGRESS_PORT: u16 = 30090;
 const INGRESS_HOST_PORT: u16 = 8888;
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_services_work_for_pods_nodes_and_external_clients() {
     run_in_lab(|lab| {
         let mut cluster = Cluster::without_weave(lab, &NODES)?;

@@ -25,6 +25,7 @@ const FORBID_TUN: &str = "mount -t tmpfs tmpfs /dev/net && mknod -m 666 /dev/net
 const PASSWORD: &str = "Ndq0zJk1fR2uQmTg7xVwYb4cHs8eLpAo";
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_password_from_a_secret_encrypts_packets_and_missing_plugins_are_reported() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
@@ -52,6 +53,7 @@ fn long_password_from_a_secret_encrypts_packets_and_missing_plugins_are_reported
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_pods_use_fastdp_without_tun_device_and_kube_proxy() {
     run_in_lab(|lab| {
         let cluster = Cluster::without_weave(lab, &NODES)?;
@@ -163,6 +165,7 @@ fn check_pods_reach_each_other(cluster: &Cluster, one: &str, two: &str) -> Resul
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_node_stays_ready_with_a_full_range_and_without_an_agent() {
     /// The kubelet asks the runtime every 5 s, and reports the Node every 10 s.
     const OBSERVATION: Duration = Duration::from_secs(20);

@@ -55,11 +55,13 @@ impl Attacker<'_> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn stolen_token_has_only_the_documented_permissions() {
     run_in_lab(|lab| check_permissions(&Agents::start(lab, &NODES)?, true));
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
 fn oldest_kubernetes_refuses_only_the_admission_policy_and_agents_start() {
     run_in_lab(|lab| check_permissions(&Agents::start_oldest(lab, &NODES)?, false));
 }

@@ -34,6 +34,7 @@ impl Register {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_partition_under_load_causes_no_duplicate_address() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b", "c", "d"], |options| options.range("10.32.0.0/24"))?;
@@ -69,6 +70,7 @@ fn long_partition_under_load_causes_no_duplicate_address() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_killed_at_random_points_keeps_all_allocations() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -112,6 +114,7 @@ fn agent_killed_at_random_points_keeps_all_allocations() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reboot_keeps_name_and_ranges_and_frees_addresses_of_lost_pods() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -136,6 +139,7 @@ fn reboot_keeps_name_and_ranges_and_frees_addresses_of_lost_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn full_range_refuses_pods_and_names_the_remedy() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.range("10.32.0.0/27"))?;
@@ -158,6 +162,7 @@ fn full_range_refuses_pods_and_names_the_remedy() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn address_freed_in_a_full_range_is_reused() {
     run_in_lab(|lab| {
         let host = lab.host("alone")?;

@@ -8,6 +8,7 @@ use weave_netns::{AgentOptions, eventually, run_in_lab};
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 #[test]
+#[ignore = "needs root: make test"]
 fn first_problem_of_new_nodes_names_the_blocked_port() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);

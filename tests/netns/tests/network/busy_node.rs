@@ -14,6 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const PORT: u16 = 4000;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_tells_a_limit_from_a_busy_node() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;

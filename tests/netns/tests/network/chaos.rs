@@ -9,11 +9,13 @@ const SEED: u64 = 1;
 const OPERATOR_SEED: u64 = 98;
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_cluster_recovers_from_every_kind_of_fault() {
     run_in_lab(|lab| chaos::run(lab, SEED, Duration::from_secs(30)));
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_commands_tell_the_truth_on_the_bad_days_of_a_hub() {
     run_in_lab(|lab| chaos::operator::run(lab, OPERATOR_SEED, 3));
 }

@@ -11,6 +11,7 @@ const REMEDY: &str =
     "to make the clone a new peer, stop its agent, remove its data directory and start it again";
 
 #[test]
+#[ignore = "needs root: make test"]
 fn clone_is_refused_until_it_becomes_a_new_peer() {
     run_in_lab(|lab| {
         let host = |name: &str| lab.host_with(HostOptions::new(name).machine_id("the-same-machine"));

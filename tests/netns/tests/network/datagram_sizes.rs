@@ -31,16 +31,19 @@ const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
 const OUTSIDE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 2);
 
 #[test]
+#[ignore = "needs root: make test"]
 fn all_sizes_arrive_by_fastdp() {
     run_grid(PathKind::Fastdp);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn all_sizes_arrive_by_sleeve() {
     run_grid(PathKind::Sleeve);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn all_sizes_arrive_by_quic() {
     run_grid(PathKind::Quic);
 }

@@ -92,6 +92,7 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn deleted_nftables_rules_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -102,6 +103,7 @@ fn deleted_nftables_rules_are_restored() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn deleted_routes_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -111,6 +113,7 @@ fn deleted_routes_are_restored() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn deleted_and_changed_devices_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -130,6 +133,7 @@ fn deleted_and_changed_devices_are_restored() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn deleted_neighbours_and_fdb_entries_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -147,6 +151,7 @@ fn deleted_neighbours_and_fdb_entries_are_restored() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn changed_sysctls_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -169,6 +174,7 @@ fn changed_sysctls_are_restored() {
 
 /// The agent is dead during the damage, so that it repairs nothing.
 #[test]
+#[ignore = "needs root: make test"]
 fn damaged_overlay_sends_no_pod_packets_to_the_uplink() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -203,6 +209,7 @@ fn ensure_no_leak(scene: &Scene, damage: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_to_unused_addresses_do_not_reach_the_uplink() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;

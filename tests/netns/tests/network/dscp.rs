@@ -15,6 +15,7 @@ const PORT: u16 = 9999;
 const CLASSES: [(u8, usize); 3] = [(0xb8, 1000), (0, 800), (0x2a, 600)];
 
 #[test]
+#[ignore = "needs root: make test"]
 fn fastdp_copies_dscp_also_on_an_older_device() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
@@ -33,11 +34,13 @@ fn fastdp_copies_dscp_also_on_an_older_device() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn sleeve_copies_dscp() {
     run_in_lab(|lab| ensure_copied(&Pair::new(lab, PathKind::Sleeve)?, PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn relay_keeps_dscp() {
     run_in_lab(|lab| ensure_copied(&Pair::new(lab, PathKind::Relay)?, PathKind::Relay));
 }

@@ -28,16 +28,19 @@ enum Ecn {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn congestion_marks_pass_fastdp() {
     run_in_lab(|lab| check_marks(lab, PathKind::Fastdp));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn congestion_marks_pass_sleeve() {
     run_in_lab(|lab| check_marks(lab, PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn congestion_marks_from_both_sides_of_a_relay_pass() {
     run_in_lab(|lab| check_marks(lab, PathKind::Relay));
 }
@@ -62,6 +65,7 @@ fn check_marks(lab: &Lab, kind: PathKind) -> Result<()> {
 
 /// A QUIC connection uses the marks of its packets itself (docs/adr/0007). The pods' marks are inside its datagrams.
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_marks_pass_quic_whatever_routers_mark() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Quic)?;

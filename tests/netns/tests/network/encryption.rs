@@ -33,6 +33,7 @@ fn ensure_none(capture: Capture) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_without_tunnels_is_ready_only_without_encryption() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
@@ -122,6 +123,7 @@ fn blocked_fastdp_is_replaced_by_sleeve_until_it_works_again(family: Family) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn only_nodes_that_both_trust_the_subnet_skip_encryption() {
     run_in_lab(|lab| {
         const TRUST: &str = "--trusted-subnets=172.30.0.0/24";
@@ -151,6 +153,7 @@ fn only_nodes_that_both_trust_the_subnet_skip_encryption() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn secret_rotation_loses_no_packet_and_disables_the_old_secret() {
     run_in_lab(|lab| {
         const NEW: &str = "Hq5wTz2vNc8xKe1rBy7pMd4sGf9jLa3o";
@@ -181,6 +184,7 @@ fn secret_rotation_loses_no_packet_and_disables_the_old_secret() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn unencrypted_packets_are_dropped_and_counted_if_encryption_is_required() {
     run_in_lab(|lab| {
         let pair = pair(lab, |options| options.secret(SECRET))?;

@@ -19,6 +19,7 @@ const UNIVERSE: &str = "10.32.0.0/12";
 const BRIDGE_NF: &str = "net.bridge.bridge-nf-call-iptables";
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_are_connected_although_docker_drops_forwarded_packets() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?];
@@ -39,6 +40,7 @@ fn pods_are_connected_although_docker_drops_forwarded_packets() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forward_accept_never_keeps_docker_rules_and_causes_a_warning() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?];
@@ -63,6 +65,7 @@ fn forward_accept_never_keeps_docker_rules_and_causes_a_warning() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_are_connected_if_firewalld_trusts_the_overlay_devices() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?];
@@ -75,6 +78,7 @@ fn pods_are_connected_if_firewalld_trusts_the_overlay_devices() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_warns_if_firewalld_rejects_forwarded_packets() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?];
@@ -91,16 +95,19 @@ fn status_warns_if_firewalld_rejects_forwarded_packets() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn services_work_if_bridged_packets_pass_iptables() {
     run_in_lab(|lab| Cluster::new(lab, "1", Proxy::Iptables).map(drop));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn services_work_if_bridged_packets_bypass_iptables() {
     run_in_lab(|lab| Cluster::new(lab, "0", Proxy::Iptables).map(drop));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn services_of_kube_proxy_nftables_mode_keep_client_addresses_with_local_policy() {
     run_in_lab(|lab| {
         let cluster = Cluster::new(lab, "1", Proxy::Nftables)?;
@@ -114,6 +121,7 @@ fn services_of_kube_proxy_nftables_mode_keep_client_addresses_with_local_policy(
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn services_and_flows_survive_changes_of_the_bridge_sysctl() {
     run_in_lab(|lab| {
         let cluster = Cluster::new(lab, "1", Proxy::Iptables)?;
@@ -137,6 +145,7 @@ fn services_and_flows_survive_changes_of_the_bridge_sysctl() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn service_under_load_loses_no_connection() {
     run_in_lab(|lab| {
         let cluster = Cluster::new(lab, "1", Proxy::Iptables)?;

@@ -119,7 +119,10 @@ fn busy_flows_skip_the_firewall_and_arrive_unchanged(family: Family) {
     check_busy_flows(family, &[]);
 }
 
-in_both_families!(long_encrypted_flows_skip_the_firewall_and_arrive_unchanged);
+in_both_families!(
+    long_encrypted_flows_skip_the_firewall_and_arrive_unchanged,
+    ignore = "needs root: make test STAGE=long"
+);
 fn long_encrypted_flows_skip_the_firewall_and_arrive_unchanged(family: Family) {
     check_busy_flows(family, &["--methods=sleeve"]);
 }
@@ -163,6 +166,7 @@ fn check_busy_flows(family: Family, flags: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn rules_of_other_programs_apply_to_cached_flows() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -187,6 +191,7 @@ fn rules_of_other_programs_apply_to_cached_flows() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flow_to_a_host_port_is_cached_and_a_trace_passes_beside_it() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -214,6 +219,7 @@ fn flow_to_a_host_port_is_cached_and_a_trace_passes_beside_it() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_with_a_limit_of_its_bandwidth_is_not_cached() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -233,6 +239,7 @@ fn pod_with_a_limit_of_its_bandwidth_is_not_cached() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_to_a_pod_skip_its_port_unless_that_has_a_qdisc() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -265,6 +272,7 @@ fn packets_to_a_pod_skip_its_port_unless_that_has_a_qdisc() {
 
 /// A burst waits in the kernel's queues. So a packet that skips the port could overtake the one that renews the lease.
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_renewed_leases_keep_the_order_of_bursts() {
     const BURSTS: u32 = 1000;
     const BURST_LEN: u32 = 8;
@@ -311,6 +319,7 @@ fn timed_renewed_leases_keep_the_order_of_bursts() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_unlike_the_witnessed_one_take_the_ordinary_way() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -390,6 +399,7 @@ fn reset(stream: TcpStream) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reset_after_a_long_stream_arrives() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -403,6 +413,7 @@ fn reset_after_a_long_stream_arrives() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn tracking_keeps_open_connections_and_forgets_reset_ones() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -432,6 +443,7 @@ fn tracking_keeps_open_connections_and_forgets_reset_ones() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn killed_agents_lose_no_cached_connection() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -471,6 +483,7 @@ fn killed_agents_lose_no_cached_connection() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn cached_flow_follows_to_another_method() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -490,6 +503,7 @@ fn cached_flow_follows_to_another_method() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn counters_include_cached_packets() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -512,6 +526,7 @@ fn counters_include_cached_packets() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn programs_are_loaded_when_a_pod_has_traffic() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -538,6 +553,7 @@ fn programs_are_loaded_when_a_pod_has_traffic() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn without_the_capability_or_the_option_all_packets_take_the_ordinary_way() {
     run_in_lab(|lab| {
         let (a, b) = (lab.host("a")?, lab.host("b")?);
@@ -562,6 +578,7 @@ fn without_the_capability_or_the_option_all_packets_take_the_ordinary_way() {
 
 /// The verifier of each kernel has its own limits, and stricter ones for the rights of the manifest.
 #[test]
+#[ignore = "needs a virtual machine: make test-vm"]
 #[cfg(target_arch = "x86_64")]
 fn vm_kernels_of_debian_12_and_13_accept_the_programs() {
     use weave_netns::command;

@@ -113,6 +113,7 @@ fn start_containers(lab: &Lab) -> Result<([Arc<Host>; 2], Vec<Pod>)> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_of_containers_survive_restarts_reused_addresses_and_a_scan() {
     run_in_lab(|lab| {
         let ([a, b], mut pods) = start_containers(lab)?;
@@ -187,6 +188,7 @@ fn wait_no_gap(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn new_log_has_idle_and_early_connections_and_notices_counters_lost_after_a_crash() {
     run_in_lab(|lab| {
         let a = lab.host("a")?;
@@ -260,6 +262,7 @@ fn deployed(api: &ApiServer, host: &Host, deployment: &str, hash: &str) -> Resul
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_name_workloads_and_policies_and_a_damaged_log_begins_again() {
     run_in_lab(|lab| {
         let (api, [a, b]) = (ApiServer::start(lab)?, [lab.host("a")?, lab.host("b")?]);

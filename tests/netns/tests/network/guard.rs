@@ -127,6 +127,7 @@ fn ensure_arrives(link: &RawLink, frame: &[u8], pod: &Pod) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_packets_with_forged_source_address_are_dropped_and_counted() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -150,6 +151,7 @@ fn pod_packets_with_forged_source_address_are_dropped_and_counted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_packets_with_forged_mac_are_dropped_and_redirect_nothing() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -170,6 +172,7 @@ fn pod_packets_with_forged_mac_are_dropped_and_redirect_nothing() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forged_arp_packets_redirect_nothing() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -205,6 +208,7 @@ fn forged_arp_packets_redirect_nothing() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn frames_that_bypass_the_gateway_are_dropped() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -224,6 +228,7 @@ fn frames_that_bypass_the_gateway_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_that_takes_another_pods_address_or_mac_reaches_nobody() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -243,6 +248,7 @@ fn pod_that_takes_another_pods_address_or_mac_reaches_nobody() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn vxlan_packets_pass_only_from_the_peer_that_owns_the_source() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -270,6 +276,7 @@ fn vxlan_packets_pass_only_from_the_peer_that_owns_the_source() {
 
 /// Masquerading would give a pod's VXLAN packet its node's address, which the other node trusts.
 #[test]
+#[ignore = "needs root: make test"]
 fn vxlan_packets_from_a_pod_reach_no_pod_of_another_node() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
@@ -308,6 +315,7 @@ fn reach_agent(from: &Netns, agent: SocketAddrV4) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_pod_reaches_no_port_of_any_agent() {
     run_in_lab(|lab| {
         let scene = Scene::with_flags(lab, &["--metrics-addr=0.0.0.0:6782"])?;
@@ -355,6 +363,7 @@ fn a_pod_reaches_no_port_of_any_agent() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn underlay_packets_with_a_pod_address_are_dropped_and_counted() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;

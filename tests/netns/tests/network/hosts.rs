@@ -10,6 +10,7 @@ use weave_netns::{eventually, run_in_lab};
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
+#[ignore = "needs root: make test"]
 fn only_listed_networks_see_the_address_of_a_pod() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a"], |options| options.flag("--no-masquerade=198.51.100.0/24"))?;
@@ -40,6 +41,7 @@ fn only_listed_networks_see_the_address_of_a_pod() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_reaches_an_encrypting_node_in_a_network_without_masquerading() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| {
@@ -56,6 +58,7 @@ fn pod_reaches_an_encrypting_node_in_a_network_without_masquerading() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn routing_rules_of_other_programs_do_not_divert_pods() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a"])?;
@@ -83,6 +86,7 @@ fn routing_rules_of_other_programs_do_not_divert_pods() {
 
 /// Runs alone: removing the ports blocks changes of links in all namespaces for seconds.
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_add_and_status_name_a_full_bridge() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a"])?;

@@ -17,6 +17,7 @@ const MEASUREMENT: Duration = Duration::from_secs(20);
 const MAX_WAKE_UPS: f64 = 60.0;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn idle_agent_with_three_peers_is_rarely_woken() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c", "d"])?;
@@ -35,6 +36,7 @@ fn idle_agent_with_three_peers_is_rarely_woken() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn failed_idle_path_is_replaced_soon_after_the_first_packet() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;

@@ -48,6 +48,7 @@ fn ensure_quiet(sites: &[Site], limit: u64) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn idle_sites_use_few_bytes_and_connect_at_once() {
     run_in_lab(|lab| {
         let nodes = std::env::var("NODES").map_or(Ok(DEFAULT_NODES), |nodes| nodes.parse())?;

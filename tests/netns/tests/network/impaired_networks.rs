@@ -19,6 +19,7 @@ const INTERVAL: Duration = Duration::from_millis(20);
 const GAP_INTERVAL: Duration = Duration::from_millis(5);
 
 #[test]
+#[ignore = "needs root: make test"]
 fn one_way_block_of_fastdp_changes_both_directions() {
     run_in_lab(|lab| {
         let blocks = [("udp dport 6784 drop", "sleeve"), (BLOCK_TUNNEL_PORTS, "quic")];
@@ -27,6 +28,7 @@ fn one_way_block_of_fastdp_changes_both_directions() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_one_way_block_of_sleeve_changes_both_directions() {
     run_in_lab(|lab| blocked_one_way(lab, &Pair::new(lab, PathKind::Sleeve)?, &[(BLOCK_SLEEVE, "quic")]));
 }
@@ -62,11 +64,13 @@ fn blocked_one_way(lab: &Lab, pair: &Pair, blocks: &[(&str, &str)]) -> Result<()
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn one_way_block_of_the_link_keeps_fastdp() {
     run_in_lab(|lab| link_blocked_one_way(lab, &Pair::new(lab, PathKind::Fastdp)?));
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_one_way_block_of_the_link_keeps_sleeve() {
     run_in_lab(|lab| link_blocked_one_way(lab, &Pair::new(lab, PathKind::Sleeve)?));
 }
@@ -99,21 +103,25 @@ fn link_blocked_one_way(lab: &Lab, pair: &Pair) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packet_loss_does_not_change_the_path_with_fastdp() {
     run_in_lab(|lab| lossy(lab, PathKind::Fastdp));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packet_loss_does_not_change_the_path_with_sleeve() {
     run_in_lab(|lab| lossy(lab, PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_packet_loss_does_not_change_the_path_with_quic() {
     run_in_lab(|lab| lossy(lab, PathKind::Quic));
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_packet_loss_does_not_change_the_path_with_relay() {
     run_in_lab(|lab| lossy(lab, PathKind::Relay));
 }
@@ -148,21 +156,25 @@ fn logged_path_changes(host: &Host) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_reordered_packets_all_arrive_with_fastdp() {
     run_in_lab(|lab| reordered(lab, PathKind::Fastdp));
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_reordered_packets_all_arrive_with_sleeve() {
     run_in_lab(|lab| reordered(lab, PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_reordered_packets_all_arrive_with_quic() {
     run_in_lab(|lab| reordered(lab, PathKind::Quic));
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_reordered_packets_all_arrive_with_relay() {
     run_in_lab(|lab| reordered(lab, PathKind::Relay));
 }
@@ -190,21 +202,25 @@ fn reordered(lab: &Lab, path: PathKind) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_survive_a_new_node_address_with_fastdp() {
     run_in_lab(|lab| readdress(lab, PathKind::Fastdp));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_survive_a_new_node_address_with_sleeve() {
     run_in_lab(|lab| readdress(lab, PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_survive_a_new_node_address_with_quic() {
     run_in_lab(|lab| readdress(lab, PathKind::Quic));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_survive_a_new_node_address_with_relay() {
     run_in_lab(|lab| readdress(lab, PathKind::Relay));
 }
@@ -271,6 +287,7 @@ fn behind_nat(lab: &Lab, router: &Host, names: &[&str]) -> Result<Vec<Arc<Host>>
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn nodes_of_one_lan_behind_nat_need_no_relay() {
     run_in_lab(|lab| {
         let (hub, router) = (lab.host("hub")?, lab.host("router")?);
@@ -299,16 +316,19 @@ fn set_translation(router: &Host, statement: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_survive_new_translation_of_a_node_behind_nat() {
     run_in_lab(|lab| translation_changes(lab, &[], PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_survive_new_translation_with_a_password() {
     run_in_lab(|lab| translation_changes(lab, &[PASSWORD], PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_survive_new_translation_with_quic() {
     run_in_lab(|lab| {
         lab.add_rules("narrows", BLOCK_TUNNEL_PORTS)?;

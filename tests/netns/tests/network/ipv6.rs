@@ -83,26 +83,31 @@ fn both_families_pass(kind: PathKind) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn both_families_pass_by_fastdp() {
     both_families_pass(PathKind::Fastdp);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn both_families_pass_by_sleeve() {
     both_families_pass(PathKind::Sleeve);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn both_families_pass_by_quic() {
     both_families_pass(PathKind::Quic);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn both_families_pass_by_a_relay() {
     both_families_pass(PathKind::Relay);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn both_families_pass_between_nodes_that_use_ipv6() {
     run_in_lab(|lab| {
         let hosts = vec![lab.host("a")?, lab.host("b")?];
@@ -125,6 +130,7 @@ fn both_families_pass_between_nodes_that_use_ipv6() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn ipv6_follows_a_change_of_the_path_and_its_mtu() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
@@ -146,6 +152,7 @@ fn ipv6_follows_a_change_of_the_path_and_its_mtu() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn path_below_1280_bytes_carries_ipv6_by_sleeve() {
     run_in_lab(|lab| {
         // The network drops large packets without an ICMP error.
@@ -187,6 +194,7 @@ fn path_below_1280_bytes_carries_ipv6_by_sleeve() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn prefix_is_added_changed_and_removed_node_by_node() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -241,6 +249,7 @@ fn prefix_is_added_changed_and_removed_node_by_node() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn no_packet_leaves_unencrypted_while_the_prefix_changes() {
     run_in_lab(|lab| {
         let options = |prefix| {

@@ -62,6 +62,7 @@ impl ReferenceNetwork {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn new_lab_removes_what_a_killed_lab_left() {
     run_in_lab(|lab| {
         let settings = Settings::read()?;
@@ -82,6 +83,7 @@ fn new_lab_removes_what_a_killed_lab_left() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flows_count_the_packets_that_a_cut_drops() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -108,6 +110,7 @@ fn flows_count_the_packets_that_a_cut_drops() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flow_that_ends_during_a_cut_reports_the_gap() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -122,6 +125,7 @@ fn flow_that_ends_during_a_cut_reports_the_gap() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn configured_packet_loss_is_applied() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -137,6 +141,7 @@ fn configured_packet_loss_is_applied() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn raw_frame_with_a_forged_source_reaches_another_node() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -161,6 +166,7 @@ fn raw_frame_with_a_forged_source_reaches_another_node() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn capture_on_the_uplink_shows_packets_outside_the_tunnel() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -175,6 +181,7 @@ fn capture_on_the_uplink_shows_packets_outside_the_tunnel() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn docker_rules_drop_packets_between_pods() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -186,6 +193,7 @@ fn docker_rules_drop_packets_between_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn firewalld_rules_accept_only_trusted_devices() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -200,6 +208,7 @@ fn firewalld_rules_accept_only_trusted_devices() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn kube_proxy_rules_forward_services_to_their_pods() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
@@ -231,6 +240,7 @@ fn kube_proxy_rules_forward_services_to_their_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn node_keeps_only_its_disk_after_a_power_failure() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;

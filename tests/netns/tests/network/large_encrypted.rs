@@ -23,6 +23,7 @@ const UNENCRYPTED: &str = "udp port 6784 or net 10.32.0.0/12";
 const NO_SESSION: &str = "encryption required, the first packet opens a session";
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_large_encrypted_mesh_has_few_links_and_loses_no_first_packet() {
     run_in_lab(|lab| {
         let hosts: Vec<_> =

@@ -17,6 +17,7 @@ use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
+#[ignore = "needs root: make test"]
 fn founders_wait_for_each_other_and_report_it() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?, lab.host("c")?];
@@ -37,6 +38,7 @@ fn founders_wait_for_each_other_and_report_it() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn seeds_split_the_range_without_contact_and_observers_get_shares() {
     run_in_lab(|lab| {
         let (one, other, late) = (lab.host("one")?, lab.host("other")?, lab.host("late")?);
@@ -75,6 +77,7 @@ fn seeds_split_the_range_without_contact_and_observers_get_shares() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_eight_nodes_that_join_in_sequence_get_similar_shares() {
     run_in_lab(|lab| {
         let first = lab.host("n1")?;
@@ -113,6 +116,7 @@ fn long_eight_nodes_that_join_in_sequence_get_similar_shares() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn peers_with_different_secrets_refuse_each_other() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
@@ -133,6 +137,7 @@ fn peers_with_different_secrets_refuse_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn peers_with_different_ranges_refuse_each_other() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
@@ -144,6 +149,7 @@ fn peers_with_different_ranges_refuse_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn peers_with_different_founder_counts_refuse_each_other() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
@@ -155,6 +161,7 @@ fn peers_with_different_founder_counts_refuse_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn meshes_with_separate_first_splits_refuse_each_other() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
@@ -176,6 +183,7 @@ fn meshes_with_separate_first_splits_refuse_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_with_itself_as_a_peer_works() {
     run_in_lab(|lab| {
         let host = lab.host("one")?;
@@ -190,6 +198,7 @@ fn agent_with_itself_as_a_peer_works() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn cloned_disk_on_another_machine_becomes_a_new_peer() {
     run_in_lab(|lab| {
         let hosts = [lab.host("original")?, lab.host("clone")?];
@@ -213,6 +222,7 @@ fn cloned_disk_on_another_machine_becomes_a_new_peer() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn peers_with_the_same_identity_refuse_and_name_each_other() {
     run_in_lab(|lab| {
         let hosts = hosts_with_one_machine_id(lab)?;
@@ -238,6 +248,7 @@ fn peers_with_the_same_identity_refuse_and_name_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn rmpeer_refuses_to_remove_a_live_peer() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
@@ -250,6 +261,7 @@ fn rmpeer_refuses_to_remove_a_live_peer() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn removed_peer_returns_as_new_and_disconnects_its_old_pods() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
@@ -309,6 +321,7 @@ fn removed_peer_returns_as_new_and_disconnects_its_old_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_keep_addresses_after_their_agents_state_is_deleted() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -340,6 +353,7 @@ fn pods_keep_addresses_after_their_agents_state_is_deleted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn range_that_overlaps_a_route_of_the_host_is_refused() {
     run_in_lab(|lab| {
         let host = lab.host("one")?;
@@ -358,6 +372,7 @@ fn range_that_overlaps_a_route_of_the_host_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn wiped_founder_joins_as_a_new_peer_without_duplicate_addresses() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
@@ -385,6 +400,7 @@ fn wiped_founder_joins_as_a_new_peer_without_duplicate_addresses() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn founder_that_is_wiped_before_the_first_split_counts_once() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?, lab.host("c")?];
@@ -402,6 +418,7 @@ fn founder_that_is_wiped_before_the_first_split_counts_once() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?, lab.host("c")?];
@@ -432,6 +449,7 @@ fn renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn silent_name_server_does_not_delay_pods() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?];

@@ -57,21 +57,25 @@ fn ensure_refused(from: &Pod, to: &Pod, size: u32) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn small_underlay_mtu_limits_packets_with_fastdp() {
     run_in_lab(|lab| fits(lab, PathKind::Fastdp, SMALL));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn small_underlay_mtu_limits_packets_with_sleeve() {
     run_in_lab(|lab| fits(lab, PathKind::Sleeve, SMALL));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn small_underlay_mtu_limits_packets_with_quic() {
     run_in_lab(|lab| fits(lab, PathKind::Quic, SMALL));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn small_underlay_mtu_limits_packets_with_relay() {
     run_in_lab(|lab| fits(lab, PathKind::Relay, SMALL));
 }
@@ -136,21 +140,25 @@ const fn overhead_of_pods(path: PathKind) -> u32 {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn underlay_mtu_change_is_followed_with_fastdp() {
     run_in_lab(|lab| changes(lab, PathKind::Fastdp));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn underlay_mtu_change_is_followed_with_sleeve() {
     run_in_lab(|lab| changes(lab, PathKind::Sleeve));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn underlay_mtu_change_is_followed_with_quic() {
     run_in_lab(|lab| changes(lab, PathKind::Quic));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn underlay_mtu_change_is_followed_with_relay() {
     run_in_lab(|lab| changes(lab, PathKind::Relay));
 }
@@ -206,21 +214,25 @@ fn set_underlay_mtu(lab: &Lab, pair: &Pair, mtu: u32) -> Result<()> {
 const ROUTED: u32 = 1400;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn router_that_fragments_delivers_the_largest_packets_with_fastdp() {
     run_in_lab(|lab| routed(lab, PathKind::Fastdp, Router::Reports));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn router_with_icmp_errors_limits_packets_with_sleeve() {
     run_in_lab(|lab| routed(lab, PathKind::Sleeve, Router::Reports));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn router_without_icmp_errors_limits_packets_with_fastdp() {
     run_in_lab(|lab| routed(lab, PathKind::Fastdp, Router::Silent));
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn router_without_icmp_errors_limits_packets_with_sleeve() {
     run_in_lab(|lab| routed(lab, PathKind::Sleeve, Router::Silent));
 }

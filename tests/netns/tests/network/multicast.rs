@@ -178,6 +178,7 @@ fn members_receive_their_group_and_other_nodes_get_no_copy(family: Family) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_group_arrives_within_a_second_of_the_join() {
     Family::Ipv6.run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[MULTICAST])?;
@@ -192,6 +193,7 @@ fn timed_group_arrives_within_a_second_of_the_join() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn groups_take_the_encrypted_path_of_unicast() {
     for kind in [PathKind::Sleeve, PathKind::Quic, PathKind::Relay] {
         Family::Ipv6.run_in_lab(|lab| {
@@ -210,6 +212,7 @@ fn groups_take_the_encrypted_path_of_unicast() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn large_datagrams_of_running_pods_arrive_after_the_mtu_shrinks() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[MULTICAST])?;
@@ -233,6 +236,7 @@ fn large_datagrams_of_running_pods_arrive_after_the_mtu_shrinks() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn attached_container_keeps_the_groups_of_its_first_network() {
     Family::Ipv6.run_in_lab(|lab| {
         let host = &lab.mesh_with(&["a"], |options| options.flag(MULTICAST))?[0];
@@ -266,6 +270,7 @@ fn route_groups(host: &Host) -> Result<Arc<Netns>> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn node_sends_to_the_members_on_all_nodes() {
     for kind in [PathKind::Fastdp, PathKind::Sleeve] {
         Family::Ipv6.run_in_lab(|lab| {
@@ -285,6 +290,7 @@ fn node_sends_to_the_members_on_all_nodes() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn stream_of_iperf_arrives_and_switching_off_removes_all() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[MULTICAST])?;
@@ -321,6 +327,7 @@ fn stream_of_iperf_arrives_and_switching_off_removes_all() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forged_multicast_of_pods_and_of_outsiders_is_dropped() {
     for kind in [PathKind::Fastdp, PathKind::Sleeve] {
         run_in_lab(|lab| {
@@ -369,6 +376,7 @@ fn forged_multicast_of_pods_and_of_outsiders_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_above_its_rate_is_named_and_others_go_on() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[MULTICAST, "--multicast-rate=100"])?;
@@ -398,6 +406,7 @@ fn pod_above_its_rate_is_named_and_others_go_on() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_with_thousands_of_groups_is_named_and_others_still_join() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[MULTICAST])?;

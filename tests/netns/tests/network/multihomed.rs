@@ -22,6 +22,7 @@ const SECOND: &str = "172.30.0.102";
 const DIALED: [&str; 3] = [SECOND, "fd30::103", "172.30.0.104"];
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_nodes_use_fastdp_from_addresses_that_peers_did_not_dial() {
     run_in_lab(|lab| {
         let hosts =
@@ -69,6 +70,7 @@ fn timed_nodes_use_fastdp_from_addresses_that_peers_did_not_dial() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn unlinked_nodes_use_fastdp_from_any_source_address() {
     run_in_lab(|lab| {
         let (a, b, c) = (lab.host("a")?, lab.host("b")?, lab.host("c")?);

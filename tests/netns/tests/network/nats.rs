@@ -146,6 +146,7 @@ fn finish(flows: Vec<Flow>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_each_pair_gets_and_keeps_the_best_path_that_its_nats_allow() {
     run_in_lab(|lab| {
         let mut nodes = vec![Node::start(lab, NODES[0], None)?];
@@ -228,6 +229,7 @@ fn routers_change(nodes: &[Node]) -> Result<()> {
 
 /// The hub is a virtual machine whose network card has only a private address. It is the only node that can introduce.
 #[test]
+#[ignore = "needs root: make test"]
 fn hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
     run_in_lab(|lab| {
         let hub = Node::start(lab, ("hub", Some(Nat::OneToOne)), None)?;
@@ -254,6 +256,7 @@ fn hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
 
 /// The hub sees the home in one family. Chance decides whether the other site has that one.
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_home_with_both_families_reaches_sites_with_either_one() {
     run_in_lab(|lab| {
         for (other, has_only_ipv6) in [("ipv4", false), ("ipv6", true)] {
@@ -290,6 +293,7 @@ fn long_home_with_both_families_reaches_sites_with_either_one() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_site_that_only_receives_keeps_its_stream_when_its_nat_forgets() {
     run_in_lab(|lab| {
         let hub = Node::start(lab, ("hub", None), None)?;

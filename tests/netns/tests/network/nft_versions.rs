@@ -39,11 +39,13 @@ fn list(node: &Netns, program: &Path, what: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs other versions of nft: make test-system"]
 fn all_nft_versions_can_list_and_load_the_agents_tables() {
     list_and_load(&[]);
 }
 
 #[test]
+#[ignore = "needs other versions of nft: make test-system"]
 fn all_nft_versions_can_list_and_load_the_tables_with_ipv6() {
     list_and_load(&["--ipv6-prefix=auto", "--no-gateway"]);
 }

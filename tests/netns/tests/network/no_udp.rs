@@ -27,6 +27,7 @@ fn can_connect(from: &Netns, to: &Host) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
     run_in_lab(|lab| {
         let proxy = Proxy::start(lab)?;
@@ -122,6 +123,7 @@ fn ensure_explained(node: &Host, hub: &Host, third: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
     run_in_lab(|lab| {
         let (proxy, hub, node) = (Proxy::start(lab)?, lab.host("hub")?, lab.host("node")?);
@@ -160,6 +162,7 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn two_nodes_without_udp_communicate_through_either_of_two_hubs() {
     run_in_lab(|lab| {
         let hubs = [lab.host("hub1")?, lab.host("hub2")?];

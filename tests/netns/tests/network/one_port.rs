@@ -28,6 +28,7 @@ fn wait_records(pair: &Pair, source_ports: [u16; 2]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn sleeve_takes_the_link_port_while_its_own_is_blocked() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;
@@ -45,6 +46,7 @@ fn sleeve_takes_the_link_port_while_its_own_is_blocked() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn one_open_port_carries_sleeve_after_restarts_without_a_warning() {
     run_in_lab(|lab| {
         lab.add_rules("block", "udp dport { 6784, 6785 } drop")?;

@@ -35,6 +35,7 @@ fn wait_for_mac(host: &Host, pod: &Pod, mac: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn tuned_pod_works_and_survives_a_restart_of_the_agent() {
     run_in_lab(|lab| {
         let hosts: Vec<Arc<Host>> = lab.mesh(&["a", "b"])?;
@@ -68,6 +69,7 @@ fn tuned_pod_works_and_survives_a_restart_of_the_agent() {
 
 /// KubeVirt moves the pod's IP address to a machine behind a bridge, and gives the pod's interface another MAC address.
 #[test]
+#[ignore = "needs root: make test"]
 fn machine_behind_a_bridge_works_with_either_mac_address() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -94,6 +96,7 @@ fn machine_behind_a_bridge_works_with_either_mac_address() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn pods_with_a_taken_mac_or_another_address_are_named() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;

@@ -29,6 +29,7 @@ const NODE_PORT: u16 = 30080;
 const HOST_PORT: u16 = 8080;
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&NODES)?;
@@ -47,6 +48,7 @@ fn long_hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&NODES, |options| options.flag(PASSWORD))?;
@@ -79,6 +81,7 @@ fn long_hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() 
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn settings_that_change_node_by_node_break_no_connection() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?;
@@ -115,6 +118,7 @@ fn settings_that_change_node_by_node_break_no_connection() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_stopping_agent_leaves_packets_to_the_kernel() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;

@@ -30,6 +30,7 @@ fn wait_for(host: &Host, method: &str, timeout: Duration) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn flow_changes_to_quic_and_back_while_tunnels_are_blocked() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -75,6 +76,7 @@ fn flow_changes_to_quic_and_back_while_tunnels_are_blocked() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
     run_in_lab(|lab| {
         // The server sends its name, which must not be readable on the uplink.
@@ -116,6 +118,7 @@ fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_secret_change_loses_no_packet_with_only_quic() {
     run_in_lab(|lab| {
         const OLD: &str = "Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u";

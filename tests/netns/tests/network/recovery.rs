@@ -21,6 +21,7 @@ fn wait_alone(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn one_survivor_removes_the_rest_and_they_return_as_new_peers() {
     run_in_lab(|lab| {
         let hosts =
@@ -54,6 +55,7 @@ fn one_survivor_removes_the_rest_and_they_return_as_new_peers() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reset_hands_the_addresses_over() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -78,6 +80,7 @@ fn reset_hands_the_addresses_over() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn restored_disk_gives_out_nothing_that_it_gave_away() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag("--ipalloc-range=10.42.0.0/28"))?;

@@ -119,6 +119,7 @@ fn disconnected_nodes_use_a_relay_until_they_are_connected_again(family: Family)
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn unlinked_nodes_agree_on_keys_and_survive_agent_crashes() {
     run_in_lab(|lab| {
         let hosts = unlinked_nodes(lab, |options| options.flag(PASSWORD))?;
@@ -153,6 +154,7 @@ fn unlinked_nodes_agree_on_keys_and_survive_agent_crashes() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn another_relay_replaces_a_failed_one_within_seconds() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c", "d"])?;
@@ -189,6 +191,7 @@ fn another_relay_replaces_a_failed_one_within_seconds() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn one_way_block_makes_both_directions_use_a_relay() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
@@ -219,6 +222,7 @@ fn one_way_block_makes_both_directions_use_a_relay() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn unlinked_nodes_use_sleeve_if_only_links_are_blocked() {
     run_in_lab(|lab| {
         let (a, b, c) = (lab.host("a")?, lab.host("b")?, lab.host("c")?);
@@ -242,6 +246,7 @@ fn unlinked_nodes_use_sleeve_if_only_links_are_blocked() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_secret_change_loses_no_packet_through_a_relay() {
     run_in_lab(|lab| {
         const OLD: &str = "Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u";
@@ -269,6 +274,7 @@ fn long_secret_change_loses_no_packet_through_a_relay() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn relayed_flow_survives_a_hop_change_and_stays_encrypted() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Relay)?;
@@ -311,6 +317,7 @@ fn relayed_flow_survives_a_hop_change_and_stays_encrypted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_between_the_ends_of_a_chain_pass_two_relays() {
     run_in_lab(|lab| {
         let hosts: Vec<_> = ["a", "b", "c", "d"].iter().map(|name| lab.host(name)).collect::<Result<_>>()?;

@@ -25,6 +25,7 @@ const MAX_MEMORY_KIB: u64 = 96 * 1024;
 const MAX_IDLE_LOAD: f64 = 0.05;
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_nodes_that_start_together_connect_and_become_idle() {
     run_in_lab(|lab| {
         let names: Vec<String> = (0..NODES).map(|number| format!("n{number}")).collect();
@@ -49,6 +50,7 @@ fn long_timed_nodes_that_start_together_connect_and_become_idle() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 #[expect(clippy::disallowed_methods, reason = "the developer chooses the size")]
 fn long_timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails() {
     run_in_lab(|lab| {

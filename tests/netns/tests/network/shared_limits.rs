@@ -22,6 +22,7 @@ const PORT: u16 = 9999;
 const OUTSIDE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 2);
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_names_the_pods_that_use_up_shared_limits() {
     Family::Ipv6.run_in_lab(|lab| {
         let host = lab.host("a")?;

@@ -59,6 +59,7 @@ fn large_transfers_between_pods_and_nodes_arrive_unchanged(family: Family) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn nodes_and_pods_reach_each_other() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -81,6 +82,7 @@ fn nodes_and_pods_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_reach_external_hosts_with_their_nodes_address() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -110,6 +112,7 @@ fn packets_up_to_the_mtu_arrive_and_larger_ones_fail(family: Family) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn uplink_with_a_small_mtu_lowers_the_pods_mtu() {
     run_in_lab(|lab| {
         let hosts = [
@@ -186,6 +189,7 @@ fn pods_communicate_while_every_agent_is_down(family: Family) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_link_failure_is_noticed_within_seconds_and_pods_reconnect_later() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;

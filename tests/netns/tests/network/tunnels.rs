@@ -19,6 +19,7 @@ const SLEEVE_PORT: u16 = 6785;
 const RECORDS: usize = 8;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn replayed_and_forged_records_are_dropped_and_counted() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?;

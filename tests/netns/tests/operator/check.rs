@@ -26,6 +26,7 @@ fn ensure_row(output: &str, words: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_names_each_fault_between_nodes_and_what_helps() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b", "c"], |options| options.flag(PASSWORD))?;
@@ -89,6 +90,7 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_names_the_node_that_forwards_in_one_direction_only() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &["--ipv6-prefix=auto"])?;
@@ -112,6 +114,7 @@ fn check_names_the_node_that_forwards_in_one_direction_only() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_finds_paths_that_lose_only_ipv6() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &["--ipv6-prefix=auto"])?;

@@ -66,6 +66,7 @@ fn ensure_mended(host: &impl Node, check: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn doctor_finds_what_prevents_a_start() {
     run_in_lab(|lab| {
         let host = lab.host("one")?;
@@ -130,6 +131,7 @@ fn doctor_finds_what_prevents_a_start() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_examines_a_node_whose_agent_sends_no_answer() {
     run_in_lab(|lab| {
         let host = lab.host("one")?;
@@ -142,6 +144,7 @@ fn doctor_examines_a_node_whose_agent_sends_no_answer() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_finds_the_firewall_that_blocks_the_fast_path() {
     run_in_lab(|lab| {
         let one = blocked_by(lab, "iptables", "ip filter INPUT (policy drop)")?;
@@ -157,6 +160,7 @@ fn doctor_finds_the_firewall_that_blocks_the_fast_path() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_finds_the_firewall_of_iptables_legacy() {
     run_in_lab(|lab| {
         blocked_by(lab, "iptables-legacy", "iptables-legacy filter INPUT (policy drop)").map(drop)
@@ -164,6 +168,7 @@ fn doctor_finds_the_firewall_of_iptables_legacy() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn open_firewall_is_no_problem_if_a_node_is_off() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
@@ -203,6 +208,7 @@ fn blocked_by(lab: &Lab, program: &str, chain: &str) -> Result<Arc<Host>> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_finds_kernel_settings_that_cut_pods_off_or_prevent_a_start() {
     const CHECK: &str = "kernel settings";
     run_in_lab(|lab| {
@@ -239,6 +245,7 @@ fn doctor_finds_kernel_settings_that_cut_pods_off_or_prevent_a_start() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_finds_a_network_that_loses_large_packets() {
     run_in_lab(|lab| {
         let hosts = vec![lab.host("a")?, lab.host("b")?];
@@ -265,6 +272,7 @@ fn doctor_finds_a_network_that_loses_large_packets() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_finds_a_network_card_that_computes_wrong_checksums() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
@@ -288,6 +296,7 @@ fn doctor_finds_a_network_card_that_computes_wrong_checksums() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn devices_have_fixed_mac_addresses_which_udev_keeps() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -310,6 +319,7 @@ fn devices_have_fixed_mac_addresses_which_udev_keeps() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_finds_a_route_that_diverts_packets_of_pods() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
@@ -328,6 +338,7 @@ fn doctor_finds_a_route_that_diverts_packets_of_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn doctor_finds_forgotten_rules_of_iptables_legacy() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -345,6 +356,7 @@ fn doctor_finds_forgotten_rules_of_iptables_legacy() {
 }
 
 #[test]
+#[ignore = "needs a copy of Debian 13: make test-system"]
 fn doctor_finds_a_missing_tun_device() {
     run_in_lab(|lab| {
         let system = System::start(lab.host("one")?)?;
@@ -356,6 +368,7 @@ fn doctor_finds_a_missing_tun_device() {
 }
 
 #[test]
+#[ignore = "needs a copy of Debian 13: make test-system"]
 fn doctor_finds_a_read_only_and_a_full_disk() {
     run_in_lab(|lab| {
         let system = System::start(lab.host("one")?)?;
@@ -414,16 +427,19 @@ fn taken_by(lab: &Lab, daemon: &str, show: &str, managed: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs a copy of Debian 13: make test-system"]
 fn fix_takes_the_devices_away_from_networkd() {
     run_in_lab(|lab| taken_by(lab, "systemd-networkd", "networkctl list", "configur"));
 }
 
 #[test]
+#[ignore = "needs a copy of Debian 13: make test-system"]
 fn fix_takes_the_devices_away_from_network_manager() {
     run_in_lab(|lab| taken_by(lab, "NetworkManager", "nmcli -g GENERAL.STATE device show", "(connect"));
 }
 
 #[test]
+#[ignore = "needs systemd: make test-system"]
 fn fix_keeps_udev_from_changing_mac_addresses() {
     run_in_lab(|lab| {
         let system = System::start(lab.single_node()?)?;
@@ -452,6 +468,7 @@ fn fix_keeps_udev_from_changing_mac_addresses() {
 }
 
 #[test]
+#[ignore = "needs a copy of Debian 13: make test-system"]
 fn doctor_finds_a_wrong_clock_from_both_sides() {
     run_in_lab(|lab| {
         let (right, wrong) = (lab.single_node()?, System::start(lab.host("wrong")?)?);
@@ -476,6 +493,7 @@ fn doctor_finds_a_wrong_clock_from_both_sides() {
 
 /// Loads only the modules that the advice names. So the test also fails if the agent needs one that no check knows.
 #[test]
+#[ignore = "needs a virtual machine: make test-vm"]
 #[cfg(target_arch = "x86_64")]
 fn vm_advice_mends_missing_modules_and_a_full_connection_table() {
     use weave_netns::command;
@@ -516,6 +534,7 @@ fn vm_advice_mends_missing_modules_and_a_full_connection_table() {
 }
 
 #[test]
+#[ignore = "needs a copy of Debian 13: make test-system"]
 fn fix_turns_forwarding_on() {
     run_in_lab(|lab| {
         let system = System::start(lab.single_node()?)?;

@@ -132,6 +132,7 @@ fn failed_check(host: &Host, node: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs firewalld and ufw: make test-system STAGE=long"]
 fn long_firewalld_passes_what_pods_need_after_the_printed_commands() {
     run_in_lab(|lab| {
         let mesh = Mesh::new(lab, "firewall-cmd ", &[IPV6, weave_netns::pair::PASSWORD], |node| {
@@ -168,6 +169,7 @@ fn long_firewalld_passes_what_pods_need_after_the_printed_commands() {
 }
 
 #[test]
+#[ignore = "needs firewalld and ufw: make test-system"]
 fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
     run_in_lab(|lab| {
         let mesh = Mesh::new(lab, "ufw ", &[IPV6], |node| node.run("ufw --force enable").map(drop))?;

@@ -10,6 +10,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const ADVICE: &str = "`weave set flow-readers=shop` on hub";
 
 #[test]
+#[ignore = "needs root: make test"]
 fn only_readers_get_the_logs_of_other_nodes() {
     run_in_lab(|lab| {
         let [hub, shop] = lab.locked_mesh(["hub", "shop"], &[])?;

@@ -13,6 +13,7 @@ fn universe(host: &Host) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn nodes_join_one_mesh_by_token_in_any_order() {
     run_in_lab(|lab| {
         let [first, early, later, last] = ["first", "early", "later", "last"].map(|name| lab.host(name));
@@ -75,6 +76,7 @@ fn nodes_join_one_mesh_by_token_in_any_order() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn bundle_has_the_log_of_the_other_node_but_no_secret() {
     run_in_lab(|lab| {
         let (first, other) = (lab.host("first")?, lab.host("other")?);
@@ -103,6 +105,7 @@ fn bundle_has_the_log_of_the_other_node_but_no_secret() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_without_a_valid_token_exits_and_names_the_remedy() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -120,6 +123,7 @@ fn agent_without_a_valid_token_exits_and_names_the_remedy() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn commands_without_root_advise_sudo_and_exit_with_5() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;

@@ -25,6 +25,7 @@ fn ensure_start_fails(host: &Host, options: &AgentOptions, reason: &str) -> Resu
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn admin_key_is_on_one_node_and_in_no_report() {
     run_in_lab(|lab| {
         let [first, second] = lab.locked_mesh(["first", "second"], &[])?;
@@ -61,6 +62,7 @@ fn admin_key_is_on_one_node_and_in_no_report() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn member_never_starts_without_its_list() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
@@ -75,6 +77,7 @@ fn member_never_starts_without_its_list() {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_agent_without_member_lists_refuses_a_members_store() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;

@@ -58,6 +58,7 @@ fn ensure_nothing_arrives(from: &Pod, to: &Pod) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn new_secret_locks_out_lost_nodes_but_not_stopped_agents() {
     run_in_lab(|lab| {
         let [a, b] = [lab.host("a")?, lab.host("b")?];

@@ -56,11 +56,13 @@ fn wait_settings(host: &Host, expected: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn each_way_to_join_inherits_all_settings() {
     check_each_way_to_join(Version::Released);
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_oldest_release_inherits_all_settings_from_the_printed_command() {
     check_each_way_to_join(Version::Oldest);
 }
@@ -119,6 +121,7 @@ fn check_each_way_to_join(release: Version) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forgotten_options_are_named_until_restored_or_switched_off() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -149,6 +152,7 @@ fn forgotten_options_are_named_until_restored_or_switched_off() {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_encryption_that_an_update_forgets_is_named() {
     run_in_lab(|lab| {
         let (a, b) = (lab.host("a")?, lab.host("b")?);
@@ -167,6 +171,7 @@ fn long_encryption_that_an_update_forgets_is_named() {
 }
 
 #[test]
+#[ignore = "needs Chromium: make test-system"]
 fn nodes_that_differ_are_named_on_both_sides() {
     run_in_lab(|lab| {
         let (a, b, c) = (lab.host("a")?, lab.host("b")?, lab.host("c")?);

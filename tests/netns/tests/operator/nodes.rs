@@ -19,6 +19,7 @@ fn wait_node(host: &Host, other: &Host, is_expected: impl Fn(&Value) -> bool) ->
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn list_shows_a_relay_and_remembers_an_offline_node() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Relay)?;

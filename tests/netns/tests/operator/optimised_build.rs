@@ -128,6 +128,7 @@ fn golden_firewall(host: &Host, omitted: &[&str]) -> Result<Netns> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn rules_in_the_kernel_are_those_of_the_golden_files() {
     run_in_lab(|lab| {
         let Scene { hosts, server, cluster, .. } = &Scene::new(lab, &[])?;
@@ -161,6 +162,7 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
 }
 
 #[test]
+#[ignore = "needs valgrind: make test-system STAGE=long"]
 fn long_timed_valgrind_finds_no_fault_in_start_policies_trace_and_stop() {
     run_in_lab(|lab| {
         let Scene { hosts, server, friend, stranger, .. } =

@@ -39,6 +39,7 @@ fn ensure_shown(host: &Host, command: &str, text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_names_a_kube_proxy_that_breaks_policies() {
     run_in_lab(|lab| {
         let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
@@ -54,6 +55,7 @@ fn status_names_a_kube_proxy_that_breaks_policies() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn migration_waits_while_flannel_routes_without_a_tunnel() {
     run_in_lab(|lab| {
         let (api, host, other) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
@@ -75,6 +77,7 @@ fn migration_waits_while_flannel_routes_without_a_tunnel() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn migration_warns_until_weave_encrypts_as_weave_net_does() {
     run_in_lab(|lab| {
         let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);

@@ -16,11 +16,13 @@ const FILE: &str = "/usr/bin/socat";
 const IP: &str = "/usr/sbin/ip";
 
 #[test]
+#[ignore = "needs a virtual machine: make test-vm"]
 fn vm_pods_communicate_on_amd64() {
     run_in_lab(|lab| check_platform(lab, Architecture::Amd64));
 }
 
 #[test]
+#[ignore = "needs a virtual machine: make test-vm"]
 fn vm_pods_communicate_on_arm64() {
     run_in_lab(|lab| check_platform(lab, Architecture::Arm64));
 }

@@ -55,6 +55,7 @@ fn send_with_foreign_source(host: &Host, to: Ipv4Addr) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Prometheus: make test-system"]
 fn packets_and_drops_are_counted_for_their_peer() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b", "c"], |options| options.flag("--metrics-addr=0.0.0.0:6782"))?;
@@ -115,6 +116,7 @@ fn check_failing_pods(host: &Host, running: &Pod, prometheus: &Prometheus<'_>) -
 }
 
 #[test]
+#[ignore = "needs Prometheus: make test-system"]
 fn dashboard_and_alerts_work_with_a_real_prometheus() {
     run_in_lab(|lab| {
         let programs = lab.settings().cache.join("weave-prometheus");

@@ -64,6 +64,7 @@ pub(crate) fn follow(machines: &mut [Machine], page: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn commands_of_the_readme_install_update_and_remove_weave() {
     run_in_lab(|lab| {
         let mut machines = [Machine::new(lab, "first")?, Machine::new(lab, "other")?];

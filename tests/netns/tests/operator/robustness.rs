@@ -18,6 +18,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_MEMORY_KIB: u64 = 64 * 1024;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn garbage_on_every_socket_changes_nothing() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -47,6 +48,7 @@ fn garbage_on_every_socket_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn http_ports_are_local_and_read_only() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;

@@ -24,6 +24,7 @@ fn ensure_says(host: &Host, arguments: &[&str], text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn one_node_is_the_gateway_and_opened_nodes_are_named() {
     run_in_lab(|lab| {
         let [admin, door] = lab.locked_mesh(["admin", "door"], &[])?;
@@ -57,6 +58,7 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn sources_are_shown_and_an_undo_reaches_a_node_invited_meanwhile() {
     run_in_lab(|lab| {
         let [admin] = lab.locked_mesh(["admin"], &[])?;
@@ -79,6 +81,7 @@ fn sources_are_shown_and_an_undo_reaches_a_node_invited_meanwhile() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_that_could_not_start_again_keeps_its_settings() {
     run_in_lab(|lab| {
         let [admin, shop] = lab.locked_mesh(["admin", "shop"], &[])?;
@@ -95,6 +98,7 @@ fn agent_that_could_not_start_again_keeps_its_settings() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_finds_faults_next_to_a_running_agent_and_changes_nothing() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -127,6 +131,7 @@ fn check_finds_faults_next_to_a_running_agent_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn empty_token_founds_no_mesh() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -141,6 +146,7 @@ fn empty_token_founds_no_mesh() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn address_of_a_revoked_node_in_an_invitation_is_no_problem() {
     run_in_lab(|lab| {
         let [admin, old] = lab.locked_mesh(["admin", "old"], &[])?;

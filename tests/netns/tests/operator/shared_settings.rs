@@ -56,6 +56,7 @@ fn folder(host: &Host, files: &[&str]) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn settings_and_policies_reach_running_and_absent_nodes() {
     run_in_lab(|lab| {
         let [admin] = lab.locked_mesh(["admin"], &[])?;

@@ -247,6 +247,7 @@ fn replace_manual_installation(node: &SystemdNode) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs systemd: make test-system"]
 fn debian_package_installs_updates_and_removes_the_agent() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -284,6 +285,7 @@ fn debian_package_installs_updates_and_removes_the_agent() {
 }
 
 #[test]
+#[ignore = "needs systemd: make test-system"]
 fn debian_package_connects_pods_of_two_nodes_beside_a_firewall() {
     run_in_lab(|lab| {
         let packages = build_packages(lab, &["0.0.1.deb"])?;

@@ -164,6 +164,7 @@ fn wait_offline(survivor: &Machine, name: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn steps_switch_encryption_off_and_on() {
     run_in_lab(|lab| {
         let mut nodes = found_mesh(lab, 2)?;
@@ -186,6 +187,7 @@ fn steps_switch_encryption_off_and_on() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn steps_switch_ipv6_on_and_off() {
     run_in_lab(|lab| {
         let mut nodes = found_mesh(lab, 2)?;
@@ -203,6 +205,7 @@ fn steps_switch_ipv6_on_and_off() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn steps_switch_multicast_on_and_off() {
     run_in_lab(|lab| {
         let mut nodes = found_mesh(lab, 2)?;
@@ -220,6 +223,7 @@ fn steps_switch_multicast_on_and_off() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn steps_apply_and_remove_policies() {
     const FILE: &str = "/etc/weave/policies/applications.yaml";
     run_in_lab(|lab| {
@@ -242,6 +246,7 @@ fn steps_apply_and_remove_policies() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn steps_recover_a_revoked_node_and_a_damaged_disk() {
     run_in_lab(|lab| {
         let mut nodes = found_mesh(lab, 3)?;
@@ -255,6 +260,7 @@ fn steps_recover_a_revoked_node_and_a_damaged_disk() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn steps_recover_from_the_loss_of_most_nodes() {
     run_in_lab(|lab| {
         let mut nodes = found_mesh(lab, 3)?;
@@ -270,6 +276,7 @@ fn steps_recover_from_the_loss_of_most_nodes() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn steps_replace_a_lost_admin_node() {
     const BACKUP: &str = "/opt/admin.key";
     run_in_lab(|lab| {
@@ -289,6 +296,7 @@ fn steps_replace_a_lost_admin_node() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn steps_restore_the_admin_node_on_a_new_machine() {
     const BACKUP: &str = "/opt/admin.key";
     run_in_lab(|lab| {

@@ -29,6 +29,7 @@ fn firewall(rule: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn trace_names_each_step_and_the_place_of_the_loss() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
@@ -90,6 +91,7 @@ fn trace_names_each_step_and_the_place_of_the_loss() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn trace_leaves_the_firewall_of_the_sending_pod_intact() {
     run_in_lab(|lab| {
         let node = lab.single_node()?;
@@ -104,6 +106,7 @@ fn trace_leaves_the_firewall_of_the_sending_pod_intact() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn trace_names_the_firewall_rule_that_drops_a_packet() {
     run_in_lab(|lab| {
         // The packet must be recognised after it has passed the agents' own tunnel.
@@ -146,6 +149,7 @@ fn trace_names_the_firewall_rule_that_drops_a_packet() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn trace_follows_ipv6_packets() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &["--ipv6-prefix=fd00:6::/64"])?;

@@ -56,6 +56,7 @@ impl Shell {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn commands_of_the_tutorial_print_what_it_shows() {
     run_in_lab(|lab| {
         let steps = tutorial::steps_on_one_machine()?;
@@ -86,6 +87,7 @@ fn commands_of_the_tutorial_print_what_it_shows() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn only_placeholders_and_spacing_may_differ() {
     assert!(is_same_output("ok  …(node2) time=… ms", "ok 7a:3f(node2)   time=0.1 ms\n"));
     for printed in ["ok 7a:3f(node3) time=0.1 ms", "ok 7a:3f(node2) ttl=1 ms", "ok 7a:3f(node2) time=0.1", ""]

@@ -29,6 +29,7 @@ const IS_READABLE: &str = "document.documentElement.scrollWidth <= innerWidth &&
     })";
 
 #[test]
+#[ignore = "needs Chromium: make test-system"]
 fn page_follows_three_real_agents() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["node1", "node2", "node3"], |options| {
@@ -77,6 +78,7 @@ fn page_follows_three_real_agents() {
 }
 
 #[test]
+#[ignore = "needs Chromium: make test-system"]
 fn page_shows_ipv6_addresses_and_the_admission_of_members() {
     run_in_lab(|lab| {
         let hosts =
@@ -102,6 +104,7 @@ fn page_shows_ipv6_addresses_and_the_admission_of_members() {
 }
 
 #[test]
+#[ignore = "needs Chromium: make test-system STAGE=long"]
 fn long_report_enlarged_to_300_peers_stays_readable() {
     run_in_lab(|lab| {
         let hosts =
@@ -121,6 +124,7 @@ fn long_report_enlarged_to_300_peers_stays_readable() {
 }
 
 #[test]
+#[ignore = "needs Chromium: make test-system STAGE=long"]
 fn long_page_of_5000_peers_draws_those_in_trouble_and_finds_the_others() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["node1", "node2"], |options| options.flag(PASSWORD))?;

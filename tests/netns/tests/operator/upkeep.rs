@@ -14,6 +14,7 @@ const UNUSED: &str = "172.30.0.250";
 const SECRET: &str = "Jm0yq6wq1i2N8bS4rT7cXk3vZ5pL9dQf";
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_agent_stops_within_a_second_and_closes_its_store() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
@@ -53,6 +54,7 @@ fn wait_status(host: &Host, text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn full_disk_prevents_only_new_pods() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
@@ -83,6 +85,7 @@ fn full_disk_prevents_only_new_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_starts_on_a_read_only_disk_with_its_state() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
@@ -113,6 +116,7 @@ fn agent_starts_on_a_read_only_disk_with_its_state() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_names_damaged_files_and_reset_removes_all_files() {
     const FILES: [&str; 6] = [
         "dns-names.json",
@@ -149,6 +153,7 @@ fn status_names_damaged_files_and_reset_removes_all_files() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reset_of_a_stopped_node_says_how_to_free_its_addresses() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["stays", "leaves"])?;
@@ -166,6 +171,7 @@ fn reset_of_a_stopped_node_says_how_to_free_its_addresses() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn route_that_overlaps_the_range_is_reported_while_it_exists() {
     run_in_lab(|lab| {
         let one = lab.host("one")?;

@@ -113,6 +113,7 @@ fn reset_weave_net(host: &Host, more: &[&str]) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reset_shows_and_removes_only_leftovers_of_weave_net() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -158,6 +159,7 @@ fn reset_shows_and_removes_only_leftovers_of_weave_net() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_that_started_over_leftovers_works_after_their_removal() {
     run_in_lab(|lab| {
         let (one, two) = (lab.host("one")?, lab.host("two")?);
@@ -182,6 +184,7 @@ fn agent_that_started_over_leftovers_works_after_their_removal() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn nothing_changes_while_weave_net_runs() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -220,6 +223,7 @@ fn nothing_changes_while_weave_net_runs() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn agent_replaces_the_bridge_and_names_the_pods_that_stayed() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;

@@ -28,6 +28,7 @@ fn expect_error(host: &Host, arguments: &[&str], code: i32, text: &str) -> Resul
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -84,6 +85,7 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn docker_container_is_attached_and_keeps_its_own_network() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -117,6 +119,7 @@ fn docker_container_is_attached_and_keeps_its_own_network() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn fixed_address_follows_a_container_to_every_node() {
     const FIXED: &str = "10.44.3.9";
     run_in_lab(|lab| {
@@ -148,6 +151,7 @@ fn fixed_address_follows_a_container_to_every_node() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn container_keeps_its_network_while_addresses_come_and_go() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -183,6 +187,7 @@ fn container_keeps_its_network_while_addresses_come_and_go() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn extra_address_of_a_node_survives_a_reboot_and_moves() {
     const EXTRA: &str = "10.44.3.9";
     run_in_lab(|lab| {
@@ -216,6 +221,7 @@ fn extra_address_of_a_node_survives_a_reboot_and_moves() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn containers_reach_the_node_unless_it_is_hidden() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;

@@ -25,6 +25,7 @@ const FULL_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The test has three attempts, because the machine may be busy with other work.
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_node_attaches_110_pods_in_three_seconds() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -69,6 +70,7 @@ fn attach_all(host: &Host, attempt: usize) -> Result<(Vec<Pod>, Duration)> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_is_connected_after_add_while_others_come_and_go() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -103,6 +105,7 @@ fn pod_is_connected_after_add_while_others_come_and_go() {
 
 /// A bridge without pods has no carrier. The first pod must wait for it.
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_timed_only_pod_of_a_busy_node_replies_after_add() {
     const TURNS: u32 = 60;
     run_in_lab(|lab| {
@@ -148,6 +151,7 @@ fn while_busy<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn check_detects_missing_objects_and_del_can_be_repeated() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -168,6 +172,7 @@ fn check_detects_missing_objects_and_del_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_shows_each_add_and_del_at_once() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -184,6 +189,7 @@ fn status_shows_each_add_and_del_at_once() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn deleted_data_directory_causes_a_warning_and_refuses_pods() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -202,6 +208,7 @@ fn deleted_data_directory_causes_a_warning_and_refuses_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_with_several_networks_replies_through_the_requested_one() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -246,6 +253,7 @@ fn pod_with_several_networks_replies_through_the_requested_one() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn shim_supports_all_cni_versions() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -266,6 +274,7 @@ fn shim_supports_all_cni_versions() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn gc_detaches_pods_that_are_not_listed_as_valid() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -289,6 +298,7 @@ fn gc_detaches_pods_that_are_not_listed_as_valid() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn del_succeeds_without_namespace_or_agent_and_frees_the_address() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -306,6 +316,7 @@ fn del_succeeds_without_namespace_or_agent_and_frees_the_address() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn failed_add_leaves_no_device_and_no_address() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -320,6 +331,7 @@ fn failed_add_leaves_no_device_and_no_address() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn host_port_of_the_portmap_plugin_reaches_the_pod() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -347,6 +359,7 @@ fn host_port_of_the_portmap_plugin_reaches_the_pod() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn address_is_on_disk_before_add_returns() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
@@ -402,6 +415,7 @@ fn wait_freed(host: &Host, pod: &Pod) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reset_restores_the_state_before_the_agent() {
     run_in_lab(|lab| {
         let (host, other) = (lab.host("node")?, lab.host("other")?);

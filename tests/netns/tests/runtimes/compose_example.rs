@@ -229,6 +229,7 @@ fn check_map(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn two_copies_of_the_example_never_reach_each_other() {
     run_in_lab(|lab| {
         let (one, two) = (lab.host("node1")?, lab.host("node2")?);

@@ -74,6 +74,7 @@ impl Node {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn containerd_is_ready_only_after_setup_cni() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
@@ -90,6 +91,7 @@ fn containerd_is_ready_only_after_setup_cni() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn sandboxes_on_two_nodes_are_connected_and_removed_completely() {
     run_in_lab(|lab| {
         let [one, two] = &Node::pair(lab)?;
@@ -115,6 +117,7 @@ fn sandboxes_on_two_nodes_are_connected_and_removed_completely() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn host_ports_and_bandwidth_limits_work() {
     run_in_lab(|lab| {
         let [one, two] = Node::pair(lab)?;
@@ -143,6 +146,7 @@ fn host_ports_and_bandwidth_limits_work() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn forty_sandboxes_are_created_and_removed_in_parallel() {
     const PODS: usize = 40;
     run_in_lab(|lab| {
@@ -161,6 +165,7 @@ fn forty_sandboxes_are_created_and_removed_in_parallel() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn sandboxes_stopped_while_the_agent_is_killed_free_their_addresses() {
     run_in_lab(|lab| {
         let node = Node::single(lab)?;
@@ -195,6 +200,7 @@ fn sandboxes_stopped_while_the_agent_is_killed_free_their_addresses() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn sandbox_without_an_agent_fails_with_a_reason_and_leaves_nothing() {
     run_in_lab(|lab| {
         let node = Node::single(lab)?;
@@ -213,6 +219,7 @@ fn sandbox_without_an_agent_fails_with_a_reason_and_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn only_sandboxes_that_started_before_the_kill_have_addresses() {
     run_in_lab(|lab| {
         let node = Node::single(lab)?;
@@ -236,6 +243,7 @@ fn only_sandboxes_that_started_before_the_kill_have_addresses() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system STAGE=long"]
 fn long_two_hundred_sandboxes_leave_nothing_although_agents_are_killed() {
     const ROUNDS: usize = 4;
     const PODS: usize = 50;
@@ -265,6 +273,7 @@ fn long_two_hundred_sandboxes_leave_nothing_although_agents_are_killed() {
 }
 
 #[test]
+#[ignore = "needs containerd: make test-system"]
 fn sandbox_whose_namespace_has_no_path_is_detached() {
     run_in_lab(|lab| {
         let node = Node::single(lab)?;

@@ -66,6 +66,7 @@ pub(crate) fn wait_warning(host: &Host, text: &str, is_expected: bool) -> Result
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn container_has_its_name_on_all_nodes_until_it_or_its_node_is_gone() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b", "c"], |options| options.flag(IPV6_PREFIX))?;
@@ -111,6 +112,7 @@ fn container_has_its_name_on_all_nodes_until_it_or_its_node_is_gone() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn namespace_keeps_its_name_while_its_container_and_node_are_gone() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -148,6 +150,7 @@ fn namespace_keeps_its_name_while_its_container_and_node_are_gone() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn operator_adds_and_removes_names_in_a_chosen_domain() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| {
@@ -183,6 +186,7 @@ fn operator_adds_and_removes_names_in_a_chosen_domain() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn other_names_go_to_the_resolvers_of_the_host() {
     run_in_lab(|lab| {
         // Nothing listens at the first resolver's address.
@@ -251,6 +255,7 @@ fn with_mock_resolvers(host: &Host, test: impl FnOnce() -> Result<()>) -> Result
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn first_resolver_stays_first_and_long_answers_stay_whole() {
     run_in_lab(|lab| {
         let host = host_with_resolvers(lab)?;
@@ -266,6 +271,7 @@ fn first_resolver_stays_first_and_long_answers_stay_whole() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn busy_container_uses_only_its_share_and_is_named() {
     run_in_lab(|lab| {
         let host = host_with_resolvers(lab)?;
@@ -301,6 +307,7 @@ fn busy_container_uses_only_its_share_and_is_named() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn only_the_node_and_its_containers_get_answers() {
     run_in_lab(|lab| {
         let (hosts, outsider) = (lab.mesh(&["a", "b"])?, lab.host("outsider")?);
@@ -327,6 +334,7 @@ fn only_the_node_and_its_containers_get_answers() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn taken_port_is_a_problem_until_it_is_free_and_no_dns_opens_none() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
@@ -353,6 +361,7 @@ fn taken_port_is_a_problem_until_it_is_free_and_no_dns_opens_none() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_name_is_known_on_other_nodes_within_a_second() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -370,6 +379,7 @@ fn timed_name_is_known_on_other_nodes_within_a_second() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn container_can_start_without_a_name_or_lose_it() {
     run_in_lab(|lab| {
         let host = &lab.mesh(&["a"])?[0];

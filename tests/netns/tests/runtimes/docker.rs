@@ -137,6 +137,7 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[IPV6_PREFIX])?;
@@ -198,6 +199,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn containers_outlast_restarts_of_the_agent_and_of_docker() {
     run_in_lab(|lab| {
         let mut scene = Scene::new(lab, &[])?;
@@ -246,6 +248,7 @@ fn containers_outlast_restarts_of_the_agent_and_of_docker() {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system STAGE=long"]
 fn long_container_without_its_interface_is_named_until_it_restarts() {
     run_in_lab(|lab| {
         let Scene { docker, host, other, .. } = &Scene::new(lab, &[])?;
@@ -272,6 +275,7 @@ fn long_container_without_its_interface_is_named_until_it_restarts() {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn services_of_a_compose_file_are_found_from_other_nodes() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[])?;
@@ -320,6 +324,7 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn container_with_another_default_route_sends_multicast_and_broadcast() {
     run_in_lab(|lab| {
         let Scene { docker, far, .. } = &Scene::new(lab, &["--multicast"])?;
@@ -341,6 +346,7 @@ fn container_with_another_default_route_sends_multicast_and_broadcast() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn endpoint_gets_its_ipv6_routes_after_a_restart_of_the_agent() {
     run_in_lab(|lab| {
         let host = &lab.mesh_with(&["a"], |options| options.flag(IPV6_PREFIX))?[0];
@@ -375,6 +381,7 @@ fn endpoint_gets_its_ipv6_routes_after_a_restart_of_the_agent() {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn timed_container_is_found_within_a_second_of_its_start() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[])?;

@@ -67,6 +67,7 @@ fn ensure_weave_ipam_leaves_alone(pod: &ExternalPod<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn external_pod_reaches_its_node_all_pods_and_the_outside() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
@@ -128,6 +129,7 @@ fn external_pod_reaches_its_node_all_pods_and_the_outside() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn external_address_that_the_node_routes_elsewhere_is_refused_and_released() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;

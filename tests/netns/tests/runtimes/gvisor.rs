@@ -13,6 +13,7 @@ const RUN: &str =
     r#"mount -t tmpfs tmpfs /proc/sys/net && cd "$2" && exec "$1" --root=state --ignore-cgroups run pod"#;
 
 #[test]
+#[ignore = "needs gVisor: make test-system"]
 fn pod_of_gvisor_exchanges_a_file_with_a_pod_of_another_node() {
     run_in_lab(|lab| {
         let runsc = lab.settings().cache.join("weave-runtimes-trixie/root/usr/bin/runsc");

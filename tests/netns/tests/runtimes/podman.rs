@@ -19,6 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 33, 4, 5);
 
 #[test]
+#[ignore = "needs podman: make test-system"]
 fn podman_containers_reach_each_other_and_free_their_addresses() {
     run_in_lab(|lab| {
         let image = image(lab)?;
@@ -30,6 +31,7 @@ fn podman_containers_reach_each_other_and_free_their_addresses() {
 }
 
 #[test]
+#[ignore = "needs podman: make test-system"]
 fn podman_5_uses_the_same_network_through_netavark() {
     run_in_lab(|lab| {
         let image = image(lab)?;

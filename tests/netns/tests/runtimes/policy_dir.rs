@@ -238,6 +238,7 @@ fn check_commands(a: &Host, b: &Host, docker: &Docker, db: SocketAddr) -> Result
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system STAGE=long"]
 fn long_projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual_says() {
     run_in_lab(|lab| {
         lab.underlay().ip(&format!("route add local {IPV4_HOSTS} dev lo"))?;
@@ -317,11 +318,13 @@ fn check_missing_labels(a: &Host, b: &Host, server: SocketAddr) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
     check_changes_of_folder(Version::Released);
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_folder_applies_next_to_an_agent_without_labels() {
     check_changes_of_folder(Version::Oldest);
 }
@@ -391,6 +394,7 @@ fn check_names_open_nothing(sandbox: &Pod, free: &Pod, addresses: &[IpAddr]) -> 
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn sandbox_of_the_manual_reaches_no_container_node_or_private_network() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
@@ -447,6 +451,7 @@ fn sandbox_of_the_manual_reaches_no_container_node_or_private_network() {
 }
 
 #[test]
+#[ignore = "needs podman: make test-system"]
 fn container_of_podman_is_isolated_until_its_labels_are_known() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;

@@ -114,6 +114,7 @@ fn remove(world: &mut World, nodes: &BTreeSet<NodeIndex>, heir: NodeIndex) {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_joining_and_the_state_do_not_depend_on_history() {
     // In a smaller mesh, the 16 donations that each checkpoint keeps as evidence are more than a new mesh has.
     let (nodes, replacements) = (setting("NODES", 16), setting("REPLACEMENTS", 40));

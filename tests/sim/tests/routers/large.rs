@@ -49,6 +49,7 @@ fn far_from(world: &World, from: NodeIndex) -> NodeIndex {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_mesh_of_33_peers_links_all() {
     let world = mesh(std::iter::repeat_n(default_setup(), 33));
     assert!(world.nodes().all(|node| world.links(node) == 32));
@@ -85,6 +86,7 @@ fn peers_that_start_together_make_few_links_versions_donations_and_commits() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_many_joins_make_few_snapshots_and_all_routes() {
     let mut world = large_mesh();
     let before: Vec<u64> = world.nodes().map(|node| world.machine(node).snapshots).collect();
@@ -100,6 +102,7 @@ fn long_many_joins_make_few_snapshots_and_all_routes() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_power_cuts_during_many_joins_lose_only_what_the_mesh_sends_again() {
     let (mut world, mut losses) = (large_mesh(), 0);
     let lags = |world: &World, node| {
@@ -158,6 +161,7 @@ fn advertisement_without_a_signature_is_ignored_also_during_a_start() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_hub_keeps_the_links_of_all_that_need_it_as_their_relay() {
     let (mut world, edge) = (large_mesh(), PEERS - 1);
     world.step(Step::Partition(vec![(0..edge).collect(), [0, edge].into()]));
@@ -232,6 +236,7 @@ fn peers_that_cannot_reach_each_other_get_a_relay() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_peers_that_have_each_other_as_targets_get_a_relay() {
     let mut world = World::large(1);
     for node in 0..PEERS {
@@ -257,6 +262,7 @@ fn check_relay(mut world: World) {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
     let mut world = large_mesh();
     let all: BTreeSet<_> = world.nodes().collect();
@@ -290,6 +296,7 @@ fn agents_that_need_all_links_get_them() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_rolling_change_to_few_links_keeps_all_paths() {
     const NODES: usize = 35;
     let mut world = mesh(std::iter::repeat_n(Setup { conn_limit: None, ..default_setup() }, NODES));

@@ -38,6 +38,7 @@ fn sessions(world: &World) -> usize {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_mesh_of_33_peers_links_all() {
     let world = mesh(33, |_| true);
     assert!(world.nodes().all(|node| world.links(node) == 32));

@@ -494,6 +494,7 @@ fn no_history_gives_an_address_twice_or_keeps_pods_from_starting() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_no_history_with_quiet_links_gives_an_address_twice() {
     for seed in seeds(8) {
         println!("seed {seed}");

@@ -90,6 +90,7 @@ fn site_rarely_dials_a_private_address_that_has_never_answered() {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_sites_of_a_large_mesh_link_only_while_they_have_traffic() {
     let mut world = World::with_sites(40, 1);
     let is_star = |world: &World| {

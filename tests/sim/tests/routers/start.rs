@@ -36,6 +36,7 @@ fn total(cost: &TrafficCost) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_starting_two_dozen_peers_takes_few_seconds_and_messages() {
     for seed in 0..2 {
         let mut world = started(seed);

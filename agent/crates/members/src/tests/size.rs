@@ -10,6 +10,7 @@ fn bytes(node: &Node) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs time: make test STAGE=long"]
 fn long_list_size_does_not_grow_with_10000_replacements() {
     let mut admin = Node::locked(50);
     let mut sizes = vec![bytes(&admin).len()];

@@ -16,6 +16,7 @@ use weave_settings::sources::{Invocation, Sources};
 use super::*;
 
 #[tokio::test]
+#[ignore = "needs root: make test"]
 async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let (inputs, mut answers) = mpsc::channel(1);
     let (_status, receiver) = watch::channel(sample().into());

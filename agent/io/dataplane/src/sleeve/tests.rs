@@ -122,6 +122,7 @@ fn bulk_to(lab: &Lab, far: Side, len: usize) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn tcp_stream_uses_gso_packets() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -134,6 +135,7 @@ fn tcp_stream_uses_gso_packets() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_wait_for_a_session_on_demand() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -159,6 +161,7 @@ fn packets_wait_for_a_session_on_demand() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn several_queues_do_not_corrupt_a_stream() {
     let lab = Lab::new();
     let (_a, b) = (End::start(&lab, Side::A, 4), End::start(&lab, Side::B, 4));
@@ -167,6 +170,7 @@ fn several_queues_do_not_corrupt_a_stream() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn batches_are_sent_one_by_one_if_the_kernel_refuses_gso() {
     for (error, disables_gso) in [(libc::EIO, true), (libc::EINVAL, true), (libc::EMSGSIZE, false)] {
         let lab = Lab::new();
@@ -181,6 +185,7 @@ fn batches_are_sent_one_by_one_if_the_kernel_refuses_gso() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn lower_path_mtu_is_noticed_and_respected() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -196,6 +201,7 @@ fn lower_path_mtu_is_noticed_and_respected() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
     let lab = Lab::new();
     let tun = lab.inside(Side::A, || Tun::open("weave-tun", 1).unwrap());
@@ -227,6 +233,7 @@ fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn records_follow_a_peer_to_its_new_address() {
     let lab = Lab::new();
     let (a, _b) = two_ends(&lab);
@@ -245,6 +252,7 @@ fn records_follow_a_peer_to_its_new_address() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn change_of_session_loses_no_packet() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -264,6 +272,7 @@ fn change_of_session_loses_no_packet() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn change_of_epoch_loses_no_packet() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -292,6 +301,7 @@ fn change_of_epoch_loses_no_packet() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packet_with_foreign_source_address_is_dropped() {
     let lab = Lab::new();
     let (_a, b) = two_ends(&lab);
@@ -302,6 +312,7 @@ fn packet_with_foreign_source_address_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn counters_of_a_peer_last_longer_than_its_sessions() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -320,6 +331,7 @@ fn counters_of_a_peer_last_longer_than_its_sessions() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn invalid_records_are_dropped_and_counted() {
     let lab = Lab::new();
     let (_a, b) = two_ends(&lab);
@@ -337,6 +349,7 @@ fn invalid_records_are_dropped_and_counted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn replayed_and_changed_records_are_dropped_and_counted() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -379,6 +392,7 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn udp_works_without_gso_on_the_device() {
     let lab = Lab::new();
     let (_a, b) = two_ends(&lab);
@@ -394,6 +408,7 @@ fn udp_works_without_gso_on_the_device() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn received_probe_reports_its_length() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
@@ -408,6 +423,7 @@ fn received_probe_reports_its_length() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn device_persists_and_its_removal_is_reported() {
     let lab = Lab::new();
     let end = End::start(&lab, Side::A, 2);

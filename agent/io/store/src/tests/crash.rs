@@ -72,6 +72,7 @@ fn kill_during_the_first_start_leaves_no_damaged_store() {
 }
 
 #[test]
+#[ignore = "needs strace: make test"]
 fn each_commit_makes_one_sync() {
     let dir = TempDir::new().unwrap();
     drop(open(&dir));
@@ -127,7 +128,7 @@ fn full_disk_delays_changes_but_loses_none() {
 }
 
 #[test]
-#[ignore = "a measurement: run it alone, with --nocapture, in a release build"]
+#[ignore = "not a test: run this measurement alone, with --nocapture, in a release build"]
 fn measure_the_latency_of_a_commit() {
     let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target");
     let dir = tempfile::tempdir_in(target).unwrap();
@@ -146,7 +147,7 @@ fn measure_the_latency_of_a_commit() {
 }
 
 #[test]
-#[ignore = "runs only as the child process of the tests above"]
+#[ignore = "not a test: runs only as the child process of the tests above"]
 fn child() {
     let Some(dir) = std::env::var_os(CHILD) else { return };
     let (store, loaded) = Store::open(Path::new(&dir), &machine()).unwrap();

@@ -157,6 +157,7 @@ fn token_is_a_fixed_number_of_hexadecimal_digits() {
 }
 
 #[tokio::test]
+#[ignore = "needs root: make test"]
 async fn tests_keep_their_interval_although_they_belong_to_different_checks() {
     let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
     let (ask, mut questions) = silent_peers();
@@ -173,6 +174,7 @@ async fn tests_keep_their_interval_although_they_belong_to_different_checks() {
 }
 
 #[tokio::test]
+#[ignore = "needs root: make test"]
 async fn second_check_is_refused_while_one_runs() {
     let (_status, receiver) = watch::channel(status_with_peer_at("10.40.0.1").into());
     // Nobody answers the query for a port, so the first check does not end.
@@ -206,6 +208,7 @@ async fn test_port_serves_one_connection_of_the_asking_node_with_the_token() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn readable_packet_is_found_on_outer_devices_only() {
     let host = weave_lab::TempNetns::new();
     host.ip("link add out type veth peer name far");

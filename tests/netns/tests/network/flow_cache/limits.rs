@@ -8,6 +8,7 @@ use weave_netns::cni::{self, Call};
 use super::*;
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn streams_stay_below_the_rates_of_the_plugin_bandwidth() {
     const BITS_PER_SECOND: usize = 16 << 20;
     const SECONDS: usize = 4;
@@ -39,6 +40,7 @@ fn streams_stay_below_the_rates_of_the_plugin_bandwidth() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_too_many_busy_flows_lose_no_packet_and_are_reported() {
     const FLOWS: usize = 400;
     run_in_lab(|lab| {

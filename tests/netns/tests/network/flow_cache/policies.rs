@@ -130,7 +130,10 @@ impl Cluster {
     }
 }
 
-in_both_families!(long_cached_flows_agree_with_the_evaluator_after_random_changes);
+in_both_families!(
+    long_cached_flows_agree_with_the_evaluator_after_random_changes,
+    ignore = "needs root: make test STAGE=long"
+);
 fn long_cached_flows_agree_with_the_evaluator_after_random_changes(family: Family) {
     family.run_in_lab(|lab| {
         let (mut cluster, mut rng) = (Cluster::start(lab)?, SeededRng::from_settings(lab.settings(), 1));
@@ -159,6 +162,7 @@ fn long_cached_flows_agree_with_the_evaluator_after_random_changes(family: Famil
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_that_gets_the_address_of_a_cached_flow_has_its_own_policy() {
     run_in_lab(|lab| {
         let mut cluster = Cluster::start(lab)?;
@@ -180,6 +184,7 @@ fn pod_that_gets_the_address_of_a_cached_flow_has_its_own_policy() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_forbidden_connection_ends_within_a_second() {
     run_in_lab(|lab| {
         let mut cluster = Cluster::start(lab)?;

@@ -230,6 +230,7 @@ fn cached_and_ordinary_way_deliver_the_same_bytes(family: Family) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn only_the_next_sequence_number_ends_a_cached_connection() {
     const FAR: i32 = 100_000_000;
     // The flags and offsets of the last packets, and whether they end the connection.

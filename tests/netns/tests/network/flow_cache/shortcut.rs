@@ -162,6 +162,7 @@ fn with_flipped(frame: &[u8], at: usize, bits: u8) -> Result<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forged_and_damaged_packets_of_a_cached_flow_reach_no_pod() {
     run_in_lab(|lab| {
         let pair = wired_pair(lab, &[])?;
@@ -219,6 +220,7 @@ fn forged_and_damaged_packets_of_a_cached_flow_reach_no_pod() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn ipsec_ends_the_shortcut_and_gets_no_plain_packet() {
     run_in_lab(|lab| {
         let pair = wired_pair(lab, &["--no-shortcut"])?;
@@ -248,6 +250,7 @@ fn ipsec_ends_the_shortcut_and_gets_no_plain_packet() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_rules_and_neighbours_of_the_uplink_apply_within_a_lease() {
     run_in_lab(|lab| {
         let pair = wired_pair(lab, &[])?;
@@ -281,6 +284,7 @@ fn long_rules_and_neighbours_of_the_uplink_apply_within_a_lease() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_obstacles_end_the_shortcut_and_are_named() {
     const DELETE: &str = "nft delete table ip late";
     run_in_lab(|lab| {
@@ -324,7 +328,10 @@ fn long_obstacles_end_the_shortcut_and_are_named() {
     });
 }
 
-in_both_families!(long_streams_arrive_whole_and_merged_with_each_offload_off);
+in_both_families!(
+    long_streams_arrive_whole_and_merged_with_each_offload_off,
+    ignore = "needs root: make test STAGE=long"
+);
 fn long_streams_arrive_whole_and_merged_with_each_offload_off(family: Family) {
     const BYTES: usize = 16 << 20;
     const TUNNELS: [&str; 2] = ["tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation"];
@@ -368,6 +375,7 @@ fn long_streams_arrive_whole_and_merged_with_each_offload_off(family: Family) {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_revoked_peer_loses_its_shortcut() {
     run_in_lab(|lab| {
         let [admin, lost] = lab.locked_mesh(["admin", "lost"], &["--encrypt=false"])?;

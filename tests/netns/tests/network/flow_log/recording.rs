@@ -22,6 +22,7 @@ const NODE_DNS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 10));
 const FURTHER_ADDRESSES: [&str; 2] = ["192.0.2.2", "2001:db8::b"];
 
 #[test]
+#[ignore = "needs root: make test"]
 fn log_has_short_jobs_and_local_dns_but_no_replies() {
     run_in_lab(|lab| {
         let mut scene = Scene::start(lab)?;

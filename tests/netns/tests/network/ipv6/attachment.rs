@@ -7,6 +7,7 @@ use weave_netns::command;
 use super::*;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn add_answers_with_both_addresses_in_each_version() {
     run_in_lab(|lab| {
         let host = &mesh(lab, &["a"])?[0];
@@ -40,6 +41,7 @@ fn add_answers_with_both_addresses_in_each_version() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
 fn attach_netavark_and_the_ipam_plugin_give_both_addresses() {
     run_in_lab(|lab| {
         let host = &mesh(lab, &["a"])?[0];
@@ -83,6 +85,7 @@ fn attach_netavark_and_the_ipam_plugin_give_both_addresses() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_with_another_mac_address_finds_its_ipv6_gateway() {
     run_in_lab(|lab| {
         let host = &mesh(lab, &["a"])?[0];
@@ -96,6 +99,7 @@ fn pod_with_another_mac_address_finds_its_ipv6_gateway() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn fixed_ipv6_address_needs_the_prefix_of_the_node() {
     run_in_lab(|lab| {
         let host = &mesh(lab, &["a"])?[0];

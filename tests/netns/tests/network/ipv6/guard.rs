@@ -41,6 +41,7 @@ fn ensure_only_valid_arrives(capture: Capture, from: &Pod, to: IpAddr) -> Result
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_sends_only_from_its_address_and_is_no_router() {
     run_in_lab(|lab| {
         let host = &mesh(lab, &["a"])?[0];
@@ -113,16 +114,19 @@ fn peers_and_hosts_cannot_pose_as_pods(kind: PathKind) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn peers_and_hosts_cannot_pose_as_pods_with_fastdp() {
     peers_and_hosts_cannot_pose_as_pods(PathKind::Fastdp);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn peers_and_hosts_cannot_pose_as_pods_with_sleeve() {
     peers_and_hosts_cannot_pose_as_pods(PathKind::Sleeve);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_sends_errors_only_about_packets_to_itself() {
     run_in_lab(|lab| {
         let host = &lab.mesh_with(&["a"], |options| options.flags(&[PREFIX, "--multicast"]))?[0];
@@ -173,6 +177,7 @@ fn pod_sends_errors_only_about_packets_to_itself() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_names_pods_that_announce_a_virtual_address() {
     run_in_lab(|lab| {
         let host = &mesh(lab, &["a"])?[0];

@@ -59,6 +59,7 @@ fn advertise(lab: &Lab, host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn node_keeps_its_router_and_masquerades_pods() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
@@ -101,6 +102,7 @@ fn node_keeps_its_router_and_masquerades_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn translated_destinations_lead_to_local_and_remote_pods() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
@@ -135,6 +137,7 @@ fn translated_destinations_lead_to_local_and_remote_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
@@ -185,6 +188,7 @@ fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
     run_in_lab(|lab| {
         let (disabled, narrow) =
@@ -230,6 +234,7 @@ fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn ip6tables_that_drops_forwarded_packets_is_opened_or_named() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
@@ -262,6 +267,7 @@ fn ip6tables_that_drops_forwarded_packets_is_opened_or_named() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn large_datagrams_pass_a_narrow_path_to_another_network() {
     run_in_lab(|lab| {
         let (host, far) = (lab.host("a")?, lab.host_with(HostOptions::new("far").without_uplink())?);

@@ -63,6 +63,7 @@ fn wait_verdicts(server: &Pod, expected: &[(&Pod, [bool; 2])]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn selectors_hold_for_both_families_and_blocks_for_their_own() {
     run_in_lab(|lab| {
         let (api, a, b) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
@@ -127,6 +128,7 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn ipv6_stays_closed_until_the_policies_cover_it() {
     run_in_lab(|lab| {
         let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
@@ -193,6 +195,7 @@ fn freeze_guard(host: &Host) -> Result<ChildGuard> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
     run_in_lab(|lab| {
         let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
@@ -237,6 +240,7 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn automatic_prefix_is_compared_with_the_services() {
     run_in_lab(|lab| {
         let (api, first, second) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
@@ -264,6 +268,7 @@ fn automatic_prefix_is_compared_with_the_services() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
     run_in_lab(|lab| {
         let (api, a, b) = (ApiServer::start(lab)?, lab.host("a")?, lab.host("b")?);
@@ -300,6 +305,7 @@ fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn status_names_the_network_that_closes_a_denial_for_ipv6() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;

@@ -41,6 +41,7 @@ fn follow(heading: &str, hosts: &[&Host], backup: &Path, absent: Option<&Host>) 
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn manual_steps_back_up_move_and_replace_the_admin_key() {
     run_in_lab(|lab| {
         let [node1, node2, node3] = lab.locked_mesh(["node1", "node2", "node3"], &[])?;
@@ -89,6 +90,7 @@ fn wait_flow_readers(host: &Host, expected: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn only_changes_and_joins_need_the_admin_node() {
     run_in_lab(|lab| {
         let [office, a, b] = lab.locked_mesh(["office", "a", "b"], &[])?;
@@ -131,6 +133,7 @@ fn only_changes_and_joins_need_the_admin_node() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn removed_member_returns_with_a_new_key() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;

@@ -28,6 +28,7 @@ const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 const REMAINING: [&str; 3] = ["hub", "plant", "home"];
 
 #[test]
+#[ignore = "needs root: make test"]
 fn one_node_invites_configures_and_revokes_a_fleet() {
     run_in_lab(|lab| {
         let (hub, plant, proxy) = (lab.host("hub")?, lab.host("plant")?, Proxy::start(lab)?);

@@ -36,6 +36,7 @@ fn with_typo(token: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn refused_invitations_say_why() {
     run_in_lab(|lab| {
         let [admin] = lab.locked_mesh(["admin"], &[])?;
@@ -73,6 +74,7 @@ fn refused_invitations_say_why() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn node_with_a_wrong_clock_joins_and_returns_after_years() {
     run_in_lab(|lab| {
         let (admin, member) = (lab.host("admin")?, lab.host("member")?);

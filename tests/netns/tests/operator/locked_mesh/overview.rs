@@ -23,6 +23,7 @@ fn confinement(admin: &Host, namespace: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn marked_and_revoked_nodes_may_be_absent() {
     run_in_lab(|lab| {
         let [hub, shop, stolen] = lab.locked_mesh(["hub", "shop", "stolen"], &[])?;
@@ -59,6 +60,7 @@ fn marked_and_revoked_nodes_may_be_absent() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_temporary_node_is_revoked_only_by_a_connected_admin_node() {
     run_in_lab(|lab| {
         let [hub, shop] = lab.locked_mesh(["hub", "shop"], &[])?;
@@ -78,6 +80,7 @@ fn long_temporary_node_is_revoked_only_by_a_connected_admin_node() {
 }
 
 #[test]
+#[ignore = "needs Chromium: make test-system STAGE=long"]
 fn long_container_with_lost_labels_stays_confined_and_is_named() {
     run_in_lab(|lab| {
         let [hub, shop, other] = lab.locked_mesh(["hub", "shop", "other"], &[])?;
@@ -108,6 +111,7 @@ fn long_container_with_lost_labels_stays_confined_and_is_named() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn prime_and_doctor_say_why_the_agent_has_failed() {
     run_in_lab(|lab| {
         let [hub] = lab.locked_mesh(["hub"], &[])?;

@@ -21,6 +21,7 @@ fn resolves(host: &Host, node: &Node) -> Result<bool> {
 
 /// Each node has the name of the method by which it reaches the node `lost`.
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_revocation_ends_all_methods_names_and_queries() {
     run_in_lab(|lab| {
         let hosts = [lab.host("fastdp")?, lab.host("sleeve")?, lab.host("quic")?, lab.host("relay")?];
@@ -70,6 +71,7 @@ fn timed_revocation_ends_all_methods_names_and_queries() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn absent_node_learns_a_revocation_from_an_ordinary_member() {
     run_in_lab(|lab| {
         let [admin, informed, absent] =

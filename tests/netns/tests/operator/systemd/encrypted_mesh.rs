@@ -93,11 +93,13 @@ fn follow_advice(node: &SystemdNode) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs systemd: make test-system"]
 fn packets_stay_encrypted_through_update_and_reboot() {
     check_update_and_reboot(Version::Released);
 }
 
 #[test]
+#[ignore = "needs systemd: make test-system STAGE=long"]
 fn long_packets_stay_encrypted_through_update_from_the_oldest_release() {
     check_update_and_reboot(Version::Oldest);
 }

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs systemd: make test-system"]
 fn rpm_installs_updates_and_removes_the_agent() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;

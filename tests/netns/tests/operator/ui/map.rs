@@ -8,6 +8,7 @@ use weave_netns::{Host, eventually, probe, run_in_lab};
 use super::{INTERCEPT, IS_READABLE, ORIGIN, TIMEOUT, check_layout};
 
 #[test]
+#[ignore = "needs Chromium: make test-system"]
 fn map_shows_real_flows_and_stays_readable_with_200_workloads() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["node1", "node2"], |options| options)?;

@@ -148,6 +148,7 @@ fn check_disconnect(shop: &Application<'_>, admin: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Docker: make test-system"]
 fn compose_file_works_across_nodes_as_on_one_host() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;

@@ -59,6 +59,7 @@ fn compare(layout: Layout, project: &str, front: &Podman, back: &Podman) -> Resu
 }
 
 #[test]
+#[ignore = "needs podman: make test-system"]
 fn containers_of_podman_work_across_nodes_as_on_one_host() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;

@@ -170,11 +170,13 @@ fn check_projects_with_one_namespace(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn identities_need_no_policies_and_outlast_updates_and_restarts() {
     check_identities_after_update(Version::Released);
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_containers_of_the_oldest_release_get_their_identities() {
     check_identities_after_update(Version::Oldest);
 }

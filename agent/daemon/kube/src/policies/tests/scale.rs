@@ -4,7 +4,7 @@
 //! so their labels are unique. The others belong to Deployments of ten replicas. This measures the largest cluster:
 //!
 //! ```text
-//! PODS=150000 cargo test -p weave-agent --lib policies::tests::scale -- --nocapture
+//! sudo PODS=150000 ONLY=policies::tests::scale tests/run.sh test --no-capture
 //! ```
 
 use std::net::Ipv4Addr;
@@ -195,7 +195,7 @@ async fn run_agent(data_dir: &Path, pods: u32) {
 }
 
 #[test]
-#[ignore = "the next test runs this in other processes"]
+#[ignore = "not a test: the next test runs this in other processes"]
 fn agent_process() {
     let Some(data_dir) = variable("SCALE_DATA_DIR") else { return };
     let pods = variable("PODS").map_or(DEFAULT_PODS, |pods| pods.parse().unwrap());
@@ -210,6 +210,7 @@ fn agent_process() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_are_in_memory_once_across_restarts_and_lists() {
     let dir = tempfile::tempdir().unwrap();
     let (mut peak, mut kept) = (0, 0);

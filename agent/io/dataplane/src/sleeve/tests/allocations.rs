@@ -43,6 +43,7 @@ pub(in super::super) fn of_this_thread() -> u64 {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_cause_no_allocations() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);

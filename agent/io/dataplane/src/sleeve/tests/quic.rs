@@ -83,6 +83,7 @@ fn has_large_mtu(quic: &QuicConnection) -> bool {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn tcp_stream_works_if_only_the_control_port_is_open() {
     let lab = Lab::new();
     let runtime = runtime();
@@ -107,6 +108,7 @@ fn tcp_stream_works_if_only_the_control_port_is_open() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn change_of_transport_loses_no_packet() {
     let lab = Lab::new();
     let runtime = runtime();
@@ -122,6 +124,7 @@ fn change_of_transport_loses_no_packet() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn probe_over_quic_reports_its_transport() {
     let lab = Lab::new();
     let runtime = runtime();
@@ -135,6 +138,7 @@ fn probe_over_quic_reports_its_transport() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
     let lab = Lab::new();
     let runtime = runtime();
@@ -169,6 +173,7 @@ fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn end_of_a_quic_connection_is_reported() {
     let lab = Lab::new();
     let runtime = runtime();

@@ -89,6 +89,7 @@ fn ends(lab: &Lab) -> [End; 3] {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn tcp_stream_passes_through_a_relay() {
     let lab = Lab::row();
     let [a, b, c] = ends(&lab);
@@ -111,6 +112,7 @@ fn tcp_stream_passes_through_a_relay() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn direct_and_relayed_peers_are_reachable_together() {
     let lab = Lab::row();
     let _ends = ends(&lab);
@@ -125,6 +127,7 @@ fn direct_and_relayed_peers_are_reachable_together() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn relayed_probe_reports_the_relay() {
     let lab = Lab::row();
     let [a, _b, c] = ends(&lab);
@@ -175,6 +178,7 @@ fn b_among_sockets(lab: &Lab) -> (End, UdpSocket, UdpSocket) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forwarded_frame_has_one_hop_less_and_the_next_hops_index() {
     let lab = Lab::row();
     let (_b, at_a, at_c) = b_among_sockets(&lab);
@@ -189,6 +193,7 @@ fn forwarded_frame_has_one_hop_less_and_the_next_hops_index() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn invalid_relay_frames_are_dropped_and_counted() {
     let lab = Lab::row();
     let (b, at_a, at_c) = b_among_sockets(&lab);
@@ -227,6 +232,7 @@ fn invalid_relay_frames_are_dropped_and_counted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn relay_cannot_read_change_or_replay_packets() {
     let lab = Lab::row();
     let behind = |of, side| vec![neighbour(of, Side::B), behind_b(of, side)];

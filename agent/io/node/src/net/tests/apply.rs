@@ -1,6 +1,7 @@
 use super::lab::*;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn an_empty_host_gets_the_complete_network() {
     let _lab = lab();
     let host = Host::new();
@@ -57,6 +58,7 @@ fn an_empty_host_gets_the_complete_network() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_node_without_an_address_has_no_routes_to_pods() {
     let _lab = lab();
     let host = Host::new();
@@ -72,6 +74,7 @@ fn a_node_without_an_address_has_no_routes_to_pods() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_restart_with_the_same_spec_changes_nothing() {
     let _lab = lab();
     let host = Host::new();
@@ -95,6 +98,7 @@ fn a_restart_with_the_same_spec_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn objects_of_removed_peers_are_removed() {
     let _lab = lab();
     let host = Host::new();
@@ -111,6 +115,7 @@ fn objects_of_removed_peers_are_removed() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_split_range_has_routes_for_all_addresses() {
     let _lab = lab();
     let host = Host::new();
@@ -131,6 +136,7 @@ fn a_split_range_has_routes_for_all_addresses() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_peer_with_an_ipv6_underlay_gets_a_device_of_its_own() {
     let _lab = lab();
     let host = Host::new();
@@ -148,6 +154,7 @@ fn a_peer_with_an_ipv6_underlay_gets_a_device_of_its_own() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn conflicting_objects_of_other_programs_are_reported_and_kept() {
     let _lab = lab();
     let host = Host::new();
@@ -172,6 +179,7 @@ fn conflicting_objects_of_other_programs_are_reported_and_kept() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_used_udp_port_is_reported_once_with_the_remedy() {
     let _lab = lab();
     let host = Host::new();
@@ -191,6 +199,7 @@ fn a_used_udp_port_is_reported_once_with_the_remedy() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn an_invalid_peer_does_not_affect_others() {
     let _lab = lab();
     let host = Host::new();

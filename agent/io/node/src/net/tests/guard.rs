@@ -39,6 +39,7 @@ fn assert_stopped(two: &TwoPods, reason: DropReason, attack: impl Fn() -> bool) 
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_forged_source_address_is_dropped() {
     let _lab = lab();
     let two = two_pods();
@@ -55,6 +56,7 @@ fn a_forged_source_address_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_forged_mac_is_dropped() {
     let _lab = lab();
     let two = two_pods();
@@ -65,6 +67,7 @@ fn a_forged_mac_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forged_arp_is_dropped_and_valid_arp_is_answered() {
     let _lab = lab();
     let two = two_pods();
@@ -80,6 +83,7 @@ fn forged_arp_is_dropped_and_valid_arp_is_answered() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn frames_to_a_neighbour_are_dropped() {
     let _lab = lab();
     let two = two_pods();
@@ -89,6 +93,7 @@ fn frames_to_a_neighbour_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn multicast_broadcast_and_ipv6_do_not_reach_neighbours() {
     let _lab = lab();
     let two = two_pods();
@@ -102,6 +107,7 @@ fn multicast_broadcast_and_ipv6_do_not_reach_neighbours() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn frames_from_an_unknown_port_are_dropped() {
     let _lab = lab();
     let two = two_pods();
@@ -126,6 +132,7 @@ fn frames_from_an_unknown_port_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
     let _lab = lab();
     let two = two_pods();
@@ -141,6 +148,7 @@ fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn group_reports_at_an_unbridged_port_are_not_forged() {
     let _lab = lab();
     let host = Host::new();
@@ -161,6 +169,7 @@ fn group_reports_at_an_unbridged_port_are_not_forged() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_detached_pod_is_removed_completely() {
     let _lab = lab();
     let two = two_pods();
@@ -175,6 +184,7 @@ fn a_detached_pod_is_removed_completely() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_check_names_what_a_port_lacks() {
     let _lab = lab();
     let two = two_pods();
@@ -206,6 +216,7 @@ fn a_check_names_what_a_port_lacks() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_to_a_pod_pass_the_bridge_only_without_its_route() {
     let _lab = lab();
     let TwoPods { host, node, attacker, victim: _victim } = two_pods();
@@ -220,6 +231,7 @@ fn packets_to_a_pod_pass_the_bridge_only_without_its_route() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn connections_of_a_removed_pod_are_deleted() {
     let _lab = lab();
     let two = two_pods();
@@ -239,6 +251,7 @@ fn connections_of_a_removed_pod_are_deleted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_failed_attach_is_undone_and_names_the_reason() {
     let _lab = lab();
     let host = Host::new();
@@ -260,6 +273,7 @@ fn a_failed_attach_is_undone_and_names_the_reason() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_pod_is_attached_although_tables_and_bridge_were_deleted() {
     let _lab = lab();
     let host = Host::new();
@@ -274,6 +288,7 @@ fn a_pod_is_attached_although_tables_and_bridge_were_deleted() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_hundred_and_ten_pods_are_attached_at_once() {
     let _lab = lab();
     let host = Host::new();

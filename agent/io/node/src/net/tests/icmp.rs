@@ -42,6 +42,7 @@ fn send(pod: &Host, to: &str, message: &[u8], options: &[u8], size: usize) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn errors_about_packets_of_others_are_dropped() {
     let _lab = lab();
     let Pair { one: (host, node, pod), two: (other, _other_node, _other_pod) } = pair();
@@ -74,6 +75,7 @@ fn errors_about_packets_of_others_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn errors_about_own_packets_arrive_also_through_services() {
     let _lab = lab();
     let Pair { one: (host, node, pod), two: (other, _other_node, other_pod) } = pair();

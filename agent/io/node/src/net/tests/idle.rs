@@ -8,6 +8,7 @@ const MAX_IDLE_SHARE: f64 = 0.001;
 const PERIOD: Duration = Duration::from_secs(4);
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_idle_reconciler_uses_little_processor_time() {
     let _lab = lab();
     let (host, _other) = two_hosts();

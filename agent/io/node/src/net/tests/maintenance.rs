@@ -8,6 +8,7 @@ use crate::net::{mtu, overlap, own, reset};
 use crate::spec::NodeSpec;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reset_removes_everything() {
     let _lab = lab();
     let (host, _other) = two_hosts();
@@ -42,6 +43,7 @@ fn without_settings(snapshot: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn an_overlapping_route_is_named_with_its_device() {
     let _lab = lab();
     let (host, _other) = two_hosts();
@@ -73,6 +75,7 @@ fn an_overlapping_route_is_named_with_its_device() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn the_smallest_underlay_mtu_decides() {
     let _lab = lab();
     let (host, _other) = two_hosts();
@@ -99,6 +102,7 @@ fn the_smallest_underlay_mtu_decides() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_bridge_with_pods_keeps_its_mac_address() {
     let _lab = lab();
     let host = Host::new();
@@ -119,6 +123,7 @@ fn a_bridge_with_pods_keeps_its_mac_address() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn older_connections_of_pods_to_agents_are_cut() {
     let _lab = lab();
     let host = Host::new();

@@ -39,6 +39,7 @@ fn settle(host: &Host, node: &NodeNetwork) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn last_of_many_peers_is_reached_also_after_a_restart() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: _two } = pair();
@@ -60,6 +61,7 @@ fn last_of_many_peers_is_reached_also_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn changes_of_peers_and_pods_need_no_complete_pass() {
     let _lab = lab();
     let host = Host::new();
@@ -102,6 +104,7 @@ fn changes_of_peers_and_pods_need_no_complete_pass() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn damage_just_before_a_change_of_peers_is_repaired() {
     let _lab = lab();
     let host = Host::new();
@@ -125,6 +128,7 @@ fn damage_just_before_a_change_of_peers_is_repaired() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn problems_of_many_peers_are_counted() {
     let _lab = lab();
     let host = Host::new();

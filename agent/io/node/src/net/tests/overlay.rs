@@ -8,6 +8,7 @@ use super::lab::*;
 use crate::spec::PeerSpec;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_and_nodes_of_two_hosts_reach_each_other() {
     let _lab = lab();
     let pair = pair();
@@ -36,6 +37,7 @@ fn pods_and_nodes_of_two_hosts_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_of_one_host_reach_each_other_without_redirects() {
     let _lab = lab();
     let pair = pair();
@@ -49,6 +51,7 @@ fn pods_of_one_host_reach_each_other_without_redirects() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_keep_their_connections_while_the_agent_restarts() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, other_node, _other_inside) } = pair();
@@ -65,6 +68,7 @@ fn pods_keep_their_connections_while_the_agent_restarts() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn without_route_or_vxlan_device_no_packet_leaves_by_the_uplink() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, _other_node, _) } = pair();
@@ -87,6 +91,7 @@ fn without_route_or_vxlan_device_no_packet_leaves_by_the_uplink() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_from_outside_enter_the_overlay_with_the_nodes_address() {
     let _lab = lab();
     let Pair { one: (host, _node, _inside), two: (_other, _other_node, other_inside) } = pair();
@@ -103,6 +108,7 @@ fn packets_from_outside_enter_the_overlay_with_the_nodes_address() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn clients_keep_their_address_towards_local_pods_if_configured() {
     let _lab = lab();
     for (keep, source) in [(true, "172.30.0.1"), (false, "10.33.0.1")] {
@@ -121,6 +127,7 @@ fn clients_keep_their_address_towards_local_pods_if_configured() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn forged_vxlan_packets_are_dropped_and_counted() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, other_node, other_inside) } = pair();
@@ -170,6 +177,7 @@ fn send_probe(to: u8) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn vxlan_packets_are_accepted_only_from_announced_addresses() {
     let _lab = lab();
     let Pair { one: (_host, node, inside), two: (other, _other_node, _other_inside) } = pair();
@@ -187,6 +195,7 @@ fn vxlan_packets_are_accepted_only_from_announced_addresses() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn packets_of_the_overlays_mtu_are_not_fragmented() {
     let _lab = lab();
     let pair = pair();

@@ -63,6 +63,7 @@ const DAMAGE: [&str; 46] = [
 ];
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_deleted_tables_are_restored_because_of_the_kernels_notification() {
     let _lab = lab();
     let (host, _other) = two_hosts();
@@ -84,6 +85,7 @@ fn timed_deleted_tables_are_restored_because_of_the_kernels_notification() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn deleted_or_changed_objects_are_restored() {
     let _lab = lab();
     let (host, other) = two_hosts();
@@ -134,6 +136,7 @@ fn without_numbers(snapshot: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn changes_of_other_programs_objects_cause_no_repair() {
     let _lab = lab();
     let host = Host::new();
@@ -152,6 +155,7 @@ fn changes_of_other_programs_objects_cause_no_repair() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_port_is_configured_when_its_interface_appears() {
     let _lab = lab();
     let host = Host::new();
@@ -168,6 +172,7 @@ fn a_port_is_configured_when_its_interface_appears() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_deleted_while_observing_cause_no_steps() {
     const PODS: u8 = 100;
     let _lab = lab();
@@ -198,6 +203,7 @@ fn pods_deleted_while_observing_cause_no_steps() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn detaching_a_pod_removes_its_problems() {
     let _lab = lab();
     let host = Host::new();
@@ -216,6 +222,7 @@ fn detaching_a_pod_removes_its_problems() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_strict_reverse_path_check_for_all_links_is_overridden() {
     let _lab = lab();
     let host = Host::new();

@@ -32,6 +32,7 @@ fn services(host: &Host, backend: &str) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn services_work_on_and_between_nodes_with_and_without_bridge_netfilter() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, _other_node, other_inside) } = pair();
@@ -67,6 +68,7 @@ fn services_work_on_and_between_nodes_with_and_without_bridge_netfilter() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_and_neighbours_cannot_reach_the_nodes_loopback_addresses() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: (neighbour, _other_node, _other_inside) } = pair();
@@ -87,6 +89,7 @@ fn pods_and_neighbours_cannot_reach_the_nodes_loopback_addresses() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_pods_connection_to_the_outside_has_the_nodes_address() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, _other_node, _other_inside) } = pair();
@@ -102,6 +105,7 @@ fn a_pods_connection_to_the_outside_has_the_nodes_address() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pods_can_reply_to_port_6783_except_of_peers() {
     let _lab = lab();
     let (host, client) = two_hosts();

@@ -34,6 +34,7 @@ fn description(object: &Object) -> (String, Vec<(u16, Vec<u8>)>) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn tables_are_identical_to_those_of_the_golden_file() {
     let _lab = lab();
     for mesh_range in ["10.32.0.0/12", "10.0.0.0/8"] {
@@ -65,6 +66,7 @@ fn tables_are_identical_to_those_of_the_golden_file() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn transaction_with_many_errors_reports_the_first_and_blocks_nothing() {
     let _lab = lab();
     Host::new().inside(|| {

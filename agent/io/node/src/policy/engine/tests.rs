@@ -115,6 +115,7 @@ fn port() -> PodPort {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn last_change_is_saved_when_the_agent_ends() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -128,6 +129,7 @@ fn last_change_is_saved_when_the_agent_ends() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn kernel_keeps_its_rules_until_policies_and_pods_are_known() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -142,6 +144,7 @@ fn kernel_keeps_its_rules_until_policies_and_pods_are_known() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn new_pod_has_rules_when_its_add_is_answered() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -158,6 +161,7 @@ fn new_pod_has_rules_when_its_add_is_answered() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn new_pod_waits_while_the_gate_is_closed() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -173,6 +177,7 @@ fn new_pod_waits_while_the_gate_is_closed() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn announced_address_is_known_after_a_restart() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -191,6 +196,7 @@ fn announced_address_is_known_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn rules_that_another_program_changes_are_restored() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -210,6 +216,7 @@ fn rules_that_another_program_changes_are_restored() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn saved_policies_replace_lost_rules_without_the_api_server() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -234,6 +241,7 @@ fn saved_policies_replace_lost_rules_without_the_api_server() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn task_sleeps_while_it_waits_for_the_api_server() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -247,6 +255,7 @@ fn task_sleeps_while_it_waits_for_the_api_server() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn nothing_is_saved_before_the_policies_are_known() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -272,6 +281,7 @@ fn nothing_is_saved_before_the_policies_are_known() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn pause_during_a_search_does_not_postpone_the_next() {
     const PAUSE: Duration = Duration::from_secs(20);
     let _lab = lab();

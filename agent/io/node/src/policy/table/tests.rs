@@ -83,6 +83,7 @@ fn isolated() -> Ruleset {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn denied_connections_fail_and_are_listed() {
     let _lab = lab();
     let network = network();
@@ -124,6 +125,7 @@ fn denied_connections_fail_and_are_listed() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn denied_packets_are_dropped_when_their_list_is_full() {
     let _lab = lab();
     let network = network();
@@ -142,6 +144,7 @@ fn denied_packets_are_dropped_when_their_list_is_full() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     let _lab = lab();
     let network = network();
@@ -194,6 +197,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_restart_changes_nothing_and_changes_of_others_are_repaired() {
     let _lab = lab();
     let network = network();
@@ -222,6 +226,7 @@ fn a_restart_changes_nothing_and_changes_of_others_are_repaired() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn new_rules_watch_dns_before_the_first_heartbeat() {
     let watching = Ruleset {
         domain_sets: [(CLIENT, [].into())].into(),
@@ -241,6 +246,7 @@ fn new_rules_watch_dns_before_the_first_heartbeat() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn reset_removes_the_table() {
     let _lab = lab();
     let network = network();
@@ -251,6 +257,7 @@ fn reset_removes_the_table() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn nft_lists_the_table_as_in_the_golden_file() {
     let _lab = lab();
     let network = network();

@@ -165,6 +165,7 @@ fn normalized(host: &Host) -> Vec<serde_json::Value> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn random_changes_have_the_same_result_as_a_new_table() {
     let _lab = lab();
     let network = network();
