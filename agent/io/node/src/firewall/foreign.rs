@@ -10,6 +10,7 @@
 //! them in `weave reset` and with `--forward-accept never`. For other firewalls it only warns ([`super::advice`]).
 //! The same holds for ip6tables, if pods have IPv6.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::process::{Command, Output, Stdio};
 use std::{fmt, io};
 
@@ -69,16 +70,16 @@ pub struct ForeignChain {
     pub(crate) family: IpFamily,
     /// The table family in nftables, or the name of the legacy program.
     pub(super) table_family: &'static str,
-    pub(super) table: String,
+    pub(crate) table: String,
     pub(super) chain: String,
     /// Whether it sees packets to this node. Otherwise it sees forwarded ones.
     pub(crate) is_input: bool,
     manager: Option<Manager>,
     drops_by_policy: bool,
-    /// The number of its rules (their bytes with `iptables-legacy`), which shows a change. `None` if unknown.
+    /// The number of its rules (their bytes with `iptables-legacy`). `None` if unknown.
     size: Option<u32>,
-    /// The same for its table, which shows a change of the chains that it jumps to.
-    table_size: usize,
+    /// A hash of its table's rules with `iptables-legacy`, whose changes the kernel does not report.
+    rules_hash: Option<u64>,
 }
 
 /// A firewall that keeps its rules in its own files.
@@ -111,12 +112,16 @@ impl ForeignChain {
 
     fn read_legacy(family: IpFamily, hook: u32) -> Option<Self> {
         let found = iptables_legacy::chain(family, hook as usize).ok()?;
-        let name = ufw_chain(family).as_bytes();
-        // The kernel aligns the names of chains to eight bytes.
-        let manager = found.table.windows(name.len()).step_by(8).any(|it| it == name).then_some(Manager::Ufw);
-        let chain = Self::new_legacy(family, found.drops_by_policy, Some(found.size));
-        // Without ufw, the table changes mostly for containers and Services, which must not cause a probe.
-        Some(Self { manager, table_size: manager.map_or(0, |_| found.table.len()), ..chain })
+        let has_ufw = found.table.iter().any(|rule| rule.chain == ufw_chain(family));
+        let mut hasher = DefaultHasher::new();
+        for rule in found.table.iter().filter(|rule| !is_generated(&rule.chain)) {
+            rule.hash(&mut hasher);
+        }
+        Some(Self {
+            manager: has_ufw.then_some(Manager::Ufw),
+            rules_hash: Some(hasher.finish()),
+            ..Self::new_legacy(family, found.drops_by_policy, Some(found.size))
+        })
     }
 
     pub(crate) fn new_legacy(family: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {
@@ -130,7 +135,7 @@ impl ForeignChain {
             manager: None,
             drops_by_policy,
             size,
-            table_size: 0,
+            rules_hash: None,
         }
     }
 
@@ -240,26 +245,24 @@ fn chain_of_hook(
     if number(attribute(list, HOOK)?, HOOK_NUMBER)? != wanted || table.split('_').next() == Some(TABLE) {
         return None;
     }
-    let of_table = || all_chains.iter().filter(|chain| chain.text(TABLE_NAME) == table);
-    let ufw = of_table().any(|chain| chain.name() == ufw_chain(family)).then_some(Manager::Ufw);
-    // Generated chains change with each container or Service, which must not cause a probe.
-    let stable = of_table().filter(|chain| !is_generated(&table) && !is_generated(chain.name()));
-    let table_size = stable.filter_map(|chain| number(&chain.attributes, USE)).sum::<u32>() as usize;
+    let mut of_table = all_chains.iter().filter(|chain| chain.text(TABLE_NAME) == table);
+    let ufw = of_table.any(|chain| chain.name() == ufw_chain(family)).then_some(Manager::Ufw);
     Some(ForeignChain {
         family,
         table_family,
         is_input: wanted == INPUT,
         manager: if table == FIREWALLD { Some(Manager::Firewalld) } else { ufw },
         table,
-        table_size,
+        rules_hash: None,
         chain: text(NAME)?,
         drops_by_policy: number(list, POLICY) == Some(DROP),
         size: number(list, USE),
     })
 }
 
-/// Returns whether a container runtime or a network program writes this chain or table for itself.
-pub(super) fn is_generated(name: &str) -> bool {
+/// Returns whether a container runtime or a network program writes this chain or table for itself. These change with each
+/// container or Service, which must not cause a probe.
+pub(crate) fn is_generated(name: &str) -> bool {
     const PREFIXES: [&str; 11] = [
         "DOCKER", "KUBE-", "kube-", "CNI-", "NETAVARK", "WEAVE", "FLANNEL", "cali-", "CILIUM", "LIBVIRT",
         "ts-",

@@ -6,11 +6,14 @@
 //! ```text
 //!   IPT_SO_GET_INFO     name[32] hooks:u32 hook_entry[5]:u32 underflow[5]:u32 num_entries:u32 size:u32
 //!   IPT_SO_GET_ENTRIES  name[32] size:u32 pad:u32 rules[size]
-//!   last rule           header[112 or 168] target_header[32] verdict:i32
+//!   rule (ipt_entry)    selector[88 or 140] target_offset:u16 next_offset:u16 kernel_state[20 or 24] matches target
+//!   target              size:u16 name[29] revision:u8 data
 //! ```
 //! `hook_entry` is the offset of the first rule of a hook's chain. `underflow` is that of the last rule, which is the
-//! policy.
+//! policy. The data of a target without a name is a verdict (i32), or the offset of the rule to jump to. Each chain of the user
+//! starts with a rule whose target is `ERROR`, and has the chain's name as its data.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd as _;
 
@@ -30,9 +33,11 @@ const SIZE: usize = 80;
 /// Offsets in the request and the reply of `IPT_SO_GET_ENTRIES`.
 const REQUESTED_SIZE: usize = 32;
 const RULES: usize = 40;
-/// Offset of the verdict in a rule without matches, for IPv4 and IPv6.
-const VERDICT: usize = 112 + 32;
-const VERDICT6: usize = 168 + 32;
+/// Offsets in a target.
+const TARGET_NAME: usize = 2;
+const TARGET_DATA: usize = 32;
+const XT_STANDARD_TARGET: &str = "";
+const XT_ERROR_TARGET: &str = "ERROR";
 /// The verdict that drops (`-NF_DROP - 1`).
 const DROP: i32 = -1;
 /// Maximum size of a table that is read: about 300 rules, which take half a millisecond. The kernel returns only whole
@@ -43,8 +48,62 @@ pub(super) struct LegacyChain {
     pub(super) drops_by_policy: bool,
     /// Length of its rules in bytes.
     pub(super) size: u32,
-    /// All rules of its table, with the names of the chains.
-    pub(super) table: Vec<u8>,
+    /// All rules of its table.
+    pub(super) table: Vec<LegacyRule>,
+}
+
+/// A rule, without the parts that packets or the rules of other chains change: its counters, and the offset of a jump.
+#[derive(Hash)]
+pub(super) struct LegacyRule {
+    /// Empty for the built-in chains.
+    pub(super) chain: String,
+    /// Its selector and its matches.
+    conditions: Vec<u8>,
+    target: Target,
+}
+
+#[derive(Hash)]
+enum Target {
+    /// A jump to the chain with this name. A rule without `-j` jumps to the next rule of its own chain.
+    Jump(String),
+    Other(Vec<u8>),
+}
+
+/// The parts of an `ipt_entry` or `ip6t_entry`.
+struct Entry<'a> {
+    len: usize,
+    selector: &'a [u8],
+    matches: &'a [u8],
+    target: &'a [u8],
+}
+
+impl<'a> Entry<'a> {
+    /// Reads the entry at the start of `bytes`.
+    fn read(family: IpFamily, bytes: &'a [u8]) -> Option<Self> {
+        let (selector_len, header_len) = match family {
+            IpFamily::V4 => (88, 112),
+            IpFamily::V6 => (140, 168),
+        };
+        let target_offset = read_offset(bytes, selector_len)?;
+        let next_offset = read_offset(bytes, selector_len + 2)?;
+        Some(Self {
+            len: next_offset,
+            selector: bytes.get(..selector_len)?,
+            matches: bytes.get(header_len..target_offset)?,
+            target: bytes.get(target_offset..next_offset)?,
+        })
+    }
+
+    /// Returns the data of the target, if it has this name.
+    fn target_data(&self, name: &str) -> Option<&'a [u8]> {
+        let (header, data) = self.target.split_at_checked(TARGET_DATA)?;
+        (until_nul(&header[TARGET_NAME..]) == name.as_bytes()).then_some(data)
+    }
+
+    /// Returns the verdict, which is negative, or the offset of a jump. `None` for a target with a name.
+    fn verdict(&self) -> Option<i32> {
+        read_u32(self.target_data(XT_STANDARD_TARGET)?, 0).map(u32::cast_signed)
+    }
 }
 
 /// Returns whether there is a filter table. The kernel creates it when a program first uses it.
@@ -59,9 +118,9 @@ pub(super) fn has_filter_table(family: IpFamily) -> bool {
 /// # Errors
 /// Returns an error if the kernel refuses, or if the table is longer than [`MAX_TABLE_LEN`].
 pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
-    let (domain, level, verdict_at) = match family {
-        IpFamily::V4 => (AddressFamily::INET, libc::IPPROTO_IP, VERDICT),
-        IpFamily::V6 => (AddressFamily::INET6, libc::IPPROTO_IPV6, VERDICT6),
+    let (domain, level) = match family {
+        IpFamily::V4 => (AddressFamily::INET, libc::IPPROTO_IP),
+        IpFamily::V6 => (AddressFamily::INET6, libc::IPPROTO_IPV6),
     };
     let socket = rustix::net::socket(domain, SocketType::DGRAM, None)?;
     let read = |option, request: &mut [u8]| {
@@ -78,8 +137,59 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
     let mut table = vec![0; RULES + len as usize];
     table[REQUESTED_SIZE..][..4].copy_from_slice(&len.to_ne_bytes());
     read(IPT_SO_GET_ENTRIES, &mut table)?;
-    let verdict = word(&table, RULES + policy as usize + verdict_at)?.cast_signed();
-    Ok(LegacyChain { drops_by_policy: verdict == DROP, size: policy.saturating_sub(first), table })
+    let entries = read_entries(family, &table[RULES..]).ok_or(io::ErrorKind::InvalidData)?;
+    let last_rule = entries.get(&(policy as usize)).ok_or(io::ErrorKind::InvalidData)?;
+    Ok(LegacyChain {
+        drops_by_policy: last_rule.verdict() == Some(DROP),
+        size: policy.saturating_sub(first),
+        table: rules(&entries),
+    })
+}
+
+/// Returns the entries of a table by their offsets.
+fn read_entries(family: IpFamily, table: &[u8]) -> Option<BTreeMap<usize, Entry<'_>>> {
+    let mut entries = BTreeMap::new();
+    let mut offset = 0;
+    while offset < table.len() {
+        let entry = Entry::read(family, &table[offset..])?;
+        let next_offset = offset + entry.len;
+        entries.insert(offset, entry);
+        offset = next_offset;
+    }
+    Some(entries)
+}
+
+fn rules(entries: &BTreeMap<usize, Entry<'_>>) -> Vec<LegacyRule> {
+    let mut chain_starts = BTreeMap::new();
+    for (&offset, entry) in entries {
+        if let Some(name) = entry.target_data(XT_ERROR_TARGET) {
+            chain_starts.insert(offset, String::from_utf8_lossy(until_nul(name)).into_owned());
+        }
+    }
+    let mut rules = Vec::new();
+    for (&offset, entry) in entries {
+        let target = match entry.verdict().map(usize::try_from) {
+            Some(Ok(destination)) => Target::Jump(chain_at(&chain_starts, destination)),
+            Some(Err(_)) | None => Target::Other(entry.target.to_vec()),
+        };
+        let conditions = [entry.selector, entry.matches].concat();
+        rules.push(LegacyRule { chain: chain_at(&chain_starts, offset), conditions, target });
+    }
+    rules
+}
+
+/// Returns the name of the chain that contains an offset.
+fn chain_at(chain_starts: &BTreeMap<usize, String>, offset: usize) -> String {
+    chain_starts.range(..=offset).next_back().map(|(_, name)| name.clone()).unwrap_or_default()
+}
+
+fn until_nul(bytes: &[u8]) -> &[u8] {
+    bytes.split(|&byte| byte == 0).next().unwrap_or_default()
+}
+
+/// Reads a number of two bytes in host byte order.
+fn read_offset(bytes: &[u8], at: usize) -> Option<usize> {
+    Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?).into())
 }
 
 /// Reads a number in host byte order.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_kernel::KernelError;
-use weave_kernel::nftables::generation;
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
@@ -21,7 +20,7 @@ use crate::firewall::foreign::{self, ForeignChain};
 use crate::firewall::overridden::overridden_rule;
 use crate::spec::{ForwardAccept, NodeSpec};
 
-/// Least time between two probes that look for the cure of a warning. Each new pod causes a transaction, too.
+/// Least time between two probes after changed rules. A reload of a firewall has dozens of transactions.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a probe is repeated if its result can become wrong unnoticed. It equals the longest time between two passes
 /// of the reconciler. Probing in every pass would never end, because the probe's own devices trigger the next pass.
@@ -51,12 +50,12 @@ impl FirewallSnapshot {
 #[derive(Debug, Default)]
 pub(super) struct ProbeResult {
     /// The chains of other programs at that time.
-    chains: Vec<ForeignChain>,
+    pub(super) chains: Vec<ForeignChain>,
     /// What these chains do to pods' packets, and how to change that.
     pub(super) warnings: Vec<String>,
     blockages: Vec<Blockage>,
-    /// The number of the last nftables transaction after the probe.
-    generation: Option<u32>,
+    /// Whether the rules may have changed since the probe began.
+    pub(super) is_outdated: bool,
     /// Whether a test packet was lost or could not be sent. Then it is unknown what the chains do.
     is_inconclusive: bool,
     probed_at: Option<Instant>,
@@ -65,23 +64,21 @@ pub(super) struct ProbeResult {
 impl ProbeResult {
     fn needs_new_probe(&self, chains: &[ForeignChain], now: Instant) -> bool {
         let is_old = self.probed_at.is_none_or(|time| now >= time + RESULT_LIFETIME);
-        self.chains != chains || (is_old && self.can_become_wrong_unnoticed())
+        self.chains != chains || self.is_probe_due(now) || (is_old && self.can_become_wrong_unnoticed())
     }
 
     /// Returns whether the result may be outdated although the list of chains is the same.
     fn can_become_wrong_unnoticed(&self) -> bool {
-        // After a warning, the operator may replace a rule by another of the same size.
+        // The cause of a warning may be in a generated chain, whose changes are ignored.
         let awaits_correction = !self.warnings.is_empty();
         // The agent does not read long tables of `iptables-legacy`.
         let has_unread_chain = !self.chains.iter().all(ForeignChain::shows_changes);
         self.is_inconclusive || awaits_correction || has_unread_chain
     }
 
-    /// Returns whether a transaction since the last probe may have removed the cause of a warning.
-    pub(super) fn may_be_cured(&self, kernel: &Kernel) -> bool {
-        !self.warnings.is_empty()
-            && self.probed_at.is_some_and(|time| time.elapsed() >= MIN_PROBE_INTERVAL)
-            && self.generation != generation(&kernel.netfilter).ok()
+    /// Returns whether the result is outdated, and old enough for the next probe.
+    pub(super) fn is_probe_due(&self, now: Instant) -> bool {
+        self.is_outdated && self.probed_at.is_none_or(|time| now >= time + MIN_PROBE_INTERVAL)
     }
 
     /// Returns whether the table of `iptables-legacy` has changed since the last probe. The kernel reports no such
@@ -94,10 +91,12 @@ impl ProbeResult {
 
     /// Probes whether packets are dropped, if that may have changed. Accepts them if the operator allows it.
     pub(super) fn update(&mut self, kernel: &mut Kernel, spec: &NodeSpec) {
-        let Ok(chains) = passed_chains(kernel) else { return };
-        if spec.address.is_some()
-            && (self.needs_new_probe(&chains, Instant::now()) || self.may_be_cured(kernel))
-        {
+        let Ok(chains) = passed_chains(kernel) else {
+            // Transactions of another program can interrupt the listing.
+            self.is_outdated = true;
+            return;
+        };
+        if spec.address.is_some() && self.needs_new_probe(&chains, Instant::now()) {
             self.probe(kernel, spec, chains);
         }
     }
@@ -143,7 +142,9 @@ impl ProbeResult {
         for reason in self.warnings.iter().filter(|warning| !earlier.warnings.contains(warning)) {
             tracing::warn!(%reason, "found a conflict with another firewall");
         }
-        (self.generation, self.probed_at) = (generation(&kernel.netfilter).ok(), Some(Instant::now()));
+        self.probed_at = Some(Instant::now());
+        // The probe may have met a reload, after which the table looks as it did before.
+        self.is_outdated = self.has_legacy_firewall_changed(kernel);
     }
 
     fn probe_range(&mut self, kernel: &mut Kernel, spec: &NodeSpec, range: Cidr) -> Result<(), NetError> {
@@ -233,6 +234,7 @@ mod tests {
     use crate::net::tests::lab::{Host, lab, spec};
 
     #[test]
+    #[ignore = "needs root: make test"]
     fn a_probe_that_failed_is_repeated() {
         let _lab = lab();
         let host = Host::new();

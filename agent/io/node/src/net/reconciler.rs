@@ -12,7 +12,8 @@
 //! | the kernel reports a change of devices, addresses, routes or neighbours ([`RouteWatch`]) | a pass |
 //! | the kernel reports a change of the agent's nftables tables ([`FirewallWatch`]) | a pass if they differ |
 //! | reports were lost, because the socket has overflowed | the same as after a report |
-//! | the number of nftables transactions has changed | a check of other programs' firewalls |
+//! | the number of nftables transactions has changed | a check of other programs' chains |
+//! | the kernel reports a changed rule of another firewall ([`ForeignRuleWatch`]) | a probe of that firewall |
 //! | the guard has seen a new MAC address of a pod ([`super::macs`]) | a pass if the address is free |
 //! | 30 seconds without a pass: the kernel does not report all settings | a pass |
 //!
@@ -56,7 +57,7 @@ use super::pods::Pods;
 use super::state::{DesiredState, TUNNEL_DEVICES};
 use super::step::Step;
 use super::sysctl::Sysctls;
-use super::watch::{FirewallWatch, RouteWatch, WatchFilter};
+use super::watch::{FirewallWatch, ForeignRuleWatch, RouteWatch, WatchFilter};
 use super::{desired, excerpt, forwarding};
 use crate::firewall::{self, dynamic_sets};
 use crate::spec::NodeSpec;
@@ -106,6 +107,7 @@ struct Reconciler {
     route_watch: RouteWatch,
     watch_filter: WatchFilter,
     firewall_watch: FirewallWatch,
+    foreign_rule_watch: ForeignRuleWatch,
     schedule: Schedule,
     /// The newest spec, without its pods. `None` until the first arrives. Until then, the kernel is not changed.
     spec: Option<Arc<NodeSpec>>,
@@ -153,6 +155,7 @@ impl Reconciler {
         Ok(Self {
             channels,
             route_watch: RouteWatch::open(&kernel.route)?,
+            foreign_rule_watch: ForeignRuleWatch::open(&kernel.netfilter)?,
             kernel,
             watch_filter: WatchFilter::default(),
             firewall_watch,
@@ -230,6 +233,9 @@ impl Reconciler {
         if self.firewall_watch.drain() {
             self.on_firewall_change();
         }
+        if self.foreign_rule_watch.drain(&self.foreign_firewall.chains) {
+            self.foreign_firewall.is_outdated = true;
+        }
     }
 
     /// Returns which objects may differ from the spec.
@@ -256,7 +262,7 @@ impl Reconciler {
             self.reconcile();
         } else if self.is_applied
             && (has_new_transaction
-                || self.foreign_firewall.may_be_cured(&self.kernel)
+                || self.foreign_firewall.is_probe_due(now)
                 || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel))
             && let Some(spec) = self.spec_for_probes()
         {

@@ -6,6 +6,7 @@
 //! every few seconds, and kube-proxy changes nftables often. If the socket overflows and notifications are lost, the
 //! watch reports a change.
 //!
+//! [`ForeignRuleWatch`] reports changed rules of other programs' firewalls.
 //! `UnderlayWatch` waits for changes of MTUs and addresses, and `GroupWatch` for changes of multicast groups.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
 
+use libc::{NFT_MSG_DELRULE, NFT_MSG_DELSETELEM, NFT_MSG_NEWRULE, NFT_MSG_NEWSETELEM};
 use netlink_packet_core::NLM_F_REPLACE;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
@@ -29,6 +31,7 @@ use weave_proto::{Cidr, Ipv6Range, Names};
 use super::observe::{self, Scope};
 use super::raw;
 use super::step::Step;
+use crate::firewall::foreign::{ForeignChain, is_generated};
 
 /// Devices, neighbours, IPv4 addresses, IPv4 routes, rules and settings (`RTNLGRP_…` in linux/rtnetlink.h).
 const ROUTE_GROUPS: [u32; 6] = [1, 3, 5, 7, 8, 24];
@@ -62,6 +65,8 @@ const NEWNETCONF: u16 = 80;
 const NETCONFA_IFINDEX: u16 = 1;
 /// The attribute with the table's name. It is the same in all notifications about nftables objects.
 const TABLE_NAME: u16 = 1;
+/// The attribute with a rule's chain (`NFTA_RULE_CHAIN`), or with the set of elements (`NFTA_SET_ELEM_LIST_SET`).
+const CHAIN_OR_SET_NAME: u16 = 2;
 /// Larger than any datagram with notifications. One about a device has about 2 KiB.
 const RECEIVE_BUFFER: usize = 32 * 1024;
 /// Most bytes of queued notifications. The default holds about 200, and after an overflow all objects must be read.
@@ -296,8 +301,50 @@ impl FirewallWatch {
 fn is_foreign_change(table: &str, own_port: u32, header: Header, payload: &[u8]) -> bool {
     // The high byte of the type is the subsystem of netfilter.
     let is_about_nftables = header.kind & 0xff00 == kind::SUBSYSTEM;
-    let name = notified_attribute(payload, TABLE_NAME).and_then(|name| name.strip_suffix(&[0]));
-    is_about_nftables && header.sender != own_port && name == Some(table.as_bytes())
+    is_about_nftables && header.sender != own_port && notified_name(payload, TABLE_NAME) == Some(table)
+}
+
+/// Finds out whether another program has changed the rules or sets of its firewall in nftables.
+///
+/// Comparing the number of rules would miss a rule that takes the place of another. For example, ufw tries the kernel's features
+/// with temporary rules just before it adds the operator's rule.
+pub(super) struct ForeignRuleWatch {
+    subscription: Subscription,
+    /// The port number of the socket by which the agent adds its accept rules.
+    own_port: u32,
+}
+
+impl ForeignRuleWatch {
+    /// `own` is the socket by which the agent adds its accept rules. Must be called in a tokio runtime.
+    pub(super) fn open(own: &Netlink) -> Result<Self, KernelError> {
+        let subscription = Subscription::open(NETLINK_NETFILTER, &[FIREWALL_GROUP])?;
+        Ok(Self { subscription, own_port: own.port()? })
+    }
+
+    /// Reads the queued notifications. Returns whether the table of one of these chains may have changed.
+    pub(super) fn drain(&mut self, chains: &[ForeignChain]) -> bool {
+        let found = self.subscription.drain((), &mut |header, payload| {
+            let table = table_of_changed_rule(header, payload)?;
+            let is_watched = chains.iter().any(|chain| chain.table == table);
+            (is_watched && header.sender != self.own_port).then_some(())
+        });
+        found.is_some()
+    }
+}
+
+/// Returns the table of a notification about a rule or about the elements of a set. `None` if these are generated.
+fn table_of_changed_rule(header: Header, payload: &[u8]) -> Option<&str> {
+    let message_type = i32::from(header.kind.checked_sub(kind::SUBSYSTEM)?);
+    if !matches!(message_type, NFT_MSG_NEWRULE | NFT_MSG_DELRULE | NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM) {
+        return None;
+    }
+    let table = notified_name(payload, TABLE_NAME)?;
+    let chain_or_set = notified_name(payload, CHAIN_OR_SET_NAME)?;
+    (!is_generated(table) && !is_generated(chain_or_set)).then_some(table)
+}
+
+fn notified_name(payload: &[u8], wanted: u16) -> Option<&str> {
+    str::from_utf8(notified_attribute(payload, wanted)?.strip_suffix(&[0])?).ok()
 }
 
 /// Returns an attribute of a notification about nftables or about settings. Both have a header of the same length.

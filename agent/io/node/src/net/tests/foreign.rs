@@ -1,9 +1,11 @@
 //! Tests with the firewalls of Docker and firewalld.
 
 use std::time::{Duration, Instant};
+use weave_nftables::IpFamily;
 use weave_proto::names::USUAL;
 
 use super::lab::*;
+use crate::firewall::foreign::{self, ForeignChain};
 use crate::net::{NodeNetwork, reset};
 use crate::spec::{ForwardAccept, NodeSpec};
 
@@ -30,6 +32,7 @@ fn host_with_two_pods(prepare: impl FnOnce(&Host), desired: NodeSpec) -> (Host, 
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn without_other_firewalls_nothing_is_probed_or_touched() {
     let _lab = lab();
     let (host, node, one, _two) = host_with_two_pods(|_| {}, spec(1));
@@ -39,6 +42,7 @@ fn without_other_firewalls_nothing_is_probed_or_touched() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
     let _lab = lab();
     for iptables in ["iptables-nft", "iptables-legacy"] {
@@ -66,6 +70,7 @@ fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn timed_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
     let _lab = lab();
     for iptables in ["iptables-nft", "iptables-legacy"] {
@@ -82,6 +87,7 @@ fn timed_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn accept_rules_work_next_to_rules_that_iptables_cannot_read() {
     let _lab = lab();
     let prepare = |host: &Host| {
@@ -100,6 +106,7 @@ fn accept_rules_work_next_to_rules_that_iptables_cannot_read() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn with_forward_accept_never_the_agent_only_warns() {
     let _lab = lab();
     let mut desired = spec(1);
@@ -113,6 +120,7 @@ fn with_forward_accept_never_the_agent_only_warns() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn the_warning_about_firewalld_has_the_remedy() {
     let _lab = lab();
     let (host, node, one, _two) =
@@ -129,6 +137,7 @@ fn the_warning_about_firewalld_has_the_remedy() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn overridden_rule_is_named_in_both_variants_of_iptables() {
     let _lab = lab();
     for iptables in ["iptables-nft", "iptables-legacy"] {
@@ -145,6 +154,70 @@ fn overridden_rule_is_named_in_both_variants_of_iptables() {
         assert!(warning().contains("`ufw route allow from 10.32.0.0/12`"), "{}", warning());
         host.run(&format!("{iptables} -F office"));
         eventually("the warning ends", || warning().is_empty());
+    }
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn rule_that_replaces_one_of_equal_size_is_noticed() {
+    let _lab = lab();
+    for iptables in ["iptables-nft", "iptables-legacy"] {
+        let prepare = |host: &Host| {
+            for change in ["-P FORWARD DROP", "-N office", "-A FORWARD -j office", "-A office -j RETURN"] {
+                host.run(&format!("{iptables} {change}"));
+            }
+        };
+        let (host, node, _one, _two) = host_with_two_pods(prepare, spec(1));
+        // The first change could meet a probe that is due anyway.
+        for _ in 0..2 {
+            host.run(&format!("{iptables} -R office 1 -d 203.0.113.2 -j DROP"));
+            eventually("the rule is named", || {
+                node.health().foreign_firewall.concat().contains("203.0.113.2")
+            });
+            host.run(&format!("{iptables} -R office 1 -j RETURN"));
+            eventually("the warning ends", || node.health().foreign_firewall.is_empty());
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn set_element_that_blocks_pods_is_noticed() {
+    let _lab = lab();
+    let prepare = |host: &Host| {
+        host.run("nft add table inet office");
+        host.run("nft add set inet office banned { type ipv4_addr ; flags interval ; }");
+        host.run("nft add chain inet office passing { type filter hook forward priority 0 ; }");
+        host.run("nft add rule inet office passing ip saddr @banned drop");
+    };
+    let (host, node, _one, _two) = host_with_two_pods(prepare, spec(1));
+    for _ in 0..2 {
+        host.run("nft add element inet office banned { 10.0.0.0/8 }");
+        eventually("the chain is named", || {
+            node.health().foreign_firewall.concat().contains("office passing")
+        });
+        host.run("nft flush set inet office banned");
+        eventually("the warning ends", || node.health().foreign_firewall.is_empty());
+    }
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn packets_and_generated_chains_are_no_change_of_iptables_legacy() {
+    let _lab = lab();
+    for (family, loopback) in [(IpFamily::V4, "127.0.0.1"), (IpFamily::V6, "::1")] {
+        let host = Host::new();
+        let iptables = foreign::legacy_program(family);
+        for change in ["-N DOCKER", "-N office", "-A INPUT -j office", "-A office -m limit --limit 9/s"] {
+            host.run(&format!("{iptables} {change}"));
+        }
+        let before = host.inside(|| ForeignChain::find_legacy(family));
+        assert!(host.ping(loopback));
+        // This rule moves the chain `office`, and so changes the offset of the jump.
+        host.run(&format!("{iptables} -A DOCKER -j ACCEPT"));
+        assert_eq!(host.inside(|| ForeignChain::find_legacy(family)), before);
+        host.run(&format!("{iptables} -R INPUT 1 -j DOCKER"));
+        assert_ne!(host.inside(|| ForeignChain::find_legacy(family)), before);
     }
 }
 
