@@ -66,7 +66,7 @@ add_tests() {
         while IFS=$'\t' read -r program folder option; do
             [[ $(pwd -P)/$file =~ ^"$folder"/(src|tests)/ ]] || continue
             for name in $("$program" --list | sed -nE "s/^((.*::)?$function): test$/\1/p"); do
-                add_search "$kind" "$name" "$program" "$folder" "cargo test --workspace $option $name"
+                add_search "$kind" "$name" "$program" "$folder" "cargo test --workspace $option $name -- --include-ignored"
                 is_found=true
             done
         done <<< "$built"
@@ -100,7 +100,7 @@ next_search() {
 run_search() {
     local search=$1 seed=$SRANDOM
     local kind=${kinds[search]} name=${names[search]}
-    local files=$results/${name##*:}-$seed variables=() arguments=(--exact "$name" --nocapture)
+    local files=$results/${name##*:}-$seed variables=() arguments=(--exact "$name" --include-ignored --nocapture)
     case $kind in
         property) variables=("PROPTEST_RNG_SEED=$seed") ;;
         simulation) variables=("FIRST_SEED=$seed" SEEDS=1) ;;

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs the unit tests of the crates that have a file which differs from a commit.
+# Runs the tests of `cargo test` for the crates that have a file which differs from a commit.
 #
-# usage: [FILTER=FILTERSET-OF-NEXTEST] test-changed.sh [COMMIT]     default: HEAD
+# usage: test-changed.sh [COMMIT]     default: HEAD
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -20,5 +20,5 @@ if [ -z "$packages" ]; then
 else
     # weave-agent has no tests. It selects the features of the whole workspace, so that cargo compiles no dependency again.
     xargs printf -- '--package=%s\n' weave-agent <<< "$packages" |
-        xargs tests/with-tool.sh cargo-nextest nextest run --locked --tests --no-tests=pass --filterset "${FILTER:-all()}"
+        xargs tests/with-tool.sh cargo-nextest nextest run --locked --tests --no-tests=pass
 fi

@@ -3,12 +3,16 @@
 # conda-forge if the machine has micromamba, and otherwise with cargo.
 #
 # usage: with-tool.sh actionlint|cargo-deny|cargo-nextest ARGUMENT...
+#        with-tool.sh --path TOOL     prints where the tool is
 set -euo pipefail
 # shellcheck source=tests/netns/debian.sh
 . "$(dirname "${BASH_SOURCE[0]}")/netns/debian.sh"
 
 declare -A versions=([actionlint]=1.7.12 [cargo-deny]=0.19.0 [cargo-nextest]=0.9.132)
 tool=$1
+if [ "$1" = --path ]; then
+    tool=$2
+fi
 version=${versions[$tool]}
 folder=${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-$tool-$version
 
@@ -29,4 +33,8 @@ if ! command -v "$tool" > /dev/null; then
     install_tool >&2
     PATH=$folder/bin:$PATH
 fi
-exec "$@"
+if [ "$1" = --path ]; then
+    command -v "$tool"
+else
+    exec "$@"
+fi

@@ -28,9 +28,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: ${{ fromJSON(inputs.targets || '["lint", "test-unit", "test-netns", "k8s-test"]') }}
+        target: ${{ fromJSON(inputs.targets || '["lint", "test", "test-system", "k8s-test"]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     # The tests unpack packages of Debian, create namespaces and load kernel modules.
     container:
       image: rust:1.95-bookworm

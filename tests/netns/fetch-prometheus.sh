@@ -18,8 +18,13 @@ command -v apt-get dpkg-deb > /dev/null || fail "needs apt-get and dpkg-deb, or 
 work=$(mktemp -d "$cache/download.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 cd "$work"
-download() { apt-get -qq -o APT::Sandbox::User=root download prometheus < /dev/null; }
-download 2> /dev/null || { apt-get -qq update < /dev/null && download; } || fail "cannot download the package prometheus"
+download() { apt-get -qq -o APT::Sandbox::User=root download "$1" < /dev/null; }
+download prometheus 2> /dev/null || { apt-get -qq update < /dev/null && download prometheus; } || fail "cannot download the package prometheus"
 dpkg-deb -x prometheus_*.deb root
+# Since Debian 13, promtool has its own package.
+if [ ! -e root/usr/bin/promtool ]; then
+    download promtool || fail "cannot download the package promtool"
+    dpkg-deb -x promtool_*.deb root
+fi
 mv root/usr/bin/prometheus root/usr/bin/promtool "$cache/"
 "$cache/promtool" --version >&2

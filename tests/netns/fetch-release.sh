@@ -23,7 +23,8 @@ in_clone() { git -c safe.directory="$clone" -C "$clone" "$@"; }
 in_clone cat-file -e "$commit^{commit}" 2> /dev/null ||
     fail "the history of $clone lacks $commit, the release $version; in a shallow clone, run: git fetch --unshallow"
 
-work=$cache/build
+# Under sudo, the user compiles, and cannot enter root's cache.
+work=$clone/target/older-release
 trap 'rm -rf "$work"' EXIT
 rm -rf "$work"
 mkdir -p "$work/programs"
@@ -32,13 +33,13 @@ in_clone archive "$commit" | tar -x -C "$work"
 # With today's profile, the release can use the dependencies that today's tests need anyway.
 sed -i '/^\[profile\./,$d' "$work/Cargo.toml"
 sed -n '/^\[profile\.dev\]/,$p' "$clone/Cargo.toml" | sed '/^\[profile\.release\]/,$d' >> "$work/Cargo.toml"
-(cd "$clone" && cargo build --locked --workspace --tests)
 "$clone/tests/copy-dependencies.sh" "$compiled" "$work/target/debug"
 
 # An example selects the same features of dependencies as `--tests`, without building tests.
 cd "$work"
+chown -R --reference="$clone/target" .
 CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$work/target \
-    cargo build --locked --target-dir target --workspace --bin weave --bin weave-net --example many_peers
+    "$clone/tests/as-user.sh" cargo build --locked --target-dir target --workspace --bin weave --bin weave-net --example many_peers
 mv target/debug/weave target/debug/weave-net programs/
 rm -rf "${cache:?}/$version"
 mv programs "$cache/$version"

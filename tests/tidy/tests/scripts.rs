@@ -1,0 +1,67 @@
+//! Tests the scripts that select the tests of a target, and that check its prerequisites.
+
+#![expect(clippy::unwrap_used, reason = "tests stop at the first error")]
+
+use std::process::{Command, Output};
+
+/// Runs a script of bash in the root of the repository, with `argument` as `$0`.
+fn bash(script: &str, argument: &str) -> Output {
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+    Command::new("bash").args(["-c", script, argument]).env_remove("ONLY").current_dir(root).output().unwrap()
+}
+
+fn select(target: &str, stage: &str, tests: &str) -> Output {
+    bash(&format!("echo \"$0\" | awk -f tests/select.awk -v target={target} -v stage={stage}"), tests)
+}
+
+#[test]
+fn each_test_is_selected_by_exactly_one_command() {
+    for (test, expected) in [
+        ("a\tpure\t", "test short"),
+        ("a\tkernel\tignored, needs root: make test", "test short"),
+        ("a\tb::long_mesh\tignored, needs time: make test STAGE=long", "test long"),
+        ("a\tdocker\tignored, needs Docker: make test-system", "test-system short"),
+        ("a\tlong_cluster\tignored, needs Kubernetes: make k8s-test STAGE=long", "k8s-test long"),
+    ] {
+        let mut commands = Vec::new();
+        for target in ["test", "test-system", "k8s-test", "test-vm"] {
+            for stage in ["short", "long"] {
+                if select(target, stage, test).stdout.starts_with(b"default binary_id(=a)") {
+                    commands.push(format!("{target} {stage}"));
+                }
+            }
+        }
+        assert_eq!(commands, [expected], "{test}");
+    }
+}
+
+#[test]
+fn test_that_no_command_would_run_is_refused() {
+    for test in [
+        "a\tlost\tignored",
+        "a\tlost\tignored, flaky",
+        "a\tlost\tignored, needs root: make tests",
+        "a\tlost\tignored, needs root: make test STAGE=long",
+        "a\tlong_lost\t",
+    ] {
+        let output = select("test", "short", test);
+        assert!(!output.status.success(), "{test}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("lost"), "{output:?}");
+    }
+}
+
+#[test]
+fn all_missing_prerequisites_are_named_and_nothing_is_installed() {
+    // The copy is like a tarball, and a script stands for an old cargo.
+    let script = "work=$(mktemp -d); trap 'rm -r $work' EXIT
+        mkdir -p $work/bin $work/tests/netns $work/tests/releases/0.4.0
+        cp --parents Cargo.toml tests/*.sh tests/netns/debian.sh tests/releases/0.4.0/commit.txt $work
+        printf '#!/bin/sh\\necho cargo 1.9.0' > $work/bin/cargo; chmod +x $work/bin/cargo
+        SUDO_UID=0 XDG_CACHE_HOME=$work PATH=$work/bin:$PATH $work/tests/prerequisites.sh $0";
+    let output = bash(script, "rust disk=99999999 release=0.4.0 missing-tool:its-package");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
+    for text in ["and not 1.9.0", "disk space", "git history", "missing-tool", "its-package"] {
+        assert!(errors.contains(text), "{text} is not in: {errors}");
+    }
+}
