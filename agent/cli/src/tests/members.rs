@@ -16,7 +16,7 @@ use super::*;
 const INVITATION: &str = "5e1f09c2";
 
 /// Returns the admin node. An open invitation has admitted node3 and node4, which is offline and owns nothing.
-fn locked_node() -> Node {
+pub(super) fn locked_node() -> Node {
     let member = |number: u8| MemberStatus {
         name: peer(number),
         nickname: nickname(number),
@@ -44,7 +44,7 @@ fn locked_node() -> Node {
     node
 }
 
-fn unlocked_node(change: impl FnOnce(&mut LockPreview)) -> Node {
+pub(super) fn unlocked_node(change: impl FnOnce(&mut LockPreview)) -> Node {
     let candidate = |number: u8| LockCandidate {
         name: peer(number),
         nickname: Some(nickname(number)),

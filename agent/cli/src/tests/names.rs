@@ -168,6 +168,28 @@ fn released_fields_of_other_commands_exist() {
 }
 
 #[test]
+fn released_fields_of_the_commands_of_a_locked_mesh_exist() {
+    assert_kept("json lock", printed(&members::unlocked_node(|_| {}), "lock --yes --json"));
+    let dir = tempfile::tempdir().unwrap();
+    let backup = format!("--json {}", dir.path().join("backup").display());
+    for (command, args) in [
+        ("nodes", "--json"),
+        ("invite --list", "--json"),
+        ("invite --cancel", "5e1f09c2 --json"),
+        ("revoke", "--yes --no-wait --json node4"),
+        ("set", "--json multicast=true"),
+        ("unlock", "--yes --json"),
+        ("admin", "--json"),
+        ("admin backup", backup.as_str()),
+        ("admin take-over", backup.as_str()),
+        ("admin new-key", "--yes --json"),
+    ] {
+        let names = printed(&members::locked_node(), &format!("{command} {args}"));
+        assert_kept(&format!("json {command}"), names);
+    }
+}
+
+#[test]
 fn released_values_of_the_chart_exist() {
     // Helm refuses values that the schema lacks, and a value has no effect unless a template reads it.
     let templates = fs::read_dir(root().join("deploy/chart/templates")).unwrap();

@@ -58,7 +58,20 @@ pub async fn watch(mut trust: MeshTrust, file: DataFile, notes: Notes) {
 
 #[cfg(test)]
 mod tests {
+    use weave_lab::releases::{assert_contains, stored_texts};
+
     use super::*;
+
+    #[test]
+    fn released_histories_are_read_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = data_dir::SECRET_HISTORY.at(dir.path());
+        for text in stored_texts(data_dir::SECRET_HISTORY.name) {
+            file.write(&text).unwrap();
+            let history: SecretHistory = file.load(data_dir::json).unwrap();
+            assert_contains(&serde_json::json!(history), &text.parse().unwrap());
+        }
+    }
 
     #[test]
     fn restored_secret_is_reported_until_it_is_replaced() {

@@ -214,3 +214,19 @@ fn aes_128_comes_first_and_all_ciphers_stay() {
     assert_eq!(fast.first(), Some(&CipherSuite::TLS13_AES_128_GCM_SHA256));
     assert!(fast.len() == all.len() && all.iter().all(|suite| fast.contains(suite)));
 }
+
+#[test]
+fn secret_keeps_the_fingerprint_that_a_release_has_saved() {
+    use weave_base::data_dir::{SECRET, SECRET_HISTORY};
+
+    let identity = Identity::generate(PeerUid(1)).unwrap();
+    for archive in weave_lab::releases::archives_with(SECRET_HISTORY.name) {
+        let dir = tempfile::tempdir().unwrap();
+        weave_lab::releases::unpack(&archive, dir.path());
+        let secrets = Secrets::from_file(&dir.path().join(SECRET.name)).unwrap();
+        let history = std::fs::read_to_string(dir.path().join(SECRET_HISTORY.name)).unwrap();
+        for fingerprint in Trust::new(&secrets, &identity).unwrap().fingerprints {
+            assert!(history.contains(&fingerprint.to_string()), "{fingerprint}: {history}");
+        }
+    }
+}

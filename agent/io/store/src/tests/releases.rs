@@ -105,7 +105,10 @@ fn released_member_lists_are_read_whole_and_their_signatures_hold() {
         let report = releases::unpack(&archive, dir.path());
         let (store, loaded) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
         let saved = &loaded.members;
-        let rows = json!({ "lists": saved.lists, "policies": saved.policies, "request": saved.request });
+        let rows = json!({
+            "lists": saved.lists, "policies": saved.policies, "request": saved.request,
+            "previous-policies": Store::previous_policies(dir.path()).unwrap(),
+        });
         for (key, value) in store.read(Table::Members).unwrap() {
             assert_contains(&rows[key], &serde_json::from_slice(&value).unwrap());
         }
@@ -144,13 +147,16 @@ async fn released_files_next_to_the_store_are_read_whole() {
         data_dir::LAST_SEEN,
         data_dir::IPV6_RANGES,
         data_dir::DNS_SERVICES,
+        data_dir::SECRET_HISTORY,
+        data_dir::USED_TOKENS,
+        data_dir::RESTORE,
     ];
     for Golden { dir, .. } in unpack(|_| true) {
         let attachments: Vec<_> =
             AttachmentFiles::new(dir.path()).list().iter().map(|attachment| json!(attachment)).collect();
         for path in files_below(dir.path()) {
             let read = match path.strip_prefix(&dir).unwrap().to_str().unwrap() {
-                FILE_NAME | "report.json" | "roster.json" | "admin-key.backup" => continue,
+                FILE_NAME | "report.json" | "roster.json" | "settings.json" | "admin-key.backup" => continue,
                 name if empty.iter().chain(&tested_elsewhere).any(|file| file.name == name) => continue,
                 name if name == SECRET.name => {
                     Secrets::from_file(&path).unwrap();

@@ -1,3 +1,5 @@
+mod releases;
+
 use tempfile::TempDir;
 use weave_base::identity::Machine;
 use weave_peer::{JoinToken, Secrets};
