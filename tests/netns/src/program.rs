@@ -14,6 +14,8 @@ pub enum Version {
     Today,
     /// The last release.
     Released,
+    /// The only release with member lists, but without handover and full backups. The names of its tests start with `long_`.
+    V0_3,
     /// The oldest release that today's agents accept. Only `make test-long` builds it, so the names of its tests start with `long_`.
     Oldest,
 }
@@ -23,7 +25,8 @@ impl Version {
     pub const fn number(self) -> &'static str {
         match self {
             Self::Today => env!("CARGO_PKG_VERSION"),
-            Self::Released => "0.3.0",
+            Self::Released => "0.4.0",
+            Self::V0_3 => "0.3.0",
             Self::Oldest => "0.2.0",
         }
     }
@@ -33,7 +36,7 @@ impl Version {
 #[derive(Debug)]
 pub(crate) struct Program {
     /// In the order of [`Version`].
-    paths: [PathBuf; 3],
+    paths: [PathBuf; 4],
     chosen: AtomicUsize,
 }
 
@@ -41,13 +44,19 @@ impl Program {
     pub(crate) fn new(name: &str, settings: &Settings) -> Self {
         let released =
             |version: Version| settings.cache.join("weave-releases").join(version.number()).join(name);
-        let paths = [settings.binaries.join(name), released(Version::Released), released(Version::Oldest)];
+        let paths = [
+            settings.binaries.join(name),
+            released(Version::Released),
+            released(Version::V0_3),
+            released(Version::Oldest),
+        ];
         Self { paths, chosen: AtomicUsize::new(Version::Today as usize) }
     }
 
     pub(crate) fn choose(&self, version: Version) -> Result<()> {
         self.chosen.store(version as usize, Ordering::Relaxed);
-        let target = if version == Version::Oldest { "test-long" } else { "test-netns" };
+        let target =
+            if matches!(version, Version::V0_3 | Version::Oldest) { "test-long" } else { "test-system" };
         ensure!(self.path().is_file(), "{} is missing: run `make {target}`", self.path().display());
         Ok(())
     }

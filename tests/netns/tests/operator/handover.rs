@@ -31,6 +31,7 @@ fn ensure_ends_with(host: &Host, cause: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn successor_with_a_wrong_value_costs_no_packet() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -53,6 +54,7 @@ fn successor_with_a_wrong_value_costs_no_packet() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn connection_outlasts_handovers_and_a_killed_successor() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
@@ -78,12 +80,23 @@ fn connection_outlasts_handovers_and_a_killed_successor() {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn successor_replaces_the_last_release() {
+    check_successor_of(Version::Released);
+}
+
+#[test]
+#[ignore = "needs root: make test STAGE=long"]
+fn long_successor_replaces_an_agent_that_cannot_stand_by() {
+    check_successor_of(Version::V0_3);
+}
+
+fn check_successor_of(release: Version) {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;
         let host = &pair.hosts[0];
         host.stop_agent()?;
-        host.install(Version::Released, Version::Today)?;
+        host.install(release, Version::Today)?;
         host.relaunch()?;
         host.wait_ready()?;
         let _pod = host.pod("new").context("the new plugin with the old agent")?;
@@ -96,6 +109,7 @@ fn successor_replaces_the_last_release() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_successor_that_reaches_no_node_gives_the_node_back() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;

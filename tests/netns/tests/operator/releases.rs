@@ -10,7 +10,7 @@ use weave_netns::cni::{self, Call};
 use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
-use weave_netns::program::Version::{self, Oldest, Released, Today};
+use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3};
 use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
 
@@ -111,11 +111,19 @@ fn stored_state(host: &Host) -> Result<Value> {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn mixed_mesh_splits_donates_checks_and_removes() {
     check_mixed_mesh(Released);
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_mesh_with_0_3_splits_donates_checks_and_removes() {
+    check_mixed_mesh(V0_3);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_mesh_with_oldest_release_splits_donates_checks_and_removes() {
     check_mixed_mesh(Oldest);
 }
@@ -175,11 +183,19 @@ fn check_mixed_mesh(release: Version) {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn update_and_going_back_lose_no_packet() {
     check_update_and_going_back(Released);
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
+fn long_update_and_return_to_0_3_lose_no_packet() {
+    check_update_and_going_back(V0_3);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_update_and_return_to_oldest_release_lose_no_packet() {
     check_update_and_going_back(Oldest);
 }
@@ -209,11 +225,13 @@ fn check_update_and_going_back(release: Version) {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_timed_large_mesh_updates_its_last_nodes_and_replaces_its_secret() {
     check_large_mesh(Released);
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_timed_large_mesh_updates_its_nodes_of_the_oldest_release() {
     check_large_mesh(Oldest);
 }
@@ -269,11 +287,19 @@ fn check_large_mesh(release: Version) {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn encrypted_connection_survives_update_and_going_back() {
     check_encrypted_connection(Released);
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
+fn long_encrypted_connection_survives_update_and_return_to_0_3() {
+    check_encrypted_connection(V0_3);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_encrypted_connection_survives_update_and_return_to_oldest_release() {
     check_encrypted_connection(Oldest);
 }
@@ -293,11 +319,13 @@ fn check_encrypted_connection(release: Version) {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn plugin_and_agent_of_different_versions_attach_pods() {
     check_plugin_and_agent(Released);
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_plugin_or_agent_of_the_oldest_release_attaches_pods() {
     check_plugin_and_agent(Oldest);
 }
@@ -328,6 +356,7 @@ fn check_plugin_and_agent(release: Version) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn nodes_with_the_unsigned_ring_form_their_mesh_again() {
     run_in_lab(|lab| {
         let host = |name: &str| lab.host_with(HostOptions::new(name).machine_id("golden"));

@@ -6,7 +6,6 @@ use super::fleet::{Fleet, text, wait_for};
 use super::model::{Model, Subject, Values, differences};
 use super::probes::{self, Container, NEIGHBOUR, OPEN_PORT, Probe, ProbeResults};
 use super::schedule::{GUARDED_PORTS, HUB, NODES};
-use crate::program::Version;
 
 /// How often an agent may restart for settings in one round: for each command, for its repetition, and for an old snapshot.
 const MAX_RESTARTS: usize = 5;
@@ -98,11 +97,7 @@ impl Fleet<'_> {
     pub(super) fn check_healed(&mut self) -> Result<()> {
         for position in self.members() {
             wait_for("the fleet heals by commands on the hub", || {
-                let mut problems = self.nodes[position].problems()?;
-                if self.nodes[position].version == Version::Released {
-                    // The last release warns for good about a former member's address in its invitation.
-                    problems.retain(|problem| !problem.starts_with("failed_connections"));
-                }
+                let problems = self.nodes[position].problems()?;
                 ensure!(problems.is_empty(), "{} has {problems:?}", NODES[position]);
                 Ok(())
             })?;

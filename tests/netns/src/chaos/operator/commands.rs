@@ -143,12 +143,10 @@ impl Fleet<'_> {
         if answer.output().contains("Nothing was removed") {
             return Ok(Claim::Refused);
         }
-        // The last release fails to remove a data directory that is a mount point, and does not wait for the hub.
-        let is_released = self.nodes[site].version == Version::Released;
-        ensure!(is_released || !answer.stderr.contains("cannot remove"), "{}", answer.stderr);
+        ensure!(!answer.stderr.contains("cannot remove"), "{}", answer.stderr);
         self.nodes[site].container = None;
         self.model.handle_claim(&membership(site, "0"), Claim::Saved);
-        if is_released || answer.output().contains("weave revoke") {
+        if answer.output().contains("weave revoke") {
             self.advised_revocations.push(site);
         }
         Ok(Claim::Confirmed)
@@ -170,8 +168,6 @@ impl Fleet<'_> {
         self.announce(&format!("{} gets the version {version:?}", NODES[position]));
         self.nodes[position].install(version)?;
         if position == HUB {
-            // The last release does not keep the previous policies.
-            self.previous_policies = None;
             self.nodes[HUB].install(Version::Today)?;
         }
         Ok(Claim::Confirmed)

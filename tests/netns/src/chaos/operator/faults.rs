@@ -22,7 +22,7 @@ impl Fleet<'_> {
         let kind = planned.kind;
         let position = next_site(planned.node, |site| self.is_member(site)).context("no site is a member")?;
         self.announce(&format!("{kind:?} on {}", NODES[position]));
-        // The last release has known faults on bad days.
+        // Only today's agent gets faults, because a bug in a release cannot be fixed.
         self.nodes[position].install(Version::Today)?;
         self.fault = Some(Fault { node: position, kind });
         if position == HUB && kind.restores() {

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::disk::Disk;
-use weave_netns::program::Version::Released;
+use weave_netns::program::Version::{Released, V0_3};
 use weave_netns::proxy::{Proxy, TCP_PORT};
 use weave_netns::site::{Nat, Site};
 use weave_netns::wait::eventually_true;
@@ -46,6 +46,7 @@ fn restore(host: &Host, backup: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn changes_are_logged_can_be_repeated_and_undone() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
@@ -83,6 +84,7 @@ fn changes_are_logged_can_be_repeated_and_undone() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn command_on_a_full_disk_changes_nothing() {
     run_in_lab(|lab| {
         let admin = lab.host("admin")?;
@@ -112,6 +114,7 @@ fn command_on_a_full_disk_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn files_are_saved_when_a_full_disk_has_room_again() {
     run_in_lab(|lab| {
         let admin = lab.host("admin")?;
@@ -136,6 +139,7 @@ fn files_are_saved_when_a_full_disk_has_room_again() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn restored_node_changes_only_what_the_operator_names() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &["--encrypt=false"])?;
@@ -181,6 +185,7 @@ fn restored_node_changes_only_what_the_operator_names() {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_first_backup_brings_back_the_hub_and_its_sites() {
     run_in_lab(|lab| {
         let hub = lab.host("hub")?;
@@ -189,7 +194,8 @@ fn long_first_backup_brings_back_the_hub_and_its_sites() {
         let proxy = Proxy::start(lab)?;
         Proxy::confine(lab, &plant)?;
         let shop = Site::new(lab, "shop", Nat::Dropping)?;
-        shop.node.install(Released, Released)?;
+        shop.node.install(V0_3, V0_3)?;
+        plant.install(Released, Released)?;
         let tcp_port = format!("--tcp-port={TCP_PORT}");
         hub.found_locked(&[&tcp_port, "--ipalloc-range=10.40.0.0/16"])?;
         let backup = back_up(&hub)?;
@@ -221,6 +227,7 @@ fn long_first_backup_brings_back_the_hub_and_its_sites() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_restored_clone_does_not_displace_the_original() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
@@ -237,6 +244,7 @@ fn long_restored_clone_does_not_displace_the_original() {
 }
 
 #[test]
+#[ignore = "needs root: make test STAGE=long"]
 fn long_containers_start_although_the_new_policies_never_arrive() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
@@ -257,11 +265,12 @@ fn long_containers_start_although_the_new_policies_never_arrive() {
 }
 
 #[test]
-fn long_released_member_fails_a_change_only_as_a_gateway() {
+#[ignore = "needs root: make test STAGE=long"]
+fn long_member_of_0_3_fails_a_change_only_as_a_gateway() {
     run_in_lab(|lab| {
         let [admin] = lab.locked_mesh(["admin"], &[])?;
         let old = lab.host("old")?;
-        old.install(Released, Released)?;
+        old.install(V0_3, V0_3)?;
         old.join(&admin.invite(&[])?, &[])?;
         admin.ensure_fails(&["set", "often-off=old"], "first update the agents of old")?;
         ensure!(admin.weave(&["set", "gateways=admin"])?.contains("Set gateways=admin."));
@@ -271,6 +280,7 @@ fn long_released_member_fails_a_change_only_as_a_gateway() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn backup_in_place_of_the_key_works_without_a_restart() {
     run_in_lab(|lab| {
         let [admin] = lab.locked_mesh(["admin"], &[])?;

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_netns::program::Version::{self, Oldest, Released, Today};
+use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3};
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
 use super::{Node, TIMEOUT, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners};
@@ -17,6 +17,7 @@ fn replace_agent(host: &Host, version: Version) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn new_locked_mesh_is_closed_to_its_lan_until_opened() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
@@ -35,11 +36,19 @@ fn new_locked_mesh_is_closed_to_its_lan_until_opened() {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn lock_unlock_and_going_back_lose_no_connection() {
     check_lock_and_unlock(Released);
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_lock_and_unlock_with_0_3_lose_no_connection() {
+    check_lock_and_unlock(V0_3);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_lock_waits_for_the_update_of_the_oldest_release() {
     check_lock_and_unlock(Oldest);
 }
@@ -88,12 +97,23 @@ fn check_lock_and_unlock(release: Version) {
 }
 
 #[test]
+#[ignore = "needs an older release: make test-system"]
 fn locked_mesh_keeps_its_list_through_update_and_going_back() {
+    check_list_through_update(Released);
+}
+
+#[test]
+#[ignore = "needs root: make test STAGE=long"]
+fn long_locked_mesh_of_0_3_keeps_its_list_and_backup() {
+    check_list_through_update(V0_3);
+}
+
+fn check_list_through_update(release: Version) {
     run_in_lab(|lab| {
         let admin = lab.host("admin")?;
         let member = lab.host("member")?;
         let old = lab.host("old")?;
-        lab.hosts().iter().try_for_each(|host| host.install(Released, Released))?;
+        lab.hosts().iter().try_for_each(|host| host.install(release, release))?;
         let new = lab.host("new")?;
         admin.found_locked(&[])?;
         member.join(&admin.invite(&[])?, &[])?;
@@ -111,7 +131,7 @@ fn locked_mesh_keeps_its_list_through_update_and_going_back() {
 
         // Today's agent signs them, and the release follows.
         replace_member(&admin, Today, &member)?;
-        replace_member(&member, Released, &admin)?;
+        replace_member(&member, release, &admin)?;
         connection.wait_echoes(2)?;
         client.ensure_cut_off_from(&server)?;
         old.join(&admin.invite(&[])?, &[])?;
@@ -124,7 +144,7 @@ fn locked_mesh_keeps_its_list_through_update_and_going_back() {
         ensure!(member.status(&[])?["membership"]["settings"]["flow-readers"] == "all");
 
         // The release continues the list that today's agent has stored.
-        replace_member(&admin, Released, &member)?;
+        replace_member(&admin, release, &member)?;
         admin.weave(&["revoke", "--yes", "--no-wait", "old"])?;
         wait_members(&member, &["admin", "member"])?;
         wait_owners(&member, &["admin", "member"])?;
