@@ -86,7 +86,7 @@ fn successor_replaces_the_last_release() {
 }
 
 #[test]
-#[ignore = "needs root: make test STAGE=long"]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_successor_replaces_an_agent_that_cannot_stand_by() {
     check_successor_of(Version::V0_3);
 }

@@ -189,7 +189,7 @@ fn update_and_going_back_lose_no_packet() {
 }
 
 #[test]
-#[ignore = "needs root: make test STAGE=long"]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_update_and_return_to_0_3_lose_no_packet() {
     check_update_and_going_back(V0_3);
 }
@@ -293,7 +293,7 @@ fn encrypted_connection_survives_update_and_going_back() {
 }
 
 #[test]
-#[ignore = "needs root: make test STAGE=long"]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_encrypted_connection_survives_update_and_return_to_0_3() {
     check_encrypted_connection(V0_3);
 }

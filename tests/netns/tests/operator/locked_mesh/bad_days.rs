@@ -265,7 +265,7 @@ fn long_containers_start_although_the_new_policies_never_arrive() {
 }
 
 #[test]
-#[ignore = "needs root: make test STAGE=long"]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_member_of_0_3_fails_a_change_only_as_a_gateway() {
     run_in_lab(|lab| {
         let [admin] = lab.locked_mesh(["admin"], &[])?;

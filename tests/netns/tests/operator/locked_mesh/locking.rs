@@ -103,7 +103,7 @@ fn locked_mesh_keeps_its_list_through_update_and_going_back() {
 }
 
 #[test]
-#[ignore = "needs root: make test STAGE=long"]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_locked_mesh_of_0_3_keeps_its_list_and_backup() {
     check_list_through_update(V0_3);
 }
