@@ -15,7 +15,9 @@ use crate::{Cluster, api};
 /// Time between two requests while the warning lasts.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-const PATCH: &str = r#"{"spec":{"updateStrategy":{"rollingUpdate":{"maxSurge":"10%","maxUnavailable":0}}}}"#;
+/// It advises no `kubectl patch`. The next `kubectl apply` would restore `maxUnavailable` next to `maxSurge`, which is refused.
+const WARNING: &str = "an update with a wrong image or value would cut this node off, because the DaemonSet stops the old agent \
+    first: set the chart's value handover=true, or set maxSurge in your manifest as its comment says, and apply it";
 
 impl Cluster {
     /// Warns until the DaemonSet has a safe strategy. An agent that may not read it, or has none, does not warn.
@@ -29,7 +31,7 @@ impl Cluster {
         loop {
             match api::request("read the DaemonSet", sets.get(name)).await {
                 Ok(set) if stops_old_agent_first(&set.data["spec"]["updateStrategy"]) => {
-                    context.notes.set(ProblemKind::UpdateStrategy, Some(warning(&self.namespace, name)));
+                    context.notes.set(ProblemKind::UpdateStrategy, Some(WARNING.to_owned()));
                 }
                 Err(error) if error.kind == api::ApiErrorKind::Unreachable => {}
                 Ok(_) | Err(_) => break,
@@ -46,13 +48,6 @@ fn stops_old_agent_first(strategy: &Value) -> bool {
     strategy["type"] == "RollingUpdate" && (surge == 0 || surge == "0%")
 }
 
-fn warning(namespace: &str, name: &str) -> String {
-    format!(
-        "an update with a wrong image or value would cut this node off, because the DaemonSet stops the old agent first: \
-         set the chart's value handover=true, or run `kubectl -n {namespace} patch daemonset {name} -p '{PATCH}'`"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -65,7 +60,6 @@ mod tests {
         assert!(is_named("RollingUpdate", json!({"maxSurge": 0, "maxUnavailable": "10%"})));
         assert!(!is_named("RollingUpdate", json!({"maxUnavailable": "10%"})));
         assert!(!is_named("OnDelete", json!({"maxSurge": 0})));
-        let advised: Value = serde_json::from_str(PATCH).unwrap();
-        assert!(!is_named("RollingUpdate", advised["spec"]["updateStrategy"]["rollingUpdate"].clone()));
+        assert!(!is_named("RollingUpdate", json!({"maxSurge": "10%", "maxUnavailable": 0})));
     }
 }
