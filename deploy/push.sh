@@ -49,5 +49,5 @@ Install it with the manifest, or with Helm:
   kubectl apply -f $manifest
   helm install $release
 To update with Helm 3.14 or newer, and keep your other values:
-  helm upgrade --reset-then-reuse-values $release
+  helm upgrade --atomic --reset-then-reuse-values $release
 EOF
