@@ -79,6 +79,8 @@ fn awaited_addresses(status: &Status) -> Option<&str> {
             Some(problem.detail.as_ref().unwrap_or(&problem.summary))
         }
         Some(_) if is_set_up => None,
-        Some(_) | None => Some("the agent is still starting"),
+        Some(_) | None => {
+            Some(status.waiting_for.first().map_or("the agent is still starting", String::as_str))
+        }
     }
 }
