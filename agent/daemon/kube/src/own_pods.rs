@@ -1,12 +1,15 @@
-//! Watches the pods of this node, so that the flow log can name their workloads. The pods of other nodes are not needed.
+//! Watches the pods of this node, once for all tasks that need them.
+//!
+//! The flow log names their workloads, [`super::plugins`] warns of missing CNI plugins, and [`super::stalled_update`] of a second agent.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kube::Api;
 use kube::runtime::watcher::Config;
+use kube::{Api, ResourceExt};
 use tokio::sync::watch;
-use weave_base::notes::{Notes, ProblemKind};
-use weave_features::identity::OwnPods;
+use weave_base::notes::ProblemKind;
+use weave_cni_server::conflist::StandardPlugin;
 use weave_flow_log::End;
 use weave_policy::Update;
 use weave_policy::v1::Pod;
@@ -14,46 +17,86 @@ use weave_policy::v1::Pod;
 use super::Cluster;
 use super::api::{ApiError, ApiErrorKind};
 use super::context::AgentContext;
+use super::plugins::{self, NeededPlugins};
 use super::watcher::{ObjectSink, run_watcher};
 
 impl Cluster {
-    /// Reports the workloads of this node's pods, unless the flow log is off.
+    /// Runs the watch, and the tasks that read it. Never returns.
     pub(super) async fn watch_own_pods(&self, context: &AgentContext) {
-        let Some(pods) = &context.own_pods else { return };
         // As for the kubelet, the API server answers from its cache, which has an index by node. A list of the newest state
         // would make an API server before 1.31 read all pods of the cluster.
         let selection = Config::default().fields(&format!("spec.nodeName={}", self.node)).any_semantic();
-        run_watcher(
-            Api::<Pod>::all(self.client.clone()),
-            selection,
-            OwnPodSink { pods, notes: &context.notes },
-        )
-        .await;
+        let sink = OwnPodSink {
+            context,
+            agents_namespace: &self.namespace,
+            pods: BTreeMap::new(),
+            needed_plugins: watch::Sender::default(),
+            agent_count: watch::Sender::default(),
+        };
+        let missing_plugins = plugins::report_missing(context, sink.needed_plugins.subscribe());
+        let stalled_update = self.watch_stalled_update(context, sink.agent_count.subscribe());
+        let watcher = run_watcher(Api::<Pod>::all(self.client.clone()), selection, sink);
+        tokio::join!(watcher, missing_plugins, stalled_update);
     }
 }
 
+#[derive(PartialEq)]
+struct OwnPod {
+    workload: Arc<End>,
+    needed_plugins: Vec<StandardPlugin>,
+    /// Whether it belongs to the agents' DaemonSet, and is not being deleted.
+    is_agent: bool,
+}
+
 struct OwnPodSink<'a> {
-    pods: &'a watch::Sender<OwnPods>,
-    notes: &'a Notes,
+    context: &'a AgentContext,
+    agents_namespace: &'a str,
+    /// By `namespace/name`.
+    pods: BTreeMap<String, OwnPod>,
+    needed_plugins: watch::Sender<NeededPlugins>,
+    agent_count: watch::Sender<usize>,
 }
 
 impl ObjectSink<Pod> for OwnPodSink<'_> {
     type Name = String;
-    type Object = Arc<End>;
+    type Object = OwnPod;
 
-    fn trim(&mut self, object: Pod) -> (String, Arc<End>) {
+    fn trim(&mut self, object: Pod) -> (String, OwnPod) {
+        // The DaemonSet has the name of the CNI plugin.
+        let daemon_set = self.context.conflist.paths.names.plugin;
+        let is_agent = object.metadata.namespace.as_deref() == Some(self.agents_namespace)
+            && object.labels().get("name").is_some_and(|name| name == daemon_set)
+            && object.metadata.deletion_timestamp.is_none();
         let pod = weave_policy::Pod::from(&object);
-        (pod.object_name().to_string(), Arc::new(End::Workload((&pod).into())))
+        let workload = Arc::new(End::Workload((&pod).into()));
+        let needed_plugins = plugins::needed_plugins(&object);
+        (pod.object_name().to_string(), OwnPod { workload, needed_plugins, is_agent })
     }
 
-    async fn apply(&mut self, update: Update<String, Arc<End>>) {
-        self.pods.send_if_modified(|pods| update.apply_to(pods));
+    async fn apply(&mut self, update: Update<String, OwnPod>) {
+        if !update.apply_to(&mut self.pods) {
+            return;
+        }
+        let mut workloads = BTreeMap::new();
+        let mut needed_plugins = NeededPlugins::new();
+        for (name, pod) in &self.pods {
+            workloads.insert(name.clone(), Arc::clone(&pod.workload));
+            needed_plugins.extend(pod.needed_plugins.iter().map(|&plugin| (name.clone(), plugin)));
+        }
+        if let Some(flow_log) = &self.context.own_pods {
+            flow_log.send_replace(workloads);
+        }
+        self.needed_plugins.send_replace(needed_plugins);
+        self.agent_count.send_replace(self.pods.values().filter(|pod| pod.is_agent).count());
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
+        if self.context.own_pods.is_none() {
+            return;
+        }
         // Another warning reports an API server that does not answer.
         let forbidden = error.filter(|error| error.kind == ApiErrorKind::Forbidden);
         let warning = forbidden.map(|error| format!("the flow log names pods instead of workloads: {error}"));
-        self.notes.set(ProblemKind::OwnPods, warning);
+        self.context.notes.set(ProblemKind::OwnPods, warning);
     }
 }

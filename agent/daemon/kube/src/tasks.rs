@@ -38,7 +38,6 @@ impl Cluster {
                 self.sync_conflist(&context),
                 self.sync_network_unavailable(&context),
                 self.watch_cut_off(&context),
-                Box::pin(self.watch_stalled_update(&context)),
                 self.watch_api_server(&context),
                 self.sync_secret(&context),
                 self.sync_universe(&context),
@@ -47,9 +46,8 @@ impl Cluster {
                 self.reclaim_gone_peers(&context),
                 self.report(&context),
                 self.watch_policies(&context),
-                self.watch_own_pods(&context),
+                Box::pin(self.watch_own_pods(&context)),
                 self.check_update_strategy(&context),
-                self.report_missing_plugins(&context),
             );
             // The tasks return only when the agent stops, which also ends this future.
             std::future::pending::<()>().await;
