@@ -12,7 +12,6 @@ use std::path::Path;
 
 use clap::{Arg, FromArgMatches};
 use weave_proto::local::control::SOCKET;
-use weave_proto::names;
 use weave_settings::Settings;
 
 use crate::args::{self, Action, CommandLine};
@@ -30,9 +29,7 @@ const START_LIFETIME: u64 = 15 * 60 * 100;
 const KILLED: &str = "the agent was killed repeatedly, for example for its memory: `kubectl describe pod` shows how it has ended";
 
 /// The options that the report needs. A mistake in any other option does not prevent it.
-const NEEDED_OPTIONS: [&str; 12] = [
-    "second-names",
-    "cni-conf-dir",
+const NEEDED_OPTIONS: [&str; 10] = [
     "node-name",
     "hostname",
     "api-server",
@@ -120,9 +117,7 @@ fn needed_settings(words: &[OsString]) -> Option<Settings> {
     let parser = args::command().mut_subcommand("launch", |launch| launch.mut_args(drop_variable));
     let line = CommandLine::from_arg_matches(&parser.try_get_matches_from(kept).ok()?).ok()?;
     let Action::Launch(launch) = line.command else { return None };
-    let mut settings = launch.settings;
-    settings.use_names(if line.second_names == Some(true) { &names::SECOND } else { &names::USUAL });
-    Some(settings)
+    Some(launch.settings)
 }
 
 fn is_needed(option: Option<&str>) -> bool {
@@ -178,6 +173,5 @@ mod tests {
         let settings = needed_settings(&Vec::from_iter(line.split(' ').map(OsString::from))).unwrap();
         assert_eq!(settings.kubernetes.node_name(), Some("n1"));
         assert_eq!(settings.kubernetes.api_server().as_deref(), Some("https://a:1"));
-        assert!(settings.names.are_second());
     }
 }

@@ -117,15 +117,15 @@ pub struct Node {
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct NodeSpec {
-    pub taints: Option<Vec<Taint>>,
+    #[serde(rename = "podCIDRs")]
+    pub pod_cidrs: Option<Vec<String>>,
+    taints: Option<Vec<Taint>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Taint {
-    #[serde(default, deserialize_with = "or_default")]
-    pub key: String,
-    #[serde(default, deserialize_with = "or_default")]
-    pub effect: String,
+struct Taint {
+    key: Option<String>,
+    effect: Option<String>,
     value: Option<String>,
 }
 

@@ -7,8 +7,6 @@ use serde_json::{Value, json};
 
 /// The condition that keeps pods off a Node. Cloud providers set it on new Nodes.
 pub(super) const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
-/// The reason with which an agent makes [`NETWORK_UNAVAILABLE`] true.
-pub(super) const WEAVE_IS_DOWN: &str = "WeaveIsDown";
 /// The condition that says whether new pods get a working network.
 pub(super) const WEAVE_READY: &str = "WeaveReady";
 /// Kubernetes limits the message of an Event to 1024 bytes.

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use kube::api::{Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::{Value, json};
 use weave_base::identity::name_of;
@@ -19,11 +19,11 @@ use weave_ipam::reclaim::{RegisteredNode, RegisteredNodes};
 use weave_policy::OVERLAY_ANNOTATION as OVERLAY;
 use weave_policy::v1;
 use weave_proto::peer::UniverseId;
-use weave_proto::{PeerKey, PeerName};
+use weave_proto::{Cidr, PeerKey, PeerName};
 use weave_topology::Target;
 
 use super::api::{self, ApiError};
-use super::condition::{NETWORK_UNAVAILABLE, WEAVE_IS_DOWN, WEAVE_READY};
+use super::condition::{NETWORK_UNAVAILABLE, WEAVE_READY};
 
 /// Annotation with the name of a Node's peer.
 pub(super) const PEER: &str = "weave-net/peer";
@@ -31,19 +31,6 @@ pub(super) const PEER: &str = "weave-net/peer";
 const KEY: &str = "weave-net/key";
 /// Annotation with the universe of a Node's peer.
 pub(super) const UNIVERSE: &str = "weave-net/universe";
-/// The taint that Kubernetes derives from the condition `NetworkUnavailable`.
-const NETWORK_TAINT: &str = "node.kubernetes.io/network-unavailable";
-
-/// What the condition `NetworkUnavailable` says.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Network {
-    /// The condition is missing, or another program has made it true.
-    #[default]
-    Unconfirmed,
-    Available,
-    /// An agent has made it true.
-    Closed,
-}
 
 /// The parts of a Node that the agent uses. A whole Node has about 16 kB.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -59,9 +46,10 @@ pub(super) struct Node {
     pub(super) is_running: bool,
     /// The kubelet has reported once, and no longer does.
     pub(super) is_silent: bool,
-    /// A taint other than [`NETWORK_TAINT`] keeps ordinary pods away, as on a control plane or a drained Node.
-    pub(super) is_reserved: bool,
-    pub(super) network: Network,
+    /// Whether the condition `NetworkUnavailable` exists and is false.
+    pub(super) is_network_available: bool,
+    /// The Node's parts of the cluster's pod CIDRs. The addresses of its pods need not be in them.
+    pub(super) pod_cidrs: Vec<Cidr>,
     /// Whether the condition `WeaveReady` is true, and its reason.
     pub(super) weave_ready: Option<(bool, String)>,
     /// The parts that network policies select.
@@ -97,7 +85,7 @@ impl From<v1::Node> for Node {
             addresses.iter().filter(move |it| it.type_ == kind).filter_map(|it| it.address.parse().ok())
         };
         let condition = |kind: &str| conditions.iter().find(|it| it.type_ == kind);
-        let taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
+        let pod_cidrs = node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default();
         let mut annotations = node.metadata.annotations.unwrap_or_default();
         Self {
             address: of_kind("InternalIP").chain(of_kind("ExternalIP")).min_by_key(IpAddr::is_ipv6),
@@ -107,17 +95,20 @@ impl From<v1::Node> for Node {
             overlay: annotations.get(OVERLAY).and_then(|address| address.parse().ok()),
             is_running: condition("Ready").is_some_and(|it| it.status != "Unknown"),
             is_silent: condition("Ready").is_some_and(|it| it.status == "Unknown"),
-            is_reserved: taints.iter().any(|it| it.key != NETWORK_TAINT && it.effect != "PreferNoSchedule"),
-            network: match condition(NETWORK_UNAVAILABLE) {
-                Some(it) if it.status == "False" => Network::Available,
-                Some(it) if it.reason.as_deref() == Some(WEAVE_IS_DOWN) => Network::Closed,
-                Some(_) | None => Network::Unconfirmed,
-            },
+            is_network_available: condition(NETWORK_UNAVAILABLE).is_some_and(|it| it.status == "False"),
+            pod_cidrs: pod_cidrs.iter().filter_map(|text| text.parse().ok()).collect(),
             weave_ready: condition(WEAVE_READY)
                 .map(|it| (it.status == "True", it.reason.clone().unwrap_or_default())),
             selectable,
         }
     }
+}
+
+/// Reads one Node. The agents may list Nodes, but not get them.
+pub(super) async fn fetch(client: &Client, name: &str) -> Result<Option<Node>, ApiError> {
+    let nodes: Api<v1::Node> = Api::all(client.clone());
+    let selection = ListParams::default().fields(&format!("metadata.name={name}"));
+    Ok(api::request("read this Node", nodes.list(&selection)).await?.items.pop().map(Node::from))
 }
 
 fn key_text(key: PeerKey) -> String {
@@ -205,7 +196,7 @@ pub(super) async fn patch(client: &Client, own: &str, patch: &Value) -> Result<(
 pub(super) mod samples {
     use super::*;
 
-    /// Returns one Node per word: `up`, `cut`, `failed`, `off` or `control`. Their names and peers count from 0.
+    /// Returns one Node per word: `up`, `cut`, `failed` or `off`. Their names and peers count from 0.
     pub(crate) fn cluster(states: &str) -> Nodes {
         let node = |(number, state): (u8, &str)| {
             let (status, reason) = match state {
@@ -213,12 +204,9 @@ pub(super) mod samples {
                 "failed" => ("False", "WeaveAgentFailed"),
                 _ => ("True", "WeaveIsUp"),
             };
-            let taint =
-                if state == "control" { "node-role.kubernetes.io/control-plane" } else { NETWORK_TAINT };
             let ready = if state == "off" { "Unknown" } else { "True" };
             let document = json!({
                 "metadata": { "annotations": { PEER: weave_status::samples::peer(number).to_string() } },
-                "spec": { "taints": [{ "key": taint, "effect": "NoSchedule" }] },
                 "status": { "conditions": [
                     { "type": "Ready", "status": ready },
                     { "type": NETWORK_UNAVAILABLE, "status": "False" },

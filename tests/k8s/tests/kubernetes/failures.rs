@@ -227,7 +227,7 @@ fn unwritten_conflist_makes_the_agent_unready() {
 
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test"]
-fn node_without_an_agent_is_closed_unless_it_is_needed() {
+fn node_without_an_agent_says_so_and_stays_available() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2"])?;
         launch_workers(&agents)?;
@@ -235,7 +235,7 @@ fn node_without_an_agent_is_closed_unless_it_is_needed() {
         let host = &agents.hosts[0];
         host.stop_agent()?;
         wait_for_report(&agents, "node1", "WeaveAgentStopped", "False")?;
-        wait_for_closed_nodes(&agents, &["node1"])?;
+        check_networks_available(&agents)?;
 
         host.launch(&agents.options(0)?.flag("--mtu=huge"))?;
         host.wait_ended()?;
@@ -243,30 +243,22 @@ fn node_without_an_agent_is_closed_unless_it_is_needed() {
         let node = kubectl.get(&["node", "node1"])?.to_string();
         ensure!(node.contains("huge"), "the Node lacks the cause: {node}");
 
-        agents.hosts[1].stop_agent()?;
-        wait_for_report(&agents, "node2", "WeaveAgentStopped", "False")?;
-        wait_for_closed_nodes(&agents, &["node1"])?;
+        check_networks_available(&agents)?;
         agents.launch(0)?;
-        agents.launch(1)?;
-        wait_all_up(&agents)?;
-
-        kubectl.run(&["-n", "kube-system", "delete", "daemonset", "weave-net"])?;
-        host.stop_agent()?;
-        wait_for_report(&agents, "node1", "WeaveAgentStopped", "False")?;
-        wait_for_closed_nodes(&agents, &[])
+        wait_all_up(&agents)
     });
 }
 
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
-fn long_cut_off_node_is_closed_until_all_are_cut_off() {
+fn long_cut_off_nodes_say_so_and_stay_available() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2", "node3"])?;
         launch_workers(&agents)?;
         let hosts = &agents.hosts;
         lab.cut(&[&hosts[0]], &[&hosts[1], &hosts[2]])?;
         wait_for_report(&agents, "node1", "WeaveCutOff", "False")?;
-        wait_for_closed_nodes(&agents, &["node1"])?;
+        check_networks_available(&agents)?;
         hosts[0]
             .ns()?
             .run("curl -sf http://127.0.0.1:6784/readyz")
@@ -276,7 +268,7 @@ fn long_cut_off_node_is_closed_until_all_are_cut_off() {
         for host in hosts {
             wait_for_report(&agents, host.name(), "WeaveCutOff", "False")?;
         }
-        wait_for_closed_nodes(&agents, &[])?;
+        check_networks_available(&agents)?;
         lab.remove_rules("no_udp")?;
         lab.heal()?;
         wait_all_up(&agents)
@@ -293,18 +285,15 @@ fn launch_workers(agents: &Agents) -> Result<()> {
 fn wait_all_up(agents: &Agents) -> Result<()> {
     let wait = ["wait", "nodes", "--all", "--for=condition=WeaveReady", "--timeout=90s"];
     agents.plane.kubectl()?.run(&wait)?;
-    wait_for_closed_nodes(agents, &[])
+    check_networks_available(agents)
 }
 
-/// Waits until the condition `NetworkUnavailable` is true on exactly these Nodes.
-fn wait_for_closed_nodes(agents: &Agents, expected: &[&str]) -> Result<()> {
-    eventually(STALE_TIMEOUT, &format!("the closed Nodes are {expected:?}"), || {
-        let mut nodes = agents.plane.kubectl()?.list(&["nodes"])?;
-        nodes.retain(|node| cluster::condition(node, "NetworkUnavailable") == Some("True"));
-        let closed = Vec::from_iter(nodes.iter().map(cluster::name));
-        ensure!(closed == expected, "{closed:?}");
-        Ok(())
-    })
+/// Checks that the condition `NetworkUnavailable` is false on all Nodes. Load balancers would withdraw their addresses otherwise.
+fn check_networks_available(agents: &Agents) -> Result<()> {
+    for node in agents.plane.kubectl()?.list(&["nodes"])? {
+        ensure!(cluster::condition(&node, "NetworkUnavailable") == Some("False"), "{node}");
+    }
+    Ok(())
 }
 
 fn wait_for_condition(agents: &Agents, kind: &str, status: &str) -> Result<()> {
