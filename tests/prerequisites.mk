@@ -26,6 +26,10 @@ NEEDS_demo-clean = $(COMPILER) root
 
 NEEDS_test = $(NEEDS_build) $(NETWORK) $(NETWORK_TOOLS) root disk=10 \
              $(addprefix kernel=,tun ipv6 xt_NFQUEUE iptable_filter ip_set br_netfilter sch_ingress sch_tbf)
+NEEDS_test-programs = $(COMPILER)
+NEEDS_downloads = root debian
+NEEDS_k8s-downloads = root debian conda=kubelet
+NEEDS_last-release = $(COMPILER) git:git $(addprefix release=,$(RELEASES))
 NEEDS_test-unit = $(NEEDS_test)
 NEEDS_test-netns = $(NEEDS_test)
 NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 $(addprefix release=,$(RELEASES))
