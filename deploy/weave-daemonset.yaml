@@ -71,6 +71,11 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list]
+  # To find the cluster's pod CIDR in kube-system. As with Events, kustomize would move a Role away from there.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [kube-proxy, kubeadm-config]
+    verbs: [get]
   # To enforce network policies: the policies, and the objects that they select.
   - apiGroups: [""]
     resources: [pods, namespaces]
@@ -118,7 +123,7 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
-  # To warn of an update strategy that would stop encrypted packets, and to tell an update from a removal.
+  # To warn of an update strategy that would stop encrypted packets.
   - apiGroups: [apps]
     resources: [daemonsets]
     resourceNames: [weave-net]
@@ -230,9 +235,9 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
-            # The range of pods. It must not overlap the range of Services or any network that the nodes use.
-            - name: IPALLOC_RANGE
-              value: 10.32.0.0/12
+            # The pod CIDR of a new mesh. The default is the cluster's, or 10.32.0.0/12 if the cluster names none.
+            # - name: IPALLOC_RANGE
+            #   value: 10.32.0.0/12
             # Encrypts the packets of pods. The agent then needs `maxSurge` above and `cpu: 300m` below. See docs/tasks/encryption.md.
             # - name: WEAVE_ENCRYPT
             #   value: "true"

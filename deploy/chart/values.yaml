@@ -1,8 +1,8 @@
 # Settings of the chart. Without changes, it creates the same objects as deploy/weave-daemonset.yaml.
 
-# The range of pods. It must not overlap the range of Services or any network that the nodes use. It cannot be changed
-# later, and `helm upgrade` refuses that. Tools that run `helm template`, such as Argo CD, lack this check.
-ipallocRange: 10.32.0.0/12
+# The pod CIDR of a new mesh. The default is the cluster's, or 10.32.0.0/12 if the cluster names none. It must not overlap the
+# Service CIDR or any network that the nodes use. It cannot be changed later, and `helm upgrade` refuses that.
+ipallocRange: ""
 
 # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
 ipv6Prefix: ""

@@ -67,10 +67,10 @@
   {{- .Values.image.repository }}:{{ $tag }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
-{{- /* Prints the range of an agent that has these variables. An option overrides the variable. */}}
+{{- /* Prints the range that these variables set, or nothing. An option overrides the variable. */}}
 {{- define "weave.range" }}
   {{- $options := regexFindAll "--ipalloc-range[=\\s'\"]+[0-9./]+" (toString .EXTRA_ARGS) -1 }}
-  {{- last $options | default .IPALLOC_RANGE | toString | regexFind "[0-9.]+/[0-9]+" | default "10.32.0.0/12" }}
+  {{- last $options | default .IPALLOC_RANGE | toString | regexFind "[0-9.]+/[0-9]+" }}
 {{- end }}
 
 {{- /*

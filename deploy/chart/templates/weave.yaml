@@ -2,16 +2,21 @@
 {{- include "weave.removeNullVariables" . -}}
 {{- $name := include "weave.name" . -}}
 {{- $second := eq $name "weave-net2" -}}
-{{- if and (eq .Values.migrateFrom "weave-net") (eq .Values.ipallocRange "10.32.0.0/12") -}}
+{{- if and (eq .Values.migrateFrom "weave-net") (eq (.Values.ipallocRange | default "10.32.0.0/12") "10.32.0.0/12") -}}
 {{- fail "Weave Net has the range 10.32.0.0/12: set ipallocRange to another one, such as 10.48.0.0/12" -}}
 {{- end -}}
+{{- $range := .Values.ipallocRange -}}
 {{- if .Release.IsUpgrade -}}
 {{- $old := include "weave.clusterRange" $name -}}
 {{- $new := include "weave.range" (merge (dict) (.Values.env | default dict) (dict "IPALLOC_RANGE" .Values.ipallocRange)) -}}
-{{- if and $old (ne $old $new) -}}
+{{- /* Agents before 0.5.0 do not find the range of their mesh themselves. */ -}}
+{{- if and (not $new) (regexMatch `^v?0\.[1-4]\.` (toString .Values.image.tag)) -}}
+{{- $range = $old -}}
+{{- end -}}
+{{- if and $old $new (ne $old $new) -}}
 {{- fail (cat
   (printf "this upgrade would change the range of pods from %s to %s, and no agent could start." $old $new)
-  (printf "With --set or -f, Helm resets all other values: add --reset-then-reuse-values, or set ipallocRange=%s." $old)
+  (printf "Set ipallocRange=%s." $old)
   "For another range, remove weave first: docs/start/kubernetes.md#remove-everything") -}}
 {{- end -}}
 {{- end -}}
@@ -84,6 +89,11 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list]
+  # To find the cluster's pod CIDR in kube-system. As with Events, kustomize would move a Role away from there.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [kube-proxy, kubeadm-config]
+    verbs: [get]
   # To enforce network policies: the policies, and the objects that they select.
   - apiGroups: [""]
     resources: [pods, namespaces]
@@ -131,7 +141,7 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
-  # To warn of an update strategy that would stop encrypted packets, and to tell an update from a removal.
+  # To warn of an update strategy that would stop encrypted packets.
   - apiGroups: [apps]
     resources: [daemonsets]
     resourceNames: [{{ $name }}]
@@ -253,9 +263,14 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
-            # The range of pods. It must not overlap the range of Services or any network that the nodes use.
+            # The pod CIDR of a new mesh. The default is the cluster's, or 10.32.0.0/12 if the cluster names none.
+            {{- if $range }}
             - name: IPALLOC_RANGE
-              value: {{ .Values.ipallocRange }}
+              value: {{ $range }}
+            {{- else }}
+            # - name: IPALLOC_RANGE
+            #   value: 10.32.0.0/12
+            {{- end }}
             # Encrypts the packets of pods. The agent then needs `maxSurge` above and `cpu: 300m` below. See docs/tasks/encryption.md.
             {{- if and .Values.encryption.enabled (not (.Values.env).WEAVE_ENCRYPT) }}
             - name: WEAVE_ENCRYPT

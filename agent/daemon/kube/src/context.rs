@@ -26,6 +26,8 @@ pub struct AgentContext {
     pub is_migrating: bool,
     /// Whether the packets of pods pass through the agent.
     pub carries_packets: bool,
+    /// Whether the operator has turned IPv6 on or off.
+    pub has_ipv6_setting: bool,
     /// The first split of the range, if this agent knows it.
     pub founding: Option<Founding>,
     /// The peer that this node was before it lost its store, if pods still have addresses of it.

@@ -1,7 +1,7 @@
 //! The first contact with the cluster, before the agent takes part in the mesh.
 //!
 //! ```text
-//!   Nodes are known ──> this peer is registered ──> the range contains no Service ──> secret ──> first split
+//!   Nodes are known ──> this peer is registered ──> the pod CIDR is known and free ──> secret ──> first split
 //! ```
 //!
 //! A peer is *registered* when an annotation of its Node has its name. After each failure or wait, the steps begin again from the
@@ -16,25 +16,29 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
-use kube::api::ListParams;
 use tokio::time::{sleep, timeout};
 use weave_base::data_dir::DataFile;
 use weave_base::random::random_bytes;
 use weave_features::membership::secret_copy;
 use weave_manifests::mesh_secret;
-use weave_policy::v1;
-use weave_proto::Ipv6Prefix;
+use weave_node::net::overlap;
 use weave_proto::peer::ipam::Founding;
-use weave_settings::{IpallocInit, Target};
+use weave_proto::{Cidr, Ipv6Prefix, Names};
+use weave_settings::table::{IPV6_PREFIX, RANGE};
+use weave_settings::{DEFAULT_RANGE, IpallocInit, Target};
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
-use super::nodes::{self, Node, Nodes};
+use super::membership::has_pods;
+use super::nodes::{self, Nodes};
 use super::object_sync::missing;
+use super::pod_cidr::{self, PodCidrChoice, PodCidrError};
 use super::universe::{self, Decision, DecisionError, FoundingStep};
 use super::{Cluster, secret};
 
 /// Mean delay before the steps begin again after a wait for other agents.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay grows to this while the agent waits for the operator.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// A longer wait is reported at the Node. Agents of a new cluster wait for each other for less time.
 const REPORT_AFTER: Duration = Duration::from_secs(15);
 /// Maximum time that an agent with a ring waits for its own Node. Its pods keep their network meanwhile.
@@ -43,6 +47,8 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// What an agent learns from the cluster before it starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct JoinResult {
+    /// The pod CIDR of the mesh or the cluster. `None` if that of the settings applies.
+    pub pod_cidr: Option<Cidr>,
     /// The first split. `None` if this agent has a ring, or `--ipalloc-init` decides.
     pub founding: Option<Founding>,
     /// Addresses of the other agents.
@@ -71,35 +77,48 @@ impl From<DecisionError> for JoinError {
     }
 }
 
+impl From<PodCidrError> for JoinError {
+    fn from(error: PodCidrError) -> Self {
+        Self::Wait(error.to_string())
+    }
+}
+
 impl Cluster {
     /// Completes all steps, however long that takes. Calls `on_wait` with the reason of each wait. May be cancelled at
     /// any time.
-    pub async fn join(&self, on_wait: impl FnMut(String)) -> JoinResult {
+    pub async fn join(
+        &mut self,
+        choice: PodCidrChoice,
+        names: &Names,
+        on_wait: impl FnMut(String),
+    ) -> JoinResult {
         let joiner = Joiner {
             cluster: self,
+            choice,
+            names,
             secret_empty_since: None,
             universe_empty_since: None,
             waiting_since: None,
             last_report: None,
         };
-        joiner.join(on_wait).await
+        let result = joiner.join(on_wait).await;
+        if !self.has_ring {
+            self.range = result.pod_cidr.unwrap_or(self.range);
+        }
+        result
     }
 
     /// Fails unless the API server shows this agent its Node.
     pub async fn check_access(&self) -> Result<(), String> {
-        let found = self.fetch_own_node().await.map_err(|error| error.to_string())?;
+        let found = nodes::fetch(&self.client, &self.node).await.map_err(|error| error.to_string())?;
         found.map(drop).ok_or_else(|| format!("the Node {} does not exist: check NODE_NAME", self.node))
-    }
-
-    async fn fetch_own_node(&self) -> Result<Option<Node>, ApiError> {
-        let api: Api<v1::Node> = Api::all(self.client.clone());
-        let own = ListParams::default().fields(&format!("metadata.name={}", self.node));
-        Ok(api::request("read this Node", api.list(&own)).await?.items.pop().map(Node::from))
     }
 }
 
 struct Joiner<'a> {
     cluster: &'a Cluster,
+    choice: PodCidrChoice,
+    names: &'a Names,
     /// When this agent first found the Secret empty. It gives other agents some time to fill it.
     secret_empty_since: Option<Instant>,
     /// When this agent first found the ConfigMap empty. It gives other agents some time to register as founders.
@@ -113,13 +132,15 @@ impl Joiner<'_> {
     async fn join(mut self, mut on_wait: impl FnMut(String)) -> JoinResult {
         let mut backoff = ApiBackoff::default();
         let mut nodes = self.cluster.nodes.clone();
+        let began = Instant::now();
         loop {
             let delay = match self.try_join().await {
                 Ok(result) => return result,
                 Err(JoinError::Wait(reason)) => {
                     self.report_waiting(&reason).await;
                     on_wait(reason);
-                    RETRY_INTERVAL / 2 + random_delay(RETRY_INTERVAL)
+                    let interval = retry_interval(began.elapsed());
+                    interval / 2 + random_delay(interval)
                 }
                 // Another agent has just filled the object. Read it again at once.
                 Err(JoinError::Api(error)) if error.kind == ApiErrorKind::Conflict => RETRY_INTERVAL / 10,
@@ -158,31 +179,38 @@ impl Joiner<'_> {
         let has_secret = secret_file.as_ref().is_none_or(|copy| copy.is_file());
         if *has_ring && has_secret {
             let is_unregistered = !self.cluster.follows_ready_agent && self.is_unregistered().await;
+            let mut pod_cidr = None;
             if is_unregistered {
                 self.cluster.needs_nodes.notify_one();
+                // The store may be from a former cluster, and must not give its pod CIDR to this one. Running pods never wait.
+                if self.choice == PodCidrChoice::MeshOrCluster && matches!(has_pods(), Ok(false)) {
+                    pod_cidr = self.find_pod_cidr(&self.nodes()?).await?;
+                }
             }
-            return Ok(JoinResult { secret_file, is_unregistered, ..JoinResult::default() });
+            return Ok(JoinResult { pod_cidr, secret_file, is_unregistered, ..JoinResult::default() });
         }
         // End the delay of the first list of Nodes.
         self.cluster.needs_nodes.notify_one();
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
-        self.check_services(None).await?;
+        let pod_cidr = if *has_ring { None } else { self.find_pod_cidr(&nodes).await? };
+        let range = pod_cidr.unwrap_or(self.cluster.range);
+        self.check_overlaps(range, None).await?;
         if let Some(copy) = self.cluster.secret_copy.clone() {
             self.fetch_secret(&nodes, &copy).await?;
         }
         let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
-        let founding = if needs_founding { Some(self.fetch_founding(&nodes).await?) } else { None };
+        let founding = if needs_founding { Some(self.fetch_founding(&nodes, range).await?) } else { None };
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
-            self.check_services(founding.as_ref()).await?;
+            self.check_overlaps(range, founding.as_ref()).await?;
         }
         let targets = self.cluster.targets(&nodes).into_iter().collect();
-        Ok(JoinResult { founding, targets, secret_file, is_unregistered: false })
+        Ok(JoinResult { pod_cidr, founding, targets, secret_file, is_unregistered: false })
     }
 
     /// Returns true if the API server reports that the own Node is missing or does not name this peer as a member.
     async fn is_unregistered(&self) -> bool {
-        match timeout(REMOVAL_CHECK_TIMEOUT, self.cluster.fetch_own_node()).await {
+        match timeout(REMOVAL_CHECK_TIMEOUT, nodes::fetch(&self.cluster.client, &self.cluster.node)).await {
             Ok(Ok(found)) => found.is_none_or(|node| !node.names_member(self.cluster.name)),
             Ok(Err(_)) | Err(_) => false,
         }
@@ -215,13 +243,58 @@ impl Joiner<'_> {
         Ok(())
     }
 
-    /// Checks that the ranges of pods contain no Service. An automatic IPv6 prefix is derived from the first split, so its range
-    /// is checked only if `founding` is given.
-    async fn check_services(&self, founding: Option<&Founding>) -> Result<(), JoinError> {
-        let Cluster { range, ipv6_prefix, .. } = *self.cluster;
+    /// Returns the pod CIDR of the mesh, or else that of the cluster. `None` if that of the settings applies.
+    async fn find_pod_cidr(&self, nodes: &Nodes) -> Result<Option<Cidr>, JoinError> {
+        if self.choice == PodCidrChoice::Settings {
+            return Ok(None);
+        }
+        let api: Api<ConfigMap> = self.cluster.objects();
+        let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
+        if let Some(object) = &found
+            && let Some(decision) = Decision::read_any(object)?
+        {
+            if let Err(reason) = (RANGE.normalise)(&decision.range.to_string()) {
+                return Err(DecisionError::Malformed(reason).into());
+            }
+            return Ok(Some(decision.range));
+        }
+        if self.choice == PodCidrChoice::MeshOrDefault {
+            return Ok(None);
+        }
+        if found.is_none() {
+            return Err(JoinError::Wait(missing(universe::NAME)));
+        }
+        if let Some(reason) = universe::reason_to_wait(nodes, &self.cluster.node) {
+            return Err(JoinError::Wait(reason));
+        }
+        let stated = self.cluster.stated_pod_cidrs().await?;
+        let cidr = pod_cidr::decide(&stated, nodes)?.or_else(|| DEFAULT_RANGE.parse().ok());
+        if let Some(cidr) = cidr {
+            pod_cidr::check_running_pods(cidr)?;
+        }
+        Ok(cidr)
+    }
+
+    /// Checks that the ranges of pods contain no Service and no other network. An automatic IPv6 prefix is derived from the
+    /// first split, so its range is checked only if `founding` is given.
+    async fn check_overlaps(&self, range: Cidr, founding: Option<&Founding>) -> Result<(), JoinError> {
+        let Cluster { ipv6_prefix, has_ring, .. } = *self.cluster;
         let mesh = founding.map(|founding| weave_ipam::universe_id(range, founding));
         let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, mesh));
         let ranges: Vec<_> = [range].into_iter().chain(ipv6.map(Into::into)).collect();
+        if !has_ring {
+            for &range in &ranges {
+                let found =
+                    overlap::find(self.names, range).map_err(|error| JoinError::Wait(error.to_string()))?;
+                if let Some(overlap) = found {
+                    let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
+                    return Err(JoinError::Wait(format!(
+                        "{overlap}. For another range, {}",
+                        setting.advice("CIDR", false)
+                    )));
+                }
+            }
+        }
         match self.cluster.find_service_overlap(&ranges).await? {
             Some(refusal) => Err(JoinError::Wait(refusal)),
             None => Ok(()),
@@ -260,12 +333,12 @@ impl Joiner<'_> {
     }
 
     /// Reads the first split from the ConfigMap. Decides it if the ConfigMap is empty.
-    async fn fetch_founding(&mut self, nodes: &Nodes) -> Result<Founding, JoinError> {
-        let Cluster { node: own, name, range, .. } = self.cluster;
+    async fn fetch_founding(&mut self, nodes: &Nodes, range: Cidr) -> Result<Founding, JoinError> {
+        let Cluster { node: own, name, .. } = self.cluster;
         let api: Api<ConfigMap> = self.cluster.objects();
         let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
         let found = found.ok_or_else(|| JoinError::Wait(missing(universe::NAME)))?;
-        if let Some(decision) = Decision::read(&found, *range)? {
+        if let Some(decision) = Decision::read(&found, range)? {
             decision.check(nodes, own)?;
             return Ok(decision.founding());
         }
@@ -276,8 +349,24 @@ impl Joiner<'_> {
             FoundingStep::Found(founders) => founders,
         };
         let founding = Founding { founders, nonce: u64::from_ne_bytes(random_bytes()) };
-        api::fill(&api, &found, Decision::new(*range, founding.clone()).content()).await?;
-        tracing::info!(name = universe::NAME, "wrote the first split of the range to the ConfigMap");
+        api::fill(&api, &found, Decision::new(range, founding.clone()).content()).await?;
+        tracing::info!(name = universe::NAME, %range, "wrote the first split of the range to the ConfigMap");
         Ok(founding)
+    }
+}
+
+/// Returns the mean delay before the next attempt. It grows once the wait is too long for that of a new cluster.
+fn retry_interval(waited: Duration) -> Duration {
+    (waited.saturating_sub(REPORT_AFTER) / 4).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_are_quick_at_first_and_rare_later() {
+        assert_eq!(retry_interval(universe::FOUNDER_WAIT), RETRY_INTERVAL);
+        assert_eq!(retry_interval(Duration::from_secs(180)), MAX_RETRY_INTERVAL);
     }
 }

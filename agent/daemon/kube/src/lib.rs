@@ -21,7 +21,7 @@
 //! |---|---|---|
 //! | nodes | list, watch | targets and registered peers: [`nodes`], [`peer_removal`]; network policies: [`policies`] |
 //! | nodes/status | patch | annotations and two conditions of the own Node |
-//! | pods, namespaces | list, watch | what network policies select: [`policies`], [`workloads`]; pods that need a missing plugin: [`plugins`]; the flow log: [`own_pods`] |
+//! | pods, namespaces | list, watch | what network policies select: [`policies`], [`workloads`]; the pods of this node: [`own_pods`] |
 //! | networkpolicies (networking.k8s.io) | list, watch | [`policies`] |
 //! | clusternetworkpolicies (policy.networking.k8s.io) | list, watch | [`policies`], if the cluster has these objects |
 //! | adminnetworkpolicies, baselineadminnetworkpolicies (the same group) | list | warn that they are not enforced |
@@ -30,6 +30,7 @@
 //! | secret `weave-net-secret`, own namespace | get, list, watch, patch | [`secret`] |
 //! | configmap `weave-net-universe`, own namespace | get, list, watch, patch | [`universe`] |
 //! | configmap `weave-net-outside`, own namespace | get, list, watch, patch | [`outside`] |
+//! | configmaps `kube-proxy` and `kubeadm-config` | get | [`pod_cidr`] |
 //! | events in `default` | create | report problems of the Node: [`report`] |
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
@@ -39,6 +40,7 @@ mod api;
 mod condition;
 mod context;
 mod cut_off;
+mod dual_stack;
 mod join;
 mod list_delay;
 mod membership;
@@ -49,6 +51,7 @@ mod outside;
 mod own_pods;
 mod peer_removal;
 mod plugins;
+mod pod_cidr;
 mod policies;
 mod problems;
 mod report;
@@ -85,6 +88,7 @@ pub use context::AgentContext;
 pub use join::JoinResult;
 pub use membership::has_pods;
 pub use migration::status as migration_status;
+pub use pod_cidr::PodCidrChoice;
 pub use service_lookup::find_service;
 pub use tasks::RemovedForGood;
 pub use workloads::list_workloads;

@@ -118,7 +118,7 @@ impl Cluster {
             // Other tasks report an object that is missing or malformed, and an API server that does not answer.
             if let Ok(Some(object)) =
                 api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await
-                && let Ok(Some(decision)) = Decision::read(&object, self.range)
+                && let Ok(Some(decision)) = Decision::read_any(&object)
             {
                 if decision == own {
                     return FirstSplit::OfThisCluster;

@@ -82,14 +82,21 @@ impl Decision {
 
     /// Reads the decision from the object. `None` if the object is empty. Returns an error if it is for another range.
     pub(super) fn read(object: &ConfigMap, range: Cidr) -> Result<Option<Self>, DecisionError> {
+        match Self::read_any(object)? {
+            Some(decision) if decision.range != range => {
+                Err(DecisionError::Range { theirs: decision.range, ours: range })
+            }
+            decision => Ok(decision),
+        }
+    }
+
+    /// Reads the decision from the object, whatever its range. `None` if the object is empty.
+    pub(super) fn read_any(object: &ConfigMap) -> Result<Option<Self>, DecisionError> {
         let Some(text) = object.data.as_ref().and_then(|data| data.get(DECISION)) else { return Ok(None) };
         let decision: Self =
             serde_json::from_str(text).map_err(|error| DecisionError::Malformed(error.to_string()))?;
         if decision.founders.is_empty() {
             return Err(DecisionError::Malformed("no founders".to_owned()));
-        }
-        if decision.range != range {
-            return Err(DecisionError::Range { theirs: decision.range, ours: range });
         }
         Ok(Some(decision))
     }
@@ -126,14 +133,8 @@ pub(super) fn next_step(
     since: Instant,
     now: Instant,
 ) -> FoundingStep {
-    let elsewhere = nodes::in_a_universe(nodes, own);
-    if !elsewhere.is_empty() {
-        return FoundingStep::Wait(format!(
-            "waiting for the agent of {} to fill the ConfigMap {NAME} again; if the agents there are gone for good, run \
-             `kubectl annotate node NODE {}-` for each",
-            some_of(&elsewhere),
-            nodes::UNIVERSE,
-        ));
+    if let Some(reason) = reason_to_wait(nodes, own) {
+        return FoundingStep::Wait(reason);
     }
     let unregistered = nodes::unregistered(nodes, own);
     if !unregistered.is_empty() && now < since + FOUNDER_WAIT {
@@ -144,6 +145,20 @@ pub(super) fn next_step(
     }
     let others = nodes::registered(nodes).into_iter().filter(|peer| *peer != name);
     FoundingStep::Found(others.take(MAX_FOUNDERS - 1).chain([name]).collect())
+}
+
+/// Returns why an agent must leave the empty object to the agents of an existing mesh. `None` if there is no mesh.
+pub(super) fn reason_to_wait(nodes: &Nodes, own: &str) -> Option<String> {
+    let elsewhere = nodes::in_a_universe(nodes, own);
+    if elsewhere.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "waiting for the agent of {} to fill the ConfigMap {NAME} again; if the agents there are gone for good, run \
+         `kubectl annotate node NODE {}-` for each",
+        some_of(&elsewhere),
+        nodes::UNIVERSE,
+    ))
 }
 
 /// Returns the first names, and the number of the others.

@@ -9,9 +9,9 @@ use weave_api::control::{Control, ControlSocket};
 use weave_api::http::{HttpServer, MapSource};
 use weave_base::notes::ProblemKind;
 use weave_base::task;
-use weave_features::membership::trust::{self, TrustPlan};
+use weave_features::membership::trust;
 use weave_kernel::KernelError;
-use weave_kube::{Cluster, JoinResult, RemovedForGood, has_pods};
+use weave_kube::{Cluster, JoinResult, PodCidrChoice, RemovedForGood, has_pods};
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
@@ -20,13 +20,15 @@ use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::local::migration::MigrationStatus;
 use weave_proto::peer::Query;
 use weave_proto::peer::ipam::Founding;
-use weave_settings::Settings;
+use weave_settings::IpallocInit;
+use weave_settings::sources::Invocation;
 use weave_status::StatusSnapshot;
 use weave_status::problems::Problem;
 use weave_store::Loaded;
 use weave_topology::Target;
 
 use super::derived::first_status;
+use super::plan::StartPlan;
 
 /// The cluster that the agent has joined.
 pub(super) struct ClusterMembership {
@@ -43,16 +45,16 @@ pub(super) struct ClusterMembership {
     pub(super) servers: task::TaskGroup<()>,
 }
 
-/// Joins the cluster, and adds its peers and secret to the plan.
-#[expect(clippy::too_many_arguments, reason = "one caller passes the parts that it has opened")]
+/// Joins the cluster, and adds its pod CIDR, peers and secret to the plan.
 pub(super) async fn join(
-    cluster: Cluster,
-    settings: &Settings,
+    mut cluster: Cluster,
     loaded: &Loaded,
-    plan: &mut TrustPlan,
+    plan: &mut StartPlan,
     control: &ControlSocket,
     map_source: &MapSource,
 ) -> Result<ClusterMembership> {
+    let settings = &plan.start.resolved.settings.clone();
+    let choice = pod_cidr_choice(&plan.start.sources.own, loaded);
     let (served_status, status) =
         watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");
@@ -71,22 +73,43 @@ pub(super) async fn join(
         });
     };
     let result = tokio::select! {
-        result = cluster.join(show_waiting) => result,
+        result = cluster.join(choice, settings.names, show_waiting) => result,
         () = control.serve(status, NotJoined) => bail!("the operators' socket has ended"),
     };
-    let JoinResult { founding, targets, secret_file, is_unregistered } = result;
-    // The store may be from a former cluster with another range, and the agent cannot start with it. A new peer has a new store.
-    let has_other_range =
-        loaded.ipam.state.as_ref().is_some_and(|state| state.universe != settings.network.range);
+    let JoinResult { pod_cidr, founding, targets, secret_file, is_unregistered } = result;
+    let range = pod_cidr.unwrap_or(settings.network.range);
+    // The store may be from a former cluster with another range. A new peer has a new store.
+    let has_other_range = loaded.ipam.state.as_ref().is_some_and(|state| state.universe != range);
     if has_other_range && is_unregistered {
         restart_unless_pods_run(has_pods())?;
     }
+    if loaded.ipam.state.is_none() && range != settings.network.range {
+        let mut own = plan.start.sources.own.clone();
+        own.use_cluster_range(range);
+        *plan = StartPlan::new(own, loaded, None)?;
+    }
     let kube_peers = &settings.kubernetes.kube_peers.0;
     let given = [settings.mesh.peers.concat(), kube_peers.clone()].concat();
-    plan.targets = trust::targets(settings, loaded, kube_peers.iter().cloned().chain(targets).collect());
-    plan.secret_file = secret_file.or_else(|| plan.secret_file.take());
+    plan.trust.targets =
+        trust::targets(settings, loaded, kube_peers.iter().cloned().chain(targets).collect());
+    plan.trust.secret_file = secret_file.or_else(|| plan.trust.secret_file.take());
     let founding = loaded.founding().cloned().or(founding);
     Ok(ClusterMembership { cluster, founding, is_unregistered, given, served_status, servers })
+}
+
+fn pod_cidr_choice(own: &Invocation, loaded: &Loaded) -> PodCidrChoice {
+    // A store that was written before the first split has a pod CIDR, too.
+    let has_unused_range = loaded.ipam.state.is_some() && loaded.founding().is_none();
+    if !own.leaves_range_to_cluster() || has_unused_range {
+        return PodCidrChoice::Settings;
+    }
+    // During a migration, the cluster's pod CIDR belongs to the old network. With seeds, no ConfigMap makes the agents agree.
+    if own.settings.migration.migrate_from.is_some()
+        || !matches!(own.settings.ipam.init, IpallocInit::Consensus(_))
+    {
+        return PodCidrChoice::MeshOrDefault;
+    }
+    PodCidrChoice::MeshOrCluster
 }
 
 /// Returns [`RemovedForGood`], which restarts the agent as a new peer, if no pod uses an address of the former cluster.

@@ -1,7 +1,7 @@
 //! Starts the agent's modules, runs them, and stops them.
 //!
 //! 1. Open the store (one agent per data directory, see `handover`), decide the settings (`plan`), and open the operator's socket.
-//! 2. In a new node of a Kubernetes cluster, wait for the secret and the first split from the API server.
+//! 2. In a new node of a Kubernetes cluster, wait for the pod CIDR, the secret and the first split from the API server.
 //! 3. Elsewhere, find the cluster secret or create one, and likewise the member list of a locked mesh.
 //! 4. Start the tasks (`wiring`). `Agent` owns them.
 //! 5. Run until a signal, a request to stop, or the failure of a task.
@@ -168,20 +168,20 @@ async fn start(
     }
     let (store, mut loaded) = Store::open(data_dir, &machine)?;
     drop(claim);
-    let StartPlan { mut start, published, membership, mut trust, folder } =
-        StartPlan::new(own, &loaded, Restart::of_this_run())?;
-    let settings = &start.resolved.settings.clone();
+    let mut plan = StartPlan::new(own, &loaded, Restart::of_this_run())?;
+    let settings = &plan.start.resolved.settings;
     weave_base::data_dir::remove_temporary_files(&settings.paths.data_dir);
     let control = ControlSocket::bind(&settings.paths.run_dir)?;
     let map_source = MapSource::new(&settings.paths.run_dir);
     let mut cluster = None;
     if settings.kubernetes.kubernetes {
         let opened = plan::open_cluster(settings, &loaded)?.after_ready_agent(predecessor.is_ready);
-        cluster =
-            Some(join_cluster::join(opened, settings, &loaded, &mut trust, &control, &map_source).await?);
+        cluster = Some(join_cluster::join(opened, &loaded, &mut plan, &control, &map_source).await?);
     } else if let Some(note) = advice::manual_start_note() {
         tracing::warn!("{note}");
     }
+    let StartPlan { mut start, published, membership, trust, folder } = plan;
+    let settings = &start.resolved.settings.clone();
     trust.save(settings, &store, &loaded)?;
     membership.save(&start.resolved, &store, &mut loaded)?;
     let secrets = trust.secrets(settings)?.cached_in(settings.paths.run_dir.join(DERIVED_KEYS));

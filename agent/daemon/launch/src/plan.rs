@@ -38,7 +38,11 @@ pub(crate) struct StartPlan {
 }
 
 impl StartPlan {
-    pub(crate) fn new(own: Invocation, loaded: &Loaded, restart: Option<Restart>) -> Result<Self> {
+    pub(crate) fn new(mut own: Invocation, loaded: &Loaded, restart: Option<Restart>) -> Result<Self> {
+        let leaves_range_to_cluster = own.leaves_range_to_cluster();
+        if leaves_range_to_cluster && let Some(state) = &loaded.ipam.state {
+            own.use_cluster_range(state.universe);
+        }
         let membership = locked::plan(&own.settings, loaded)?;
         let start = StartSettings::new(own, loaded, membership.founds, restart)?;
         let settings = &start.resolved.settings;
@@ -47,7 +51,8 @@ impl StartPlan {
         let policy_dir = settings.network.policy_dir.as_deref();
         let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;
         // After the first split the range is fixed, so the agent only warns of an overlap with a route.
-        if loaded.founding().is_none() {
+        // The cluster's range is checked when the agent joins.
+        if loaded.founding().is_none() && !leaves_range_to_cluster {
             for range in settings.network.ranges() {
                 if let Some(overlap) = overlap::find(settings.names, range)? {
                     let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };

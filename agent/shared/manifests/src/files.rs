@@ -151,6 +151,11 @@ pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
     }
 }
 
+/// Returns the first document of a text in YAML. `None` if the text is empty or malformed.
+pub fn first_document(text: &str) -> Option<Value> {
+    parse(text).ok()?.into_iter().next()
+}
+
 fn parse(text: &str) -> Result<Vec<Value>, String> {
     // The parser's limits include what YAML aliases repeat. Without aliases, a file has fewer values than bytes. So the file's
     // length plus an allowance limits what the aliases add.

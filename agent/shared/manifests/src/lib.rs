@@ -24,7 +24,7 @@ use weave_policy::{ClusterState, ObjectName, Policy, Problem};
 pub use self::annotations::ignored_annotations;
 use self::fields::{Refuse, refuse_other_fields, refuse_other_value, typed};
 use self::files::FoundFile;
-pub use self::files::{has_manifest_extension, is_hidden};
+pub use self::files::{first_document, has_manifest_extension, is_hidden};
 use self::kinds::Handling;
 use self::mistakes::Mistake;
 

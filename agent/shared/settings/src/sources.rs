@@ -6,11 +6,11 @@ use std::ffi::OsStr;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use serde::{Deserialize, Serialize};
-use weave_proto::PeerName;
 use weave_proto::peer::members::MemberList;
+use weave_proto::{Cidr, PeerName};
 
 use crate::Settings;
-use crate::table::{ENCRYPT, GATEWAYS, NO_GATEWAY, Setting, Sharing, TABLE, Values};
+use crate::table::{ENCRYPT, GATEWAYS, NO_GATEWAY, RANGE, Setting, Sharing, TABLE, Values};
 use crate::values::list_items;
 
 /// The variable in which an agent that restarts in place passes its state to the next one.
@@ -49,7 +49,7 @@ pub enum Source {
     Mesh,
     /// `--password`, which turns encryption on.
     Password,
-    /// The mesh of a Kubernetes cluster, which the node has joined from outside.
+    /// A Kubernetes cluster: its pod CIDR, or its mesh, which the node has joined from outside.
     Cluster,
 }
 
@@ -156,6 +156,21 @@ impl Invocation {
 
     pub fn is_explicit(&self, name: &str) -> bool {
         self.options.get(name).is_some_and(|decision| decision.chosen.source.is_explicit())
+    }
+
+    /// Returns whether a Kubernetes cluster decides the pod CIDR, because the operator has set none.
+    pub fn leaves_range_to_cluster(&self) -> bool {
+        self.settings.kubernetes.kubernetes && !self.is_explicit(RANGE.name)
+    }
+
+    /// Replaces the default pod CIDR by that of the cluster's mesh.
+    pub fn use_cluster_range(&mut self, range: Cidr) {
+        if range != self.settings.network.range
+            && let Some(decision) = self.options.get_mut(RANGE.name)
+        {
+            self.settings.network.range = range;
+            decision.add(&range.to_string(), Source::Cluster);
+        }
     }
 
     /// Returns the options that are set, for the log.

@@ -203,7 +203,7 @@ table! {
 
     /// The range of pods' addresses. All peers need the same
     ///
-    /// It must not overlap with a network that the hosts use.
+    /// It must not overlap with a network that the hosts use. In Kubernetes, the default is the cluster's pod CIDR, if it has one.
     #[arg(value_name = "CIDR", overrides_with = "range")]
     range: Cidr => RANGE("ipalloc-range", "IPALLOC_RANGE", DEFAULT_RANGE) {
         chart_key: Some("ipallocRange"),

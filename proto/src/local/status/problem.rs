@@ -55,6 +55,8 @@ pub enum ProblemCategory {
     LostContainers,
     /// Peers are connected, but their pods cannot be reached.
     NoPath,
+    /// Servers behind a Service see the address of a node in place of that of their client.
+    HiddenClients,
     /// Known peers cannot be reached, directly or through others.
     UnreachablePeers,
     /// Attempts to connect fail, or the agent refuses connections.
@@ -74,11 +76,12 @@ pub enum ProblemCategory {
 
 impl ProblemCategory {
     /// Every category that this version reports.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::NotReady,
         Self::NodeNotConfigured,
         Self::LostContainers,
         Self::NoPath,
+        Self::HiddenClients,
         Self::UnreachablePeers,
         Self::FailedConnections,
         Self::SlowPath,
@@ -94,6 +97,7 @@ impl ProblemCategory {
             Self::NodeNotConfigured => "node_not_configured",
             Self::LostContainers => "lost_containers",
             Self::NoPath => "no_path",
+            Self::HiddenClients => "hidden_clients",
             Self::UnreachablePeers => "unreachable_peers",
             Self::FailedConnections => "failed_connections",
             Self::SlowPath => "slow_path",
@@ -112,7 +116,11 @@ impl ProblemCategory {
     /// Returns how bad problems of this category are.
     pub const fn severity(self) -> Severity {
         match self {
-            Self::NotReady | Self::NodeNotConfigured | Self::LostContainers | Self::NoPath => Severity::Error,
+            Self::NotReady
+            | Self::NodeNotConfigured
+            | Self::LostContainers
+            | Self::NoPath
+            | Self::HiddenClients => Severity::Error,
             Self::UnreachablePeers
             | Self::FailedConnections
             | Self::SlowPath

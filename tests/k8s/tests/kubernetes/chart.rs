@@ -257,7 +257,13 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
         let split = json!({"range": "10.42.0.0/16", "founders": ["02:00:00:00:00:01"], "nonce": 1});
         let filled = json!({"data": {"universe": split.to_string()}, "immutable": true}).to_string();
         kubectl.run(&["-n", "kube-system", "patch", "configmap/weave-net-universe", "-p", &filled])?;
-        check_refused(upgrade("multicast=true"), REFUSAL)?;
+        check_refused(upgrade("ipallocRange=10.32.0.0/12"), REFUSAL)?;
+        for (settings, needs_variable) in [("multicast=true", false), ("image.tag=0.4.0", true)] {
+            upgrade(settings)?;
+            let agents = kubectl.get(&["-n", "kube-system", "daemonset/weave-net"])?["spec"].to_string();
+            let variable = if needs_variable { "10.42.0.0/16" } else { "IPALLOC_RANGE" };
+            ensure!(agents.contains(variable) == needs_variable, "{settings}: {agents}");
+        }
         check_refused(upgrade("ipallocRange=10.42.0.0/16,env.IPALLOC_RANGE=10.32.0.0/12"), REFUSAL)?;
         upgrade("env.EXTRA_ARGS=--ipalloc-range 10.42.0.0/16")?;
 
@@ -271,7 +277,7 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
             "--subresource=status",
             working,
         ])?;
-        check_refused(upgrade("multicast=true"), REFUSAL)?;
+        check_refused(upgrade("ipallocRange=10.32.0.0/12"), REFUSAL)?;
         upgrade("ipallocRange=10.42.0.0/16").map(drop)
     });
 }

@@ -12,6 +12,7 @@ mod ipv6;
 mod live_migration;
 mod migration;
 mod one_mesh;
+mod pod_cidr;
 mod policies;
 mod push;
 mod services;

@@ -121,6 +121,16 @@ fn check_doctor(cluster: &Cluster, client: &str, mode: ProxyMode) -> Result<()> 
             ensure!(shown.contains(finding) && shown.contains("kernel: it has the devices"), "{shown}");
             Ok(())
         })?;
+        eventually(CLUSTER_TIMEOUT, "the check fails exactly for a wrong clusterCIDR", || {
+            let is_wrong = finding.contains("clusterCIDR");
+            match cluster.weave("node1", &["check"]) {
+                Ok(output) => ensure!(!is_wrong, "{output}"),
+                Err(error) => {
+                    ensure!(is_wrong && format!("{error:#}").contains("10.244.0.0/16"), "{error:#}")
+                }
+            }
+            Ok(())
+        })?;
     }
     Ok(())
 }

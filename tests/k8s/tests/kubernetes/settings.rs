@@ -174,7 +174,9 @@ fn long_node_stays_ready_with_a_full_range_and_without_an_agent() {
         let (kubectl, node) = (cluster.kubectl(), cluster.node("node1")?);
         // Kubespray gives these folders to another user.
         node.run("chown", &["1000", "/opt/cni/bin", "/etc/cni/net.d"])?;
-        kubectl.apply(&manifest()?.replace("value: 10.32.0.0/12", "value: 10.32.0.0/29"))?;
+        kubectl.apply(
+            &manifest()?.replace("# - name: IPALLOC_RANGE", "- {name: IPALLOC_RANGE, value: 10.32.0.0/29}"),
+        )?;
         cluster.wait_ready()?;
         let address = cluster.create_pod("first", "node1")?;
         for number in 0..5 {

@@ -13,16 +13,16 @@ use weave_k8s::programs::in_repository;
 use weave_k8s::wait::eventually;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, Server};
+use weave_netns::program::Version;
 use weave_netns::prometheus::Prometheus;
 use weave_netns::wait::pause;
 use weave_netns::{Host, Lab, run_in_lab};
 
-const RELEASE: &str = "0.3.0";
 const VALUES: &str = "encryption.enabled=true,image.pullPolicy=Never,env.WEAVE_METRICS_ADDR=:6782";
 const PING_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest pause of packets while one agent hands over to the next.
 const MAX_HANDOVER_GAP: Duration = Duration::from_millis(500);
-/// The longest pause without a handover: the release's chart stops an agent before it starts the next.
+/// The longest pause without a handover: the chart of 0.3.0 stops an agent before it starts the next.
 const MAX_RESTART_GAP: Duration = Duration::from_secs(15);
 /// Replaces the delays of all alerts, which are minutes.
 const ALERT_DELAY: Duration = Duration::from_secs(20);
@@ -77,14 +77,25 @@ impl Observer<'_> {
 }
 
 #[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_timed_encrypted_stream_outlasts_good_and_bad_updates() {
+    check_updates_from(Version::Released);
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
+fn long_timed_encrypted_stream_outlasts_update_from_0_3() {
+    check_updates_from(Version::V0_3);
+}
+
+fn check_updates_from(release: Version) {
     run_in_lab(|lab| {
-        let mut cluster = KubeadmCluster::start(lab, &["node1", "node2", "node3"], RELEASE)?;
-        run_steps(lab, &mut cluster).with_context(|| cluster.diagnosis())
+        let mut cluster = KubeadmCluster::start(lab, &["node1", "node2", "node3"], release.number())?;
+        run_steps(lab, &mut cluster, release).with_context(|| cluster.diagnosis())
     });
 }
 
-fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
+fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster, release: Version) -> Result<()> {
     let chart = cluster.release_chart.display().to_string();
     helm(cluster, &["install", "weave-net", &chart, "--set", VALUES])?;
     wait_for_rollout(cluster)?;
@@ -103,7 +114,10 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
             wait_for_rollout(cluster)
         })?;
     }
-    run_bad_updates(cluster, &observer)?;
+    // These steps involve only today's agents, so one run is enough.
+    if release == Version::Released {
+        run_bad_updates(cluster, &observer)?;
+    }
     observer.step("a scale-down", Expected::Nothing, || {
         kubectl(cluster, "drain node3 --ignore-daemonsets")?;
         let machine = cluster.machines.pop();
@@ -115,7 +129,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
         pause(ALERT_DELAY * 3);
         cluster.kubectl.run(&["weave", "check"]).map(drop)
     })?;
-    // The release reports a deleted Node until its peer is removed.
+    // An agent of 0.3.0 reports a deleted Node until its peer is removed.
     cluster.kubectl.run(&["weave", "rmpeer", "node3"])?;
     observer.step("the rollback to the release", Expected::Pause(MAX_RESTART_GAP), || {
         helm(cluster, &["rollback", "weave-net", "1"])?;
@@ -145,7 +159,7 @@ fn run_bad_updates(cluster: &KubeadmCluster, observer: &Observer<'_>) -> Result<
         // Tools that only render the chart lack that check.
         kubectl(cluster, "set env daemonset/weave-net -c weave IPALLOC_RANGE=10.48.0.0/12")?;
         check_stalled(cluster, observer, "10.48.0.0/12")?;
-        kubectl(cluster, "set env daemonset/weave-net -c weave IPALLOC_RANGE=10.32.0.0/12")?;
+        kubectl(cluster, "set env daemonset/weave-net -c weave IPALLOC_RANGE-")?;
         wait_for_rollout(cluster)
     })?;
     let on_all_nodes = |line: &str| {

@@ -16,6 +16,7 @@ use weave_node::policy::{self, PolicyEngine};
 use weave_peer::MeshTrust;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, PeerName};
+use weave_settings::table::IPV6_PREFIX;
 use weave_settings::{KubernetesSettings, Settings};
 
 use super::Wiring;
@@ -99,6 +100,7 @@ impl Wiring {
             cni_conf_dir: settings.cni_conf_dir.clone(),
             is_migrating,
             carries_packets: crate::derived::carries_packets(&self.settings.borrow().settings),
+            has_ipv6_setting: self.settings.borrow().chosen(&IPV6_PREFIX).source.is_explicit(),
             founding,
             former_peer,
             notes: self.notes.clone(),
@@ -120,9 +122,10 @@ impl Wiring {
         self.spawn_endless("the watch for retired secrets", "it has ended", task);
     }
 
-    /// Starts the task that warns of settings of kube-proxy which break network policies.
+    /// Starts the task that warns of settings of kube-proxy which hide the addresses of pods.
     pub(super) fn watch_kube_proxy(&mut self, range: Cidr) {
-        let task = doctor::watch_kube_proxy(self.policies.clone(), range, self.notes.clone());
+        let task =
+            doctor::kube_proxy::watch(self.policies.clone(), range, self.status.clone(), self.notes.clone());
         self.spawn_endless("the watch of kube-proxy", "it has ended", task);
     }
 

@@ -116,6 +116,10 @@ kinds! {
         /// The agent may not read the objects for network policies.
         PolicyAccess: Warning,
     }
+    Some("WeavePodCidr") => {
+        /// kube-proxy masquerades the connections of pods, because its clusterCIDR does not contain their addresses.
+        HiddenClients: HiddenClients,
+    }
     Some("WeavePolicies") => {
         /// The objects for network policies cannot be read for another reason.
         StalePolicies: Warning,
@@ -183,6 +187,8 @@ kinds! {
         NoIpv6: Warning,
         /// The IPv6 range of pods contains Services.
         Ipv6Services: Warning,
+        /// The cluster is dual-stack, and the agent has no IPv6 prefix.
+        DualStack: Warning,
         /// Pods have addresses of an earlier IPv6 prefix.
         EarlierIpv6Prefix: Warning,
         /// The IPv6 ranges that the mesh has had cannot be saved.

@@ -1,6 +1,6 @@
 //! The check of `weave doctor` for settings of kube-proxy that do not suit weave. kube-proxy serves them as JSON (`/configz`).
 //!
-//! While there are network policies, the agent also warns of the settings that break them.
+//! The agent also reports the settings that hide the addresses of pods.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
 use weave_proto::Cidr;
+use weave_status::StatusReceiver;
 
 use super::{Finding, Node, Severity, or_ok};
 
@@ -27,6 +28,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut ranges = node.ranges();
+    if ranges.is_empty() {
+        return vec![Finding::skipped(CHECK, "the agent has no pod CIDR yet")];
+    }
     if node.status.as_ref().is_some_and(|status| status.node.ipv6_only) {
         ranges.retain(|range| range.first().is_ipv6());
     }
@@ -39,31 +43,48 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     }
 }
 
-/// Keeps the warning about settings that break network policies correct. `range` has the IPv4 addresses of pods. Never returns.
-pub async fn watch(policies: PolicyHandle, range: Cidr, notes: Notes) {
+/// Keeps the problems correct that kube-proxy causes. `range` has the IPv4 addresses of pods. Never returns.
+pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, notes: Notes) {
     loop {
-        tokio::time::sleep(WATCH_INTERVAL).await;
+        let configuration = running_configuration().await.unwrap_or_default();
+        let ipv4 = (!status.borrow().node.ipv6_only).then_some(range);
+        let ipv6 = status.borrow().node.ipv6_range;
+        let error = ipv4.into_iter().chain(ipv6).find_map(|range| pod_cidr_error(&configuration, range));
+        notes.set(ProblemKind::HiddenClients, error);
+        // The operator may have chosen the other settings, and they do little harm without policies.
         let has_policies = policies.status().is_some_and(|status| status.policies > 0);
-        // A cluster may have no kube-proxy.
-        let found = if has_policies { request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok() } else { None };
-        notes.set(
-            ProblemKind::KubeProxy,
-            found.and_then(|configuration| policy_warning(&configuration, range)),
-        );
+        let warning = if has_policies { policy_warning(&configuration, range) } else { None };
+        notes.set(ProblemKind::KubeProxy, warning);
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
-/// Returns a warning if kube-proxy masquerades connections of pods to Services.
-fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
-    let problem = judge(configuration, &[range]).into_iter().find(|it| it.severity == Severity::Problem);
+/// Returns the configuration of this node's kube-proxy. `None` if it does not answer, or if the cluster has none.
+pub async fn running_configuration() -> Option<Value> {
+    request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok()
+}
+
+/// Returns an error if kube-proxy does not recognise the addresses of pods.
+fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
+    if !uses_cluster_cidr(configuration) {
+        return None;
+    }
     // A wider clusterCIDR, as during a migration, or none at all keeps the addresses.
-    let misses_pods =
-        |cidr: Cidr| cidr.first().is_ipv4() && !(cidr.contains(range.first()) && cidr.contains(range.last()));
-    let remedy = problem.and_then(|problem| problem.remedy).or_else(|| {
-        let wrong =
-            cluster_cidrs(configuration).into_iter().find(|text| text.parse().is_ok_and(misses_pods))?;
-        uses_cluster_cidr(configuration).then(|| format!("let its clusterCIDR {wrong} contain {range}"))
-    })?;
+    let mut cidrs = cluster_cidrs(configuration).into_iter().filter_map(|text| text.parse::<Cidr>().ok());
+    let cidr = cidrs.find(|cidr| cidr.first().is_ipv4() == range.first().is_ipv4())?;
+    if cidr.contains(range.first()) && cidr.contains(range.last()) {
+        return None;
+    }
+    Some(format!(
+        "servers behind a Service see a node in place of their client, and network policies would deny it: let \
+         kube-proxy's clusterCIDR {cidr} contain {range}, and restart kube-proxy"
+    ))
+}
+
+/// Returns a warning if another setting makes kube-proxy masquerade connections of pods to Services.
+fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
+    let remedy =
+        judge(configuration, &[range]).into_iter().find(|it| it.severity == Severity::Problem)?.remedy?;
     Some(format!(
         "network policies deny allowed connections to Services, because kube-proxy hides the addresses of pods: {remedy}"
     ))
@@ -125,7 +146,7 @@ fn uses_cluster_cidr(configuration: &Value) -> bool {
 }
 
 /// Returns the entries of clusterCIDR. Depending on the version, it is a list or a text with commas.
-fn cluster_cidrs(configuration: &Value) -> Vec<&str> {
+pub fn cluster_cidrs(configuration: &Value) -> Vec<&str> {
     let texts = find(configuration, &["clustercidr", "clustercidrs"]).into_iter().flat_map(|value| {
         let list = value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
         list.iter().filter_map(Value::as_str)
@@ -165,10 +186,9 @@ mod tests {
             (r#"{"clusterCIDR": "10.32.0.0/11,fd00::/64"}"#, None),
             ("{}", None),
         ] {
-            let found = policy_warning(
-                &serde_json::from_str(configuration).unwrap(),
-                "10.32.0.0/12".parse().unwrap(),
-            );
+            let parsed = serde_json::from_str(configuration).unwrap();
+            let range = "10.32.0.0/12".parse().unwrap();
+            let found = pod_cidr_error(&parsed, range).or_else(|| policy_warning(&parsed, range));
             assert_eq!(found.is_some(), remedy.is_some(), "{configuration}");
             assert!(found.unwrap_or_default().contains(remedy.unwrap_or_default()), "{configuration}");
         }

@@ -26,7 +26,7 @@ mod clock;
 mod files;
 mod firewall;
 mod kernel;
-mod kube_proxy;
+pub mod kube_proxy;
 mod managers;
 mod network;
 mod settings;
@@ -44,7 +44,6 @@ use weave_proto::{Cidr, Names};
 
 pub use self::clock::PeerClock;
 pub use self::files::has_only_docker;
-pub use self::kube_proxy::watch as watch_kube_proxy;
 use crate::weave_net::WeaveNetPaths;
 
 /// The node to examine.
@@ -80,6 +79,10 @@ impl Node {
 
     /// Returns the range of pods, and their IPv6 range if the running agent has one.
     fn ranges(&self) -> Vec<Cidr> {
+        // An agent that waits for its cluster may get any pod CIDR. Its status names an overlap.
+        if self.status.as_ref().is_some_and(|status| status.ipam.is_none()) {
+            return Vec::new();
+        }
         let ipv6 = self.status.as_ref().and_then(|status| status.node.ipv6_range);
         [self.range].into_iter().chain(ipv6).collect()
     }

@@ -61,6 +61,7 @@ weave_problems{kind="not_ready",severity="error"} 0.0
 weave_problems{kind="node_not_configured",severity="error"} 0.0
 weave_problems{kind="lost_containers",severity="error"} 0.0
 weave_problems{kind="no_path",severity="error"} 0.0
+weave_problems{kind="hidden_clients",severity="error"} 0.0
 weave_problems{kind="unreachable_peers",severity="warning"} 1.0
 weave_problems{kind="failed_connections",severity="warning"} 1.0
 weave_problems{kind="slow_path",severity="warning"} 0.0

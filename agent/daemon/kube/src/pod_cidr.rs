@@ -1,0 +1,222 @@
+//! Finds the pod CIDR for an agent that has no setting for it.
+//!
+//! A mesh keeps the pod CIDR of its initial allocation ([`super::universe`]). A new mesh takes the cluster's, because kube-proxy
+//! masquerades all other addresses. Distributions state it in different places:
+//!
+//! | source | distributions |
+//! |---|---|
+//! | the running kube-proxy | all that have one |
+//! | the ConfigMaps `kube-proxy` and `kubeadm-config` | kubeadm, kind, minikube |
+//! | `spec.podCIDRs` of the Nodes, which are parts of it | also k3s and RKE2 |
+//!
+//! Agents may see different sources. Only one of them writes the initial allocation, and the others then follow it.
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use serde_json::Value;
+use weave_cni_server::running_pods::running_pods;
+use weave_diagnose::doctor::kube_proxy;
+use weave_proto::Cidr;
+use weave_settings::table::RANGE;
+
+use super::Cluster;
+use super::api::{self, ApiError, ApiErrorKind};
+use super::nodes::Nodes;
+
+/// The Nodes show only parts of the pod CIDR. This is the length of the whole in k3s, RKE2, kind, k0s and Talos.
+const USUAL_PREFIX: u8 = 16;
+
+/// Who decides the pod CIDR of an agent that has stored none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PodCidrChoice {
+    /// The settings have it already.
+    Settings,
+    /// The mesh decides, and a new mesh takes the cluster's.
+    MeshOrCluster,
+    /// The mesh decides, and a new mesh takes the default.
+    MeshOrDefault,
+}
+
+/// The pod CIDR for IPv4 that one source states.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct StatedCidr {
+    source: &'static str,
+    cidr: Cidr,
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum PodCidrError {
+    #[error(
+        "the cluster names two pod CIDRs: {} has {}, but {other_source} has {other_cidr}. To use the first, {}",
+        .first.source, .first.cidr, RANGE.advice(&.first.cidr.to_string(), false)
+    )]
+    Disagreement { first: StatedCidr, other_source: String, other_cidr: Cidr },
+    #[error(
+        "cannot use the cluster's pod CIDR {cidr}: {reason}. To choose one, {}",
+        RANGE.advice("CIDR", false)
+    )]
+    Unusable { cidr: Cidr, reason: String },
+}
+
+impl Cluster {
+    /// Returns what kube-proxy and kubeadm state, the most important source first.
+    pub(super) async fn stated_pod_cidrs(&self) -> Result<Vec<StatedCidr>, ApiError> {
+        let running = kube_proxy::running_configuration().await.unwrap_or_default();
+        let configured = self.read_configuration("kube-proxy", "config.conf").await?;
+        let kubeadm = self.read_configuration("kubeadm-config", "ClusterConfiguration").await?;
+        let pod_subnets = kubeadm["networking"]["podSubnet"].as_str().unwrap_or_default();
+        let sources = [
+            ("kube-proxy", kube_proxy::cluster_cidrs(&running)),
+            ("the ConfigMap kube-proxy", kube_proxy::cluster_cidrs(&configured)),
+            ("the ConfigMap kubeadm-config", pod_subnets.split(',').collect()),
+        ];
+        let mut stated = Vec::new();
+        for (source, texts) in sources {
+            if let Some(cidr) = texts.into_iter().find_map(parse_ipv4) {
+                stated.push(StatedCidr { source, cidr });
+            }
+        }
+        Ok(stated)
+    }
+
+    /// Reads a YAML document from a ConfigMap in kube-system. Returns null if the cluster has none.
+    async fn read_configuration(&self, name: &str, key: &str) -> Result<Value, ApiError> {
+        let objects: Api<ConfigMap> = Api::namespaced(self.client.clone(), "kube-system");
+        let object = match api::request(&format!("read the ConfigMap {name}"), objects.get_opt(name)).await {
+            Ok(object) => object,
+            // An older manifest does not grant this right.
+            Err(error) if error.kind == ApiErrorKind::Forbidden => None,
+            Err(error) => return Err(error),
+        };
+        let text = object.and_then(|object| object.data?.remove(key)).unwrap_or_default();
+        Ok(weave_manifests::first_document(&text).unwrap_or_default())
+    }
+}
+
+/// Parses a CIDR as Kubernetes does, which ignores the bits behind the prefix.
+fn parse_ipv4(text: &str) -> Option<Cidr> {
+    let (address, prefix) = text.trim().split_once('/')?;
+    Cidr::containing(std::net::IpAddr::V4(address.parse().ok()?), prefix.parse().ok()?)
+}
+
+/// Returns the cluster's pod CIDR for IPv4. `None` if the cluster names none.
+pub(super) fn decide(stated: &[StatedCidr], nodes: &Nodes) -> Result<Option<Cidr>, PodCidrError> {
+    let mut parts = Vec::new();
+    for (name, node) in nodes {
+        parts.extend(node.pod_cidrs.iter().filter(|cidr| cidr.first().is_ipv4()).map(|&cidr| (name, cidr)));
+    }
+    let cidr = if let Some(&first) = stated.first() {
+        if let Some(other) = stated.iter().find(|other| other.cidr != first.cidr) {
+            let other_source = other.source.to_owned();
+            return Err(PodCidrError::Disagreement { first, other_source, other_cidr: other.cidr });
+        }
+        if let Some(&(name, other_cidr)) = parts.iter().find(|(_, part)| !includes(first.cidr, *part)) {
+            let other_source = format!("the Node {name}");
+            return Err(PodCidrError::Disagreement { first, other_source, other_cidr });
+        }
+        first.cidr
+    } else if let Some(block) = block_around(&Vec::from_iter(parts.iter().map(|&(_, part)| part))) {
+        block
+    } else {
+        return Ok(None);
+    };
+    // The route to a Node in another subnet is often the default route, which shows no overlap.
+    for (name, node) in nodes {
+        if node.address.is_some_and(|address| cidr.contains(address)) {
+            return Err(PodCidrError::Unusable { cidr, reason: format!("it contains the Node {name}") });
+        }
+    }
+    match (RANGE.normalise)(&cidr.to_string()) {
+        Ok(_) => Ok(Some(cidr)),
+        Err(reason) => Err(PodCidrError::Unusable { cidr, reason }),
+    }
+}
+
+/// Refuses another pod CIDR than that of this node's running pods, whose mesh has lost its store and its ConfigMap.
+pub(super) fn check_running_pods(cidr: Cidr) -> Result<(), PodCidrError> {
+    let pods = running_pods().map_err(|error| PodCidrError::Unusable { cidr, reason: error.to_string() })?;
+    let addresses = Vec::from_iter(pods.into_iter().filter_map(|pod| pod.port).map(|port| port.address));
+    // Some pods may have their addresses from another IPAM plugin.
+    if let Some(address) = addresses.first()
+        && !addresses.iter().any(|&address| cidr.contains(address))
+    {
+        let reason = format!("the running pods have other addresses, such as {address}");
+        return Err(PodCidrError::Unusable { cidr, reason });
+    }
+    Ok(())
+}
+
+/// Returns the smallest block of at least the usual size that includes all parts. `None` without parts.
+fn block_around(parts: &[Cidr]) -> Option<Cidr> {
+    let address = parts.first()?.first();
+    let mut blocks = (0..=USUAL_PREFIX).rev().filter_map(|prefix| Cidr::containing(address, prefix));
+    blocks.find(|&block| parts.iter().all(|&part| includes(block, part)))
+}
+
+fn includes(block: Cidr, part: Cidr) -> bool {
+    block.contains(part.first()) && block.contains(part.last())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nodes::Node;
+
+    /// Returns the pod CIDR or the error as text. Each of `parts` belongs to a Node.
+    fn decided(stated: &[&str], parts: &[&str]) -> String {
+        let mut sources = Vec::new();
+        for (source, text) in ["kube-proxy", "kubeadm"].into_iter().zip(stated) {
+            sources.push(StatedCidr { source, cidr: parse_ipv4(text).unwrap() });
+        }
+        let mut nodes = Nodes::new();
+        for (index, part) in parts.iter().enumerate() {
+            nodes.insert(
+                format!("n{index}"),
+                Node { pod_cidrs: vec![part.parse().unwrap()], ..Node::default() },
+            );
+        }
+        match decide(&sources, &nodes) {
+            Ok(Some(cidr)) => cidr.to_string(),
+            Ok(None) => "none".to_owned(),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn stated_cidr_precedes_the_parts_of_the_nodes() {
+        assert_eq!(decided(&["10.233.64.0/18", " 10.233.64.1/18"], &["10.233.65.0/24"]), "10.233.64.0/18");
+    }
+
+    #[test]
+    fn parts_of_the_nodes_give_a_block_around_all() {
+        assert_eq!(decided(&[], &["10.42.7.0/24"]), "10.42.0.0/16");
+        assert_eq!(decided(&[], &["10.8.255.0/24", "10.9.0.0/24"]), "10.8.0.0/15");
+        assert_eq!(decided(&[], &["fd00::/64"]), "none");
+        assert_eq!(decided(&[], &[]), "none");
+    }
+
+    #[test]
+    fn disagreement_names_both_sources_and_the_value_to_set() {
+        for (error, other) in [
+            (decided(&["10.244.0.0/16", "10.1.0.0/16"], &[]), "kubeadm has 10.1.0.0/16"),
+            (decided(&["10.244.0.0/16"], &["10.244.0.0/24", "10.1.0.0/24"]), "the Node n1 has 10.1.0.0/24"),
+        ] {
+            assert!(error.contains(other) && error.contains("IPALLOC_RANGE=10.244.0.0/16"), "{error}");
+        }
+    }
+
+    #[test]
+    fn block_that_contains_a_node_is_refused() {
+        let pod_cidrs = vec!["10.0.128.0/24".parse().unwrap()];
+        let node = Node { address: "10.0.1.5".parse().ok(), pod_cidrs, ..Node::default() };
+        let error = decide(&[], &Nodes::from([("n0".to_owned(), node)])).unwrap_err().to_string();
+        assert!(error.contains("10.0.0.0/16: it contains the Node n0"), "{error}");
+    }
+
+    #[test]
+    fn cidr_that_the_option_refuses_is_refused() {
+        for error in [decided(&["0.0.0.0/0"], &[]), decided(&[], &["10.0.0.0/24", "192.168.0.0/24"])] {
+            assert!(error.contains("between a /8 and a /29"), "{error}");
+        }
+    }
+}
