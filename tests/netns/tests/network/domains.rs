@@ -26,7 +26,7 @@ const FIRST_PACKETS_PORT: u16 = 7001;
 const ALLOWED: &str = "*.example.test:7000 *.example.test:7001/UDP";
 
 #[test]
-#[ignore = "needs root: make test"]
+#[ignore = "needs libfaketime: make test-system"]
 fn confined_pod_reaches_only_what_it_has_resolved_also_across_restarts() {
     run_in_lab(|lab| {
         let node = Node::start(lab)?;

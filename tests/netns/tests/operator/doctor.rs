@@ -439,7 +439,7 @@ fn fix_takes_the_devices_away_from_network_manager() {
 }
 
 #[test]
-#[ignore = "needs systemd: make test-system"]
+#[ignore = "needs a copy of Debian 13: make test-system"]
 fn fix_keeps_udev_from_changing_mac_addresses() {
     run_in_lab(|lab| {
         let system = System::start(lab.single_node()?)?;

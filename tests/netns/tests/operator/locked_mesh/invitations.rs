@@ -74,7 +74,7 @@ fn refused_invitations_say_why() {
 }
 
 #[test]
-#[ignore = "needs root: make test"]
+#[ignore = "needs libfaketime: make test-system"]
 fn node_with_a_wrong_clock_joins_and_returns_after_years() {
     run_in_lab(|lab| {
         let (admin, member) = (lab.host("admin")?, lab.host("member")?);
