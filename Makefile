@@ -37,7 +37,7 @@ include tests/prerequisites.mk
 BUILD_RELEASE := $(if $(CHECK_MIR),RUSTC_WRAPPER="$(CURDIR)/tests/mir/rustc.sh") $(CARGO_AS_USER) build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
 .PHONY: help demo test check build image test-system demo-clean test-unit test-netns k8s-test k8s-ci test-long test-all test-vm \
-        test-install test-image test-programs downloads k8s-downloads last-release chaos explore k8s manifest bpf push push-check \
+        test-cargo test-install test-image test-programs downloads k8s-downloads last-release chaos explore k8s manifest bpf push push-check \
         lint lint-docs churn scale scale-agents bench bench-instructions bench-tools deb rpm release release-tools test-arm64 tools clean
 
 help:
@@ -101,7 +101,7 @@ demo-clean: prerequisites ## remove the nodes that `make demo KEEP=1` kept (root
 	@target/release/demo --clean
 
 test-long: prerequisites ## run the long stage: most clusters, large meshes, chaos, valgrind, `cargo install` and the Dockerfile (root)
-	$(MAKE) --keep-going STAGE=long test test-system k8s-test test-install test-image lint-docs
+	$(MAKE) --keep-going STAGE=long test test-system k8s-test test-cargo test-install test-image lint-docs
 
 test-all: lint test test-system k8s-test test-long test-vm ## run all checks and tests, as a release requires (root)
 
@@ -149,6 +149,9 @@ chaos: build test-programs $(if $(filter 0,$(OPERATORS)),,last-release) ## run f
 
 explore: prerequisites ## run properties, simulations and fuzz targets with new seeds for DURATION=600 seconds
 	@$(AS_USER) tests/explore.sh "$(DURATION)" "$(ONLY)"
+
+test-cargo: prerequisites ## run `cargo test` as an ordinary user, who exists only in a user namespace
+	$(AS_USER) unshare --map-user=65534 --map-group=65534 cargo test $(LOCKED) --quiet
 
 # Cargo takes the last commit, not the files of the clone. It reuses the dependencies that `make build` has compiled.
 test-install: build ## install the last commit with `cargo install`, and follow the README with it (root)

@@ -27,6 +27,7 @@ NEEDS_demo-clean = $(COMPILER) root
 NEEDS_test = $(NEEDS_build) $(NETWORK) $(NETWORK_TOOLS) root disk=10 \
              $(addprefix kernel=,tun ipv6 xt_NFQUEUE iptable_filter ip_set br_netfilter sch_ingress sch_tbf)
 NEEDS_test-programs = $(COMPILER)
+NEEDS_test-cargo = $(COMPILER) namespaces disk=7
 NEEDS_downloads = root debian
 NEEDS_k8s-downloads = root debian conda=kubelet
 NEEDS_last-release = $(COMPILER) git:git $(addprefix release=,$(RELEASES))

@@ -60,6 +60,7 @@ for profile in ${PROFILES:-default netns k8s}; do
     has_run=true
     tests/as-user.sh mkdir -p "target/nextest/$profile"
     "$nextest" nextest run --binaries-metadata "$work/binaries" --cargo-metadata "$work/packages" \
+        --config "target.'cfg(unix)'.runner = ['$PWD/tests/drop-privileges.sh']" \
         --profile "$profile" --run-ignored all "${filters[@]}" "$@" || status=$?
 done
 
