@@ -55,7 +55,7 @@ help:
 SPLIT_DEBUG := $(AS_USER) deploy/split-debug.sh target/release/weave target/release/weave-net
 
 demo: prerequisites ## start three nodes with six pods, kill an agent, switch off a node, and clean up
-	@[ -e target/release/weave ] || echo "The first build takes about fifteen minutes on two cores of 2 GHz. The demonstration then takes some seconds."
+	@[ -e target/release/weave ] || echo "The first build takes about 17 minutes on two cores of 2 GHz. The demonstration then takes some seconds."
 	$(BUILD_RELEASE) -p weave-netns --bin weave --bin weave-net --bin demo
 	@$(SPLIT_DEBUG)
 	@tests/as-root.sh target/release/demo
