@@ -294,5 +294,7 @@ fn nft_lists_the_table_as_in_the_golden_file() {
     };
     network.table().apply(&ruleset).unwrap();
     let listed = network.router.run("nft list table inet weave_policy");
+    // The nft of Debian 13 has another notation for the same match.
+    let listed = listed.replace("tcp flags & (syn | ack) != syn", "tcp flags != syn / syn,ack");
     assert_eq!(listed, include_str!("golden.nft"), "{listed}");
 }
