@@ -9,7 +9,7 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use netlink_packet_core::{
     NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP_INTR, NLM_F_MULTIPART, NLMSG_DONE, NLMSG_ERROR, NLMSG_NOOP,
@@ -46,8 +46,10 @@ const SEND_BUFFER: usize = 128 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The attribute with the text of an error (`NLMSGERR_ATTR_MSG`).
 const ERROR_TEXT: u16 = 1;
-/// How often a list is requested if it keeps changing while it is read.
-const DUMP_ATTEMPTS: usize = 8;
+/// For how long a list is requested again if it keeps changing while it is read, as that of devices does when a node is drained.
+const DUMP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two such requests. The changes need the same lock in the kernel.
+const DUMP_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// One message of a reply, without its header.
 #[derive(Debug)]
@@ -180,13 +182,15 @@ impl Netlink {
 
     /// Requests a list, and returns what `parse` makes of the type and payload of each message.
     fn dump_with<T>(&self, message: &[u8], parse: impl Fn(u16, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-        for _ in 0..DUMP_ATTEMPTS {
+        let deadline = Instant::now() + DUMP_TIMEOUT;
+        while Instant::now() < deadline {
             let mut list = Vec::new();
             let is_complete =
                 self.for_each_reply(message, |kind, payload| list.extend(parse(kind, payload)))?;
             if is_complete {
                 return Ok(list);
             }
+            std::thread::sleep(DUMP_RETRY_INTERVAL);
         }
         Err(io::Error::new(io::ErrorKind::Interrupted, "the list kept changing while it was read"))
     }

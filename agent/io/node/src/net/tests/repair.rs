@@ -1,9 +1,6 @@
-use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
-
-use weave_kernel::KernelError;
 
 use super::lab::*;
 use crate::net::desired;
@@ -196,17 +193,10 @@ fn pods_deleted_while_observing_cause_no_steps() {
         let desired = desired::desired(&desired).unwrap();
         let mut kernel = Kernel::open(Sysctls::new(Path::new(sysctl::ROOT))).unwrap();
         let mut steps = Vec::new();
-        let mut observations = 0;
         while leaving.try_wait().unwrap().is_none() {
-            let observed = match kernel.observe(&desired, Scope::Complete) {
-                // On a busy machine, a deletion can interrupt each attempt to list the devices. The reconciler then retries.
-                Err(KernelError::Observe { error, .. }) if error.kind() == ErrorKind::Interrupted => continue,
-                result => result.unwrap(),
-            };
-            observations += 1;
+            let observed = kernel.observe(&desired, Scope::Complete).unwrap();
             steps.extend(plan(&desired, &observed).steps.iter().map(ToString::to_string));
         }
-        assert!(observations > 0);
         steps
     });
     assert!(steps.is_empty(), "{steps:#?}");
