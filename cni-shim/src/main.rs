@@ -1,6 +1,6 @@
 //! `weave-net`, the CNI plugin. Under the name `weave-ipam` it is an IPAM plugin for other CNI plugins. It is also the
 //! network driver `weave` for podman 5, which no longer uses CNI ([`netavark`]). Under the name `loopback` it stands in for
-//! the standard plugin ([`loopback`]).
+//! the standard plugin ([`loopback`]), and under the name `portmap` it starts that plugin ([`portmap`]).
 //!
 //! The container runtime starts this program for each pod, with the verb in the environment and the network's
 //! configuration on standard input. The program is a shim: the agent does the work.
@@ -23,6 +23,7 @@ mod ipam;
 mod loopback;
 mod netavark;
 mod pending_del;
+mod portmap;
 mod result;
 mod verbs;
 
@@ -43,6 +44,11 @@ type ShimOutput = Option<serde_json::Value>;
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os();
     let program = arguments.next().unwrap_or_default();
+    let name = std::path::Path::new(&program).file_name().and_then(OsStr::to_str).unwrap_or_default();
+    if name == "portmap" {
+        print(&Failure::from(portmap::execute()).document());
+        return ExitCode::FAILURE;
+    }
     let first = arguments.next().unwrap_or_default();
     if first == "--version" || first == "-V" {
         return print(&json!(format!("weave-net {}", env!("CARGO_PKG_VERSION"))));
@@ -52,7 +58,6 @@ fn main() -> ExitCode {
         return exit;
     }
     let Some(environment) = Environment::read() else { return print_usage() };
-    let name = std::path::Path::new(&program).file_name().and_then(OsStr::to_str).unwrap_or_default();
     match environment.and_then(|environment| run(&environment, name)) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(document)) => print(&document),

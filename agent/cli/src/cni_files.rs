@@ -22,6 +22,7 @@ use super::backend::ResetItem;
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
 use super::netavark::NetavarkArgs;
+use super::portmap;
 use super::terminal::Terminal;
 
 /// The name under which the same program is installed as an IPAM plugin for other networks.
@@ -78,7 +79,7 @@ pub(super) struct CniDirs {
 pub(super) const LONG_ABOUT: &str = "\
 Install the CNI plugins weave-net and weave-ipam, and the network 10-weave.conflist. A network file that was changed by \
 hand is not replaced. If podman uses netavark instead of CNI, install the network driver `weave` for it, too. \
-If Docker is installed, do the same for Docker. If the plugin loopback is missing, install one.
+If Docker is installed, do the same for Docker. If the plugin loopback is missing, install one. The container image does the same for portmap.
 
 The network includes the standard plugins portmap (hostPort) and bandwidth if they are installed in the plugins' \
 directory, because a runtime refuses a network with a missing plugin. The command names missing plugins and what pods \
@@ -108,7 +109,8 @@ pub(super) fn install(
     fs::File::open(&source).map_err(failed_to("read the CNI plugin", &source))?;
     conflist::install_shim(names, &source, bin_dir)
         .map_err(failed_to("install the CNI plugin in", bin_dir))?;
-    for path in programs(names, bin_dir) {
+    let portmap = portmap::install(&source, bin_dir).map_err(failed_to("install portmap in", bin_dir))?;
+    for path in programs(names, bin_dir).into_iter().chain(portmap) {
         writeln!(terminal.out, "installed {}", path.display())?;
     }
     let SetupCniArgs { netavark, docker, .. } = args;
@@ -236,12 +238,15 @@ pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> 
     if conflist::uses_shim(names, &network) || !network.exists() {
         items.push(ResetItem::of_file(network.display().to_string(), fs::remove_file(&network)));
     }
-    // Another network may rely on our `loopback`, which needs no agent. Cilium installs its own only where there is none.
+    // Another network may rely on our `loopback` and `portmap`, which need no agent. Cilium installs its own only where there is none.
     let has_other_network =
         conflist::networks(&dirs.conf_dir).iter().any(|it| !conflist::uses_shim(names, it));
     let kept = conflist::own_loopback(names, &dirs.bin_dir).filter(|_| has_other_network);
     for path in programs(names, &dirs.bin_dir).into_iter().rev().filter(|path| Some(path) != kept.as_ref()) {
         items.push(ResetItem::of_file(path.display().to_string(), fs::remove_file(&path)));
+    }
+    if !has_other_network {
+        items.extend(portmap::remove(&dirs.bin_dir));
     }
     items
 }

@@ -32,6 +32,7 @@ mod node_report;
 mod nodes;
 mod peers;
 mod policy;
+mod portmap;
 mod prime;
 mod ps;
 mod report;

@@ -32,6 +32,9 @@ pub const DATA_DIR: &str = "/var/lib/weave";
 /// The folder of pending DELs in the data directory.
 pub const PENDING_DELS: &str = "cni/del";
 
+/// The directory next to the shim with the standard plugin `portmap` and its C library, on a node that had no `portmap`.
+pub const PORTMAP_BUNDLE: &str = "weave-portmap";
+
 /// The longest request or answer in bytes. A GC request with a thousand attachments takes about a tenth.
 pub const MAX_LINE: usize = 1 << 20;
 

@@ -419,7 +419,8 @@ pub fn install_shim(names: &Names, shim: &Path, bin_dir: &Path) -> io::Result<()
     weave_files::replace_with_link(&ipam, Path::new(names.plugin))
 }
 
-fn install_program(path: &Path, binary: &[u8]) -> io::Result<()> {
+/// Writes an executable file, unless it has this content already.
+pub fn install_program(path: &Path, binary: &[u8]) -> io::Result<()> {
     let is_same = std::fs::read(path).is_ok_and(|installed| installed == binary);
     if is_same && std::fs::metadata(path)?.permissions().mode() & 0o111 == 0o111 {
         return Ok(());
