@@ -77,9 +77,10 @@ rules:
     verbs: [patch]
   # To report problems of a Node. The policy at the end limits this to the namespace `default`, which has the Events of Nodes.
   # A Role cannot do that, because kustomize would move it to the agents' namespace.
+  # The agents list the Events of a pod that does not start, which show where the runtime looks for CNI plugins.
   - apiGroups: [""]
     resources: [events]
-    verbs: [create]
+    verbs: [create, list]
   # To find Services by name for `weave trace`, and to check that the API server's address is not in the range of pods.
   # Policies with domain names need the address of the cluster's DNS server.
   - apiGroups: [""]
@@ -141,7 +142,7 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
-  # To warn of an update strategy that would stop encrypted packets.
+  # To warn of an update strategy that would stop encrypted packets, and to stop a rollout that fails.
   - apiGroups: [apps]
     resources: [daemonsets]
     resourceNames: [{{ $name }}]
@@ -174,7 +175,6 @@ spec:
   selector:
     matchLabels:
       name: {{ $name }}
-  minReadySeconds: 5
   updateStrategy:
     {{- if eq (toString (.Values.updateStrategy).type) "OnDelete" }}
     type: OnDelete
@@ -387,6 +387,8 @@ spec:
               port: {{ $second | ternary 6786 6784 }}
             periodSeconds: 3
             timeoutSeconds: 3
+            # An agent that fails in its first seconds stops a rollout. With minReadySeconds, one with maxSurge could hang.
+            successThreshold: 3
             # A successor on trial answers this probe for up to 30 s. Kubernetes would delete an old pod that is not ready.
             failureThreshold: 15
           volumeMounts:

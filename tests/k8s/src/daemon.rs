@@ -54,7 +54,7 @@ impl Daemon {
     }
 
     /// Sends `signal`, such as `TERM`, and waits until the program has ended.
-    pub(crate) fn stop(mut self, userland: &Userland, signal: &str) -> Result<()> {
+    pub(crate) fn stop(&mut self, userland: &Userland, signal: &str) -> Result<()> {
         self.signal(userland, signal)?;
         let outer = &mut self.outer;
         eventually_true(STOP_TIMEOUT, "a daemon ends", || outer.try_wait().is_ok_and(|ended| ended.is_some()))

@@ -24,14 +24,14 @@ done"#;
 #[derive(Debug)]
 pub struct Machine {
     kubelet: Daemon,
-    _containerd: Daemon,
+    containerd: Daemon,
     pub userland: Userland,
     pub host: Arc<Host>,
 }
 
 impl Machine {
     /// Starts a node, and runs kubeadm there. Without `control`, the node becomes the control plane.
-    fn start(host: Arc<Host>, images: &[PathBuf], control: Option<&Host>) -> Result<Self> {
+    fn start(host: Arc<Host>, images: &[PathBuf], control: Option<&Host>, networking: &str) -> Result<Self> {
         let userland = node::prepare(&host)?;
         let containerd = node::start_containerd(&host, &userland, images)?;
         let unit = ["-c", KUBELET_UNIT, "unit", &format!("{PROGRAMS}/kubelet"), &userland.cgroup()]
@@ -42,10 +42,29 @@ impl Machine {
             None => ("init", host.address().to_string()),
         };
         let configuration = node::kubelet_configuration(&userland).to_string();
-        let arguments =
-            ["-c", include_str!("kubeadm.sh"), "kubeadm", action, host.name(), &address, &configuration];
+        let arguments = [
+            "-c",
+            include_str!("kubeadm.sh"),
+            "kubeadm",
+            action,
+            host.name(),
+            &address,
+            &configuration,
+            networking,
+        ];
         userland.run("bash", &arguments).map_err(|error| error.context(kubelet.tail()))?;
-        Ok(Self { kubelet, _containerd: containerd, userland, host })
+        Ok(Self { kubelet, containerd, userland, host })
+    }
+
+    /// Restarts containerd with another CNI directory.
+    pub fn move_cni_dir(&mut self, from: &str, to: &str) -> Result<()> {
+        let config = self.host.folder().join("containerd.toml");
+        fs::write(&config, fs::read_to_string(&config)?.replace(from, to))?;
+        self.containerd.stop(&self.userland, "TERM")?;
+        let arguments = ["--config".to_owned(), config.display().to_string()];
+        self.containerd =
+            Daemon::start(&self.userland, self.host.folder(), "containerd", "containerd", &arguments)?;
+        Ok(())
     }
 }
 
@@ -60,7 +79,8 @@ pub struct KubeadmCluster {
 }
 
 impl KubeadmCluster {
-    pub fn start(lab: &Lab, workers: &[&str], release: &str) -> Result<Self> {
+    /// `networking` is that part of kubeadm's configuration, such as `{podSubnet: 10.244.0.0/16}`.
+    pub fn start(lab: &Lab, workers: &[&str], release: &str, networking: &str) -> Result<Self> {
         let folder = lab.scratch().join("kubeadm");
         fs::create_dir_all(&folder)?;
         let mut recipe = command::words(in_repository("tests/k8s/kubeadm-files.sh"), [&folder]);
@@ -75,9 +95,9 @@ impl KubeadmCluster {
             weave_netns::containerd::image(lab)?,
         ];
         let control = lab.host("control")?;
-        let mut machines = vec![Machine::start(Arc::clone(&control), &images, None)?];
+        let mut machines = vec![Machine::start(Arc::clone(&control), &images, None, networking)?];
         for name in workers {
-            machines.push(Machine::start(lab.host(name)?, &images[1..], Some(&control))?);
+            machines.push(Machine::start(lab.host(name)?, &images[1..], Some(&control), networking)?);
         }
         let kubeconfig = folder.join("admin.kubeconfig");
         fs::copy(machines[0].userland.machine_path("/etc/kubernetes/admin.conf")?, &kubeconfig)?;

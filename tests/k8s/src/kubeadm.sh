@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Makes a node of the lab the control plane of a new cluster, or a worker. It runs inside the node.
 #
-# usage: kubeadm.sh init|join NAME ADDRESS-OF-CONTROL-PLANE KUBELET-CONFIGURATION
+# usage: kubeadm.sh init|join NAME ADDRESS-OF-CONTROL-PLANE KUBELET-CONFIGURATION NETWORKING
 set -euo pipefail
-action=$1 name=$2 control=$3 kubelet=$4
+action=$1 name=$2 control=$3 kubelet=$4 networking=$5
 PATH=/run/programs:$PATH
 token=weave0.0123456789abcdef
 socket=unix:///run/containerd/containerd.sock
@@ -29,7 +29,7 @@ apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: $version
 imageRepository: weave.test
-networking: {podSubnet: 10.32.0.0/12}
+networking: $networking
 etcd: {local: {imageTag: $version, extraArgs: [{name: unsafe-no-fsync, value: "true"}]}}
 controllerManager: {extraArgs: [{name: leader-elect, value: "false"}, {name: flex-volume-plugin-dir, value: /run/volume-plugins}]}
 scheduler: {extraArgs: [{name: leader-elect, value: "false"}]}

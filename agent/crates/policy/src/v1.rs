@@ -86,6 +86,18 @@ pub struct PodStatus {
     pub pod_ip: Option<String>,
     #[serde(rename = "podIPs")]
     pub pod_ips: Option<Vec<PodIp>>,
+    #[serde(rename = "containerStatuses")]
+    pub container_statuses: Option<Vec<ContainerStatus>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct ContainerStatus {
+    name: Option<String>,
+    /// `None` before the container's first start.
+    #[serde(rename = "containerID")]
+    pub container_id: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub ready: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -151,6 +163,7 @@ pub struct NodeCondition {
     #[serde(default, deserialize_with = "or_default")]
     pub status: String,
     pub reason: Option<String>,
+    pub message: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]

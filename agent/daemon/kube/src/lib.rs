@@ -31,12 +31,15 @@
 //! | configmap `weave-net-universe`, own namespace | get, list, watch, patch | [`universe`] |
 //! | configmap `weave-net-outside`, own namespace | get, list, watch, patch | [`outside`] |
 //! | configmaps `kube-proxy` and `kubeadm-config` | get | [`pod_cidr`] |
+//! | the own daemonset | get | [`update_strategy`], [`rollout`] |
+//! | events | list | [`cni_dirs`] |
 //! | events in `default` | create | report problems of the Node: [`report`] |
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
 mod agent_end;
 mod api;
+mod cni_dirs;
 mod condition;
 mod context;
 mod cut_off;
@@ -55,6 +58,7 @@ mod pod_cidr;
 mod policies;
 mod problems;
 mod report;
+mod rollout;
 mod scheduling;
 mod secret;
 mod service_lookup;
@@ -89,6 +93,7 @@ pub use join::JoinResult;
 pub use membership::has_pods;
 pub use migration::status as migration_status;
 pub use pod_cidr::PodCidrChoice;
+pub use rollout::RolloutError;
 pub use service_lookup::find_service;
 pub use tasks::RemovedForGood;
 pub use workloads::list_workloads;

@@ -48,6 +48,8 @@ pub(super) struct Node {
     pub(super) is_silent: bool,
     /// Whether the condition `NetworkUnavailable` exists and is false.
     pub(super) is_network_available: bool,
+    /// The kubelet reports that the container runtime has no usable network configuration.
+    pub(super) lacks_cni_network: bool,
     /// The Node's parts of the cluster's pod CIDRs. The addresses of its pods need not be in them.
     pub(super) pod_cidrs: Vec<Cidr>,
     /// Whether the condition `WeaveReady` is true, and its reason.
@@ -96,6 +98,9 @@ impl From<v1::Node> for Node {
             is_running: condition("Ready").is_some_and(|it| it.status != "Unknown"),
             is_silent: condition("Ready").is_some_and(|it| it.status == "Unknown"),
             is_network_available: condition(NETWORK_UNAVAILABLE).is_some_and(|it| it.status == "False"),
+            lacks_cni_network: condition("Ready")
+                .and_then(|it| it.message.as_ref())
+                .is_some_and(|text| text.contains("NetworkPluginNotReady")),
             pod_cidrs: pod_cidrs.iter().filter_map(|text| text.parse().ok()).collect(),
             weave_ready: condition(WEAVE_READY)
                 .map(|it| (it.status == "True", it.reason.clone().unwrap_or_default())),

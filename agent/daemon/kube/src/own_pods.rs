@@ -1,6 +1,7 @@
 //! Watches the pods of this node, once for all tasks that need them.
 //!
-//! The flow log names their workloads, [`super::plugins`] warns of missing CNI plugins, and [`super::stalled_update`] of a second agent.
+//! The flow log names their workloads, [`super::plugins`] warns of missing CNI plugins, [`super::cni_dirs`] of pods that
+//! cannot start, and [`super::stalled_update`] of a second agent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use weave_policy::v1::Pod;
 
 use super::Cluster;
 use super::api::{ApiError, ApiErrorKind};
+use super::cni_dirs::WaitingPods;
 use super::context::AgentContext;
 use super::plugins::{self, NeededPlugins};
 use super::watcher::{ObjectSink, run_watcher};
@@ -32,11 +34,13 @@ impl Cluster {
             pods: BTreeMap::new(),
             needed_plugins: watch::Sender::default(),
             agent_count: watch::Sender::default(),
+            waiting: watch::Sender::default(),
         };
         let missing_plugins = plugins::report_missing(context, sink.needed_plugins.subscribe());
         let stalled_update = self.watch_stalled_update(context, sink.agent_count.subscribe());
+        let bin_dir = self.check_bin_dir(context, sink.waiting.subscribe());
         let watcher = run_watcher(Api::<Pod>::all(self.client.clone()), selection, sink);
-        tokio::join!(watcher, missing_plugins, stalled_update);
+        tokio::join!(watcher, missing_plugins, stalled_update, bin_dir);
     }
 }
 
@@ -46,6 +50,8 @@ struct OwnPod {
     needed_plugins: Vec<StandardPlugin>,
     /// Whether it belongs to the agents' DaemonSet, and is not being deleted.
     is_agent: bool,
+    /// Its UID and its namespace, while it waits for an address.
+    waiting: Option<(String, String)>,
 }
 
 struct OwnPodSink<'a> {
@@ -55,6 +61,7 @@ struct OwnPodSink<'a> {
     pods: BTreeMap<String, OwnPod>,
     needed_plugins: watch::Sender<NeededPlugins>,
     agent_count: watch::Sender<usize>,
+    waiting: watch::Sender<WaitingPods>,
 }
 
 impl ObjectSink<Pod> for OwnPodSink<'_> {
@@ -70,7 +77,9 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
         let pod = weave_policy::Pod::from(&object);
         let workload = Arc::new(End::Workload((&pod).into()));
         let needed_plugins = plugins::needed_plugins(&object);
-        (pod.object_name().to_string(), OwnPod { workload, needed_plugins, is_agent })
+        let is_waiting = pod.addresses.is_empty() && !pod.host_network && !pod.finished && !pod.terminating;
+        let waiting = is_waiting.then(|| (pod.uid.to_string(), pod.namespace.to_string()));
+        (pod.object_name().to_string(), OwnPod { workload, needed_plugins, is_agent, waiting })
     }
 
     async fn apply(&mut self, update: Update<String, OwnPod>) {
@@ -87,6 +96,7 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
             flow_log.send_replace(workloads);
         }
         self.needed_plugins.send_replace(needed_plugins);
+        self.waiting.send_replace(self.pods.values().filter_map(|pod| pod.waiting.clone()).collect());
         self.agent_count.send_replace(self.pods.values().filter(|pod| pod.is_agent).count());
     }
 

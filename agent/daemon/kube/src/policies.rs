@@ -53,6 +53,8 @@ const SELECTED_KINDS: [&str; 3] = [NAMESPACE_KIND, NODE_KIND, POD_KIND];
 const NAMESPACE_KIND: &str = "Namespaces";
 const NODE_KIND: &str = "Nodes";
 const POD_KIND: &str = "Pods";
+/// Selects the pods that can have an address. A pod without one is needed too, because its node applies policies before it starts.
+const RUNNING_PODS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
 /// Longest delay of a list. In the largest cluster, 17 agents per second then begin to list 150,000 pods.
 const MAX_LIST_DELAY: Duration = Duration::from_secs(300);
 /// Maximum number of problems of policies in the status. The log has all.
@@ -273,7 +275,8 @@ impl<'a> PolicyFeed<'a> {
             (pod.object_name(), pod)
         };
         let sink = SelectedSink { feed: self, kind: POD_KIND, trim, to_change: Change::Pods, known };
-        run_delayed_watcher(self.api::<Pod>(), Config::default(), sink, |added| self.delay_list(added)).await;
+        let selection = Config::default().fields(RUNNING_PODS);
+        run_delayed_watcher(self.api::<Pod>(), selection, sink, |added| self.delay_list(added)).await;
     }
 
     /// Sends the Nodes that the agent watches anyway, whenever their labels or addresses change.

@@ -36,6 +36,7 @@ impl Cluster {
                 self.sync_keys(&context),
                 self.sync_registration(&context),
                 self.sync_conflist(&context),
+                self.check_conf_dir(&context),
                 self.sync_network_unavailable(&context),
                 self.watch_cut_off(&context),
                 self.watch_api_server(&context),

@@ -8,6 +8,7 @@ use kube::Api;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::Value;
 use weave_base::notes::ProblemKind;
+use weave_proto::Names;
 
 use crate::context::AgentContext;
 use crate::{Cluster, api};
@@ -20,17 +21,21 @@ const WARNING: &str = "an update with a wrong image or value would cut this node
     first: set the chart's value handover=true, or set maxSurge in your manifest as its comment says, and apply it";
 
 impl Cluster {
+    /// Returns the `spec` and `status` of the agents' DaemonSet, which has the name of the CNI plugin.
+    pub(super) async fn fetch_daemon_set(&self, names: &Names) -> Result<Value, api::ApiError> {
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", "DaemonSet"));
+        let sets: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), &self.namespace, &resource);
+        Ok(api::request("read the DaemonSet", sets.get(names.plugin)).await?.data)
+    }
+
     /// Warns until the DaemonSet has a safe strategy. An agent that may not read it, or has none, does not warn.
     pub(super) async fn check_update_strategy(&self, context: &AgentContext) {
         if !context.carries_packets {
             return;
         }
-        let name = if context.conflist.paths.names.are_second() { "weave-net2" } else { "weave-net" };
-        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", "DaemonSet"));
-        let sets: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), &self.namespace, &resource);
         loop {
-            match api::request("read the DaemonSet", sets.get(name)).await {
-                Ok(set) if stops_old_agent_first(&set.data["spec"]["updateStrategy"]) => {
+            match self.fetch_daemon_set(context.conflist.paths.names).await {
+                Ok(set) if stops_old_agent_first(&set["spec"]["updateStrategy"]) => {
                     context.notes.set(ProblemKind::UpdateStrategy, Some(WARNING.to_owned()));
                 }
                 Err(error) if error.kind == api::ApiErrorKind::Unreachable => {}

@@ -143,7 +143,9 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     check_resolv_conf(settings)?;
     if settings.kubernetes.kubernetes {
         let loaded = Store::preview(&settings.paths.data_dir, &machine(settings))?;
-        open_cluster(settings, &loaded)?.check_access().await.map_err(anyhow::Error::msg)?;
+        let cluster = open_cluster(settings, &loaded)?;
+        cluster.check_access().await.map_err(anyhow::Error::msg)?;
+        cluster.check_rollout(settings.names).await?;
         trust.secret_file.get_or_insert_with(|| SECRET.at(&settings.paths.data_dir).path().to_owned());
     }
     if let Ok(secrets) = trust.secrets(settings) {

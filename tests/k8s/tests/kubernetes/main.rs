@@ -6,6 +6,7 @@ mod chart;
 mod chart_advice;
 mod cluster;
 mod control_plane;
+mod distributions;
 mod failures;
 mod inputs;
 mod ipv6;

@@ -113,10 +113,10 @@ fn check_warnings_in_logs(cluster: &Cluster) -> Result<()> {
             let name = weave_k8s::cluster::name(agent);
             cluster.kubectl().run(&["-n", "kube-system", "logs", name, "-c", container])
         };
-        let without_portmap = agent["spec"]["nodeName"] == "node2";
+        let lacks_plugins = agent["spec"]["nodeName"] == "node2";
         let text = log("weave-init")?;
-        ensure!(text.contains("portmap is not in") == without_portmap, "{text}");
-        ensure!(!without_portmap || text.contains("containernetworking-plugins"), "no remedy: {text}");
+        ensure!(text.contains("bandwidth is not in") == lacks_plugins, "{text}");
+        ensure!(!lacks_plugins || text.contains("containernetworking-plugins"), "no remedy: {text}");
         let text = log("weave")?;
         ensure!(text.contains("WEAVE_NO_FASTPATH"), "an unknown variable is not named: {text}");
         ensure!(text.contains("[ipalloc]"), "no log of the allocator: {text}");
@@ -124,7 +124,7 @@ fn check_warnings_in_logs(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the Node names a pod that needs `portmap`, and that a link to the plugin helps without a restart.
+/// Checks that the Node names a pod that needs a deleted `portmap`, and that a link to the plugin helps without a restart.
 fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     let (kubectl, node) = (cluster.kubectl(), cluster.node("node2")?);
     let create = |name: &str, port: u16| {
@@ -135,6 +135,7 @@ fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     let conditions = || anyhow::Ok(kubectl.get(&["node", "node2"])?["status"]["conditions"].to_string());
     cluster.responding_pod("two", "127.0.0.1", HTTP_PORT).context("without the standard loopback")?;
     ensure!(!conditions()?.contains("WeaveMissingPlugin"), "a plugin is reported that no pod needs");
+    node.run("rm", &["/opt/cni/bin/portmap"])?;
     create("early", 8888)?;
     eventually(CLUSTER_TIMEOUT, "the Node names the plugin and the pod", || {
         let shown = conditions()?;

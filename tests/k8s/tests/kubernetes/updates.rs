@@ -88,9 +88,44 @@ fn long_timed_encrypted_stream_outlasts_update_from_0_3() {
     check_updates_from(Version::V0_3);
 }
 
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
+fn long_agent_that_fails_after_its_trial_takes_one_node() {
+    run_in_lab(|lab| {
+        let cluster = KubeadmCluster::start(lab, &["node1", "node2"], Version::Released.number(), "{}")?;
+        check_late_failure(&cluster).with_context(|| cluster.diagnosis())
+    });
+}
+
+fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
+    let chart = in_repository("deploy/chart").display().to_string();
+    helm(cluster, &["install", "weave-net", &chart, "--set", VALUES])?;
+    wait_for_rollout(cluster)?;
+    // This agent works, but never answers the kubelet's probes.
+    upgrade(cluster, "env.WEAVE_HTTP_ADDR=off")?;
+    eventually(CLUSTER_TIMEOUT, "the second successor refuses to take over", || {
+        let states = kubectl(cluster, "get pods -l name=weave-net --output=jsonpath={..lastState}")?;
+        ensure!(states.contains("the rollout has left no ready agent on"), "{states}");
+        Ok(())
+    })?;
+    // The kubelet needs 45 s to notice a further failure.
+    pause(Duration::from_secs(60));
+    let ready = kubectl(cluster, "get daemonset/weave-net --output=jsonpath={.status.numberReady}")?;
+    ensure!(ready == "2", "{ready} of 3 agents are ready");
+    helm(cluster, &["rollback", "weave-net"])?;
+    wait_for_rollout(cluster)?;
+    upgrade(cluster, "maxUnavailable=100%,podAnnotations.step=all")?;
+    wait_for_rollout(cluster)
+}
+
 fn check_updates_from(release: Version) {
     run_in_lab(|lab| {
-        let mut cluster = KubeadmCluster::start(lab, &["node1", "node2", "node3"], release.number())?;
+        let mut cluster = KubeadmCluster::start(
+            lab,
+            &["node1", "node2", "node3"],
+            release.number(),
+            "{podSubnet: 10.32.0.0/12}",
+        )?;
         run_steps(lab, &mut cluster, release).with_context(|| cluster.diagnosis())
     });
 }

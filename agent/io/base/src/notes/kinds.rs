@@ -68,6 +68,12 @@ kinds! {
         /// The other peers have removed this one.
         Removed: NotReady,
     }
+    Some("WeaveCniDirectory") => {
+        /// The container runtime reads its networks from another directory.
+        CniConfDir: NotReady,
+        /// The container runtime looks for plugins in another directory.
+        CniBinDir: NotReady,
+    }
     Some("WeaveOtherNetwork") => {
         /// The container runtime uses another network.
         OtherNetwork: Warning,
@@ -202,6 +208,12 @@ kinds! {
         /// The agent cannot read which VXLAN paths carry packets.
         VxlanTraffic: Warning,
     }
+    Some("WeaveOffload") => {
+        /// A NIC damages VXLAN packets, so the VXLAN device has no offloads.
+        VxlanOffload: Warning,
+        /// A NIC damages UDP packets that it segments, so encrypted packets are sent one by one.
+        UdpOffload: Warning,
+    }
     Some("WeaveProcessor") => {
         /// Encrypted packets wait for a processor, or a limit throttles the agent.
         Processor: Warning,
@@ -300,6 +312,8 @@ kinds! {
         FailedConnections: FailedConnections,
         /// Packets take a slow path because a faster one gets no reply.
         SlowPath: SlowPath,
+        /// A path passes probes, but no data.
+        DamagingPath: Warning,
         /// Few addresses are free.
         FewAddresses: FewAddresses,
         /// Packets are dropped for a reason that points at a fault.

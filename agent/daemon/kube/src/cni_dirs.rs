@@ -1,0 +1,130 @@
+//! Reports a container runtime that uses other CNI directories than those of the DaemonSet.
+//!
+//! The agent's pod sees neither the runtime's configuration nor its socket. But the kubelet publishes the runtime's errors: a missing
+//! network in the Node's condition `Ready`, and a missing plugin in the Events of a pod.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube::Api;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use weave_base::notes::ProblemKind;
+use weave_cni_server::conflist;
+
+use super::context::AgentContext;
+use super::{Cluster, api};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for the kubelet to report a new network configuration. It asks the runtime every 5 s, and reports every 10 s.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time for a pod to get its address. The kubelet retries within 15 s, so an error from before the agent's start ends earlier.
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The namespaces of this node's pods that wait for an address, by the pods' UIDs.
+pub(super) type WaitingPods = BTreeMap<String, String>;
+
+impl Cluster {
+    /// Reports a runtime that has no network, although the agent has written one.
+    pub(super) async fn check_conf_dir(&self, context: &AgentContext) {
+        let mut last_good = Instant::now();
+        loop {
+            let lacks_network =
+                self.own_node(&self.nodes.borrow()).is_some_and(|node| node.lacks_cni_network);
+            if !lacks_network || !conflist::path(context.conflist.paths.names, &context.cni_conf_dir).exists()
+            {
+                last_good = Instant::now();
+            }
+            let problem = (last_good.elapsed() >= NETWORK_TIMEOUT).then(|| {
+                "the container runtime does not find weave's network: set the chart's values cni.confDir and cni.binDir (in the \
+                 manifest, the volumes cni-conf and cni-bin) to the runtime's CNI directories, which `crictl info` shows"
+                    .to_owned()
+            });
+            context.notes.set(ProblemKind::CniConfDir, problem);
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Reports a runtime that does not find the plugins.
+    ///
+    /// A list of Events is expensive for the API server. So this asks only while pods wait and none has started, and only once per pod.
+    pub(super) async fn check_bin_dir(
+        &self,
+        context: &AgentContext,
+        mut waiting: watch::Receiver<WaitingPods>,
+    ) {
+        let mut checked = WaitingPods::new();
+        while waiting.wait_for(|pods| pods.keys().any(|uid| !checked.contains_key(uid))).await.is_ok() {
+            let before = waiting.borrow().clone();
+            sleep(SANDBOX_TIMEOUT).await;
+            checked.retain(|uid, _| before.contains_key(uid));
+            // The kubelet starts no sandbox while the runtime has no network.
+            let has_network = self.own_node(&self.nodes.borrow()).is_some_and(|node| !node.lacks_cni_network);
+            if !has_network || before.keys().any(|uid| !waiting.borrow().contains_key(uid)) {
+                continue;
+            }
+            let Some((uid, namespace)) = before.into_iter().find(|(uid, _)| !checked.contains_key(uid))
+            else {
+                continue;
+            };
+            let error = match self.fetch_sandbox_error(&namespace, &uid).await {
+                Ok(error) => error,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot read why a pod does not start");
+                    continue;
+                }
+            };
+            if let Some(dir) = searched_dir(&error, context.conflist.paths.names.plugin) {
+                let problem = format!(
+                    "the container runtime does not find weave's CNI plugin in {dir}: set the chart's value cni.binDir={dir} (in the \
+                     manifest, the path of the volume cni-bin); if it has that value, delete this node's pod of weave"
+                );
+                context.notes.set(ProblemKind::CniBinDir, Some(problem));
+                let _ = waiting.wait_for(|pods| !pods.contains_key(&uid)).await;
+                context.notes.set(ProblemKind::CniBinDir, None);
+            }
+            checked.insert(uid, namespace);
+        }
+    }
+
+    /// Returns the runtime's last error for a pod's sandbox, or an empty text.
+    async fn fetch_sandbox_error(&self, namespace: &str, uid: &str) -> Result<String, api::ApiError> {
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Event"));
+        let events: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, &resource);
+        let selection =
+            ListParams::default().fields(&format!("involvedObject.uid={uid},reason=FailedCreatePodSandBox"));
+        let events = api::request("list the Events of a pod", events.list(&selection)).await?;
+        let last = events.iter().max_by_key(|event| event.data["lastTimestamp"].as_str());
+        Ok(last.and_then(|event| event.data["message"].as_str()).unwrap_or_default().to_owned())
+    }
+}
+
+/// Returns the first directory in libcni's error about a missing plugin, if weave installs that plugin.
+fn searched_dir<'a>(error: &'a str, shim: &str) -> Option<&'a str> {
+    let (_, rest) = error.split_once("failed to find plugin \"")?;
+    let (plugin, dirs) = rest.split_once("\" in path [")?;
+    let dir = dirs.split([' ', ']']).next()?;
+    // Users can write Events, and an operator will paste this text.
+    let is_plain_path =
+        dir.starts_with('/') && dir.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it));
+    (is_plain_path && [shim, "loopback"].contains(&plugin)).then_some(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_plain_directory_for_an_own_plugin_is_advised() {
+        for (plugin, dirs, expected) in [
+            ("weave-net", "/usr/lib/cni", Some("/usr/lib/cni")),
+            ("loopback", "/a /b", Some("/a")),
+            ("macvlan", "/opt/cni/bin", None),
+            ("weave-net", "/a,image.tag=x", None),
+        ] {
+            let error = format!("failed (add): failed to find plugin {plugin:?} in path [{dirs}]");
+            assert_eq!(searched_dir(&error, "weave-net"), expected);
+        }
+    }
+}

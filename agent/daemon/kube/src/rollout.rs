@@ -1,0 +1,161 @@
+//! Stops a rollout with `maxSurge` where one with `maxUnavailable` would stop.
+//!
+//! The DaemonSet controller counts a node towards `maxSurge` only while it has its old pod (`rollingUpdate` in Kubernetes'
+//! pkg/controller/daemon). So it continues after new agents have failed. A successor therefore counts those nodes itself, before it
+//! stops the running agent.
+
+use std::collections::BTreeMap;
+
+use kube::ResourceExt as _;
+use kube::api::ListParams;
+use serde_json::Value;
+use weave_policy::v1::Pod;
+use weave_proto::Names;
+
+use crate::Cluster;
+use crate::api::{self, ApiError, ApiErrorKind};
+
+/// The label that all pods of one version of a DaemonSet share.
+const REVISION_LABEL: &str = "controller-revision-hash";
+
+/// Why a successor must not replace the running agent.
+#[derive(Debug, thiserror::Error)]
+pub enum RolloutError {
+    #[error(
+        "the rollout has left no ready agent on {}: look at the pod there, and correct the DaemonSet or roll it back",
+        nodes.join(", ")
+    )]
+    Failed { nodes: Vec<String> },
+    #[error(transparent)]
+    Api(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl Cluster {
+    /// Checks that the rollout may take this node. An agent without a DaemonSet, or without the right to read it, passes.
+    pub async fn check_rollout(&self, names: &Names) -> Result<(), RolloutError> {
+        match self.fetch_blocking_nodes(names).await {
+            Ok(nodes) if nodes.is_empty() => Ok(()),
+            Ok(nodes) => Err(RolloutError::Failed { nodes }),
+            Err(error) if matches!(error.kind, ApiErrorKind::NotFound | ApiErrorKind::Forbidden) => Ok(()),
+            Err(error) => Err(RolloutError::Api(error.into())),
+        }
+    }
+
+    async fn fetch_blocking_nodes(&self, names: &Names) -> Result<Vec<String>, ApiError> {
+        let daemon_set = self.fetch_daemon_set(names).await?;
+        // The list of all agents is large, and a healthy rollout does not need it.
+        if daemon_set["status"]["numberUnavailable"].as_u64().unwrap_or(0) == 0 {
+            return Ok(Vec::new());
+        }
+        let selection = ListParams::default().labels(&format!("name={}", names.plugin));
+        let pods = api::request("list the agents' pods", self.objects::<Pod>().list(&selection)).await?;
+        Ok(blocking_nodes(pods.items, &self.node, max_surge(&daemon_set)))
+    }
+}
+
+/// Returns `maxSurge` as a number of nodes, rounded as the controller does.
+fn max_surge(daemon_set: &Value) -> usize {
+    let value = &daemon_set["spec"]["updateStrategy"]["rollingUpdate"]["maxSurge"];
+    let node_count = daemon_set["status"]["desiredNumberScheduled"].as_u64().unwrap_or(0);
+    let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u64>().ok());
+    let limit = match percent {
+        Some(percent) => (node_count * percent).div_ceil(100),
+        None => value.as_u64().unwrap_or(0),
+    };
+    usize::try_from(limit).unwrap_or(usize::MAX).max(1)
+}
+
+/// Returns the nodes on which the revision of the own pod has failed, if they leave no room for the own node within `limit`.
+fn blocking_nodes(mut pods: Vec<Pod>, own_node: &str, limit: usize) -> Vec<String> {
+    pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
+    pods.sort_by_cached_key(|pod| (pod.creation_timestamp(), pod.name_any()));
+    let Some(own_index) = pods.iter().rposition(|pod| node_of(pod) == own_node) else { return Vec::new() };
+    let revision = pods[own_index].labels().get(REVISION_LABEL);
+    let mut pod_counts = BTreeMap::<&str, usize>::new();
+    for pod in &pods {
+        *pod_counts.entry(node_of(pod)).or_default() += 1;
+    }
+
+    let mut failed = Vec::new();
+    // These successors go first, and may fail too.
+    let mut older_successors = 0;
+    for (index, pod) in pods.iter().enumerate() {
+        let node = node_of(pod);
+        if node == own_node || pod.labels().get(REVISION_LABEL) != revision {
+            continue;
+        }
+        if pod_counts[node] > 1 {
+            older_successors += usize::from(index < own_index);
+        } else if has_failed(pod) {
+            failed.push(node.to_owned());
+        }
+    }
+    if failed.len() + older_successors < limit { Vec::new() } else { failed }
+}
+
+fn node_of(pod: &Pod) -> &str {
+    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default()
+}
+
+/// Returns whether the agent has started, and is not ready. A node that is off reports neither, so it stops no rollout.
+fn has_failed(pod: &Pod) -> bool {
+    let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    containers.any(|container| container.container_id.is_some() && !container.ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Parses words such as `a:new:ready`, oldest pod first.
+    fn pods(words: &str) -> Vec<Pod> {
+        let mut pods = Vec::new();
+        for (index, word) in words.split(' ').enumerate() {
+            let [node, revision, state] = Vec::from_iter(word.split(':'))[..] else { panic!("{word}") };
+            let container =
+                json!({"ready": state == "ready", "containerID": (state != "pending").then_some("1")});
+            let pod = json!({
+                "metadata": {
+                    "name": index.to_string(),
+                    "labels": {REVISION_LABEL: revision},
+                    "deletionTimestamp": (state == "deleted").then_some("2027-01-01T00:00:00Z"),
+                },
+                "spec": {"nodeName": node},
+                "status": {"containerStatuses": [container]},
+            });
+            pods.push(serde_json::from_value(pod).unwrap());
+        }
+        pods
+    }
+
+    #[test]
+    fn failed_nodes_and_older_successors_count_towards_the_limit() {
+        for (others, limit, expected) in [
+            ("a:new:ready", 1, ""),
+            ("a:new:unready", 1, "a"),
+            ("a:old:deleted a:new:unready", 1, "a"),
+            ("a:old:unready", 1, ""),
+            ("a:new:pending", 1, ""),
+            ("a:old:ready a:new:unready", 1, ""),
+            ("a:new:unready", 2, ""),
+            ("a:new:unready b:old:ready b:new:pending", 2, "a"),
+        ] {
+            let pods = pods(&format!("own:old:ready {others} own:new:unready"));
+            assert_eq!(blocking_nodes(pods, "own", limit).join(" "), expected, "{others}");
+        }
+        let pods = pods("a:new:unready own:old:ready b:old:ready own:new:unready b:new:unready");
+        assert!(blocking_nodes(pods, "own", 2).is_empty());
+    }
+
+    #[test]
+    fn percentage_is_rounded_up() {
+        for (value, expected) in [(json!("10%"), 3), (json!(2), 2), (json!(null), 1)] {
+            let strategy = json!({"rollingUpdate": {"maxSurge": value}});
+            let daemon_set =
+                json!({"spec": {"updateStrategy": strategy}, "status": {"desiredNumberScheduled": 21}});
+            assert_eq!(max_surge(&daemon_set), expected);
+        }
+    }
+}
