@@ -302,6 +302,8 @@ pub enum Expression {
     Equals(Vec<u8>),
     /// Matches if the loaded value does not start with these bytes.
     Differs(Vec<u8>),
+    /// Matches if the first register is at least this big-endian value.
+    AtLeast(Vec<u8>),
     /// Matches if this set has the loaded value.
     Within(String),
     /// Matches if this set lacks the loaded value.
@@ -342,11 +344,20 @@ pub enum Expression {
     /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
     SourceNatToRegister,
     /// Translates the source address to that of the output device.
-    Masquerade,
+    Masquerade(SourcePorts),
     /// Masquerades with a source port from the first to the last one.
-    MasqueradeToPorts(u16, u16),
+    MasqueradeToPorts(SourcePorts, u16, u16),
     /// Ends the rule with a verdict.
     Verdict(Verdict),
+}
+
+/// How masquerading chooses the source port of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SourcePorts {
+    /// It keeps the port if that is allowed and free.
+    Keep,
+    /// It always takes a random port.
+    Random,
 }
 
 /// A rule: matches, and an action for packets that pass all of them. Each method appends an expression.
@@ -389,6 +400,10 @@ impl Rule {
     /// Matches packets whose field does not start with `value`.
     pub fn differs(self, field: Field, value: impl AsRef<[u8]>) -> Self {
         self.load([field]).with(Expression::Differs(value.as_ref().to_vec()))
+    }
+
+    pub fn at_least(self, field: Field, value: impl AsRef<[u8]>) -> Self {
+        self.load([field]).with(Expression::AtLeast(value.as_ref().to_vec()))
     }
 
     /// Matches packets whose fields together are an element of the set.
@@ -519,12 +534,12 @@ impl Rule {
         self.load([Field::IPV4_SOURCE]).with(Expression::SourceNatToRegister)
     }
 
-    pub fn masquerade(self) -> Self {
-        self.with(Expression::Masquerade)
+    pub fn masquerade(self, ports: SourcePorts) -> Self {
+        self.with(Expression::Masquerade(ports))
     }
 
-    pub fn masquerade_to_ports(self, first: u16, last: u16) -> Self {
-        self.with(Expression::MasqueradeToPorts(first, last))
+    pub fn masquerade_to_ports(self, ports: SourcePorts, first: u16, last: u16) -> Self {
+        self.with(Expression::MasqueradeToPorts(ports, first, last))
     }
 
     pub fn accept(self) -> Self {

@@ -34,7 +34,7 @@ mod trace;
 
 pub use batch::{Batch, describe};
 pub use expression::{
-    Expression, Field, Icmpv6, IpFamily, Layer, Register, Rule, Verdict, address_from, octets,
+    Expression, Field, Icmpv6, IpFamily, Layer, Register, Rule, SourcePorts, Verdict, address_from, octets,
 };
 pub use message::{Message, attributes};
 pub use object::{Object, difference, kind};

@@ -14,7 +14,7 @@ use weave_event_loop::status_publisher::StaticStatus;
 use weave_features::membership::locked;
 use weave_features::membership::trust::TrustPlan;
 use weave_ipam::Mode;
-use weave_node::spec::HostOptions;
+use weave_node::spec::{HostOptions, SourcePorts};
 use weave_overlay::Method;
 use weave_peer::Secrets;
 use weave_policy::PodNetwork;
@@ -138,6 +138,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         names: settings.names,
         no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
         masqueraded_peers: BTreeSet::new(),
+        source_ports: if settings.node.masquerade_random { SourcePorts::Random } else { SourcePorts::Keep },
         keep_client_addresses: settings.keeps_client_addresses(),
         is_gateway: !settings.network.no_gateway,
         forward_accept: settings.node.forward_accept,

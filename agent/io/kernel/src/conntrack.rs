@@ -72,6 +72,29 @@ pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Res
     })
 }
 
+/// Deletes the entries that have had neither source NAT nor a reply, if `needs_nat` returns true for their client and their server.
+pub fn delete_untranslated(
+    netfilter: &Netlink,
+    needs_nat: impl Fn(IpAddr, IpAddr) -> bool,
+) -> io::Result<()> {
+    const CTA_STATUS: u16 = 3;
+    const IPS_SEEN_REPLY: u32 = 1 << 1;
+    const IPS_SRC_NAT: u32 = 1 << 4;
+    let mut deletions = Vec::new();
+    for family in [IpFamily::V4, IpFamily::V6] {
+        for_each_entry(netfilter, &list_all(family), |entry| {
+            let Some((original, replies)) = tuples(entry) else { return };
+            let Some(&status) = attribute(entry, CTA_STATUS).and_then(<[u8]>::first_chunk) else { return };
+            if u32::from_be_bytes(status) & (IPS_SEEN_REPLY | IPS_SRC_NAT) == 0
+                && needs_nat(original.source, replies.source)
+            {
+                deletions.push(deletion(entry));
+            }
+        })?;
+    }
+    change(netfilter, &deletions)
+}
+
 /// Calls `on_entry` with the original direction and the direction of the replies of each tracked connection.
 pub fn for_each_connection(netfilter: &Netlink, mut on_entry: impl FnMut(Tuple, Tuple)) -> io::Result<()> {
     for family in [IpFamily::V4, IpFamily::V6] {

@@ -8,6 +8,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use weave_kernel::names::Mac;
+pub use weave_nftables::SourcePorts;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::migration::OldNetwork;
 use weave_proto::names::USUAL;
@@ -74,6 +75,8 @@ pub struct HostOptions {
     /// Whether clients outside the overlay keep their address when they connect to a pod of this node (`NO_MASQ_LOCAL`
     /// of Weave Net). Otherwise they get the node's address.
     pub keep_client_addresses: bool,
+    /// How masquerading chooses the source ports of pods' connections to other networks.
+    pub source_ports: SourcePorts,
     /// Whether other hosts may route packets into the mesh's range through this node.
     pub is_gateway: bool,
     /// What to do if another program's firewall drops forwarded packets.
@@ -122,6 +125,7 @@ impl Default for HostOptions {
             no_masquerade: Vec::new(),
             masqueraded_peers: BTreeSet::new(),
             keep_client_addresses: true,
+            source_ports: SourcePorts::Keep,
             is_gateway: true,
             forward_accept: ForwardAccept::Auto,
             serves_dns: false,

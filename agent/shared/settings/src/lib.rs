@@ -254,6 +254,13 @@ pub struct NodeSettings {
     #[arg(long, value_name = "CIDRS", env = "WEAVE_NO_MASQUERADE")]
     pub no_masquerade: Option<Networks>,
 
+    /// Give masqueraded connections random source ports, instead of keeping those of the pods
+    ///
+    /// Use it only if `conntrack -S` shows a rising insert_failed. It breaks NAT traversal, and TCP behind stateless firewalls.
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_MASQUERADE_RANDOM", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
+    pub masquerade_random: bool,
+
     /// What to do when another firewall drops forwarded packets
     #[arg(long, value_name = "WHEN", env = "WEAVE_FORWARD_ACCEPT", default_value = "auto", value_parser = values::forward_accept())]
     pub forward_accept: ForwardAccept,

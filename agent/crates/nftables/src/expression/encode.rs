@@ -2,7 +2,9 @@
 //!
 //! The kernel knows each kind of expression by a name, such as `cmp`, and has an enum with its attributes.
 
-use super::{COUNTER, CT_LABELS, DATA_VALUE, Expression, Field, IpFamily, Layer, Register, Source, octets};
+use super::{
+    COUNTER, CT_LABELS, DATA_VALUE, Expression, Field, IpFamily, Layer, Register, Source, SourcePorts, octets,
+};
 use crate::message::{LIST_ELEM, Message};
 
 /// Flags of a translation (`NF_NAT_RANGE_…`). Later kernels add `MAP_IPS` themselves and list it, so it is set here for the
@@ -18,16 +20,17 @@ const IPTABLES_COMMENT_LEN: usize = 256;
 /// The kernel's numbers of the register for verdicts, and of the first one for values.
 const VERDICT_REGISTER: u32 = 0;
 const FIRST_REGISTER: u32 = Register::FIRST.number();
+const NFT_CMP_EQ: u32 = 0;
+const NFT_CMP_NEQ: u32 = 1;
+const NFT_CMP_GTE: u32 = 5;
 
 impl Expression {
     pub(crate) fn encode(&self, list: &mut Message) {
         match self {
             Self::Load(field, register) => load(list, field, *register),
-            Self::Equals(value) | Self::Differs(value) => append(list, "cmp", |data| {
-                data.number(1, FIRST_REGISTER); // NFTA_CMP_SREG
-                data.number(2, matches!(self, Self::Differs(_)).into()); // NFTA_CMP_OP
-                data.nest(3, |data| data.bytes(DATA_VALUE, value)); // NFTA_CMP_DATA
-            }),
+            Self::Equals(value) => compare(list, NFT_CMP_EQ, value),
+            Self::Differs(value) => compare(list, NFT_CMP_NEQ, value),
+            Self::AtLeast(value) => compare(list, NFT_CMP_GTE, value),
             Self::Within(set) | Self::Outside(set) | Self::Map(set) => append(list, "lookup", |data| {
                 data.text(1, set); // NFTA_LOOKUP_SET
                 data.number(2, FIRST_REGISTER); // NFTA_LOOKUP_SREG
@@ -71,8 +74,8 @@ impl Expression {
                 nat(list, SOURCE_NAT, IpFamily::of(*address), PROTO_RANDOM_FULLY | MAP_IPS);
             }
             Self::SourceNatToRegister => nat(list, SOURCE_NAT, IpFamily::V4, MAP_IPS),
-            Self::Masquerade => append(list, "masq", |data| data.number(1, PROTO_RANDOM_FULLY)), // NFTA_MASQ_FLAGS
-            Self::MasqueradeToPorts(first, last) => masquerade_to_ports(list, *first, *last),
+            Self::Masquerade(ports) => append(list, "masq", |data| data.number(1, nat_flags(*ports))), // NFTA_MASQ_FLAGS
+            Self::MasqueradeToPorts(ports, first, last) => masquerade_to_ports(list, *ports, *first, *last),
             Self::Verdict(verdict) => append(list, "immediate", |data| {
                 data.number(1, VERDICT_REGISTER); // NFTA_IMMEDIATE_DREG
                 data.nest(2, |data| verdict.encode(data)); // NFTA_IMMEDIATE_DATA
@@ -182,13 +185,28 @@ fn set_frame_destination(list: &mut Message, mac: [u8; 6]) {
     });
 }
 
-fn masquerade_to_ports(list: &mut Message, first: u16, last: u16) {
+fn compare(list: &mut Message, operator: u32, value: &[u8]) {
+    append(list, "cmp", |data| {
+        data.number(1, FIRST_REGISTER); // NFTA_CMP_SREG
+        data.number(2, operator); // NFTA_CMP_OP
+        data.nest(3, |data| data.bytes(DATA_VALUE, value)); // NFTA_CMP_DATA
+    });
+}
+
+const fn nat_flags(ports: SourcePorts) -> u32 {
+    match ports {
+        SourcePorts::Keep => 0,
+        SourcePorts::Random => PROTO_RANDOM_FULLY,
+    }
+}
+
+fn masquerade_to_ports(list: &mut Message, ports: SourcePorts, first: u16, last: u16) {
     // As nft does, put the last port into the second 16-byte register.
     let second = Register::FIRST.after(16);
     load_constant(list, Register::FIRST, &first.to_be_bytes());
     load_constant(list, second, &last.to_be_bytes());
     append(list, "masq", |data| {
-        data.number(1, PROTO_RANDOM_FULLY | PROTO_SPECIFIED); // NFTA_MASQ_FLAGS
+        data.number(1, nat_flags(ports) | PROTO_SPECIFIED); // NFTA_MASQ_FLAGS
         data.number(2, FIRST_REGISTER); // NFTA_MASQ_REG_PROTO_MIN
         data.number(3, second.number()); // NFTA_MASQ_REG_PROTO_MAX
     });

@@ -31,6 +31,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         ipv6: None,
         no_masquerade: Vec::new(),
         keep_client_addresses: true,
+        source_ports: weave_nftables::SourcePorts::Keep,
         is_gateway: true,
         control_port: 6783,
         tcp_port: None,

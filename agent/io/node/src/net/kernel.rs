@@ -21,6 +21,7 @@ use super::plan;
 use super::state::DesiredState;
 use super::step::Step;
 use super::sysctl::Sysctls;
+use crate::firewall::render::SkeletonInputs;
 use crate::firewall::{self, Change, Counters, VxlanTraffic, elements};
 use crate::spec::HostOptions;
 
@@ -205,14 +206,22 @@ impl Kernel {
         let counters = self.counters()?;
         self.netfilter.transaction(&desired.transaction()).map_err(failed)?;
         self.earlier_counters = counters;
-        // The new rules see only the first packet of a connection. So delete the tracked connections to the agents' ports,
-        // which pods may have opened earlier. Skip this without pods, because the kernel searches all connections.
+        // Skip this without pods, because the kernel searches all connections.
         if desired.has_pods()
-            && let Err(error) = conntrack::delete_udp_entries(&self.netfilter, &desired.inputs.agent_ports())
+            && let Err(error) = self.delete_connections_without_rules(&desired.inputs)
         {
-            tracing::warn!(%error, "cannot delete older connections of pods to agents");
+            tracing::warn!(%error, "cannot delete connections that are older than the rules");
         }
         Ok(())
+    }
+
+    /// Deletes connections that began while the rules were missing, because NAT chains see only the first packet. These are
+    /// connections of pods to the agents' ports, and those that enter or leave the overlay with an address that gets no reply.
+    fn delete_connections_without_rules(&self, inputs: &SkeletonInputs) -> io::Result<()> {
+        conntrack::delete_udp_entries(&self.netfilter, &inputs.agent_ports())?;
+        conntrack::delete_untranslated(&self.netfilter, |client, server| {
+            inputs.is_in_mesh(client) != inputs.is_in_mesh(server)
+        })
     }
 
     /// Adds pods to the guard in one transaction. `gateway` is the bridge's MAC address.

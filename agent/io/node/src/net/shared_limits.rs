@@ -19,10 +19,10 @@ use weave_proto::local::cni::PodPort;
 
 use super::sysctl::Sysctls;
 use super::{messages, raw};
-use crate::firewall::dynamic_sets;
+use crate::firewall::{FIRST_CLIENT_PORT, dynamic_sets};
 
-/// How many source ports masquerading has for one destination. UDP has the fewest, because it leaves out the agents' ports.
-const MASQUERADE_PORTS: u64 = 58_000;
+/// How many ephemeral source ports masquerading has for one destination.
+const MASQUERADE_PORTS: u64 = (1 << 16) - FIRST_CLIENT_PORT as u64;
 /// The kernel's default for `gc_thresh3`. Only the machine's first network namespace shows the real value.
 const DEFAULT_MAX_NEIGHBOURS: u64 = 1024;
 /// Limits the memory for counting destinations. The kernel lists connections in random order, so a destination with tens of
@@ -173,11 +173,12 @@ fn busiest_pod(
     Ok(busiest.into_iter().filter(|pod| by_pod[&pod.address] * 10 > total).cloned().collect())
 }
 
-/// Returns the destination with the most connections whose source the node has translated, and their number.
+/// Returns the destination with the most connections whose source the node has translated to an ephemeral port, and their number.
 fn busiest_masqueraded_destination() -> io::Result<Option<(SocketAddr, u64)>> {
     let mut counts: BTreeMap<(SocketAddr, u8), u64> = BTreeMap::new();
     conntrack::for_each_connection(&Netlink::open(NETLINK_NETFILTER)?, |original, replies| {
-        let is_translated = replies.destination != original.source;
+        let is_translated =
+            replies.destination != original.source && replies.destination_port >= FIRST_CLIENT_PORT;
         let key = (source(replies), replies.protocol);
         if is_translated && (counts.len() < MAX_COUNTED_DESTINATIONS || counts.contains_key(&key)) {
             *counts.entry(key).or_default() += 1;

@@ -7,7 +7,9 @@ use std::net::Ipv4Addr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::{Netlink, conntrack};
-use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, KeyField, Rule, Set, Table, TableFamily};
+use weave_nftables::{
+    BaseHook, Batch, Chain, Element, Field, Hook, KeyField, Rule, Set, SourcePorts, Table, TableFamily,
+};
 use weave_node::net;
 
 use super::files::read;
@@ -46,7 +48,11 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
         ("nft_ct", "track connections", load(Field::CONNECTION_STATE)),
         ("nft_chain_nat", "translate addresses", in_inet(nat, accept())),
         ("nft_nat", "translate the addresses of clients", in_inet(None, source_nat)),
-        ("nft_masq", "masquerade packets to other networks", in_inet(None, Rule::new().masquerade())),
+        (
+            "nft_masq",
+            "masquerade packets to other networks",
+            in_inet(None, Rule::new().masquerade(SourcePorts::Keep)),
+        ),
     ];
     for (module, purpose, result) in required {
         if result.is_err() {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU32;
 
 use weave_kernel::names::Mac;
-use weave_nftables::{IpFamily, Rule};
+use weave_nftables::{IpFamily, Rule, SourcePorts};
 use weave_proto::local::migration::OldNetwork;
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Cidr, Ipv6Range, Names};
@@ -34,6 +34,7 @@ pub(crate) struct SkeletonInputs {
     pub no_masquerade: Vec<Cidr>,
     /// Whether clients outside the overlay keep their address towards local pods.
     pub keep_client_addresses: bool,
+    pub source_ports: SourcePorts,
     /// Whether other hosts may route packets into the mesh's range through this node.
     pub is_gateway: bool,
     /// The UDP port for links between agents.
@@ -93,6 +94,7 @@ impl SkeletonInputs {
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),
             keep_client_addresses: spec.options.keep_client_addresses,
+            source_ports: spec.options.source_ports,
             is_gateway: spec.options.is_gateway,
             control_port: spec.options.control_port,
             tcp_port: spec.options.tcp_port,
@@ -101,6 +103,10 @@ impl SkeletonInputs {
             old_network: spec.options.old_network,
             has_flow_log: spec.options.has_flow_log,
         }
+    }
+
+    pub(crate) fn is_in_mesh(&self, address: IpAddr) -> bool {
+        self.mesh_range.contains(address) || self.ipv6.is_some_and(|range| range.cidr().contains(address))
     }
 
     /// Returns the UDP ports of the agents.

@@ -1,28 +1,60 @@
 //! Masquerades packets from pods to addresses outside the overlay.
 //!
 //! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which node has which pods.
+//!
+//! A connection keeps its source port if that is free, which NAT traversal needs. Otherwise an ephemeral port stays ephemeral, because
+//! stateless firewalls accept replies only to those ports.
 
-use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule};
-use weave_proto::ports::SLEEVE_PORT;
+use std::collections::BTreeSet;
+
+use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, SourcePorts};
 
 use super::common::{
-    SOURCE, SOURCE_PORT, SRCNAT, base_chain, differs_prefix, equals_network, except_devices, rule,
+    SOURCE, SOURCE_PORT, SRCNAT, base_chain, chain, differs_prefix, equals_network, except_devices, rule,
 };
+use super::flow_log::FIRST_CLIENT_PORT;
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::Set;
 
-/// The bits that are zero in a port below 1024.
-const UNPRIVILEGED_MASK: [u8; 2] = [0xfc, 0];
+const CHOOSE_PORT: &str = "choose_port";
+const INVALID_OUT: &str = "invalid_out";
+/// The kernel keeps lower ports below this one, as NFS servers require.
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
-pub(super) fn out_of_overlay(inputs: &SkeletonInputs) -> Chain {
-    let rules = inputs.families().iter().flat_map(|family| rules(inputs, family)).collect();
-    base_chain("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), rules)
+pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
+    let mut masquerade = Vec::new();
+    let mut invalid = Vec::new();
+    // Packets between the two networks of a migration take another way back, so each node tracks only one direction.
+    if let Some(old) = inputs.old_network {
+        invalid.push(equals_network(rule().ipv4(), IpFamily::V4.destination(), old.range).accept());
+    }
+    for family in inputs.families() {
+        masquerade.extend(exemptions(inputs, &family));
+        invalid.extend(exemptions(inputs, &family));
+        for leaving in leaving_packets(inputs, &family) {
+            masquerade.push(leaving.clone().goto(CHOOSE_PORT));
+            invalid.push(leaving.drop());
+        }
+    }
+    [
+        base_chain("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), masquerade),
+        chain(CHOOSE_PORT, port_rules(inputs)),
+        chain(INVALID_OUT, invalid),
+    ]
 }
 
-fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
-    let &PodFamily { ip, multicast: (first_group, group_prefix), peers, .. } = family;
+/// Returns the rule for packets that conntrack calls invalid, such as a late FIN. NAT skips them, so they would leak a pod's address.
+pub(super) fn check_invalid() -> Rule {
+    const NF_CT_STATE_INVALID_BIT: u32 = 1;
+    rule()
+        .differs(Field::CONNECTION_STATE.masked(NF_CT_STATE_INVALID_BIT.to_ne_bytes()), [0; 4])
+        .goto(INVALID_OUT)
+}
+
+/// Returns the rules that accept packets which keep their pod's address.
+fn exemptions(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
+    let &PodFamily { ip, peers, .. } = family;
     let masqueraded = if ip == IpFamily::V4 { Set::Masqueraded4 } else { Set::Masqueraded6 };
-    // Accepting a packet here exempts it from masquerading.
     let mut rules = vec![family.sent_to_range(rule()).accept()];
     for &network in inputs.no_masquerade.iter().filter(|network| IpFamily::of(network.first()) == ip) {
         let all = rule().ip(ip);
@@ -31,39 +63,67 @@ fn rules(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
         let exempt = exempt.outside([ip.destination()], masqueraded.name());
         rules.push(exempt.outside([ip.destination()], peers.name()).accept());
     }
-    let (first, last) = udp_ports(inputs.names.vxlan_port, inputs.control_port);
+    rules
+}
+
+/// Matches the packets of pods that leave the node.
+fn leaving_packets(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
+    let &PodFamily { ip, multicast: (first_group, group_prefix), .. } = family;
     let external = (ip == IpFamily::V4).then(|| rule().ipv4().within([SOURCE], Set::ExternalPods.name()));
+    let mut rules = Vec::new();
     for from_pod in [family.sent_from_range(rule())].into_iter().chain(external) {
         let unicast = differs_prefix(from_pod, ip.destination(), first_group, group_prefix);
         // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
-        let leaving = except_devices(unicast, Field::OUTPUT_NAME, &["lo", inputs.names.bridge])
-            .differs(Field::OUTPUT_NAME, inputs.names.port_prefix);
-        // Only UDP ports from 1024 on are mapped to `udp_ports`. The kernel keeps lower ones below 1024, as NFS servers require.
-        let unprivileged = leaving.clone().udp().differs(SOURCE_PORT.masked(UNPRIVILEGED_MASK), [0, 0]);
-        rules.extend([unprivileged.masquerade_to_ports(first, last), leaving.masquerade()]);
+        let leaving = except_devices(unicast, Field::OUTPUT_NAME, &["lo", inputs.names.bridge]);
+        rules.push(leaving.differs(Field::OUTPUT_NAME, inputs.names.port_prefix));
     }
     rules
 }
 
-/// Returns the first and last source port for UDP: the largest range above the data plane's ports without the control
-/// port. Other rules take a packet from or to one of these ports for an agent's, and would drop the flow.
-fn udp_ports(vxlan_port: u16, control_port: u16) -> (u16, u16) {
-    let first = vxlan_port.max(SLEEVE_PORT) + 1;
-    if control_port < first {
-        return (first, u16::MAX);
+fn port_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
+    let choice = inputs.source_ports;
+    let mut rules = Vec::new();
+    // Other rules take UDP from or to an agent's port for an agent's, and would drop the flow.
+    for (first, last) in port_ranges(&inputs.agent_ports()) {
+        let from_range = rule().udp().at_least(SOURCE_PORT, first.to_be_bytes());
+        rules.push(from_range.masquerade_to_ports(choice, first, last));
     }
-    let (ports_below, ports_above) = (control_port - first, u16::MAX - control_port);
-    if ports_below > ports_above { (first, control_port - 1) } else { (control_port + 1, u16::MAX) }
+    if choice == SourcePorts::Keep {
+        let from_client = rule().tcp().at_least(SOURCE_PORT, FIRST_CLIENT_PORT.to_be_bytes());
+        rules.push(from_client.masquerade_to_ports(choice, FIRST_CLIENT_PORT, u16::MAX));
+    }
+    rules.push(rule().masquerade(choice));
+    rules
+}
+
+/// Splits the unprivileged ports at the `reserved` ones, and where the ephemeral ones begin. Returns the first and last port of each
+/// range, highest first.
+fn port_ranges(reserved: &BTreeSet<u16>) -> Vec<(u16, u16)> {
+    let mut ranges = Vec::new();
+    for (lowest, mut last) in
+        [(FIRST_CLIENT_PORT, u16::MAX), (FIRST_UNPRIVILEGED_PORT, FIRST_CLIENT_PORT - 1)]
+    {
+        for &port in reserved.range(lowest..=last).rev() {
+            if port < last {
+                ranges.push((port + 1, last));
+            }
+            last = port - 1;
+        }
+        if lowest <= last {
+            ranges.push((lowest, last));
+        }
+    }
+    ranges
 }
 
 #[cfg(test)]
 mod tests {
-    use super::udp_ports;
+    use super::port_ranges;
 
     #[test]
-    fn udp_ports_leave_out_the_ports_of_agents() {
-        assert_eq!(udp_ports(6784, 6783), (6786, 65535));
-        assert_eq!(udp_ports(6784, 6786), (6787, 65535));
-        assert_eq!(udp_ports(6784, 65535), (6786, 65534));
+    fn port_ranges_leave_out_the_ports_of_agents() {
+        assert_eq!(port_ranges(&[6783, 6784, 6785].into()), [(32768, 65535), (6786, 32767), (1024, 6782)]);
+        assert_eq!(port_ranges(&[443, 32768, 65535].into()), [(32769, 65534), (1024, 32767)]);
+        assert_eq!(port_ranges(&[51820].into()), [(51821, 65535), (32768, 51819), (1024, 32767)]);
     }
 }

@@ -17,7 +17,7 @@
 //!   exempts pods' packets from connection tracking, pods can reach the agents.
 //! - A pod can answer a client that has an agent's port number as its source port. The exception is a client with a peer's
 //!   address: the answer could reach the peer's agent as if this node had sent it. A pod could cause this, because
-//!   masquerading gives its connections random source ports. So such connections to pods are dropped.
+//!   kube-proxy gives its connections random source ports. So such connections to pods are dropped.
 //! - The source address of a VXLAN packet's inner packet must belong to the sending peer, which is known by its MAC
 //!   address. Packets from other devices must not have a source address of the mesh's range. Otherwise any host on the
 //!   underlay could pose as a pod.
@@ -92,7 +92,7 @@ impl SkeletonInputs {
         ]);
         chains.extend([self.containment(), self.to_other_agents(), loopback()]);
         chains.extend(self.entering_overlay());
-        chains.push(masquerade::out_of_overlay(self));
+        chains.extend(masquerade::chains(self));
         chains
     }
 
@@ -190,6 +190,7 @@ impl SkeletonInputs {
             rules.push(count_and_drop(around_overlay, DropReason::AroundOverlay));
             rules.push(icmp::too_big_to_peers(&family));
         }
+        rules.push(masquerade::check_invalid());
         base_chain("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
     }
 

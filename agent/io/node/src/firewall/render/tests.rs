@@ -88,20 +88,23 @@ fn translations(spec: &NodeSpec) -> (usize, usize) {
     let rules = routed.chains.iter().flat_map(|chain| &chain.rules);
     let ends: Vec<_> = rules.filter_map(|rule| rule.expressions().last()).collect();
     let count = |is: fn(&Expression) -> bool| ends.iter().filter(|end| is(end)).count();
-    (count(|end| matches!(end, Expression::SourceNat(_))), count(|end| *end == Expression::Masquerade))
+    (
+        count(|end| matches!(end, Expression::SourceNat(_))),
+        count(|end| matches!(end, Expression::Masquerade(_))),
+    )
 }
 
 #[test]
 fn without_an_address_no_source_is_translated_to_it() {
-    assert_eq!(translations(&NodeSpec { address: None, ..spec() }), (0, 2));
+    assert_eq!(translations(&NodeSpec { address: None, ..spec() }), (0, 1));
 }
 
 #[test]
 fn client_addresses_are_translated_only_if_configured() {
     let mut spec = spec();
-    assert_eq!(translations(&spec), (5, 2));
+    assert_eq!(translations(&spec), (5, 1));
     spec.options.keep_client_addresses = false;
-    assert_eq!(translations(&spec), (7, 2));
+    assert_eq!(translations(&spec), (7, 1));
 }
 
 #[test]
