@@ -263,6 +263,12 @@ impl Router {
         }
     }
 
+    /// Handles the new address from which a peer's encrypted packets come.
+    pub fn handle_roamed(&mut self, peer: PeerName, addr: IpAddr, now: Instant) {
+        self.topology.handle_roamed(peer, addr, now);
+        self.run_until_idle(now);
+    }
+
     /// Handles the list of peers to which pods have sent packets since the last call.
     pub fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) {
         self.overlay_for_event(now).handle_traffic(peers, now);

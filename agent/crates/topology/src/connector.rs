@@ -555,8 +555,10 @@ impl Connector {
                 found.push((name, addr, ADDRESS_INTERVAL * position));
             }
         }
-        let lost = view.peers.saved.lost().filter(is_wanted);
-        found.extend(lost.filter_map(|peer| Some((peer.name, peer.underlay?, Duration::ZERO))));
+        for peer in view.peers.saved.lost().filter(is_wanted) {
+            let addresses = view.peers.saved.search_addresses(peer);
+            found.extend(addresses.into_iter().map(|addr| (peer.name, addr, Duration::ZERO)));
+        }
         found
     }
 

@@ -3,7 +3,7 @@
 //! An unreachable peer is *searched for*: it is dialled at its last known address. After `SEARCH_TIMEOUT`, it is *given up*.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
@@ -41,6 +41,8 @@ pub(crate) struct SavedPeers {
     /// An address that leads to a peer's pods is among the changes.
     path_unsaved: bool,
     last_write: Option<Instant>,
+    /// Where the tunnels have last seen peers that have moved. Anyone on the path can cause such an address, so it is only dialled.
+    tunnel_addresses: BTreeMap<PeerName, IpAddr>,
 }
 
 impl SavedPeers {
@@ -67,6 +69,20 @@ impl SavedPeers {
     pub(crate) fn lost(&self) -> impl Iterator<Item = &SavedPeer> {
         let lost = self.peers.values().filter(|entry| matches!(entry.search, SearchState::Until(_)));
         lost.map(|entry| &entry.peer)
+    }
+
+    /// Returns the addresses at which to search for a lost peer.
+    pub(crate) fn search_addresses(&self, peer: &SavedPeer) -> Vec<SocketAddr> {
+        let Some(last) = peer.underlay else { return Vec::new() };
+        match self.tunnel_addresses.get(&peer.name) {
+            Some(&address) if address != last.ip() => vec![last, SocketAddr::new(address, last.port())],
+            Some(_) | None => vec![last],
+        }
+    }
+
+    pub(crate) fn set_tunnel_address(&mut self, name: PeerName, address: IpAddr) {
+        self.tunnel_addresses.insert(name, address);
+        self.tunnel_addresses.retain(|name, _| self.peers.contains_key(name));
     }
 
     /// Updates a peer from its advertisement.
@@ -96,6 +112,7 @@ impl SavedPeers {
         let Some(Entry { peer, .. }) = self.peers.get_mut(&name) else { return };
         if peer.underlay != Some(underlay) {
             peer.underlay = Some(underlay);
+            self.tunnel_addresses.remove(&name);
             self.path_unsaved |= peer.overlay.is_some();
             self.unsaved.insert(name);
         }

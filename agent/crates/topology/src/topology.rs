@@ -204,6 +204,13 @@ impl Topology {
         self.finish_update(now);
     }
 
+    /// Handles the new address from which a peer's encrypted packets come. It is dialled if the peer is or becomes unreachable.
+    pub fn handle_roamed(&mut self, peer: PeerName, address: std::net::IpAddr, now: Instant) {
+        self.peers.saved.set_tunnel_address(peer, address);
+        self.connector.invalidate();
+        self.finish_update(now);
+    }
+
     /// Handles the failure of an attempt to connect.
     pub fn handle_dial_failed(&mut self, dial: DialId, reason: Reason, now: Instant) {
         // A refusal before the hellos may come from a revoked node, which must not stop this one from giving out addresses.
