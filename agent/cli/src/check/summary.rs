@@ -182,6 +182,18 @@ impl Summary {
         closed.map(|(peer, _)| peer).filter(|peer| refusing.contains(peer)).collect()
     }
 
+    /// Returns whether two nodes have exchanged no data by TCP. One connection is enough, because its data go both ways.
+    fn has_pair_without_tcp(&self) -> bool {
+        let mut refused = BTreeSet::new();
+        for (from, report) in self.reports() {
+            let findings = report.findings.iter().filter(|it| it.problem == PathProblem::NodeFirewall);
+            refused.extend(findings.map(|finding| (from, finding.peer)));
+        }
+        refused
+            .iter()
+            .any(|&(from, to)| refused.contains(&(to, from)) || !matches!(self.answers.get(&to), Some(Ok(_))))
+    }
+
     /// Says which tests concerning firewalls were left out.
     fn write_firewall_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let closed = self.list(&self.closed_nodes());
@@ -354,9 +366,8 @@ fn explain(problem: PathProblem, ports: &Names, is_locked: bool) -> (&'static st
              pings from the range",
         ),
         PathProblem::NodeFirewall => (
-            "a node drops connections to itself",
-            "nothing for pods, unless `weave status` reports wrong checksums; the node's firewall must accept the range if \
-             programs on nodes use overlay addresses",
+            "a node drops connections to itself, or the path drops TCP",
+            "nothing for pods if the node's own firewall is the cause; `weave trace` tests a connection between two pods",
         ),
         PathProblem::NotTested => {
             ("no TCP connection tested", "check again; then see the logs of both agents")
@@ -412,6 +423,9 @@ impl fmt::Display for Summary {
         let has_warnings = !lines.is_empty();
         let result = match (self.plan.is_sample, has_warnings) {
             _ if has_failed => "The check has failed.",
+            _ if self.has_pair_without_tcp() => {
+                "Pings pass, but TCP is untested between some nodes. For a full test, let their firewalls accept TCP from the pod CIDR."
+            }
             (true, false) => "All is well on the tested paths.",
             (true, true) => "The tested paths work, but see the warnings.",
             (false, false) => "All is well: pods on these nodes can reach each other.",

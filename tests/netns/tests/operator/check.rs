@@ -57,6 +57,11 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
             &output,
             &["warning", "b <-> all others", "drops connections to itself", "nothing for pods"],
         )?;
+        ensure!(output.contains("can reach each other"), "{output}");
+        a.ns()?.run("iptables -A INPUT -p tcp --syn -j REJECT")?;
+        let (_, output) = check(a, &[])?;
+        ensure!(output.contains("TCP is untested") && !output.contains("can reach each other"), "{output}");
+        a.ns()?.run("iptables -D INPUT -p tcp --syn -j REJECT")?;
         for host in [a, b] {
             // Otherwise the rule would see several packets as one.
             host.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
