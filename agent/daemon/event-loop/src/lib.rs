@@ -333,6 +333,7 @@ impl EventLoop {
             DriverEvent::Traffic(peers) => self.router.handle_traffic(&peers, now),
             DriverEvent::Contact(peer, method) => self.router.handle_contact(peer, method, now),
             DriverEvent::UrgentProbe(peer) => self.router.handle_urgent_probe(peer, now),
+            DriverEvent::Roamed(peer, addr) => self.router.handle_roamed(peer, addr, now),
             DriverEvent::Relayed(peers) => self.router.handle_relay_traffic(&peers, now),
             DriverEvent::Stats(stats) => self.status.set_stats(*stats),
             DriverEvent::Handshake(to, message) => {

@@ -168,6 +168,28 @@ pub fn is_device_up(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
     Ok(i32::from(unsafe { request.ifr_ifru.ifru_flags }) & libc::IFF_UP != 0)
 }
 
+/// Returns whether the network interface `name` accepts packets whose checksum is still to be computed.
+pub fn has_checksum_offload(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
+    const ETHTOOL_GTXCSUM: u32 = 0x16;
+    Ok(ethtool_value(socket, name, ETHTOOL_GTXCSUM, 0)? != 0)
+}
+
+/// Does what `ethtool -K NAME tx on` or `off` does. Segmentation offload depends on it.
+pub fn set_checksum_offload(socket: BorrowedFd<'_>, name: &str, is_on: bool) -> io::Result<()> {
+    const ETHTOOL_STXCSUM: u32 = 0x17;
+    ethtool_value(socket, name, ETHTOOL_STXCSUM, is_on.into()).map(drop)
+}
+
+/// Runs a command that takes a `struct ethtool_value`, and returns its field `data`.
+fn ethtool_value(socket: BorrowedFd<'_>, name: &str, command: u32, data: u32) -> io::Result<u32> {
+    let mut value = [command, data];
+    let mut request = request_for(name)?;
+    request.ifr_ifru.ifru_data = value.as_mut_ptr().cast();
+    // SAFETY: both callers' commands read and write only the ifreq and `value`, which live until the call returns.
+    os_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) })?;
+    Ok(value[1])
+}
+
 /// Returns the index of the network interface `name`, or ENODEV if it is missing. Does not wait for the kernel's lock for devices.
 ///
 /// This binds a socket to the interface. With the usual ioctl, the kernel runs `modprobe` for each missing name (`dev_load`).
@@ -187,13 +209,38 @@ pub fn packet_socket(device: u32, ethertype: u16) -> io::Result<AsyncFd<OwnedFd>
 
 /// Opens a packet socket for Ethernet frames on one interface. With type 0, it can only send.
 pub fn sending_packet_socket(device: u32, ethertype: u16) -> io::Result<OwnedFd> {
+    bind_packet_socket(unbound_packet_socket()?, device, ethertype)
+}
+
+/// Opens a packet socket that receives the frames to one MAC address. In both directions, a virtio header precedes each frame.
+pub fn packet_socket_for_mac(device: u32, mac: [u8; 6]) -> io::Result<AsyncFd<OwnedFd>> {
+    let fd = unbound_packet_socket()?;
+    let [first, second, rest @ ..] = mac;
+    SockRef::from(&fd).attach_filter(&[
+        instruction(libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, 0),
+        equals(u16::from_be_bytes([first, second]).into(), 0, 3),
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 2),
+        equals(u32::from_be_bytes(rest), 0, 1),
+        ACCEPT,
+        DROP,
+    ])?;
+    set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
+    // The kernel would clone each sent frame without this option, and each received one for a socket of the type ETH_P_IP.
+    set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)?;
+    register_for_reading(bind_packet_socket(fd, device, libc::ETH_P_ALL as u16)?)
+}
+
+fn unbound_packet_socket() -> io::Result<OwnedFd> {
     let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
     // With protocol 0, the socket receives nothing before it is bound to the interface.
     // SAFETY: takes no pointers.
     let fd = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
     os_result(fd)?;
     // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
-    let fd = unsafe { OwnedFd::from_raw_fd(fd) };
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+fn bind_packet_socket(fd: OwnedFd, device: u32, ethertype: u16) -> io::Result<OwnedFd> {
     // SAFETY: all-zero is a valid value of this plain C structure.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     address.sll_family = libc::AF_PACKET as libc::c_ushort;

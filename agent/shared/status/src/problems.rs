@@ -100,7 +100,7 @@ fn faulty_drops(names: &Names) -> [(&'static str, &'static str, String); 8] {
         (
             BAD_CHECKSUM,
             "VXLAN packets of other nodes are dropped, because their network card or its driver computes wrong checksums",
-            "on the nodes whose pods cannot connect to this one, run `ethtool -K DEVICE tx off` for the network card, also after each reboot",
+            "agents from 0.5.0 on avoid that themselves; on older nodes whose pods cannot connect to this one, run `ethtool -K DEVICE tx off` for the NIC",
         ),
     ];
     drops.map(|(reason, summary, remedy)| (reason, summary, remedy.to_owned()))

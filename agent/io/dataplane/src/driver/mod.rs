@@ -22,11 +22,14 @@
 
 mod mesh_handshakes;
 mod mesh_sessions;
+mod offload_test;
+mod offloads;
 mod probe_packet;
 mod probes;
 mod publish;
 mod quic;
 mod stats;
+mod tcp_probe;
 mod traffic;
 mod tunnel;
 mod underlay_mtu;
@@ -57,6 +60,8 @@ use weave_sleeve::keys::Suite;
 use weave_topology::LinkId;
 
 use self::mesh_handshakes::MeshHandshakes;
+use self::offload_test::OffloadTests;
+use self::offloads::OffloadFixes;
 use self::probes::PendingProbe;
 pub use self::quic::QuicDialer;
 use self::quic::TunnelConnection;
@@ -162,6 +167,8 @@ pub enum DriverEvent {
     Handshake(PeerName, MeshHandshake),
     /// A peer without a link sends its VXLAN packets from this address.
     VxlanSource(PeerName, IpAddr),
+    /// Authentic records of a peer come from a new address.
+    Roamed(PeerName, IpAddr),
     /// A transport to a peer is up or down. A transport is what carries records or VXLAN packets to the peer.
     Transport(TransportEvent),
     /// A peer has answered a probe.
@@ -198,6 +205,7 @@ pub struct Driver {
     table: Arc<ForwardingTable>,
     /// The probes without a reply by their nonce.
     pending_probes: BTreeMap<u64, PendingProbe>,
+    offload_tests: OffloadTests,
     reported_transports: BTreeMap<(PeerName, weave_overlay::Transport), TransportEvent>,
     reported_vxlan: publish::ReportedVxlan,
     engine_peers: Vec<PeerConfig>,
@@ -219,6 +227,7 @@ enum Wake {
     Traffic(Vec<PeerName>),
     QuicConnection(Option<DataConnectionEvent>),
     SecretsChanged,
+    OffloadRound,
     Tick,
 }
 
@@ -252,6 +261,10 @@ impl Driver {
             probers,
             table: Arc::default(),
             pending_probes: BTreeMap::new(),
+            offload_tests: OffloadTests::new(
+                u64::from_ne_bytes(weave_base::random::random_bytes()),
+                Instant::now(),
+            ),
             reported_transports: BTreeMap::new(),
             reported_vxlan: publish::ReportedVxlan::default(),
             engine_peers: Vec::new(),
@@ -275,6 +288,7 @@ impl Driver {
             }
             Err(_cancelled) => {}
         }
+        let mut offload_fixes = OffloadFixes::start(&notes);
         loop {
             match self.wait(&mut underlay_watch, &notes).await {
                 Wake::Command(None) => return,
@@ -296,8 +310,10 @@ impl Driver {
                 Wake::Traffic(peers) => self.report_traffic(peers),
                 Wake::QuicConnection(event) => self.on_connection_event(event),
                 Wake::SecretsChanged => self.on_secrets(),
+                Wake::OffloadRound => self.offload_tests.handle_timeout(Instant::now()),
                 Wake::Tick => self.on_tick(),
             }
+            self.run_offload_actions(&mut offload_fixes);
             if std::mem::take(&mut self.is_dirty) {
                 self.publish_changes();
             }
@@ -311,6 +327,8 @@ impl Driver {
         let engine_event = or_pending(self.tunnel.as_mut().ok().map(Tunnel::event));
         let quic_event = or_pending(self.quic.as_mut().map(|quic| quic.events.recv()));
         let tick = or_pending(next.map(|next| tokio::time::sleep_until(next.into())));
+        let round =
+            or_pending(self.offload_tests.next_timeout().map(|next| tokio::time::sleep_until(next.into())));
         let underlay_change = or_pending(underlay_watch.as_mut().map(UnderlayWatch::changed));
         tokio::select! {
             command = self.commands.recv() => Wake::Command(command),
@@ -321,6 +339,7 @@ impl Driver {
             peers = self.traffic.kernel_sample(notes) => Wake::Traffic(peers),
             event = quic_event => Wake::QuicConnection(event),
             () = self.mesh_handshakes.trust_changed() => Wake::SecretsChanged,
+            () = round => Wake::OffloadRound,
             () = tick => Wake::Tick,
         }
     }
@@ -426,7 +445,10 @@ impl Driver {
                 self.on_session_probe(peer, session, from, &content)
             }
             Event::Demand(peer) => self.on_demand(peer),
-            Event::Roamed { peer, to } => tracing::info!(%peer, %to, "peer has changed its address"),
+            Event::Roamed { peer, to } => {
+                tracing::info!(%peer, %to, "peer has changed its address");
+                self.emit(DriverEvent::Roamed(peer, to.ip().to_canonical()));
+            }
             Event::QuicMaxDatagram(_) => self.mark_dirty(),
             Event::QuicLost { quic, reason } => self.on_quic_lost(&quic, &reason),
             Event::DeviceLost => self.on_device_lost(),
@@ -454,6 +476,7 @@ impl Driver {
         self.start_handshakes(now);
         if now >= self.underlay_checked + self.underlay.refresh_interval() {
             self.underlay_checked = now;
+            self.offload_tests.retain_peers(|peer| self.table.route(peer).is_some());
             self.underlay.invalidate();
         }
         self.mark_dirty();
@@ -478,7 +501,8 @@ impl Driver {
         }
     }
 
-    fn report_traffic(&self, peers: Vec<PeerName>) {
+    fn report_traffic(&mut self, peers: Vec<PeerName>) {
+        self.offload_tests.handle_traffic(&peers, Instant::now());
         if !peers.is_empty() {
             self.emit(DriverEvent::Traffic(peers));
         }

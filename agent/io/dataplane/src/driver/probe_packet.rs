@@ -3,14 +3,14 @@
 //! ```text
 //!   0       1       2               4                              12              16
 //!   +-------+-------+---------------+------------------------------+---------------+----------
-//!   |version| kind  |urgent | zero  |  nonce, 64 bits              | length, 32    | padding …
+//!   |version| kind  |urgent | TCP   |  nonce, 64 bits              | length, 32    | padding …
 //!   +-------+-------+---------------+------------------------------+---------------+----------
 //! ```
 //!
 //! A *request* is padded so that it is as long on the underlay as a pod's packet of the given length. The *reply* has
 //! the same nonce and length, and no padding. A *key confirmation* needs no reply: it shows that the sender has the
 //! keys of a new session. In an *urgent* request, byte 2 is 1: packets from the sender's pods to the receiver may be
-//! lost.
+//! lost. In a reply, byte 3 is 1 if the sender also answers [probes in TCP](super::tcp_probe).
 
 /// The version of this layout.
 const VERSION: u8 = 1;
@@ -31,14 +31,20 @@ pub(super) struct ProbePacket {
     pub(super) kind: Kind,
     /// Whether packets from the sender's pods to the receiver may be lost.
     pub(super) urgent: bool,
+    /// False in requests, and in replies of agents before 0.5.0.
+    pub(super) answers_tcp: bool,
     pub(super) nonce: u64,
     /// Length of the pod packet that the probe represents, in bytes.
     pub(super) len: u32,
 }
 
 impl ProbePacket {
+    pub(super) const fn request(nonce: u64, len: u32) -> Self {
+        Self { kind: Kind::Request, urgent: false, answers_tcp: false, nonce, len }
+    }
+
     pub(super) const fn reply(self) -> Self {
-        Self { kind: Kind::Reply, urgent: false, ..self }
+        Self { kind: Kind::Reply, urgent: false, answers_tcp: true, ..self }
     }
 
     pub(super) fn to_bytes(self) -> [u8; PROBE_LEN] {
@@ -46,6 +52,7 @@ impl ProbePacket {
         bytes[0] = VERSION;
         bytes[1] = self.kind as u8;
         bytes[2] = self.urgent.into();
+        bytes[3] = self.answers_tcp.into();
         bytes[4..12].copy_from_slice(&self.nonce.to_be_bytes());
         bytes[12..].copy_from_slice(&self.len.to_be_bytes());
         bytes
@@ -63,7 +70,7 @@ impl ProbePacket {
         };
         let nonce = u64::from_be_bytes(*packet[4..].first_chunk()?);
         let len = u32::from_be_bytes(*packet[12..].first_chunk()?);
-        Some(Self { kind, urgent: packet[2] == 1, nonce, len })
+        Some(Self { kind, urgent: packet[2] == 1, answers_tcp: packet[3] == 1, nonce, len })
     }
 }
 
@@ -79,7 +86,13 @@ mod tests {
             (Kind::Reply, false),
             (Kind::KeyConfirmation, false),
         ] {
-            let packet = ProbePacket { kind, urgent, nonce: 0x0102_0304_0506_0708, len: 1440 };
+            let packet = ProbePacket {
+                kind,
+                urgent,
+                answers_tcp: kind == Kind::Reply,
+                nonce: 0x0102_0304_0506_0708,
+                len: 1440,
+            };
             let mut bytes = packet.to_bytes().to_vec();
             bytes.extend([0xaa; 100]);
             assert_eq!(ProbePacket::parse(&bytes), Some(packet));

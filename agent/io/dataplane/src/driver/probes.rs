@@ -10,6 +10,7 @@ use weave_overlay::{Method, Path, Probe, ProbeReply, Via};
 use weave_proto::PeerName;
 use weave_sessions::ports::{Port, PortChoice};
 
+use super::offload_test::TestedPath;
 use super::probe_packet::{Kind, PROBE_LEN, ProbePacket};
 use super::vxlan_prober::{ReceivedProbe, VxlanProber};
 use super::{Driver, DriverEvent};
@@ -87,8 +88,7 @@ impl Driver {
         let recent = self.pending_probes.values().rev().take_while(|it| it.sent.elapsed() < REPEAT_WINDOW);
         for &PendingProbe { probe, .. } in recent {
             if probe.peer == peer && probe.packet_len == 0 && probe.path.method.is_encrypted() {
-                let packet =
-                    ProbePacket { kind: Kind::Request, urgent: probe.urgent, nonce: probe.nonce, len: 0 };
+                let packet = ProbePacket { urgent: probe.urgent, ..ProbePacket::request(probe.nonce, 0) };
                 self.probe_session(probe, packet, 0);
             }
         }
@@ -130,16 +130,35 @@ impl Driver {
 
     /// Reports a reply to the router, if it comes from the probed peer and is encrypted if and only if the probe was.
     fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, via: ReplyVia) {
-        let Some(PendingProbe { probe, .. }) = self.pending_probes.get(&packet.nonce) else { return };
-        let is_same_way = match via {
-            ReplyVia::Session => probe.path.method.is_encrypted(),
-            ReplyVia::Vxlan => !probe.path.method.is_encrypted(),
+        let now = Instant::now();
+        let method = match via {
+            ReplyVia::Session => Method::Sleeve,
+            ReplyVia::Vxlan => Method::FastDp,
         };
-        if probe.peer == peer && probe.packet_len == packet.len && is_same_way {
-            let reply = ProbeReply { peer, path: probe.path, nonce: packet.nonce, packet_len: packet.len };
-            self.pending_probes.remove(&packet.nonce);
-            self.emit(DriverEvent::ProbeReply(reply));
+        let tested = TestedPath { peer, method };
+        let Some(&PendingProbe { probe, .. }) = self.pending_probes.get(&packet.nonce) else {
+            return self.offload_tests.handle_reply(tested, packet.nonce, packet.len, now);
+        };
+        let is_same_way = probe.path.method.is_encrypted() == method.is_encrypted();
+        if probe.peer != peer || probe.packet_len != packet.len || !is_same_way {
+            return;
         }
+        self.pending_probes.remove(&packet.nonce);
+        if probe.path == (Path { method, via: Via::Direct })
+            && (method == Method::Sleeve || packet.answers_tcp)
+        {
+            let is_selected = self.table.route(peer).is_some_and(|route| route.path == probe.path);
+            let has_failed = self.offload_tests.failed().contains(&tested);
+            if is_selected || has_failed {
+                self.offload_tests.handle_alive(tested, now);
+            }
+            if has_failed {
+                // Without replies, the router selects another path.
+                return;
+            }
+        }
+        let reply = ProbeReply { peer, path: probe.path, nonce: packet.nonce, packet_len: packet.len };
+        self.emit(DriverEvent::ProbeReply(reply));
     }
 
     pub(super) fn send_probe(&mut self, probe: Probe) {
@@ -153,7 +172,7 @@ impl Driver {
             self.pending_probes.pop_first();
         }
         let Probe { urgent, nonce, packet_len, .. } = probe;
-        let packet = ProbePacket { kind: Kind::Request, urgent, nonce, len: packet_len };
+        let packet = ProbePacket { urgent, ..ProbePacket::request(nonce, packet_len) };
         let len = packet_len.min(u16::MAX.into()) as usize;
         let is_sent = match probe.path.method {
             Method::FastDp => self.probe_vxlan(probe.peer, packet, len),
@@ -166,7 +185,13 @@ impl Driver {
 
     fn probe_vxlan(&mut self, peer: PeerName, packet: ProbePacket, len: usize) -> bool {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return false };
-        let sent = prober(&mut self.probers, vtep.underlay).send(peer, packet, len);
+        let prober = prober(&mut self.probers, vtep.underlay);
+        // Routers never fragment IPv6.
+        let sent = if len > 0 && vtep.underlay.is_ipv4() {
+            prober.send_unfragmented(peer, (vtep.underlay, self.settings.vxlan_port).into(), packet, len)
+        } else {
+            prober.send(peer, packet, len)
+        };
         sent.inspect_err(|error| tracing::debug!(%peer, %error, "cannot send a VXLAN probe")).is_ok()
     }
 
@@ -205,7 +230,7 @@ impl Driver {
     /// Sends a key confirmation in a session, over every transport that may reach the peer.
     pub(super) fn send_key_confirmation(&self, index: u32) {
         let Some(session) = self.sessions.get(index) else { return };
-        let confirmation = ProbePacket { kind: Kind::KeyConfirmation, urgent: false, nonce: 0, len: 0 };
+        let confirmation = ProbePacket { kind: Kind::KeyConfirmation, ..ProbePacket::request(0, 0) };
         let udp = Port::ALL.map(Egress::UdpPort);
         let quic = self.quic_connection(session.peer).cloned().map(Egress::Quic);
         let relays = self.mesh_handshakes.relays(session.peer).iter().copied().map(Egress::Relay);

@@ -3,25 +3,30 @@
 //!
 //! A probe has an EtherType that no protocol uses, and the MAC address that leads to a peer's VXLAN device ([`probe_mac`]). So
 //! it is encapsulated like all VXLAN packets to that peer. The peer's agent receives it on its own `weave-vx` and
-//! answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly those.
+//! answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly those. Probes of the NIC's offloads
+//! have the same MAC address, but travel [in TCP](super::tcp_probe).
 //!
 //! Probes over VXLAN are not authenticated. However, they can only come from addresses that may send VXLAN packets, and
 //! a reply must contain the nonce of the request. Paths that require encryption are not probed here.
 
+use std::collections::VecDeque;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
 use etherparse::{EtherType, Ethernet2Header};
 use tokio::io::unix::AsyncFd;
-use weave_kernel::names::{Mac, PROBE_ETHERTYPE, probe_mac};
+use weave_kernel::names::{Mac, PROBE_ETHERTYPE, VXLAN_ID, probe_mac};
 use weave_kernel::sys;
 use weave_proto::PeerName;
+use weave_sleeve::vnet::{VNET_LEN, VnetHeader};
 
-use super::probe_packet::ProbePacket;
+use super::probe_packet::{PROBE_LEN, ProbePacket};
+use super::tcp_probe;
 
-/// Number of bytes that are read of a frame. The padding behind the probe packet is ignored.
-const READ_LEN: usize = 128;
+/// Number of bytes that are read of a frame. All probes in TCP fit, also if GRO has merged them.
+const READ_LEN: usize = 2048;
 
 /// How long the device may be missing before that is an error. `weave_node` creates it when it learns of the first peer, at the
 /// same time as the driver. That takes some hundred milliseconds on a busy node.
@@ -36,6 +41,8 @@ pub(super) struct VxlanProber {
     bound: Option<BoundSocket>,
     /// When a peer first needed the device.
     needed_since: Option<Instant>,
+    /// The further probes of the last frame.
+    received: VecDeque<ReceivedProbe>,
 }
 
 /// A packet socket, bound to the device with this interface index.
@@ -53,7 +60,7 @@ pub(super) struct ReceivedProbe {
 
 impl VxlanProber {
     pub(super) const fn new(device: &'static str, own: PeerName) -> Self {
-        Self { device, own, bound: None, needed_since: None }
+        Self { device, own, bound: None, needed_since: None, received: VecDeque::new() }
     }
 
     /// Opens the socket if needed. Returns `None` while the device may still be created. An error at that time would move the
@@ -75,7 +82,10 @@ impl VxlanProber {
         let index = sys::device_index(self.device)?;
         if self.bound.as_ref().is_none_or(|bound| bound.index != index) {
             self.bound = None;
-            self.bound = Some(BoundSocket { index, socket: sys::packet_socket(index, PROBE_ETHERTYPE)? });
+            self.bound = Some(BoundSocket {
+                index,
+                socket: sys::packet_socket_for_mac(index, probe_mac(self.own).0)?,
+            });
         }
         Ok(())
     }
@@ -85,14 +95,56 @@ impl VxlanProber {
     /// # Errors
     /// Returns an error if the kernel refuses the frame. `EMSGSIZE` means that it exceeds the device's MTU.
     pub(super) fn send(&mut self, to: PeerName, packet: ProbePacket, len: usize) -> io::Result<()> {
+        self.send_frame(to, VnetHeader::default(), EtherType(PROBE_ETHERTYPE), &padded(packet, len))
+    }
+
+    /// Like [`Self::send`] to an IPv4 `vtep`, but with the flag DF, because a probe that arrives in fragments proves no MTU.
+    ///
+    /// The device can set DF only for all packets. Those of pods must still pass until the MTU is known, and IPv6 needs 1280 bytes on
+    /// any path. So this function writes the VXLAN header (RFC 7348) itself.
+    pub(super) fn send_unfragmented(
+        &self,
+        to: PeerName,
+        vtep: SocketAddr,
+        packet: ProbePacket,
+        len: usize,
+    ) -> io::Result<()> {
+        const VXLAN_FLAGS: [u8; 4] = [0x08, 0, 0, 0];
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        if len > sys::device_mtu(socket.as_fd(), self.device)? as usize {
+            return Err(rustix::io::Errno::MSGSIZE.into());
+        }
+        sys::set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
+        let vni = (VXLAN_ID << 8).to_be_bytes();
+        let header = self.header(to, EtherType(PROBE_ETHERTYPE));
+        socket.send_to(&[&VXLAN_FLAGS[..], &vni, &header, &padded(packet, len)].concat(), vtep)?;
+        Ok(())
+    }
+
+    fn header(&self, to: PeerName, ether_type: EtherType) -> [u8; Ethernet2Header::LEN] {
+        Ethernet2Header { destination: probe_mac(to).0, source: self.own.mac(), ether_type }.to_bytes()
+    }
+
+    /// Sends probes as one TCP packet, whose checksums and segments the NIC computes if it can.
+    pub(super) fn send_in_tcp(&mut self, to: PeerName, probes: &[[u8; PROBE_LEN]]) -> io::Result<()> {
+        // With one port, a single broken link among several (ECMP) would look like a faulty NIC.
+        let port = u16::from_ne_bytes(weave_base::random::random_bytes()).max(1);
+        let (offloads, packet) = tcp_probe::wrap(probes, port)?;
+        self.send_frame(to, offloads, EtherType::IPV4, &packet)
+    }
+
+    fn send_frame(
+        &mut self,
+        to: PeerName,
+        offloads: VnetHeader,
+        ether_type: EtherType,
+        payload: &[u8],
+    ) -> io::Result<()> {
         if self.bound.is_none() {
             self.open_socket()?;
         }
         let Some(bound) = &self.bound else { return Err(io::ErrorKind::NotConnected.into()) };
-        let (Mac(destination), source) = (probe_mac(to), self.own.mac());
-        let header = Ethernet2Header { destination, source, ether_type: EtherType(PROBE_ETHERTYPE) };
-        let mut frame = [&header.to_bytes()[..], &packet.to_bytes()].concat();
-        frame.resize(frame.len().max(Ethernet2Header::LEN + len), 0);
+        let frame = [&offloads.to_bytes()[..], &self.header(to, ether_type), payload].concat();
         let sent = rustix::net::send(bound.socket.get_ref(), &frame, rustix::net::SendFlags::DONTWAIT);
         if let Err(rustix::io::Errno::NXIO | rustix::io::Errno::NETDOWN | rustix::io::Errno::NODEV) = sent {
             // The device is down or was replaced.
@@ -105,6 +157,9 @@ impl VxlanProber {
     /// Waits for a probe packet for this node. Does not return while the socket is closed. Cancel-safe.
     pub(super) async fn recv(&mut self) -> ReceivedProbe {
         loop {
+            if let Some(probe) = self.received.pop_front() {
+                return probe;
+            }
             let Some(bound) = &self.bound else { return std::future::pending().await };
             let received = bound.socket.async_io(tokio::io::Interest::READABLE, |socket| {
                 let mut frame = [0; READ_LEN];
@@ -112,23 +167,33 @@ impl VxlanProber {
                 Ok(self.parse_frame(&frame[..len.min(READ_LEN)]))
             });
             match received.await {
-                Ok(Some(probe)) => return probe,
-                Ok(None) => {}
+                Ok(probes) => self.received = probes.unwrap_or_default(),
                 // The device is down or was removed. The next probe opens the socket again.
                 Err(_) => self.bound = None,
             }
         }
     }
 
-    fn parse_frame(&self, frame: &[u8]) -> Option<ReceivedProbe> {
+    fn parse_frame(&self, received: &[u8]) -> Option<VecDeque<ReceivedProbe>> {
+        let (offloads, frame) = received.split_first_chunk::<VNET_LEN>()?;
         let (header, content) = Ethernet2Header::from_slice(frame).ok()?;
-        if Mac(header.destination) != probe_mac(self.own) {
+        let from = PeerName::from_bits(header.source);
+        if Mac(header.destination) != probe_mac(self.own) || from == self.own {
             return None;
         }
-        let from = PeerName::from_bits(header.source);
-        let packet = ProbePacket::parse(content)?;
-        (from != self.own).then_some(ReceivedProbe { from, packet })
+        let packets = match header.ether_type {
+            EtherType(PROBE_ETHERTYPE) => vec![ProbePacket::parse(content)?],
+            EtherType::IPV4 => tcp_probe::unwrap(VnetHeader::parse(offloads).ok()?, content)?,
+            _ => return None,
+        };
+        Some(packets.into_iter().map(|packet| ReceivedProbe { from, packet }).collect())
     }
+}
+
+fn padded(packet: ProbePacket, len: usize) -> Vec<u8> {
+    let mut payload = packet.to_bytes().to_vec();
+    payload.resize(len.max(PROBE_LEN), 0);
+    payload
 }
 
 #[cfg(test)]

@@ -115,3 +115,21 @@ impl Transmit for EndpointWriter<'_> {
         self.endpoint.send(self.socket, batches, self.count);
     }
 }
+
+/// Collects records of equal length, to send them as one batch.
+#[derive(Default)]
+pub(super) struct JoinedRecords(Vec<u8>);
+
+impl JoinedRecords {
+    pub(super) fn batch(&self, record_len: usize) -> Batch<'_> {
+        Batch { datagrams: &self.0, segment: record_len, traffic_class: 0 }
+    }
+}
+
+impl Transmit for JoinedRecords {
+    fn transmit(&mut self, batches: &[Batch<'_>]) {
+        for batch in batches {
+            self.0.extend(batch.datagrams);
+        }
+    }
+}

@@ -19,7 +19,7 @@ use weave_sleeve::relay::{MAX_HOPS, RelayHeader};
 use weave_sleeve::session::{Output, SealEpoch, Session};
 
 use super::counters::{PeerCounters, SessionCounts};
-use super::endpoint::{Egress, Endpoint, EndpointWriter, NextHop, SendVia};
+use super::endpoint::{Egress, Endpoint, EndpointWriter, JoinedRecords, NextHop, SendVia};
 use super::socket::{Destination, Socket};
 use super::table::{
     NO_SLOT, PeerSlot, ReceiveKeys, ReceiveSession, RelayRoute, SendRoute, SharedSessionState, Table,
@@ -228,6 +228,31 @@ impl EngineState {
             session.probes += 1;
         }
         sent
+    }
+
+    pub(super) fn probe_in_batch(
+        &mut self,
+        index: u32,
+        contents: &[impl AsRef<[u8]>],
+        len: usize,
+        socket: &Socket,
+    ) {
+        let Some(session) = self.sessions.get(&index) else { return };
+        let Some(ResolvedEgress { endpoint, .. }) = self.resolve_egress(session, &Egress::Udp) else {
+            return;
+        };
+        let Some(session) = self.sessions.get_mut(&index) else { return };
+        let Some(key) = session.send_keys.as_ref().and_then(|epoch| epoch.keys.first()) else { return };
+        let confirmed = session.status.opened_epoch.load(Ordering::Relaxed);
+        let params = SendParams { key, confirmed, datagram_len: len, relay_header: &[] };
+        let mut records = JoinedRecords::default();
+        for content in contents {
+            if self.encapsulator.push_probe(content.as_ref(), len, &params, &mut records).is_err() {
+                return;
+            }
+            session.probes += 1;
+        }
+        endpoint.send(socket, &[records.batch(len)], &session.status.count);
     }
 
     pub(super) fn session_counts(&self, index: u32) -> Option<SessionCounts> {

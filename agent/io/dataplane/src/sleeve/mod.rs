@@ -218,6 +218,19 @@ impl Engine {
         self.shared.state().probe(ProbeRequest { session, egress, content, len }, socket)
     }
 
+    /// Sends probes of `len` bytes each by UDP, as one batch. So they use GSO as the packets of a stream do.
+    pub(crate) fn probe_in_batch(&self, session: u32, contents: &[impl AsRef<[u8]>], len: usize) {
+        let Some(Worker { socket, .. }) = self.workers.first() else { return };
+        self.shared.state().probe_in_batch(session, contents, len, socket);
+    }
+
+    /// Sets whether the kernel and the NIC split batches into datagrams.
+    pub(crate) fn set_gso(&self, uses_gso: bool) {
+        for worker in &self.workers {
+            worker.socket.set_gso(uses_gso);
+        }
+    }
+
     /// Uses a QUIC connection with `peer` as a transport. The returned task receives records until it is dropped or the
     /// connection ends. Needs a tokio runtime. Returns `None` only if the device has no queue.
     pub fn attach_quic(

@@ -123,6 +123,10 @@ impl Socket {
         buffers.receive(self.fd(port), max)
     }
 
+    pub(super) fn set_gso(&self, uses_gso: bool) {
+        self.uses_gso.store(uses_gso, Ordering::Relaxed);
+    }
+
     /// Returns the address in the socket's family.
     pub(super) fn mapped(&self, addr: SocketAddr) -> SocketAddr {
         match addr {
@@ -139,7 +143,7 @@ impl Socket {
         while let Some(first) = rest.first() {
             let needs_gso = first.datagrams.len() > first.segment;
             let mut handled = 1;
-            if needs_gso && !self.uses_gso.load(Ordering::Relaxed) {
+            if !self.uses_gso.load(Ordering::Relaxed) {
                 self.send_unsegmented(to, first, count);
             } else {
                 match self.send_blocking(to, rest) {

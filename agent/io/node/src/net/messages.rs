@@ -183,6 +183,10 @@ fn delete(message: RouteNetlinkMessage) -> Vec<u8> {
     route::encode(message, NLM_F_ACK)
 }
 
+pub(super) fn set_alias(index: u32, alias: String) -> Vec<u8> {
+    modify_device(by_index(index, [LinkAttribute::IfAlias(alias)]))
+}
+
 fn modify_device(message: LinkMessage) -> Vec<u8> {
     route::encode(NewLink(message), NLM_F_ACK)
 }

@@ -36,6 +36,7 @@ pub mod damaged_packets;
 pub mod ipv6;
 pub mod mtu;
 pub mod observe;
+pub mod offload;
 pub mod overlap;
 pub mod own;
 pub mod reset;

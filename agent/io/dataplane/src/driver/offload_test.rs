@@ -1,0 +1,271 @@
+//! Decides whether packets that use the NIC's offloads reach a peer. It does no I/O.
+//!
+//! A faulty NIC passes ordinary probes, and damages the packets of pods. So a test sends *rounds* of probes: some that need the
+//! offloads, and then a *control* that needs none. Packet loss hits both alike. Only many answered controls, next to a probe that is
+//! never answered, show a fault. The test then turns the offload off, and leaves it off only if that helps.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use weave_overlay::Method;
+use weave_proto::PeerName;
+
+/// The number of the control within a round. A probe carries its number in the field `len`, in which 0 has another meaning.
+pub(super) const CONTROL: u32 = 1;
+/// The probe whose checksum the NIC computes.
+pub(super) const CHECKSUMMED: Range<u32> = 2..3;
+/// The probes that the NIC cuts out of one large packet.
+pub(super) const SEGMENTED: Range<u32> = 3..7;
+/// Length of each probe in bytes. It fits every path, and the large packet exceeds the MTU of Ethernet.
+pub(super) const SEGMENT_LEN: usize = 400;
+
+/// Time between two rounds, and between two tests.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// So many answered controls show a fault. If half of all packets are lost, chance does that in one of 300 million tests.
+const MIN_CONTROLS: u32 = 25;
+/// A test ends without a result if no control is answered for so long.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a path with traffic, or one that has failed, is tested. A bond or a live migration can change the NIC unnoticed.
+const TEST_INTERVAL: Duration = Duration::from_secs(4);
+
+/// A direct path by VXLAN or UDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TestedPath {
+    pub(super) peer: PeerName,
+    pub(super) method: Method,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OffloadAction {
+    SendRound {
+        nonce: u64,
+    },
+    TurnOff,
+    /// Reverts the last [`Self::TurnOff`].
+    Revert,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    AsConfigured,
+    TurnedOff,
+}
+
+#[derive(Debug)]
+struct RunningTest {
+    path: TestedPath,
+    nonce: u64,
+    phase: Phase,
+    unanswered: BTreeSet<u32>,
+    answered_controls: u32,
+    last_control: Instant,
+}
+
+/// Runs one test at a time.
+#[derive(Debug)]
+pub(super) struct OffloadTests {
+    running: Option<RunningTest>,
+    next_round: Instant,
+    next_nonce: u64,
+    last_tests: BTreeMap<TestedPath, Instant>,
+    last_traffic: BTreeMap<PeerName, Instant>,
+    /// The paths that damage packets also without the offloads.
+    failed: BTreeSet<TestedPath>,
+    actions: VecDeque<(TestedPath, OffloadAction)>,
+}
+
+impl OffloadTests {
+    pub(super) const fn new(first_nonce: u64, now: Instant) -> Self {
+        Self {
+            running: None,
+            next_round: now,
+            next_nonce: first_nonce,
+            last_tests: BTreeMap::new(),
+            last_traffic: BTreeMap::new(),
+            failed: BTreeSet::new(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    pub(super) const fn failed(&self) -> &BTreeSet<TestedPath> {
+        &self.failed
+    }
+
+    pub(super) fn poll_action(&mut self) -> Option<(TestedPath, OffloadAction)> {
+        self.actions.pop_front()
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        self.running.is_some().then_some(self.next_round)
+    }
+
+    pub(super) fn retain_peers(&mut self, is_known: impl Fn(PeerName) -> bool) {
+        self.last_tests.retain(|path, _| is_known(path.peer));
+        self.last_traffic.retain(|&peer, _| is_known(peer));
+        self.failed.retain(|path| is_known(path.peer));
+    }
+
+    pub(super) fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) {
+        self.last_traffic.extend(peers.iter().map(|&peer| (peer, now)));
+    }
+
+    /// Handles a reply to an ordinary probe. Starts a test of its path if one is due.
+    pub(super) fn handle_alive(&mut self, path: TestedPath, now: Instant) {
+        if self.running.is_some() || now < self.next_round || !self.is_due(path, now) {
+            return;
+        }
+        self.running = Some(RunningTest {
+            path,
+            nonce: self.next_nonce,
+            phase: Phase::AsConfigured,
+            unanswered: CHECKSUMMED.chain(SEGMENTED).collect(),
+            answered_controls: 0,
+            last_control: now,
+        });
+        self.next_nonce = self.next_nonce.wrapping_add(1);
+        self.handle_timeout(now);
+    }
+
+    fn is_due(&self, path: TestedPath, now: Instant) -> bool {
+        let Some(&last_test) = self.last_tests.get(&path) else { return true };
+        let has_traffic = self.last_traffic.get(&path.peer).is_some_and(|&at| at > last_test);
+        (has_traffic || self.failed.contains(&path)) && now >= last_test + TEST_INTERVAL
+    }
+
+    /// Handles a reply to the probe with this number. Ignores replies that belong to no test.
+    pub(super) fn handle_reply(&mut self, path: TestedPath, nonce: u64, number: u32, now: Instant) {
+        let Some(test) = &mut self.running else { return };
+        if test.path != path || test.nonce != nonce {
+            return;
+        }
+        if number == CONTROL {
+            test.answered_controls += 1;
+            test.last_control = now;
+        }
+        test.unanswered.remove(&number);
+        if test.unanswered.is_empty() {
+            self.failed.remove(&path);
+            self.last_tests.insert(path, now);
+            self.running = None;
+        }
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        let Some(mut test) = self.running.take() else { return };
+        let path = test.path;
+        self.next_round = now + ROUND_INTERVAL;
+        let has_fault = test.answered_controls >= MIN_CONTROLS;
+        if has_fault && test.phase == Phase::AsConfigured && !self.failed.contains(&path) {
+            self.actions.push_back((path, OffloadAction::TurnOff));
+            test.phase = Phase::TurnedOff;
+            test.answered_controls = 0;
+        } else if has_fault || now >= test.last_control + CONTROL_TIMEOUT {
+            if test.phase == Phase::TurnedOff {
+                self.actions.push_back((path, OffloadAction::Revert));
+            }
+            if has_fault {
+                self.failed.insert(path);
+            }
+            self.last_tests.insert(path, now);
+            return;
+        }
+        self.actions.push_back((path, OffloadAction::SendRound { nonce: test.nonce }));
+        self.running = Some(test);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+    use super::*;
+
+    const PATH: TestedPath =
+        TestedPath { peer: PeerName::from_bits([2, 0, 0, 0, 0, 1]), method: Method::FastDp };
+
+    struct Network {
+        tests: OffloadTests,
+        now: Instant,
+        has_traffic: bool,
+        switches: Vec<OffloadAction>,
+        rounds: u32,
+    }
+
+    impl Network {
+        fn new() -> Self {
+            let now = Instant::now();
+            Self { tests: OffloadTests::new(1, now), now, has_traffic: true, switches: Vec::new(), rounds: 0 }
+        }
+
+        fn is_offload_off(&self) -> bool {
+            self.switches.last() == Some(&OffloadAction::TurnOff)
+        }
+
+        fn run(&mut self, seconds: u32, is_answered: impl Fn(&Self, u32) -> bool) {
+            for _ in 0..seconds * 10 {
+                self.now += ROUND_INTERVAL;
+                if self.has_traffic {
+                    self.tests.handle_traffic(&[PATH.peer], self.now);
+                }
+                self.tests.handle_timeout(self.now);
+                self.tests.handle_alive(PATH, self.now);
+                while let Some((_, action)) = self.tests.poll_action() {
+                    let OffloadAction::SendRound { nonce } = action else {
+                        self.switches.push(action);
+                        continue;
+                    };
+                    self.rounds += 1;
+                    for number in CONTROL..SEGMENTED.end {
+                        if is_answered(self, number) {
+                            self.tests.handle_reply(PATH, nonce, number, self.now);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn any_damaged_probe_turns_the_offload_off_once() {
+        for damaged in CHECKSUMMED.chain(SEGMENTED) {
+            let mut network = Network::new();
+            network.run(1, |_, _| true);
+            for seconds in [7, 60] {
+                network.run(seconds, |network, number| number != damaged || network.is_offload_off());
+                assert_eq!(network.switches, [OffloadAction::TurnOff]);
+                assert!(network.tests.failed().is_empty());
+            }
+        }
+    }
+
+    #[test]
+    fn loss_and_outages_leave_the_offload_on() {
+        for percent in [10, 50, 75, 95, 100] {
+            let mut network = Network::new();
+            network.run(3600, |network, number| {
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((network.rounds, number)) % 100 >= percent
+            });
+            assert_eq!(network.switches, [], "{percent} %");
+        }
+    }
+
+    #[test]
+    fn path_fails_while_turning_off_does_not_help() {
+        let mut network = Network::new();
+        network.has_traffic = false;
+        network.run(60, |_, number| number == CONTROL);
+        assert_eq!(network.switches, [OffloadAction::TurnOff, OffloadAction::Revert]);
+        assert!(network.tests.failed().contains(&PATH));
+        network.run(5, |_, _| true);
+        assert!(network.tests.failed().is_empty());
+    }
+
+    #[test]
+    fn idle_path_gets_one_round() {
+        let mut network = Network::new();
+        network.has_traffic = false;
+        network.run(600, |_, _| true);
+        assert_eq!(network.rounds, 1);
+    }
+}

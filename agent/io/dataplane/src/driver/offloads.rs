@@ -1,0 +1,120 @@
+//! Carries out the [tests of offloads](super::offload_test), and reports their results.
+
+use std::net::IpAddr;
+use std::ops::Range;
+
+use weave_base::notes::{Notes, ProblemKind};
+use weave_kernel::names::{VXLAN, VXLAN6};
+use weave_node::net::mtu::output_device;
+use weave_node::net::offload::OffloadSwitch;
+use weave_overlay::Method;
+use weave_proto::PeerName;
+use weave_sleeve::header::OVERHEAD;
+
+use super::Driver;
+use super::offload_test::{CHECKSUMMED, CONTROL, OffloadAction, SEGMENT_LEN, SEGMENTED, TestedPath};
+use super::probe_packet::{PROBE_LEN, ProbePacket};
+use super::probes::prober;
+
+/// The changes that the tests have caused.
+pub(super) struct OffloadFixes {
+    notes: Notes,
+    vxlan: OffloadSwitch,
+    /// The path whose test has turned UDP segmentation off.
+    udp_cause: Option<TestedPath>,
+    reported_failure: Option<TestedPath>,
+}
+
+impl OffloadFixes {
+    /// Needs a tokio runtime.
+    pub(super) fn start(notes: &Notes) -> Self {
+        Self {
+            notes: notes.clone(),
+            vxlan: OffloadSwitch::start(notes.clone()),
+            udp_cause: None,
+            reported_failure: None,
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn run_offload_actions(&mut self, fixes: &mut OffloadFixes) {
+        while let Some((path, action)) = self.offload_tests.poll_action() {
+            if path.method == Method::FastDp {
+                self.run_vxlan_action(path.peer, action, fixes);
+            } else {
+                self.run_udp_action(path, action, fixes);
+            }
+        }
+        let failure = self.offload_tests.failed().first().copied();
+        if failure != fixes.reported_failure {
+            fixes.reported_failure = failure;
+            let warning = failure.map(|TestedPath { peer, method }| {
+                format!(
+                    "{method} to {peer} passes probes, but damages or drops data even without offloads, so the agent prefers another \
+                     transport: check the NICs of both nodes, and firewalls between them that inspect tunnels"
+                )
+            });
+            fixes.notes.set(ProblemKind::DamagingPath, warning);
+        }
+    }
+
+    fn run_vxlan_action(&mut self, peer: PeerName, action: OffloadAction, fixes: &OffloadFixes) {
+        if action == OffloadAction::Revert {
+            return fixes.vxlan.revert();
+        }
+        let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return };
+        let OffloadAction::SendRound { nonce } = action else {
+            let device = if vtep.underlay.is_ipv4() { VXLAN } else { VXLAN6 };
+            return fixes.vxlan.turn_off(device, nic_towards(Some(vtep.underlay)));
+        };
+        let prober = prober(&mut self.probers, vtep.underlay);
+        // A probe that cannot be sent says nothing about the NIC, so its round gets no control.
+        let sent = prober
+            .send_in_tcp(peer, &requests(nonce, CHECKSUMMED))
+            .and_then(|()| prober.send_in_tcp(peer, &requests(nonce, SEGMENTED)))
+            .and_then(|()| prober.send(peer, ProbePacket::request(nonce, CONTROL), SEGMENT_LEN));
+        if let Err(error) = sent {
+            tracing::debug!(%peer, %error, "cannot test the offloads");
+        }
+    }
+
+    fn run_udp_action(&self, path: TestedPath, action: OffloadAction, fixes: &mut OffloadFixes) {
+        let Ok(tunnel) = &self.tunnel else { return };
+        match action {
+            OffloadAction::SendRound { nonce } => {
+                let Some((session, _)) = self.sessions.session_for(path.peer) else { return };
+                for numbers in [CHECKSUMMED, SEGMENTED, CONTROL..CONTROL + 1] {
+                    tunnel.engine.probe_in_batch(session, &requests(nonce, numbers), SEGMENT_LEN + OVERHEAD);
+                }
+            }
+            OffloadAction::TurnOff => {
+                tunnel.engine.set_gso(false);
+                fixes.udp_cause.get_or_insert(path);
+                let nic = nic_towards(self.table.route(path.peer).and_then(|route| route.underlay));
+                let warning = format!(
+                    "{nic} damages UDP packets that it segments, so the agent sends encrypted packets one by one, which costs \
+                     throughput: upgrade the NIC's driver or firmware, and restart the agent"
+                );
+                fixes.notes.set(ProblemKind::UdpOffload, Some(warning));
+            }
+            OffloadAction::Revert => {
+                if fixes.udp_cause.take_if(|cause| *cause == path).is_some() {
+                    tunnel.engine.set_gso(true);
+                    fixes.notes.set(ProblemKind::UdpOffload, None);
+                }
+            }
+        }
+    }
+}
+
+fn requests(nonce: u64, numbers: Range<u32>) -> Vec<[u8; PROBE_LEN]> {
+    numbers.map(|number| ProbePacket::request(nonce, number).to_bytes()).collect()
+}
+
+fn nic_towards(underlay: Option<IpAddr>) -> String {
+    match underlay.and_then(output_device) {
+        Some(name) => format!("the NIC {name}"),
+        None => "a NIC".to_owned(),
+    }
+}
