@@ -32,6 +32,15 @@ const VXLAN_PORT: [u8; 2] = 6784_u16.to_be_bytes();
 const TCP_PROTOCOL: u8 = 6;
 const UDP_PROTOCOL: u8 = 17;
 
+/// Which checksums of TCP and UDP inside of VXLAN the card leaves wrong.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WrongChecksums {
+    /// Only the pod that receives the packet notices that.
+    Inner,
+    /// The receiving node drops and counts the packet.
+    InnerAndOuter,
+}
+
 /// The card between a node and the underlay. It stops when dropped.
 #[derive(Debug)]
 pub struct FaultyCard {
@@ -41,7 +50,7 @@ pub struct FaultyCard {
 
 impl FaultyCard {
     /// Puts the card between a node and the underlay.
-    pub fn insert(lab: &Lab, host: &Host) -> Result<Self> {
+    pub fn insert(lab: &Lab, host: &Host, wrong: WrongChecksums) -> Result<Self> {
         let port = format!("p{}", host.address().octets()[3]);
         let (node, underlay) = (host.ns()?, lab.underlay());
         node.run(&format!("ethtool -K {UPLINK} tso off gso off tx-udp-segmentation off"))?;
@@ -55,7 +64,7 @@ impl FaultyCard {
             let (source, target) = (RawLink::listen(underlay, from)?, RawLink::open(underlay, to)?);
             let stop = Arc::clone(&stop);
             Ok(std::thread::spawn(move || {
-                forward(&source, &target, &stop, |frame| (frame[6..12] == mac) == is_sending)
+                forward(&source, &target, &stop, wrong, |frame| (frame[6..12] == mac) == is_sending)
             }))
         };
         let threads = vec![forward(&port, "card0", true)?, forward("card0", &port, false)?];
@@ -77,6 +86,7 @@ fn forward(
     source: &RawLink,
     target: &RawLink,
     stop: &AtomicBool,
+    wrong: WrongChecksums,
     has_direction: impl Fn(&[u8]) -> bool,
 ) -> Result<()> {
     let mut buffer = [0; MAX_FRAME];
@@ -84,22 +94,21 @@ fn forward(
         let length = source.receive(STOP_INTERVAL, &mut buffer)?.map_or(0, <[u8]>::len);
         let frame = &mut buffer[..length];
         if length > IP && has_direction(frame) {
-            complete_checksum(frame);
+            complete_checksum(frame, wrong);
             target.send(frame)?;
         }
     }
     Ok(())
 }
 
-/// Writes the checksum of a UDP packet, except for TCP and UDP inside of VXLAN: there the inner checksum is missing, and the
-/// outer one is right only together with it.
-fn complete_checksum(frame: &mut [u8]) {
+/// Writes the checksum of a UDP packet, but never that of a packet inside of VXLAN.
+fn complete_checksum(frame: &mut [u8], wrong: WrongChecksums) {
     let is_udp = frame.len() > UDP + 8 && frame[12..14] == [8, 0] && frame[IP + 9] == UDP_PROTOCOL;
     let has_inner_checksum = frame.len() > INNER_IP + 20
         && frame[UDP + 2..UDP + 4] == VXLAN_PORT
         && frame[INNER_IP - 2..INNER_IP] == [8, 0]
         && [TCP_PROTOCOL, UDP_PROTOCOL].contains(&frame[INNER_IP + 9]);
-    if !is_udp || has_inner_checksum {
+    if !is_udp || (has_inner_checksum && wrong == WrongChecksums::InnerAndOuter) {
         return;
     }
     frame[UDP + 6..UDP + 8].fill(0);

@@ -1,4 +1,4 @@
-//! A node as an emulated machine with Debian's kernel, its modules and default settings, cgroup v2, and a virtio card.
+//! A node as an emulated machine with Debian's kernel, its modules and default settings, cgroup v2, and an emulated NIC.
 //!
 //! The machine has `weave`, `weave-net` and the packages of `fetch-vm.sh`. It runs the scripts that it receives by TCP.
 
@@ -38,7 +38,7 @@ mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev;
 mount -t cgroup2 cgroup /sys/fs/cgroup
 # On Debian, systemd creates this file. Opening it loads the module.
 mkdir /dev/net; mknod /dev/net/tun c 10 200
-modprobe virtio_pci; modprobe virtio_net
+modprobe virtio_pci; modprobe "$driver"
 /usr/sbin/sysctl --quiet --system
 ip link set lo up; ip link set eth0 up
 ip address add "$address/24" dev eth0
@@ -80,6 +80,55 @@ impl Architecture {
     }
 }
 
+/// The model of an emulated NIC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Nic {
+    /// That of KVM.
+    Virtio,
+    /// Intel 82540EM.
+    E1000,
+    /// Intel 82576. QEMU 10 leaves the checksums inside of tunnels wrong.
+    Igb,
+    /// That of VMware.
+    Vmxnet3,
+}
+
+impl Nic {
+    const fn driver(self) -> &'static str {
+        match self {
+            Self::Virtio => "virtio_net",
+            Self::E1000 => "e1000",
+            Self::Igb => "igb",
+            Self::Vmxnet3 => "vmxnet3",
+        }
+    }
+
+    /// Returns QEMU's options for this NIC on a TAP device.
+    fn qemu_options(self, tap: &str, mac: &str) -> String {
+        let backend = format!("-netdev tap,id=card,ifname={tap},script=no,downscript=no");
+        let card = format!("netdev=card,romfile=,mac={mac}");
+        // Without the virtio header, the emulated NIC does the offloaded work itself.
+        match self {
+            Self::Virtio => format!("{backend} -device virtio-net-pci,{card}"),
+            Self::E1000 | Self::Vmxnet3 => format!("{backend},vnet_hdr=off -device {},{card}", self.driver()),
+            Self::Igb => format!(
+                "{backend},vnet_hdr=off -machine q35 -device pcie-root-port,id=port -device igb,bus=port,{card}"
+            ),
+        }
+    }
+}
+
+/// What a machine is made of.
+#[derive(Debug, Clone, Copy)]
+pub struct Platform {
+    /// Only amd64 has all kernels and NICs.
+    pub architecture: Architecture,
+    /// The Debian release whose kernel runs: `trixie` has Linux 6.12, and `bookworm` 6.1.
+    pub suite: &'static str,
+    /// The model of `eth0`.
+    pub nic: Nic,
+}
+
 /// A running machine. It is switched off when dropped.
 #[derive(Debug)]
 pub struct Vm<'a> {
@@ -92,33 +141,31 @@ pub struct Vm<'a> {
 
 impl<'a> Vm<'a> {
     /// Switches a machine on. Its card is in the underlay, and `number` is the last byte of its address.
-    pub fn start(lab: &'a Lab, architecture: Architecture, number: u8) -> Result<Self> {
+    pub fn start(lab: &'a Lab, platform: Platform, number: u8) -> Result<Self> {
+        let Platform { architecture, suite, nic } = platform;
         let (name, debian_name) = (format!("vm{number}"), architecture.debian_name());
         let cache = lab.settings().cache.join(format!("weave-vm-{debian_name}"));
         ensure!(cache.join("complete").exists(), "run tests/netns/fetch-vm.sh {debian_name}");
         let [a, b, c, _] = GATEWAY.parse::<Ipv4Addr>()?.octets();
         let (address, folder) = (Ipv4Addr::new(a, b, c, number), lab.scratch().join(&name));
-        write_initrd(&folder, &cache, &architecture.binaries(lab))?;
+        write_initrd(&folder, &cache.join(suite), &architecture.binaries(lab))?;
         lab.underlay()
             .ip_batch(&format!("tuntap add {name} mode tap\nlink set {name} master {BRIDGE} up\n"))?;
 
         let mut qemu = qemu_command(&cache.join("qemu/root"), architecture)?;
         let console = if architecture == Architecture::Amd64 { "ttyS0" } else { "ttyAMA0" };
         // The kernel passes the options that it does not know to the first process, as variables.
-        let variables = format!("address={address} gateway={GATEWAY} port={SHELL_PORT}");
+        let variables =
+            format!("address={address} gateway={GATEWAY} port={SHELL_PORT} driver={}", nic.driver());
         qemu.args(["-m", "1536", "-nodefaults", "-display", "none", "-no-reboot"])
             .args(["-serial", &format!("file:{}", folder.join("console").display())])
-            .args(["-netdev", &format!("tap,id=card,ifname={name},script=no,downscript=no")])
-            .args([
-                "-device",
-                &format!("virtio-net-pci,netdev=card,romfile=,mac=02:00:00:00:00:{number:02x}"),
-            ])
+            .args(nic.qemu_options(&name, &format!("02:00:00:00:00:{number:02x}")).split(' '))
             .args([
                 "-append",
                 &format!("console={console} quiet panic=-1 no_timer_check cryptomgr.notests {variables}"),
             ])
             .arg("-kernel")
-            .arg(cache.join("vmlinuz"))
+            .arg(cache.join(suite).join("vmlinuz"))
             .arg("-initrd")
             .arg(folder.join("initrd"))
             .stdin(Stdio::null());
@@ -163,7 +210,7 @@ impl<'a> Vm<'a> {
 }
 
 /// Writes the machine's file system to `folder/initrd`. The kernel unpacks archives that follow each other.
-fn write_initrd(folder: &Path, cache: &Path, binaries: &Path) -> Result<()> {
+fn write_initrd(folder: &Path, kernel: &Path, binaries: &Path) -> Result<()> {
     let root = folder.join("root");
     let (programs, account) = (root.join("usr/bin"), root.join(ACCOUNT.trim_start_matches('/')));
     fs::create_dir_all(&programs)?;
@@ -176,9 +223,9 @@ fn write_initrd(folder: &Path, cache: &Path, binaries: &Path) -> Result<()> {
     }
     fs::write(root.join("init"), INIT)?;
     fs::set_permissions(root.join("init"), fs::Permissions::from_mode(0o755))?;
-    let pack = r#"cd "$1/root" && find . | busybox cpio -o -H newc | cat "$2/root.cpio" - > ../initrd"#;
+    let pack = r#"cd "$1/root" && find . | busybox cpio -o -H newc | cat "$2/../root.cpio" "$2/modules.cpio" - > ../initrd"#;
     let mut shell = command::words("sh", ["-c", pack, "sh"]);
-    shell.arg(folder).arg(cache);
+    shell.arg(folder).arg(kernel);
     command::succeed(shell, "").map(drop)
 }
 

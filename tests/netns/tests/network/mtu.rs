@@ -215,7 +215,7 @@ const ROUTED: u32 = 1400;
 
 #[test]
 #[ignore = "needs root: make test"]
-fn router_that_fragments_delivers_the_largest_packets_with_fastdp() {
+fn router_that_fragments_limits_packets_with_fastdp() {
     run_in_lab(|lab| routed(lab, PathKind::Fastdp, Router::Reports));
 }
 
@@ -235,6 +235,27 @@ fn router_without_icmp_errors_limits_packets_with_fastdp() {
 #[ignore = "needs root: make test"]
 fn router_without_icmp_errors_limits_packets_with_sleeve() {
     run_in_lab(|lab| routed(lab, PathKind::Sleeve, Router::Silent));
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn timed_bulk_data_flow_within_ten_seconds_after_the_path_narrows() {
+    for path in [PathKind::Fastdp, PathKind::Sleeve] {
+        run_in_lab(|lab| {
+            let pair = Pair::new(lab, path)?;
+            for host in &pair.hosts {
+                // Otherwise the rule would see several packets as one.
+                host.ns()?
+                    .run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
+            }
+            pair.transfer(1 << 20)?;
+            lab.add_rules("hole", &format!("ip length > {ROUTED} drop"))?;
+            let began = std::time::Instant::now();
+            pair.transfer(1 << 20)?;
+            ensure!(began.elapsed() < Duration::from_secs(10), "{path:?} took {:?}", began.elapsed());
+            Ok(())
+        });
+    }
 }
 
 /// What a router does with packets that are too large for the next network.
@@ -278,15 +299,6 @@ fn routed(lab: &Lab, path: PathKind, behavior: Router) -> Result<()> {
     let pair = Pair::from_hosts(vec![near, far])?;
     // The agents do not know the path's MTU yet. The transfer may pause, but must not stall.
     pair.transfer(1 << 20)?;
-    if behavior == Router::Reports && path == PathKind::Fastdp {
-        // The kernel's VXLAN packets may be fragmented.
-        let [one, other] = [&pair.one, &pair.other];
-        let mtu = one.ns().mtu("eth0")?;
-        return eventually(TIMEOUT, "the largest packets arrive", || {
-            probe::ping_sized(one.ns(), other.address(), mtu)?;
-            probe::ping_sized(other.ns(), one.address(), mtu)
-        });
-    }
     let max = ROUTED - overhead(PathKind::Fastdp).start();
     eventually(TIMEOUT, "larger packets are refused", || {
         ensure_refused(&pair.one, &pair.other, max + 1)?;

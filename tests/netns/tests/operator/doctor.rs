@@ -8,9 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::command::Finished;
-use weave_netns::faulty_card::FaultyCard;
+use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
+use weave_netns::program::Version;
 use weave_netns::system::System;
 use weave_netns::wait::eventually_true;
 use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, eventually, probe, run_in_lab};
@@ -272,14 +273,19 @@ fn doctor_finds_a_network_that_loses_large_packets() {
 }
 
 #[test]
-#[ignore = "needs root: make test"]
-fn doctor_finds_a_network_card_that_computes_wrong_checksums() {
+#[ignore = "needs an older release: make test-system"]
+fn doctor_finds_wrong_checksums_of_an_older_agents_nic() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
         let [host, peer] = [&pair.hosts[0], &pair.hosts[1]];
+        host.stop_agent()?;
+        host.install(Version::Released, Version::Today)?;
+        host.relaunch()?;
+        host.wait_ready()?;
+        pair.wait_path_alive(PathKind::Fastdp)?;
         // The card completes only checksums of the node.
         peer.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
-        let _card = FaultyCard::insert(lab, host)?;
+        let _card = FaultyCard::insert(lab, host, WrongChecksums::InnerAndOuter)?;
         eventually(TIMEOUT, "pings pass the card", || probe::ping(pair.one.ns(), pair.other.address()))?;
         let connect = || probe::ask_tcp(pair.one.ns(), pair.other.service());
         let mut commands = Vec::new();
@@ -291,6 +297,7 @@ fn doctor_finds_a_network_card_that_computes_wrong_checksums() {
         for command in commands {
             host.ns()?.run(&command.replace("DEVICE", UPLINK))?;
         }
+        pair.ensure_methods(["fastdp"; 2])?;
         connect().map(drop)
     });
 }

@@ -1,4 +1,4 @@
-//! Two nodes as virtual machines with Debian's kernel, on amd64 and on arm64.
+//! Two nodes as virtual machines with Debian's kernel, on amd64 and on arm64, and with several NICs.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
 use weave_netns::capture::Capture;
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
-use weave_netns::vm::{ACCOUNT, Architecture, VM_TIMEOUT, Vm};
+use weave_netns::vm::{ACCOUNT, Architecture, Nic, Platform, VM_TIMEOUT, Vm};
 use weave_netns::{Lab, eventually, run_in_lab};
 
 /// The file that the server sends. Both machines have it.
@@ -27,10 +27,54 @@ fn vm_pods_communicate_on_arm64() {
     run_in_lab(|lab| check_platform(lab, Architecture::Arm64));
 }
 
+#[test]
+#[ignore = "needs a virtual machine: make test-vm"]
+fn vm_e1000_and_virtio_on_linux_6_1_carry_data_and_a_policy() {
+    run_in_lab(|lab| {
+        check_nodes(lab, [amd64("trixie", Nic::E1000), amd64("bookworm", Nic::Virtio)], |nodes, server| {
+            ensure!(nodes.two.run("uname -r")?.starts_with("6.1."));
+            nodes.check_nics(server, [false, false])?;
+            nodes.check_policy(server)
+        })
+    });
+}
+
+#[test]
+#[ignore = "needs a virtual machine: make test-vm"]
+fn vm_faulty_igb_and_vmxnet3_carry_data() {
+    run_in_lab(|lab| {
+        check_nodes(lab, [amd64("trixie", Nic::Igb), amd64("trixie", Nic::Vmxnet3)], |nodes, server| {
+            nodes.check_nics(server, [true, false])
+        })
+    });
+}
+
+const fn amd64(suite: &'static str, nic: Nic) -> Platform {
+    Platform { architecture: Architecture::Amd64, suite, nic }
+}
+
 fn check_platform(lab: &Lab, architecture: Architecture) -> Result<()> {
-    let (one, two) = (Vm::start(lab, architecture, 1)?, Vm::start(lab, architecture, 2)?);
+    check_nodes(lab, [Platform { architecture, suite: "trixie", nic: Nic::Virtio }; 2], |nodes, server| {
+        nodes.check_offloads(server)?;
+        nodes.check_stacked_uplinks(server)?;
+        nodes.check_ipsec(server)?;
+        nodes.check_methods(server)?;
+        nodes.check_runtime("crun", server).context("a pod of crun")?;
+        nodes.check_policy(server)
+    })
+}
+
+/// Starts two nodes with a pod each. `check` gets the address of the server.
+fn check_nodes(
+    lab: &Lab,
+    platforms: [Platform; 2],
+    check: impl FnOnce(&Nodes<'_>, &str) -> Result<()>,
+) -> Result<()> {
+    let one = Vm::start(lab, platforms[0], 1)?;
+    let two = Vm::start(lab, platforms[1], 2)?;
     let nodes = Nodes { lab, api: ApiServer::start(lab)?, one, two };
-    nodes.check().with_context(|| format!("{}\n{}", nodes.one.console(), nodes.two.console()))
+    let checked = nodes.start_pods().and_then(|server| check(&nodes, &server));
+    checked.with_context(|| format!("{}\n{}", nodes.one.console(), nodes.two.console()))
 }
 
 /// Clients run on the first node, and the server on the second.
@@ -42,9 +86,9 @@ struct Nodes<'a> {
 }
 
 impl Nodes<'_> {
-    fn check(&self) -> Result<()> {
+    fn start_pods(&self) -> Result<String> {
         for vm in [&self.one, &self.two] {
-            self.launch(vm)?;
+            self.launch(vm, "")?;
         }
         let server = self.attach(&self.two, "server")?;
         for protocol in ["TCP", "SCTP"] {
@@ -56,22 +100,45 @@ impl Nodes<'_> {
             "{IP} netns exec server socat -b 700 -t 5 TCP-LISTEN:7,fork,nodelay PIPE > /dev/null 2>&1 &"
         ))?;
         eventually(VM_TIMEOUT, "the server answers", || self.echo(&server))?;
-        self.check_offloads(&server)?;
-        self.check_stacked_uplinks(&server)?;
-        self.check_ipsec(&server)?;
-        self.check_methods(&server)?;
-        self.check_runtime("crun", &server).context("a pod of crun")?;
-        self.check_policy(&server)
+        Ok(server)
     }
 
-    fn launch(&self, vm: &Vm<'_>) -> Result<()> {
+    /// Compares the bytes of streams in both directions, without and with encryption.
+    fn check_nics(&self, server: &str, are_faulty: [bool; 2]) -> Result<()> {
+        let check_streams = |method: &str| {
+            eventually(VM_TIMEOUT, &format!("{method} is selected"), || {
+                for vm in [&self.one, &self.two] {
+                    let path = &status(vm)?["router"]["peers"][1]["method"];
+                    ensure!(path["name"] == method && path["round_trip_us"].is_number(), "{path}");
+                }
+                Ok(())
+            })?;
+            self.one.run(&format!(
+                "{IP} netns exec client socat -b 65536 -t 60 - TCP:{server}:7 < {FILE} | cmp - {FILE}"
+            ))?;
+            self.fetch("TCP", server)
+        };
+        check_streams("fastdp")?;
+        for vm in [&self.one, &self.two] {
+            vm.run("weave stop")?;
+            self.launch(vm, "--encrypt")?;
+        }
+        check_streams("sleeve")?;
+        for (vm, is_faulty) in [&self.one, &self.two].into_iter().zip(are_faulty) {
+            let warnings = status(vm)?["warnings"].to_string();
+            ensure!(warnings.contains("the NIC eth0 damages") == is_faulty, "{}: {warnings}", vm.name());
+        }
+        Ok(())
+    }
+
+    fn launch(&self, vm: &Vm<'_>, options: &str) -> Result<()> {
         vm.wait_booted()?;
         let (name, url) = (vm.name(), ApiServer::url());
         self.api.put_node(name, vm.address().into());
         vm.run(&format!(
             "echo Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u > /secret; chmod 600 /secret
             weave launch --secret-file=/secret --machine-id={name} --nickname={name} --kubernetes --node-name={name} \
-                --api-server={url} --service-account={ACCOUNT} > /dev/console 2>&1 &"
+                --api-server={url} --service-account={ACCOUNT} {options} > /dev/console 2>&1 &"
         ))?;
         eventually(VM_TIMEOUT, "the agent is ready", || vm.run("weave status").map(drop))
     }

@@ -1,0 +1,140 @@
+//! Pods connect although a NIC damages the packets that use its offloads.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
+use weave_netns::host::UPLINK;
+use weave_netns::probe::Flow;
+use weave_netns::wait::throughout;
+use weave_netns::{Host, Lab, Pair, PathKind, eventually, run_in_lab};
+
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(40);
+const TURNED_OFF: &str = "the NIC eth0 damages VXLAN packets";
+
+fn has_offload(host: &Host, device: &str) -> Result<bool> {
+    Ok(host.ns()?.run(&format!("ethtool -k {device}"))?.contains("tx-checksumming: on"))
+}
+
+fn warnings(host: &Host) -> Result<String> {
+    Ok(host.status(&[])?["warnings"].to_string())
+}
+
+fn wait_for_warning(host: &Host, text: &str) -> Result<()> {
+    eventually(REPAIR_TIMEOUT, text, || {
+        let warnings = warnings(host)?;
+        ensure!(warnings.contains(text), "{warnings}");
+        Ok(())
+    })
+}
+
+fn wait_for_no_warning(host: &Host) -> Result<()> {
+    eventually(TIMEOUT, "the warning ends", || {
+        let warnings = warnings(host)?;
+        ensure!(!warnings.contains("damages"), "{warnings}");
+        Ok(())
+    })
+}
+
+fn start_traffic(pair: &Pair) -> Result<Flow> {
+    Flow::udp(pair.one.ns(), pair.other.service(), Duration::from_millis(20))
+}
+
+/// A veth passes a packet on whole that it should segment, so the underlay can drop exactly these.
+fn break_segmentation(lab: &Lab, host: &Host) -> Result<()> {
+    lab.add_rules("nic", &format!("ip saddr {} meta length > 1514 drop", host.address()))
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn wrong_inner_checksums_turn_the_own_offload_off_for_good() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let host = &pair.hosts[0];
+        let peer = &pair.hosts[1];
+        // The card is also in the way of the peer's packets.
+        peer.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
+        let _card = FaultyCard::insert(lab, host, WrongChecksums::Inner)?;
+        let _traffic = start_traffic(&pair)?;
+        eventually(REPAIR_TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+        wait_for_warning(host, TURNED_OFF)?;
+        pair.transfer(1 << 20)?;
+        pair.ensure_methods(["fastdp"; 2])?;
+        ensure!(has_offload(host, UPLINK)? && has_offload(peer, "weave-vx")?, "another device has changed");
+
+        host.kill_agent()?;
+        host.relaunch()?;
+        throughout(Duration::from_secs(2), "the pods stay connected", || pair.ensure_reachable())?;
+        wait_for_warning(host, TURNED_OFF)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn broken_segmentation_is_avoided_until_the_operator_repairs_it() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let host = &pair.hosts[0];
+        let _traffic = start_traffic(&pair)?;
+        break_segmentation(lab, host)?;
+        wait_for_warning(host, TURNED_OFF)?;
+        pair.transfer(32 << 20)?;
+        let cache = &host.status(&[])?["node"]["flow_cache"];
+        ensure!(cache["shortcut"]["sent"] == 0, "the shortcut uses the NIC's offloads: {cache}");
+
+        lab.remove_rules("nic")?;
+        host.ns()?.run("ethtool -K weave-vx tx on")?;
+        wait_for_no_warning(host)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn encrypted_packets_avoid_broken_udp_segmentation() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Sleeve)?;
+        let _traffic = start_traffic(&pair)?;
+        break_segmentation(lab, &pair.hosts[0])?;
+        wait_for_warning(&pair.hosts[0], "the NIC eth0 damages UDP packets")?;
+        pair.transfer(8 << 20)?;
+        pair.ensure_methods(["sleeve"; 2])
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn path_that_drops_all_tcp_is_replaced_while_that_lasts() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let _traffic = start_traffic(&pair)?;
+        // These are the EtherType and the IP protocol of the inner packet.
+        lab.add_rules("inspection", "udp dport 6784 @th,224,16 0x0800 @th,312,8 6 drop")?;
+        eventually(REPAIR_TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+        wait_for_warning(&pair.hosts[0], "even without offloads")?;
+        ensure!(has_offload(&pair.hosts[0], "weave-vx")?, "the offload stays off in vain");
+
+        lab.remove_rules("inspection")?;
+        eventually(TIMEOUT, "VXLAN is back", || pair.ensure_methods(["fastdp"; 2]))?;
+        wait_for_no_warning(&pair.hosts[0])
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn packet_loss_leaves_the_offloads_on() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let _traffic = start_traffic(&pair)?;
+        lab.lose(20, &[&pair.hosts[0]], &[&pair.hosts[1]])?;
+        weave_netns::wait::pause(Duration::from_secs(10));
+        for host in &pair.hosts {
+            ensure!(
+                has_offload(host, "weave-vx")? && !warnings(host)?.contains("damages"),
+                "{}",
+                warnings(host)?
+            );
+        }
+        Ok(())
+    });
+}
