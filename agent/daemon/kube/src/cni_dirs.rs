@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use tokio::sync::watch;
@@ -19,7 +20,7 @@ use super::{Cluster, api};
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for the kubelet to report a new network configuration. It asks the runtime every 5 s, and reports every 10 s.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(25);
-/// Time for a pod to get its address. The kubelet retries within 15 s, so an error from before the agent's start ends earlier.
+/// Time for a pod to get its address. The kubelet retries within 15 s.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The namespaces of this node's pods that wait for an address, by the pods' UIDs.
@@ -54,6 +55,8 @@ impl Cluster {
         context: &AgentContext,
         mut waiting: watch::Receiver<WaitingPods>,
     ) {
+        // Earlier Events may be about the directory of an earlier DaemonSet.
+        let started = Timestamp::now();
         let mut checked = WaitingPods::new();
         while waiting.wait_for(|pods| pods.keys().any(|uid| !checked.contains_key(uid))).await.is_ok() {
             let before = waiting.borrow().clone();
@@ -68,7 +71,7 @@ impl Cluster {
             else {
                 continue;
             };
-            let error = match self.fetch_sandbox_error(&namespace, &uid).await {
+            let error = match self.fetch_sandbox_error(&namespace, &uid, started).await {
                 Ok(error) => error,
                 Err(error) => {
                     tracing::debug!(%error, "cannot read why a pod does not start");
@@ -89,13 +92,19 @@ impl Cluster {
     }
 
     /// Returns the runtime's last error for a pod's sandbox, or an empty text.
-    async fn fetch_sandbox_error(&self, namespace: &str, uid: &str) -> Result<String, api::ApiError> {
+    async fn fetch_sandbox_error(
+        &self,
+        namespace: &str,
+        uid: &str,
+        since: Timestamp,
+    ) -> Result<String, api::ApiError> {
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Event"));
         let events: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, &resource);
         let selection =
             ListParams::default().fields(&format!("involvedObject.uid={uid},reason=FailedCreatePodSandBox"));
         let events = api::request("list the Events of a pod", events.list(&selection)).await?;
-        let last = events.iter().max_by_key(|event| event.data["lastTimestamp"].as_str());
+        let time = |event: &&DynamicObject| event.data["lastTimestamp"].as_str()?.parse::<Timestamp>().ok();
+        let last = events.iter().filter(|event| time(event) >= Some(since)).max_by_key(time);
         Ok(last.and_then(|event| event.data["message"].as_str()).unwrap_or_default().to_owned())
     }
 }

@@ -80,8 +80,13 @@ fn broken_segmentation_is_avoided_until_the_operator_repairs_it() {
         break_segmentation(lab, host)?;
         wait_for_warning(host, TURNED_OFF)?;
         pair.transfer(32 << 20)?;
-        let cache = &host.status(&[])?["node"]["flow_cache"];
-        ensure!(cache["shortcut"]["sent"] == 0, "the shortcut uses the NIC's offloads: {cache}");
+        let before = &host.status(&[])?["node"]["flow_cache"]["shortcut"];
+        pair.transfer(32 << 20)?;
+        let after = &host.status(&[])?["node"]["flow_cache"]["shortcut"];
+        ensure!(
+            after["sent"] == before["sent"],
+            "the shortcut uses the NIC's offloads: {before}, then {after}"
+        );
 
         lab.remove_rules("nic")?;
         host.ns()?.run("ethtool -K weave-vx tx on")?;

@@ -26,8 +26,11 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_CONTROLS: u32 = 25;
 /// A test ends without a result if no control is answered for so long.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a path with traffic, or one that has failed, is tested. A bond or a live migration can change the NIC unnoticed.
+/// How often a path with traffic is tested. A bond or a live migration can change the NIC unnoticed.
 const TEST_INTERVAL: Duration = Duration::from_secs(4);
+
+/// How often an idle path is tested that has failed. A failing test sends 75 kB.
+const IDLE_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A direct path by VXLAN or UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,7 +133,8 @@ impl OffloadTests {
     fn is_due(&self, path: TestedPath, now: Instant) -> bool {
         let Some(&last_test) = self.last_tests.get(&path) else { return true };
         let has_traffic = self.last_traffic.get(&path.peer).is_some_and(|&at| at > last_test);
-        (has_traffic || self.failed.contains(&path)) && now >= last_test + TEST_INTERVAL
+        (has_traffic && now >= last_test + TEST_INTERVAL)
+            || (self.failed.contains(&path) && now >= last_test + IDLE_RETRY_INTERVAL)
     }
 
     /// Handles a reply to the probe with this number. Ignores replies that belong to no test.
@@ -253,7 +257,6 @@ mod tests {
     #[test]
     fn path_fails_while_turning_off_does_not_help() {
         let mut network = Network::new();
-        network.has_traffic = false;
         network.run(60, |_, number| number == CONTROL);
         assert_eq!(network.switches, [OffloadAction::TurnOff, OffloadAction::Revert]);
         assert!(network.tests.failed().contains(&PATH));

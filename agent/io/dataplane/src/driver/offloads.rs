@@ -20,8 +20,8 @@ use super::probes::prober;
 pub(super) struct OffloadFixes {
     notes: Notes,
     vxlan: OffloadSwitch,
-    /// The path whose test has turned UDP segmentation off.
-    udp_cause: Option<TestedPath>,
+    /// How many tests have turned UDP segmentation off, and have not reverted that.
+    udp_turn_offs: u32,
     reported_failure: Option<TestedPath>,
 }
 
@@ -31,7 +31,7 @@ impl OffloadFixes {
         Self {
             notes: notes.clone(),
             vxlan: OffloadSwitch::start(notes.clone()),
-            udp_cause: None,
+            udp_turn_offs: 0,
             reported_failure: None,
         }
     }
@@ -90,7 +90,7 @@ impl Driver {
             }
             OffloadAction::TurnOff => {
                 tunnel.engine.set_gso(false);
-                fixes.udp_cause.get_or_insert(path);
+                fixes.udp_turn_offs += 1;
                 let nic = nic_towards(self.table.route(path.peer).and_then(|route| route.underlay));
                 let warning = format!(
                     "{nic} damages UDP packets that it segments, so the agent sends encrypted packets one by one, which costs \
@@ -99,7 +99,8 @@ impl Driver {
                 fixes.notes.set(ProblemKind::UdpOffload, Some(warning));
             }
             OffloadAction::Revert => {
-                if fixes.udp_cause.take_if(|cause| *cause == path).is_some() {
+                fixes.udp_turn_offs = fixes.udp_turn_offs.saturating_sub(1);
+                if fixes.udp_turn_offs == 0 {
                     tunnel.engine.set_gso(true);
                     fixes.notes.set(ProblemKind::UdpOffload, None);
                 }
