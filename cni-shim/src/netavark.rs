@@ -151,8 +151,17 @@ fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
     // podman prefers a network's server even to `podman run --dns`. So a network with `--disable-dns` names none.
     let has_dns = container.network.get("ipam_options").is_some_and(|options| options[AGENT_DNS] == "true");
     let dns_list = |key: &str| result["dns"][key].as_array().filter(|_| has_dns).cloned().unwrap_or_default();
+    let mut search = dns_list("search");
+    // podman drops the host's search domains if a network has its own.
+    if !search.is_empty() {
+        for domain in search_domains(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()) {
+            if !search.iter().any(|known| known == domain) {
+                search.push(domain.into());
+            }
+        }
+    }
     Ok(json!({
-        "dns_search_domains": dns_list("search"),
+        "dns_search_domains": search,
         "dns_server_ips": dns_list("nameservers"),
         "interfaces": { interface: { "mac_address": mac, "subnets": subnets } },
     }))
@@ -212,6 +221,17 @@ fn call_portmap(container: &Container, environment: &Environment, result: &Value
     }
     let verb = if environment.verb == Verb::Add { "ADD" } else { "DEL" };
     Delegate::find("portmap", environment, conf.to_string().as_bytes())?.forward(verb)
+}
+
+/// Returns the search domains of a resolv.conf. Its last line with `search` or `domain` counts.
+fn search_domains(resolv_conf: &str) -> Vec<&str> {
+    for line in resolv_conf.lines().rev() {
+        let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
+        if matches!(words.next(), Some("search" | "domain")) {
+            return words.filter(|&domain| domain != ".").collect();
+        }
+    }
+    Vec::new()
 }
 
 impl PortMapping {

@@ -42,3 +42,12 @@ fn network_keeps_its_settings_but_gets_no_ipam_of_podman() {
         assert!(error.contains(key) || error.contains("mtu"), "{error}");
     }
 }
+
+#[test]
+fn last_search_line_of_the_host_counts() {
+    assert_eq!(
+        search_domains("domain old\r\nsearch corp.test lab.test # office\r\n# search no\r\n"),
+        ["corp.test", "lab.test"]
+    );
+    assert!(search_domains("nameserver 127.0.0.53\nsearch .\n").is_empty());
+}
