@@ -54,6 +54,10 @@ add_shared_files() {
 build_deb() {
     completion zsh | file usr/share/zsh/vendor-completions/_weave
     file usr/share/doc/weave/copyright < "$here/copyright"
+    # After a failed check, the old agent must keep running. needrestart would restart it, because its file is replaced.
+    file etc/needrestart/conf.d/weave.conf << 'EOF'
+$nrconf{override_rc}{qr(^weave\.service$)} = 0;
+EOF
     file DEBIAN/control << EOF
 Package: weave
 Version: $version

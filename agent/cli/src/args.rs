@@ -127,7 +127,7 @@ pub(super) enum Action {
     #[command(long_about = report::LONG_ABOUT, after_long_help = report::EXAMPLES)]
     Report(report::ReportArgs),
 
-    /// List the containers of this node and their addresses
+    /// List the containers of this node, or of all nodes
     #[command(long_about = ps::LONG_ABOUT)]
     Ps(ps::PsArgs),
 
@@ -193,7 +193,7 @@ pub(super) enum Action {
     #[command(long_about = prime::LONG_ABOUT)]
     Prime(prime::PrimeArgs),
 
-    /// Stop the agent; pods keep their network
+    /// Stop the agent; pods keep only their unencrypted paths
     #[command(long_about = stop::LONG_ABOUT)]
     Stop,
 

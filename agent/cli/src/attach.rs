@@ -22,6 +22,7 @@ use super::address::{self, AddressArg, AddressChoice};
 use super::client::AgentClient;
 use super::container::{Container, is_inside};
 use super::error::{CommandError, CommandResult};
+use super::policy::references::policies_at;
 use super::resolver::Resolver;
 use super::terminal::{JsonArgs, Terminal};
 
@@ -99,11 +100,18 @@ pub(super) fn attach(
         attachments.container.names.clear();
     }
     attachments.stale.iter().try_for_each(|stale| attachments.del(stale))?;
+    let addresses = Vec::from_iter(attachments.present.iter().map(|one| one.address));
+    let earlier_policies = policies_at(agent, &addresses);
     let count_before = attachments.present.len();
     let attached = attachments.attach_all(agent, &wanted, labels).inspect_err(|_| {
         // Attach all or none. The first error is the one that explains the failure.
         attachments.present.iter().skip(count_before).for_each(|new| drop(attachments.del(new)));
     })?;
+    for policy in earlier_policies.difference(&policies_at(agent, &addresses)) {
+        terminal.print_notes([format!(
+            "{policy} no longer applies to this container, because --label replaces all its earlier labels"
+        )]);
+    }
     address::print(attached.iter().map(|one| (one.address, one)), args.output, terminal)
 }
 

@@ -8,6 +8,7 @@ use weave_base::text::trim;
 use weave_proto::local::directory::{DnsRequest, DnsStatus, NameSelection, NameStatus};
 use weave_proto::ports::DNS_ADDRESS;
 use weave_settings::values::Url;
+use weave_status::peers::host_names;
 use weave_status::render::Table;
 
 use super::attach::find_attached;
@@ -72,11 +73,47 @@ pub(super) fn add(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Comma
     Ok(())
 }
 
-pub(super) fn remove(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult {
-    for selection in named_objects(agent, args, run_dir)?.selections {
-        agent.dns(DnsRequest::Remove(selection))?;
+pub(super) fn remove(
+    agent: &AgentClient,
+    args: &NameArgs,
+    run_dir: &Path,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let selections = named_objects(agent, args, run_dir)?.selections;
+    let mut has_removed = false;
+    for selection in &selections {
+        has_removed |= !agent.dns(DnsRequest::Remove(selection.clone()))?.unchanged;
     }
-    Ok(())
+    if has_removed {
+        return Ok(());
+    }
+    let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
+    let domain = domain.unwrap_or_default();
+    let Some(kept) = names.iter().find(|listed| selections.iter().any(|it| selects(it, listed, &domain)))
+    else {
+        // The name is absent, as the operator wants. So scripts can repeat the command.
+        terminal.print_notes(["nothing was removed, because there is no such name"]);
+        return Ok(());
+    };
+    let node = host_names(&agent.status()?).remove(&kept.peer).unwrap_or_else(|| kept.peer.to_string());
+    let with_container = kept
+        .container
+        .as_ref()
+        .map(|id| format!(", with the container {id} as the last word"))
+        .unwrap_or_default();
+    Err(CommandError::failed(format!(
+        "nothing was removed: for the name {}, run the command on {node}{with_container}",
+        kept.name
+    )))
+}
+
+fn selects(selection: &NameSelection, listed: &NameStatus, domain: &str) -> bool {
+    let absolute = format!("{}.{domain}.", listed.name);
+    let is_named = selection
+        .names
+        .iter()
+        .any(|name| name.eq_ignore_ascii_case(&listed.name) || name.eq_ignore_ascii_case(&absolute));
+    selection.addresses.contains(&listed.address) && (selection.names.is_empty() || is_named)
 }
 
 /// The addresses, the container and the DNS name of a command line, in the form of requests to the agent.

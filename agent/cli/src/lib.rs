@@ -19,6 +19,7 @@ mod docker;
 mod error;
 mod examine;
 mod expose;
+mod fleet;
 mod flows;
 mod health;
 mod help;
@@ -190,7 +191,7 @@ fn perform(
         Action::Expose(args) => expose::expose(&agent, &args, terminal),
         Action::Hide(args) => expose::hide(&agent, &args, terminal),
         Action::DnsAdd(args) => dns::add(&agent, &args, &run_dir),
-        Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir),
+        Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir, terminal),
         Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
         Action::DnsArgs => dns::args(&agent, terminal),
         Action::ResolvConf { change } => dns::set_resolv_conf_entry(change == "add"),

@@ -8,13 +8,16 @@
 
 mod apply;
 mod args;
+mod bindings;
 mod check;
 mod domains;
 mod ends;
+mod gateways;
 mod isolation;
 mod live;
 mod observed;
 mod question;
+pub(crate) mod references;
 mod suggest;
 
 pub(super) use apply::{apply, show};

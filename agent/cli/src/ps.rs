@@ -15,16 +15,25 @@ pub(super) struct PsArgs {
     #[arg(value_name = "CONTAINER")]
     pub containers: Vec<String>,
 
+    /// List the containers of all nodes, with their namespaces and whether policies isolate them
+    #[arg(long, short = 'A', conflicts_with = "containers")]
+    pub all: bool,
+
     #[command(flatten)]
     pub output: JsonArgs,
 }
 
 pub(super) const LONG_ABOUT: &str = "\
 List the containers of this node that have an address, with ID, MAC address, IP addresses and name. \
-The rows `weave:expose` are the node's addresses on the bridge.";
+The rows `weave:expose` are the node's addresses on the bridge.
+
+With --all, the command names the nodes that do not answer, and then exits with 4. In a locked mesh, run it on the admin node.";
 
 pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.status()?;
+    if args.all {
+        return super::fleet::run(agent, &status, args.output, terminal);
+    }
     let mut ids = Vec::new();
     let resolver = Resolver { agent, status: &status };
     for word in &args.containers {

@@ -23,7 +23,14 @@ const RESTART_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
+    let peers = agent.status().map(|status| status.router.peers).unwrap_or_default();
+    let encrypts = peers.iter().filter_map(|peer| peer.method.as_ref()).any(|path| path.encryption_required);
     match end(agent) {
+        Ok(()) if encrypts => {
+            terminal
+                .print_notes(["encrypted packets need the agent, so they do not pass until it runs again"]);
+            Ok(())
+        }
         Err(CommandError::Client(ClientError::NotRunning(_))) => {
             Ok(writeln!(terminal.err, "note: no agent is running")?)
         }

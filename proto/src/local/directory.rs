@@ -35,6 +35,9 @@ pub struct NameSelection {
 /// The state of the node's DNS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsStatus {
+    /// True if a request to remove names has found none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
     /// The domain, without a final dot. `None` if DNS is off.
     pub domain: Option<String>,
     /// Where the server listens on port 53. `None` if it does not listen.

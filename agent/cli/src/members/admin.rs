@@ -43,7 +43,7 @@ enum AdminAction {
         #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
         data_dir: PathBuf,
     },
-    /// End this node's warning about lost changes
+    /// End the wait after a restore, and the warning about lost changes
     Accept,
     /// Make this member the admin node, with a backup of the key
     TakeOver {

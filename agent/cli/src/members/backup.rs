@@ -73,7 +73,7 @@ pub(super) fn restore(
         Backup::read(&read(source)?, data_dir)
     };
     let backup = backup.map_err(failed)?;
-    backup.check_earlier_restore(data_dir).map_err(failed)?;
+    let keeps_store = backup.check_present_store(data_dir).map_err(failed)?;
     let peer = backup.peer;
     if !agent.is_running() {
         DirBuilder::new().recursive(true).mode(0o700).create(data_dir).map_err(failed)?;
@@ -100,5 +100,14 @@ pub(super) fn restore(
     }
     let note = "the members return, and bring all later changes, if this machine has the lost node's address or DNS name, and its options";
     terminal.print_notes([format!("{note} {}", backup.state.port_options.join(" ")).trim_end()]);
+    terminal.print_notes([
+        if keeps_store {
+            "this machine keeps its own state of the node, which has all changes of the backup"
+        } else {
+            "a backup lacks the node's options, containers and flow log, and what `weave expose`, `weave hide` and `weave dns-add` have \
+             set: repeat these commands"
+        },
+        "`weave status` shows which members are back. Then run `weave admin accept`",
+    ]);
     Ok(Outcome::new(true, None).with("peer", peer.to_string()))
 }

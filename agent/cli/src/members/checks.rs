@@ -64,7 +64,7 @@ pub(crate) fn admin_status(
 
 /// Returns a note if no other member can confirm that this node has the newest list.
 pub(super) fn doubt(status: &Status) -> Option<&'static str> {
-    let is_restored = status.waiting_for.iter().any(|reason| RESTORED.starts_with(reason));
+    let is_restored = status.waiting_for.iter().any(|reason| reason.starts_with(RESTORED));
     let has_others = is_restored || status.membership.as_ref()?.members.len() > 1;
     (has_others && reachable_peers(status).iter().all(|peer| *peer == status.name)).then_some(
         "this node reaches no other member, so it may be out of date. When they meet, `weave status` names the changes that are lost",

@@ -25,6 +25,7 @@ use super::risks::{MAX_NAMED, risks};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, POLL_INTERVAL, Rollout, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
+use crate::policy::references::notes_for_leaving_nodes;
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
 /// How long the command waits for the addresses. The voters sign a removal after they have not reached the peer for five seconds.
@@ -100,6 +101,7 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
         let _ = write!(terminal.err, "{}", table(&before, &peers));
     }
     terminal.print_notes(risks(&before, &peers));
+    terminal.print_notes(notes_for_leaving_nodes(agent, &peers));
     terminal.confirm("Revoke these nodes for good?", args.confirm.yes)?;
 
     // Nodes may have joined while the operator read the question.

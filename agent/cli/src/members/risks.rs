@@ -2,24 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_base::time::timestamp;
 use weave_proto::PeerName;
 use weave_proto::local::status::{Obstacle, PeerStatus, Status};
 use weave_proto::text::abridged;
+use weave_status::membership::settings_naming;
 
 /// The most nodes that a sentence names.
 pub(super) const MAX_NAMED: usize = 20;
 
 /// Returns a sentence for each risk of revoking these peers.
 pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String> {
-    let mut risks = Vec::new();
+    let mut risks = risks_in_member_list(status, revoked);
     let members = status.membership.iter().flat_map(|membership| &membership.members);
-    for member in members.clone().filter(|member| member.has_admin_key && revoked.contains(&member.name)) {
-        risks.push(format!(
-            "{} was the admin node. If its disk or a copy still has the admin key, it can take over the mesh. \
-             Unless you can rule that out, run `weave admin new-key` next",
-            member.nickname
-        ));
-    }
     let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
     let (leaving, staying): (Vec<_>, Vec<_>) = others.partition(|peer| revoked.contains(&peer.name));
     let remaining = members.filter(|member| !revoked.contains(&member.name)).count();
@@ -59,6 +54,32 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
     if !relayed.is_empty() {
         let names = abridged(relayed, MAX_NAMED);
         risks.push(format!("packets to {names} lose their relay. Run `weave check` afterwards"));
+    }
+    risks
+}
+
+fn risks_in_member_list(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String> {
+    let mut risks = Vec::new();
+    let Some(mesh) = &status.membership else { return risks };
+    for member in mesh.members.iter().filter(|member| revoked.contains(&member.name)) {
+        let nickname = &member.nickname;
+        if member.has_admin_key {
+            risks.push(format!(
+                "{nickname} was the admin node. If its disk or a copy still has the admin key, it can take over the mesh. \
+                 Unless you can rule that out, run `weave admin new-key` next"
+            ));
+        }
+        for setting in settings_naming(mesh, member.name) {
+            risks.push(format!("the setting {setting} names {nickname}: change it with `weave set`"));
+        }
+        if let Some(namesake) = mesh.revoked.iter().find(|peer| peer.nickname == *nickname) {
+            risks.push(format!(
+                "an earlier {nickname} ({}) is revoked already. This revokes its replacement {}, which joined at {}",
+                namesake.name,
+                member.name,
+                timestamp(member.admitted_at)
+            ));
+        }
     }
     risks
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde_json::json;
 use weave_base::text::{self, MAX_SETTINGS_MIB};
 use weave_manifests::{Gap, Manifests};
-use weave_policy::ClusterState;
-use weave_policy_advice::Trial;
+use weave_policy::{ClusterState, NodeNaming};
+use weave_policy_advice::{Trial, openings};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::status::Status;
@@ -33,7 +33,11 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
     let status = admin_status(agent, "use `kubectl apply -f FOLDER`", terminal)?;
     let applied = request_bundle(agent, MembersRequest::ShowPolicies {})?;
     let (source, bundle) = match &args.folder {
-        Some(folder) => (folder.display().to_string(), pack(folder, terminal)?),
+        Some(folder) => {
+            let mut bundle = pack(folder, terminal)?;
+            super::bindings::add(&mut bundle, applied.as_ref(), &status)?;
+            (folder.display().to_string(), bundle)
+        }
         None => {
             let previous = request_bundle(agent, MembersRequest::PreviousPolicies {})?;
             ("the previous state of this node".to_owned(), previous.unwrap_or_default())
@@ -73,7 +77,7 @@ fn request_bundle(agent: &AgentClient, request: MembersRequest) -> CommandResult
     Ok(if let MembersAnswer::Policies(bundle) = agent.members(request)? { bundle } else { None })
 }
 
-/// Prints what the policies would change and deny. In a dry run, fails if they would break something.
+/// Prints what the policies would change, deny and open. In a dry run, fails if they would break something.
 fn try_out(
     agent: &AgentClient,
     args: &ApplyArgs,
@@ -83,7 +87,27 @@ fn try_out(
 ) -> CommandResult {
     let before = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster;
     print_changes(&before, manifests, terminal);
-    let isolates = !manifests.policies.is_empty() && super::isolation::report(agent, status, terminal)?;
+    let mut after = ClusterState {
+        policies: manifests.policies.clone(),
+        namespaces: manifests.namespaces.clone(),
+        ..before.clone()
+    };
+    after.label_nodes(NodeNaming::Bound);
+    terminal.print_notes(super::references::notes_for_new_policies(&after));
+    let opened = openings(&before, &after);
+    for opening in &opened {
+        let _ = writeln!(terminal.out, "open   {opening}");
+    }
+    let refusal = || {
+        CommandError::failed(
+            "the policies would open what is named above, and --fail-on-opening forbids that",
+        )
+    };
+    if args.fail_on_opening && !opened.is_empty() {
+        return Err(refusal());
+    }
+    let isolates =
+        !manifests.policies.is_empty() && super::isolation::report(agent, status, manifests, terminal)?;
     match Observations::request(agent, None, args.since, terminal) {
         Ok(Observations { mut report, whole_log, cluster }) => {
             if args.since.is_some() {
@@ -92,7 +116,9 @@ fn try_out(
             let trial = Trial::of_replacement(&report, &cluster, manifests);
             terminal.print_notes(&trial.notes);
             let _ = writeln!(terminal.out, "{}", to_text(&trial, &report, "These policies"));
-            if args.dry_run && isolates && before.policies.is_empty() {
+            if args.fail_on_opening && !trial.replay.opened.is_empty() {
+                return Err(refusal());
+            } else if args.dry_run && isolates && before.policies.is_empty() {
                 return Err(CommandError::failed(
                     "the first policy would isolate the containers named above",
                 ));

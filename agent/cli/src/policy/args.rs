@@ -44,9 +44,13 @@ pub(crate) struct ApplyArgs {
     #[arg(long)]
     pub yes: bool,
 
-    /// Only show what would change and break
+    /// Only show what would change, break and open
     #[arg(long)]
     pub dry_run: bool,
+
+    /// Fail, and change nothing, if the policies would allow something that is denied today
+    #[arg(long)]
+    pub fail_on_opening: bool,
 
     /// Ignore gaps of the flow log before this period, such as 2d
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
@@ -94,6 +98,10 @@ pub(crate) struct WhyArgs {
     /// The destination port, as PORT or PORT/PROTOCOL
     #[arg(value_name = "PORT")]
     pub port: PortArg,
+
+    /// The node by which an outside host enters the mesh: a gateway, or one that forwards a port
+    #[arg(long, value_name = "NODE")]
+    pub via: Option<String>,
 
     #[command(flatten)]
     pub output: JsonArgs,

@@ -4,6 +4,7 @@ use serde_json::json;
 use weave_manifests::Manifests;
 use weave_policy::{ClusterState, connectivity};
 use weave_policy_advice::host_network_notes;
+use weave_proto::text::abridged;
 use weave_status::answers::policies::Resolved;
 use weave_status::render;
 
@@ -34,6 +35,7 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
     } else if pods.values().any(|pod| &*pod.namespace != "default") {
         terminal.print_notes(manifests.namespace_notes());
     }
+    terminal.print_notes(policies_without_pods(&manifests.cluster));
     if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
         let objects = Objects {
             cluster: &manifests.cluster,
@@ -44,6 +46,20 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
         return answer(&objects, &Question { from, to, port, mesh_name: None }, args.output.json, terminal);
     }
     print_pairs(&manifests.cluster, args.output.json, terminal)
+}
+
+fn policies_without_pods(cluster: &ClusterState) -> Option<String> {
+    const MAX_NAMED: usize = 20;
+    let mut unused = Vec::from_iter(cluster.policies.values());
+    unused.retain(|policy| !cluster.pods.values().any(|pod| cluster.selects(&policy.subject, pod)));
+    if unused.is_empty() || cluster.pods.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "these policies select no pod of the manifests, so they are not checked: {}. If an operator creates their pods, add a Pod \
+         with the same labels",
+        abridged(unused, MAX_NAMED)
+    ))
 }
 
 fn print_pairs(cluster: &ClusterState, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {

@@ -53,6 +53,14 @@ impl<'a> Objects<'a> {
         Ok(found)
     }
 
+    fn service(&self, name: &str) -> Option<&'a Service> {
+        let (namespace, name) = split_name(name.trim_end_matches("[Service]"));
+        self.services?.iter().find(|Service { metadata, .. }| {
+            metadata.name.as_deref() == Some(name)
+                && metadata.namespace.as_deref().unwrap_or("default") == namespace
+        })
+    }
+
     /// Returns the end of a message that offers the nearest name.
     fn offer(&self, name: &str) -> String {
         let names = self.cluster.pods.values().map(|pod| without_kind(&pod.to_string()).to_owned());
@@ -83,6 +91,12 @@ impl<'a> Objects<'a> {
         name: &str,
         PortArg { protocol, number, .. }: PortArg,
     ) -> CommandError {
+        let ports = self.service(name).and_then(|service| service.spec.as_ref()?.ports.as_ref());
+        if ports.into_iter().flatten().any(|port| is_port(port, protocol, number)) {
+            return CommandError::usage(format!(
+                "the Service {name:?} leads to no pod of the manifests: if an operator creates its pods, add a Pod with their labels and ports"
+            ));
+        }
         let message = match self.services {
             Some(_) => format!(
                 "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
@@ -141,19 +155,18 @@ pub(super) fn named_pods<'a>(cluster: &'a ClusterState, name: &str) -> CommandRe
     Ok(pods)
 }
 
+fn is_port(port: &ServicePort, protocol: Protocol, number: u16) -> bool {
+    port.port == i32::from(number)
+        && Protocol::from_name(port.protocol.as_deref().unwrap_or("TCP")) == Some(protocol)
+}
+
 /// Returns the pods behind a Service, with the ports to which it translates `port`.
 fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<End<'a>> {
-    let (namespace, name) = split_name(name.trim_end_matches("[Service]"));
-    let service = objects.services.unwrap_or_default().iter().find(|service| {
-        let metadata = &service.metadata;
-        metadata.name.as_deref() == Some(name)
-            && metadata.namespace.as_deref().unwrap_or("default") == namespace
-    });
-    let Some(spec) = service.and_then(|service| service.spec.as_ref()) else { return Vec::new() };
-    let is_asked = |candidate: &&ServicePort| {
-        let protocol = candidate.protocol.as_deref().unwrap_or("TCP");
-        candidate.port == i32::from(port.number) && Protocol::from_name(protocol) == Some(port.protocol)
+    let (namespace, _) = split_name(name);
+    let Some(spec) = objects.service(name).and_then(|service| service.spec.as_ref()) else {
+        return Vec::new();
     };
+    let is_asked = |candidate: &&ServicePort| is_port(candidate, port.protocol, port.number);
     let (Some(selector), Some(service_port)) = (&spec.selector, spec.ports.iter().flatten().find(is_asked))
     else {
         return Vec::new();

@@ -1,5 +1,6 @@
 //! Finds the containers that any policy isolates, because their labels are unknown.
 
+use weave_policy::ClusterState;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
@@ -16,13 +17,16 @@ use crate::terminal::Terminal;
 const MAX_NAMED: usize = 20;
 
 /// Names these containers on all members, and the members that have not answered. Returns whether there are such containers.
+/// Fails if an older agent would read the manifests as allowing more.
 pub(super) fn report(
     agent: &AgentClient,
     status: &Status,
+    manifests: &ClusterState,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<bool> {
     let mut unchecked = member_names(status);
     let mut isolated = Vec::new();
+    let mut older_agents = Vec::new();
     let peers = Vec::from_iter(reachable_peers(status));
     let query = PeerQuery {
         peers,
@@ -31,10 +35,13 @@ pub(super) fn report(
         parallel: MAX_PARALLEL,
     };
     agent.ask(query, |PeerAnswer { peer, result }| {
-        if let Ok(Ok(Status { ipam: Some(ipam), nickname, .. })) =
+        if let Ok(Ok(Status { ipam: Some(ipam), nickname, version, .. })) =
             result.map(serde_json::from_value::<Status>)
         {
             unchecked.remove(&peer);
+            if ["0.2.", "0.3.", "0.4."].iter().any(|release| version.starts_with(release)) {
+                older_agents.push(nickname.to_string());
+            }
             for one in
                 ipam.allocations.iter().filter(|it| it.host_interface.is_some() && it.identity.is_none())
             {
@@ -42,6 +49,11 @@ pub(super) fn report(
             }
         }
     })?;
+    terminal.print_notes(super::references::check_older_agents(
+        manifests,
+        &older_agents,
+        &Vec::from_iter(unchecked.values().cloned()),
+    )?);
     if !isolated.is_empty() {
         terminal.print_notes([format!(
             "any policy isolates these containers, because their labels are unknown or invalid: {}. For podman, run \

@@ -18,6 +18,7 @@ use weave_status::render::{self, Table};
 use super::args::WhyArgs;
 use super::domains::resolutions_text;
 use super::ends::{Objects, is_kubernetes, named_pods};
+use super::gateways;
 use super::question::{Question, answer};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
@@ -120,7 +121,11 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
     let resolver = Resolver { agent, status: &agent.status()? };
     let from = name_in_policies(&resolver, &args.from)?;
     let to = destination_in_policies(&resolver, &from, &args.to)?;
-    let PolicyObjects { cluster, resolved, .. } = request_named(agent, &[&from, &to])?;
+    let entry = args.via.as_ref().map(|via| gateways::entry_address(&resolver, via, &from)).transpose()?;
+    let entry_text = entry.map(|address| address.to_string());
+    let mut names = vec![from.as_str(), to.as_str()];
+    names.extend(entry_text.as_deref());
+    let PolicyObjects { cluster, resolved, .. } = request_named(agent, &names)?;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
         let reason = "allowed, no policy decides";
@@ -146,7 +151,17 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
             )]);
         }
     }
-    let question = Question { from: &from, to: &to, port: args.port, mesh_name: mesh_name.as_ref() };
+    let mut question = Question { from: &from, to: &to, port: args.port, mesh_name: mesh_name.as_ref() };
+    match entry.zip(entry_text.as_deref()) {
+        Some((address, text)) if gateways::hides_client(&objects, &question, address)? => {
+            terminal.print_notes([format!(
+                "the destination's policies see {from} as {text}, the address of the node by which it enters"
+            )]);
+            question.from = text;
+        }
+        Some(_) => {}
+        None => terminal.print_notes(gateways::note_about_other_nodes(&resolver, &objects, &question)?),
+    }
     answer(&objects, &question, args.output.json, terminal)
 }
 

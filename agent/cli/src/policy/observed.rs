@@ -20,6 +20,7 @@ use crate::terminal::Terminal;
 
 /// The most namespaces whose pods are requested one by one. Beyond that, one list of all pods is quicker.
 const MAX_NAMED_NAMESPACES: usize = 50;
+const WOULD_DENY: &str = "WOULD BE DENIED BY";
 
 /// Prints what the manifests would deny.
 pub(super) fn check(
@@ -150,14 +151,20 @@ pub(super) fn to_result(trial: &Trial, doubts: &str) -> CommandResult {
 /// Returns the flows that would be denied, and a summary. `subject` names the manifests, in the plural.
 pub(super) fn to_text(trial: &Trial, report: &FlowReport, subject: &str) -> String {
     let now = unix_time();
-    let Replay { flows, denied, uncertain } = &trial.replay;
+    let Replay { flows, denied, uncertain, opened } = &trial.replay;
     let mut text = String::new();
+    if !opened.is_empty() {
+        text += &format!(
+            "{subject} would allow these denied flows:\n{}\n",
+            table(opened, "DENIED TODAY BY", now)
+        );
+    }
     if !denied.is_empty() {
-        text += &format!("{}\n", table(denied, now));
+        text += &format!("{}\n", table(denied, WOULD_DENY, now));
     }
     if !uncertain.is_empty() {
         let heading = "An end of these flows is unknown. Whether they would be denied depends on that end:";
-        text += &format!("{heading}\n{}\n", table(uncertain, now));
+        text += &format!("{heading}\n{}\n", table(uncertain, WOULD_DENY, now));
     }
     let count = if denied.is_empty() { "none".to_owned() } else { denied.len().to_string() };
     text += &format!("{subject} would deny {count} of {flows} observed flows.\n");
@@ -177,6 +184,7 @@ fn to_json(trial: &Trial, report: &FlowReport) -> Value {
     json!({
         "denied": documents(&trial.replay.denied),
         "uncertain": documents(&trial.replay.uncertain),
+        "opened": documents(&trial.replay.opened),
         "flows": trial.replay.flows,
         "oldest_start": report.oldest_start,
         "newest_start": report.newest_start,
@@ -186,11 +194,9 @@ fn to_json(trial: &Trial, report: &FlowReport) -> Value {
     })
 }
 
-fn table(denials: &BTreeMap<FlowName, Denial>, now: u64) -> Table {
+fn table(denials: &BTreeMap<FlowName, Denial>, last_column: &str, now: u64) -> Table {
     let mut table = Table::default();
-    table.row(
-        ["SOURCE", "DESTINATION", "PORT", "CONNECTIONS", "LAST", "WOULD BE DENIED BY"].map(str::to_owned),
-    );
+    table.row(["SOURCE", "DESTINATION", "PORT", "CONNECTIONS", "LAST", last_column].map(str::to_owned));
     for (name, denial) in denials {
         table.row([
             name.source.clone(),

@@ -176,10 +176,6 @@ impl Gate {
             if self.comparing_until.is_some_and(|end| end <= now || self.has_lists_of_a_neighbour()) {
                 self.comparing_until = None;
             }
-            if self.lists.stored().journal.is_restored && self.has_lists_of_a_neighbour() {
-                self.lists.journal_mut().is_restored = false;
-                self.has_unstored_lists = true;
-            }
             self.next_update = self.comparing_until;
             self.act_as_admin(mesh, now);
             if take(&mut self.has_unstored_lists) {

@@ -257,9 +257,10 @@ impl Cluster {
             End::Node { name, address } => {
                 // The log has the host name, which can differ from the name of the Node.
                 let node = self.state.nodes.get(name).or_else(|| self.node_at((*address)?));
-                // Without Kubernetes, nodes have no labels, so any of them stands for a removed or future one.
+                // Without Kubernetes, a node without labels stands for a removed or future one.
+                static UNKNOWN_NODE: std::sync::LazyLock<Node> = std::sync::LazyLock::new(Node::default);
                 let is_in_mesh = address.is_some_and(|address| self.is_agent_dns(address));
-                let node = node.or_else(|| self.state.nodes.values().next().filter(|_| is_in_mesh));
+                let node = node.or_else(|| is_in_mesh.then(|| &*UNKNOWN_NODE));
                 let address = address.map(|logged| self.node_address(logged));
                 Endpoint { node, address, ..Endpoint::default() }
             }

@@ -12,6 +12,7 @@ mod blind_spots;
 mod cluster;
 mod host_network;
 mod naming;
+mod openings;
 mod replay;
 mod risks;
 mod roles;
@@ -22,6 +23,7 @@ mod trial;
 
 pub use cluster::{Cluster, ProbePorts};
 pub use host_network::host_network_notes;
+pub use openings::openings;
 pub use replay::{Denial, FlowName, Replay, replay};
 pub use suggest::{Doubt, Mark, Suggestion, suggest};
 pub use trial::{Outcome, Trial};

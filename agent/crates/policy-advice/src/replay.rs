@@ -1,4 +1,4 @@
-//! Finds the flows of the log that a change of the cluster would newly deny.
+//! Finds the flows of the log that a change of the cluster would newly deny or allow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +54,7 @@ pub struct Denial {
     pub denied_by: BTreeSet<String>,
 }
 
-/// What a change would do to the flows that were allowed.
+/// What a change would do to the flows of the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replay {
     /// The number of flows in the log that were allowed.
@@ -63,9 +63,11 @@ pub struct Replay {
     pub denied: BTreeMap<FlowName, Denial>,
     /// The flows with an unknown end that a changed policy may deny, depending on what that end is.
     pub uncertain: BTreeMap<FlowName, Denial>,
+    /// The flows that are denied today, and would be allowed.
+    pub opened: BTreeMap<FlowName, Denial>,
 }
 
-/// Compares the decisions about each flow before and after a change. Flows that the log has as denied are left out.
+/// Compares the decisions about each flow before and after a change.
 pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
     let allowed: Vec<_> = flows.iter().filter(|flow| flow.key.denied_by.is_none()).collect();
     let names: BTreeSet<_> = allowed.iter().map(|&flow| FlowName::from(flow)).collect();
@@ -91,6 +93,12 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
             add_denial(&mut replay.uncertain, flow, deniers(&new));
         } else if old.is_allowed() {
             add_denial(&mut replay.denied, flow, deniers(&new));
+        }
+    }
+    for flow in flows.iter().filter(|flow| flow.key.denied_by.is_some()) {
+        let old = before.decide(flow);
+        if !old.is_allowed() && after.decide(flow).is_allowed() {
+            add_denial(&mut replay.opened, flow, deniers(&old));
         }
     }
     replay

@@ -1,7 +1,7 @@
 //! Sums up whether policies are safe to apply. The result becomes the exit status of the commands.
 
 use weave_flow_log::{Flow, FlowReport};
-use weave_policy::ClusterState;
+use weave_policy::{ClusterState, NodeNaming};
 
 use crate::blind_spots;
 use crate::cluster::{Cluster, has_rules};
@@ -47,6 +47,7 @@ impl Trial {
         let mut after = cluster.clone();
         after.state.policies.clone_from(&manifests.policies);
         after.state.namespaces.clone_from(&manifests.namespaces);
+        after.state.label_nodes(NodeNaming::Bound);
         Self::of_change(report, cluster, &after, manifests)
     }
 

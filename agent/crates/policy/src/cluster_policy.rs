@@ -203,7 +203,15 @@ impl RuleObject {
                     .in_field("domainNames")
                     .in_item(field, index);
             }
-            peers.extend(found);
+            match found.first().and_then(Peer::as_nodes) {
+                Some(nodes) if action == Action::Accept => peers.push(nodes),
+                // Older agents would select nothing, and so admit more.
+                Some(_) => {
+                    return Err(FieldError::new("the namespace of nodes is supported only in Accept rules"))
+                        .in_item(field, index);
+                }
+                None => peers.extend(found),
+            }
         }
         if peers.is_empty() || other.is_some() {
             return Err(FieldError::new("must be the only list of peers, and not empty")).in_field(field);

@@ -82,7 +82,7 @@ impl DomainPattern {
     }
 
     /// Returns a name that stands for all names of this pattern. Only patterns that match all of them match it.
-    pub(crate) fn representative(&self) -> DomainName {
+    pub fn representative(&self) -> DomainName {
         DomainName(self.0.clone())
     }
 }

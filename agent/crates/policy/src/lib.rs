@@ -26,6 +26,7 @@ mod evaluate;
 mod labels;
 mod model;
 pub mod nftables;
+mod node_peers;
 mod objects;
 mod ports;
 mod problem;
@@ -47,6 +48,7 @@ pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
     PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Snapshot, Tier, Update,
 };
+pub use node_peers::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, PEER_LABEL};
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};
 pub use problem::Problem;

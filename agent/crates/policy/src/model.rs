@@ -153,6 +153,9 @@ pub struct Node {
     pub name: String,
     /// Its labels.
     pub labels: Labels,
+    /// Without Kubernetes, the host name for messages. `name` is then its peer name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nickname: Option<String>,
     /// All its addresses, including the one in the pod network.
     pub addresses: Vec<IpAddr>,
 }
@@ -352,6 +355,22 @@ impl Policy {
         ObjectName::new(&self.namespace, &self.name)
     }
 
+    /// Returns the peers of all rules.
+    pub fn peers(&self) -> impl Iterator<Item = &Peer> {
+        self.ingress.iter().chain(&self.egress).flatten().flat_map(|rule| rule.peers.iter().flatten())
+    }
+
+    /// Returns whether a rule singles this node out, by a label or by one of its addresses.
+    pub fn names_node(&self, node: &Node) -> bool {
+        self.peers().any(|peer| match peer {
+            Peer::Nodes(selector) => {
+                node.is_selected_by(selector) && !Node::default().is_selected_by(selector)
+            }
+            Peer::Block(block) => block.single_addresses().any(|address| node.addresses.contains(&address)),
+            Peer::Pods(_) | Peer::Domain(_) => false,
+        })
+    }
+
     /// Returns the domain names in the policy's rules.
     pub fn domains(&self) -> impl Iterator<Item = &DomainPattern> {
         self.egress.iter().flatten().flat_map(Rule::domains)
@@ -424,7 +443,25 @@ impl fmt::Display for Policy {
     }
 }
 
+impl Node {
+    /// Returns whether the selector matches the node's labels.
+    pub fn is_selected_by(&self, selector: &Selector) -> bool {
+        selector.matches(|key| self.labels.get(key))
+    }
+
+    /// Returns the name by which the operator knows the node.
+    pub fn host_name(&self) -> &str {
+        self.nickname.as_deref().unwrap_or(&self.name)
+    }
+}
+
 impl IpBlock {
+    /// Returns the addresses that the block or its exceptions name one by one.
+    pub fn single_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let ranges = std::iter::once(&self.cidr).chain(&self.except);
+        ranges.filter(|range| **range == IpNetwork::from(range.ip())).map(IpNetwork::ip)
+    }
+
     /// Returns whether the address belongs to the block. An unknown address belongs only to the block of all addresses.
     pub fn contains(&self, address: Option<IpAddr>) -> bool {
         match address {
@@ -438,7 +475,7 @@ impl IpBlock {
 
 impl ClusterState {
     /// Returns whether the selector matches the pod.
-    pub(crate) fn selects(&self, selector: &PodSelector, pod: &Pod) -> bool {
+    pub fn selects(&self, selector: &PodSelector, pod: &Pod) -> bool {
         pod.is_selectable()
             && selector.pods.matches(|key| pod.labels.get(key))
             && self.selects_namespace(&selector.namespaces, &pod.namespace)

@@ -84,6 +84,7 @@ impl From<&v1::Node> for Node {
         let overlay = node.metadata.annotations.iter().filter_map(|them| them.get(OVERLAY_ANNOTATION));
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
+            nickname: None,
             labels: node.metadata.labels.iter().flatten().collect(),
             addresses: addresses.chain(overlay).filter_map(|address| address.parse().ok()).collect(),
         }
@@ -203,10 +204,13 @@ fn v1_peer(own_namespace: &Selector, peer: &NetworkPolicyPeer) -> Result<Peer, F
         (Some(block), None, None) => Ok(Peer::Block(ip_block(block).in_field("ipBlock")?)),
         (Some(_), _, _) => Err(FieldError::new("ipBlock cannot be combined with a selector")),
         (None, None, None) => Err(FieldError::new("needs an ipBlock or a selector")),
-        (None, namespaces, pods) => Ok(Peer::Pods(PodSelector {
-            namespaces: namespaces.unwrap_or_else(|| own_namespace.clone()),
-            pods: pods.unwrap_or_default(),
-        })),
+        (None, namespaces, pods) => {
+            let peer = Peer::Pods(PodSelector {
+                namespaces: namespaces.unwrap_or_else(|| own_namespace.clone()),
+                pods: pods.unwrap_or_default(),
+            });
+            Ok(peer.as_nodes().unwrap_or(peer))
+        }
     }
 }
 

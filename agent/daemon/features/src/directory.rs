@@ -97,7 +97,9 @@ impl DirectoryAdapter {
             DnsRequest::Settings => return Ok(status),
             DnsRequest::List => return Ok(DnsStatus { names: all_names(server), ..status }),
             DnsRequest::Add(selection) => add_names(names, selection, addresses).await?,
-            DnsRequest::Remove(selection) => drop(names.remove(&selection).map_err(|error| invalid(&error))?),
+            DnsRequest::Remove(selection) => {
+                status.unchanged = !names.remove(&selection).map_err(|error| invalid(&error))?
+            }
         }
         names.save().await.map(|()| status).map_err(|error| Failure::new(FailureCode::Internal, error))
     }

@@ -14,6 +14,7 @@ mod derived;
 mod handover;
 mod join_cluster;
 mod plan;
+mod systemd;
 mod tcp_port;
 mod wiring;
 
@@ -115,6 +116,10 @@ async fn run(own: Invocation) -> Result<()> {
     };
     let (mut ended, agent) = match started {
         Ok(mut agent) => {
+            if let Err(error) = systemd::notify_ready() {
+                // systemd then reports the unit as failed.
+                tracing::warn!(%error, "cannot notify systemd");
+            }
             restart::mark(&paths.run_dir, false);
             let ended = tokio::select! {
                 ended = agent.run(&mut signals, &paths) => ended,

@@ -484,6 +484,7 @@ impl Wiring {
             self.event_loop.clone(),
             self.status.clone(),
             self.log_access.clone(),
+            self.policies.clone(),
         ));
         for server in servers {
             let serving = server.serve(self.status.clone(), map_source.clone());
@@ -598,6 +599,13 @@ impl Wiring {
             self.spawn_endless("the watch of the old network", "it has ended", task);
             let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
             self.spawn_endless("the settings of the old network", "it has ended", task);
+        }
+        // kube-proxy has too many rules to list them after each change.
+        if let Some(port) = settings.network.tcp_port
+            && !settings.kubernetes.kubernetes
+        {
+            let task = weave_features::network::diverted_port::watch(port.get(), self.notes.clone());
+            self.spawn_endless("the watch of the TCP port", "it has ended", task);
         }
         self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));
     }

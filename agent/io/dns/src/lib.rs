@@ -12,6 +12,7 @@
 mod client;
 mod domain;
 mod forwarder;
+mod health;
 mod host;
 mod liveness;
 mod namespaces;

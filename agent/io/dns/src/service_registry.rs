@@ -29,6 +29,8 @@ pub struct ServiceRegistry {
     services: watch::Sender<Services>,
     /// Not saved, because a starting agent asks Docker.
     networks: watch::Sender<ClientNetworks>,
+    /// The marks of this node's unhealthy containers.
+    unhealthy: watch::Sender<Vec<NameEntry>>,
     file: DataFile,
 }
 
@@ -39,6 +41,7 @@ impl ServiceRegistry {
         Self {
             services: watch::Sender::new(file.load(json).unwrap_or_default()),
             networks: watch::Sender::default(),
+            unhealthy: watch::Sender::default(),
             file,
         }
     }
@@ -60,8 +63,22 @@ impl ServiceRegistry {
     /// Adds the announcements of this node's services to the names of its listing, as far as that has room.
     pub fn announce_in(&self, names: &mut Vec<NameEntry>) {
         let room = MAX_NAMES.saturating_sub(names.len());
-        names.extend(self.known().announcements(today()).into_iter().take(room));
+        let marks = self.unhealthy.borrow().clone();
+        names.extend(marks.into_iter().chain(self.known().announcements(today())).take(room));
         names.sort_unstable();
+    }
+
+    /// Replaces the addresses of this node's containers that fail their health checks.
+    pub fn set_unhealthy(&self, addresses: impl Iterator<Item = std::net::IpAddr>) {
+        let marks = Vec::from_iter(addresses.map(crate::health::mark));
+        if self.unhealthy.send_replace(marks.clone()) != marks {
+            self.services.send_modify(|_| {});
+        }
+    }
+
+    /// Returns whether a container of this node fails its health check.
+    pub fn has_unhealthy(&self) -> bool {
+        !self.unhealthy.borrow().is_empty()
     }
 
     /// Returns a receiver that reports each later change.

@@ -34,9 +34,9 @@ struct LastSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Services(BTreeMap<String, BTreeMap<String, LastSeen>>);
 
-/// Returns whether an entry of a listing only announces a service, and is not a DNS name.
+/// Returns whether an entry of a listing only announces a service or an unhealthy container, and is not a DNS name.
 pub fn is_announcement(entry: &NameEntry) -> bool {
-    announced_service(entry).is_some()
+    announced_service(entry).is_some() || crate::health::is_mark(entry)
 }
 
 pub(crate) fn announcement_name(name: &str, namespace: &str) -> String {

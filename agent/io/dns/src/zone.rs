@@ -14,6 +14,7 @@ use weave_proto::addr::family_bits;
 use weave_proto::peer::directory::Listing;
 
 use crate::domain::Domain;
+use crate::health::prefer_healthy;
 use crate::scope::{HOST_NAME_SUFFIX, Scope};
 use crate::services::is_announcement;
 
@@ -108,7 +109,8 @@ impl Zone {
         // A name that is down, or has only IPv4, must not get the address of another host from the host's resolvers.
         let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
         let is_authoritative = relative.is_some() || (asks_for_address && addresses.is_some());
-        Found { records: addresses.into_iter().flatten().map(RData::from).collect(), is_authoritative }
+        let addresses = prefer_healthy(addresses.into_iter().flatten().collect(), scope.listings);
+        Found { records: addresses.into_iter().map(RData::from).collect(), is_authoritative }
     }
 
     fn has_names_below(&self, name: &Name, listings: &[&Listing]) -> bool {

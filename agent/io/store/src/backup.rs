@@ -140,20 +140,33 @@ impl Backup {
         found.identity.as_ref().and_then(|row| row.name().ok()) == Some(self.peer)
     }
 
-    /// Fails if an earlier restore of this node has brought another mesh secret, and no member has accepted that.
-    pub fn check_earlier_restore(&self, data_dir: &Path) -> io::Result<()> {
-        let awaits_member = stored_rows(data_dir)
-            .is_some_and(|found| self.has_peer_of(&found) && found.members.lists.journal.is_restored);
-        if awaits_member
-            && let Some(own) = &self.state.secret
-            && read_text(SECRET, data_dir)?.is_some_and(|present| present != *own)
-        {
-            return Err(Error::other(
-                "this node is already restored with another mesh secret: to replace that, first run \
-                 `weave reset --force --delete-admin-key`",
-            ));
-        }
-        Ok(())
+    /// Returns whether the directory has a store of the same node, which a restore keeps. Fails if that would lose a part of the backup.
+    pub fn check_present_store(&self, data_dir: &Path) -> io::Result<bool> {
+        let Some(found) = stored_rows(data_dir).filter(|found| self.has_peer_of(found)) else {
+            return Ok(false);
+        };
+        let present_secret = read_text(SECRET, data_dir)?;
+        let difference =
+            if self.state.secret.is_some() && present_secret.is_some() && present_secret != self.state.secret
+            {
+                "another mesh secret than the backup"
+            } else if !self.is_included_in(&found.members.lists) {
+                "an older member list than the backup, or another admin key"
+            } else {
+                return Ok(true);
+            };
+        Err(Error::other(format!(
+            "this machine already has the node's state, with {difference}: if the backup is the newer of the two, copy the \
+             data directory to a safe place, run `weave reset --force --delete-admin-key`, and restore again"
+        )))
+    }
+
+    fn is_included_in(&self, present: &StoredLists) -> bool {
+        let own: StoredLists = self.state.row(Table::Members, LISTS).unwrap_or_default();
+        let mut stamps = own.lists.iter().flat_map(|signed| signed.list.seen.stamps());
+        stamps.all(|stamp| {
+            present.lists.iter().any(|it| it.list.admin_key == self.key.key() && it.list.seen.contains(stamp))
+        })
     }
 
     /// Leaves the backup for the agent's next start. Fails if the directory belongs to another node that is in use.
@@ -170,7 +183,7 @@ impl Backup {
 
     /// Gives a data directory the state of the backup, and returns its lock. It can be repeated after a crash.
     ///
-    /// The store of another peer is archived. One of the same peer stays, because it may be newer than the backup.
+    /// The store of another peer is archived. One of the same peer stays, because [`Self::check_present_store`] has found it no older.
     pub fn install(&self, data_dir: &Path, machine: &Machine) -> io::Result<Store> {
         let keeps_store = stored_rows(data_dir).is_some_and(|found| self.has_peer_of(&found));
         let store = file::open_with_retry(data_dir, || {

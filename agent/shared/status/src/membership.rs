@@ -8,9 +8,16 @@ use weave_proto::name::bytes_to_hex;
 use weave_proto::peer::members::{EndReason, MemberList};
 use weave_proto::{Nickname, PeerName};
 
-/// Why a restored admin node is not ready.
-pub const RESTORED: &str = "this node is restored from a backup, so joins and new containers wait until a member connects: it needs the lost \
-                            node's address and ports, and the present mesh secret; if no member is left, run `weave admin accept`";
+/// Returns the settings that give this node a task, which no other node takes over by itself.
+pub fn settings_naming(mesh: &MembershipStatus, peer: PeerName) -> impl Iterator<Item = &'static str> {
+    let peer = peer.to_string();
+    let keys = [weave_settings::table::GATEWAYS.name, weave_settings::table::FLOW_READERS.name];
+    keys.into_iter().filter(move |&key| mesh.settings.get(key).is_some_and(|value| value.contains(&peer)))
+}
+
+/// Why a restored admin node is not ready. No member can end that wait: each may be as outdated as the backup, or revoked since.
+pub const RESTORED: &str =
+    "this node is restored from a backup, so joins and new containers wait for `weave admin accept`";
 
 /// Returns whether only members are admitted. That includes a node that waits for its first list.
 pub fn is_locked(view: &MembersView) -> bool {

@@ -39,7 +39,8 @@ pub(crate) fn nine_pods() -> ClusterState {
     }
     for (name, address) in [("node1", "192.0.2.1"), ("node2", "192.0.2.2")] {
         let labels = [("name".to_owned(), name.to_owned())].into();
-        let node = Node { name: name.to_owned(), labels, addresses: vec![address.parse().unwrap()] };
+        let node =
+            Node { name: name.to_owned(), nickname: None, labels, addresses: vec![address.parse().unwrap()] };
         cluster.nodes.insert(name.to_owned(), node);
     }
     cluster

@@ -29,6 +29,16 @@ impl Router {
         all.filter_map(|peer| Some((peer.overlay?, peer.nickname.clone()))).collect()
     }
 
+    /// Returns the peers to which control connections lead, directly or through others.
+    pub fn reachable_names(&self) -> BTreeSet<PeerName> {
+        self.topology.peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement.name).collect()
+    }
+
+    /// Returns the nickname that each known peer advertises.
+    pub fn nicknames(&self) -> impl Iterator<Item = (PeerName, &Nickname)> {
+        self.topology.peers().map(|peer| (peer.advertisement.name, &peer.advertisement.nickname))
+    }
+
     /// Sets the port numbers that appear in the status's advice. Without this call, they are the usual ones.
     #[must_use]
     pub const fn with_names(mut self, names: &'static Names) -> Self {

@@ -203,6 +203,7 @@ impl Control for FakeAgent {
             peer: status.name,
         });
         Ok(DnsStatus {
+            unchanged: false,
             domain: Some("weave.local".to_owned()),
             address: status.node.address,
             names: names.into(),

@@ -50,6 +50,7 @@ pub struct DockerPlugin<A, P> {
     joined: Arc<Notify>,
     /// The socket of Docker's API. `None` if the agent must not ask it.
     engine: Option<PathBuf>,
+    requester: requester::RequesterSearch,
     /// The endpoints that have joined since the agent started.
     endpoints: Mutex<BTreeSet<String>>,
 }
@@ -65,7 +66,13 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let listener = weave_files::listen(&run_dir.join(DOCKER_SOCKET))?;
         listener.set_nonblocking(true)?;
         let listener = UnixListener::from_std(listener)?;
-        let plugin = Arc::new(Self { cni, joined, engine, endpoints: Mutex::default() });
+        let plugin = Arc::new(Self {
+            cni,
+            joined,
+            engine,
+            requester: Default::default(),
+            endpoints: Mutex::default(),
+        });
         let routes = axum::Router::new().fallback(Self::respond).with_state(plugin);
         Ok(async move { drop(axum::serve(listener, routes).await) })
     }
@@ -129,7 +136,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let wanted = if is_unset(&request["Address"]) { None } else { Some(address(&request["Address"])?) };
         let (bridge, _) = self.cni.ready_bridge().await.map_err(refusal)?;
         if request["PoolID"] != IPV6_POOL {
-            let name = requester::name(request, self.engine.as_deref(), &self.cni.former_holders()).await;
+            let name = self.requester.name(request, self.engine.as_deref(), &self.cni.former_holders()).await;
             return self
                 .cni
                 .request_address(mac, wanted, name.as_deref())

@@ -6,12 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde_json::Value;
 use tokio::time::timeout;
+use weave_base::sync::lock;
 use weave_features::identity::docker::own_names;
 use weave_http_client::get_json;
 
@@ -20,17 +22,38 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits the open requests, because each needs a socket.
 const MAX_REQUESTS: usize = 16;
 
-/// Returns the name of the container behind a `RequestAddress`. The search ends early if it is none of `candidates`.
-pub(super) async fn name(
-    request: &Value,
-    engine: Option<&Path>,
-    candidates: &BTreeSet<String>,
-) -> Option<String> {
-    if let Some(name) = request["Options"]["com.docker.network.endpoint.name"].as_str() {
-        return Some(name.to_owned());
+/// Docker requests the addresses of a project one after the other, so their waits would add up. After a search that has timed out,
+/// those in this period get only [`SHORT_SEARCH_TIMEOUT`].
+const HURRY_PERIOD: Duration = Duration::from_secs(5);
+const SHORT_SEARCH_TIMEOUT: Duration = Duration::from_millis(150);
+
+#[derive(Default)]
+pub(super) struct RequesterSearch {
+    hurries_until: Mutex<Option<Instant>>,
+}
+
+impl RequesterSearch {
+    /// Returns the name of the container behind a `RequestAddress`. The search ends early if it is none of `candidates`.
+    pub(super) async fn name(
+        &self,
+        request: &Value,
+        engine: Option<&Path>,
+        candidates: &BTreeSet<String>,
+    ) -> Option<String> {
+        if let Some(name) = request["Options"]["com.docker.network.endpoint.name"].as_str() {
+            return Some(name.to_owned());
+        }
+        if candidates.is_empty() {
+            return None;
+        }
+        let hurries = lock(&self.hurries_until).is_some_and(|end| Instant::now() < end);
+        let limit = if hurries { SHORT_SEARCH_TIMEOUT } else { SEARCH_TIMEOUT };
+        let found = timeout(limit, only_locked_container(engine?, candidates)).await;
+        if found.is_err() {
+            *lock(&self.hurries_until) = Some(Instant::now() + HURRY_PERIOD);
+        }
+        found.ok()?
     }
-    let engine = engine.filter(|_| !candidates.is_empty())?;
-    timeout(SEARCH_TIMEOUT, only_locked_container(engine, candidates)).await.ok()?
 }
 
 async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Option<String> {

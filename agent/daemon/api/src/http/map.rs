@@ -1,4 +1,4 @@
-//! Answers `/ui/flows`: the flow log of the whole mesh, which the map of workloads draws. Also answers `/ui/health`.
+//! Answers `/ui/flows`: the flow log of the whole mesh, which the map of workloads draws. Also answers `/ui/health` and `/ui/containers`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,6 +17,7 @@ use weave_flow_log::FlowReport;
 use weave_proto::PeerName;
 use weave_proto::peer::flows::FlowFilter;
 use weave_settings::access_key::AccessKeyFile;
+use weave_status::answers::fleet::Fleet;
 use weave_status::answers::health::NodeHealth;
 use weave_status::{StatusReceiver, absence};
 
@@ -97,6 +98,24 @@ pub(super) async fn flows(
     let report = mesh_flows.lock().await.gather(&filter).await;
     let answer = MapReport { warnings: report.warnings(), now: unix_time(), report };
     json_response(StatusCode::OK, serde_json::to_string(&answer))
+}
+
+/// Returns the containers of all nodes if the request has the access key, and otherwise those of this node.
+pub(super) async fn containers(State(source): State<MapSource>, headers: HeaderMap) -> Response {
+    let has_key = bearer_token(&headers).is_some_and(|offered| source.key_file.accepts(offered));
+    let fleet = match source.mesh_flows.get() {
+        None => Fleet::default(),
+        Some(mesh) if has_key => mesh.lock().await.all_containers().await,
+        Some(mesh) => mesh.lock().await.own_containers().await,
+    };
+    json_response(StatusCode::OK, serde_json::to_string(&ContainersReport { fleet, has_key }))
+}
+
+#[derive(Debug, Serialize)]
+struct ContainersReport {
+    #[serde(flatten)]
+    fleet: Fleet,
+    has_key: bool,
 }
 
 /// Returns the problems of the other nodes, and the nodes whose absence is normal.

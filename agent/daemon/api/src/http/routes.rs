@@ -47,6 +47,7 @@ pub(super) fn status(receiver: StatusReceiver, map_source: MapSource) -> Router 
         .merge(page::routes())
         .route("/ui/report", get(ui_report))
         .route("/ui/health", get(map::health).with_state((map_source.clone(), receiver.clone())))
+        .route("/ui/containers", get(map::containers).with_state(map_source.clone()))
         .route("/ui/flows", get(map::flows).with_state(map_source))
         .route("/ip", get(addresses))
         .route("/ip/{container}", get(addresses_of))

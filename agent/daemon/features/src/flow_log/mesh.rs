@@ -8,9 +8,11 @@ use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::FlowReport;
+use weave_node::policy::PolicyHandle;
 use weave_proto::PeerName;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
+use weave_status::answers::fleet::{self, Fleet};
 use weave_status::answers::flows::{FlowCollector, NODE_TIMEOUT};
 use weave_status::answers::health::{self, NodeHealth};
 use weave_status::peers::{host_names, reachable_peers};
@@ -31,11 +33,46 @@ pub struct MeshFlows {
     event_loop: EventLoopHandle,
     status: StatusReceiver,
     access: LogAccess,
+    policies: PolicyHandle,
 }
 
 impl MeshFlows {
-    pub const fn new(event_loop: EventLoopHandle, status: StatusReceiver, access: LogAccess) -> Self {
-        Self { event_loop, status, access }
+    pub const fn new(
+        event_loop: EventLoopHandle,
+        status: StatusReceiver,
+        access: LogAccess,
+        policies: PolicyHandle,
+    ) -> Self {
+        Self { event_loop, status, access, policies }
+    }
+
+    /// Returns the containers of this node.
+    pub async fn own_containers(&self) -> Fleet {
+        let fleet = Fleet::new(&*complete_status(&self.status).await);
+        self.with_isolation(Fleet { unanswered: Vec::new(), ..fleet }).await
+    }
+
+    /// Returns the containers of all nodes.
+    pub async fn all_containers(&self) -> Fleet {
+        let status = complete_status(&self.status).await;
+        let mut fleet = Fleet::new(&status);
+        let mut peers = reachable_peers(&status);
+        peers.remove(&status.name);
+        let timeout = Duration::from_secs(health::NODE_TIMEOUT.into());
+        let ask = |peer| async move {
+            (peer, self.access.ask(&self.event_loop, peer, &fleet::QUERY, timeout).await)
+        };
+        let mut answers =
+            pin!(stream::iter(peers).map(ask).buffer_unordered(MAX_PARALLEL).take_until(sleep(MESH_TIMEOUT)));
+        while let Some((peer, answer)) = answers.next().await {
+            fleet.add(peer, answer.map(|text| serde_json::from_str(&text)));
+        }
+        self.with_isolation(fleet).await
+    }
+
+    async fn with_isolation(&self, mut fleet: Fleet) -> Fleet {
+        fleet.finish(&self.policies.read(|compiler| compiler.cluster().clone()).await.unwrap_or_default());
+        fleet
     }
 
     /// Returns what the other reachable nodes say about themselves.

@@ -37,8 +37,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the end of a container waits for its description.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The path of the events `start`, `rename`, `die` and `disconnect`.
-const EVENTS: &str =
-    "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22,%22die%22,%22disconnect%22%5D%7D";
+const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22,%22die%22,%22disconnect%22,%22health_status%22%5D%7D";
 
 /// Docker's answer for [`EVENTS`], with one event per line.
 type Events = Lines<BodyReader>;
@@ -126,7 +125,14 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 && (self.notes.has(ProblemKind::DockerSharedNetwork)
                     || self.notes.has(ProblemKind::DockerDifferences)
                     || self.notes.has(ProblemKind::MixedProjects));
-            if event["Action"] == "start" || event["Action"] == "rename" || may_end_warning {
+            let may_change_health =
+                event["Action"].as_str().is_some_and(|action| action.starts_with("health_status"))
+                    || self.dns_services.as_ref().is_some_and(ServiceRegistry::has_unhealthy);
+            if may_change_health
+                || event["Action"] == "start"
+                || event["Action"] == "rename"
+                || may_end_warning
+            {
                 return;
             }
             if self.cni.endpoint_names().await.unwrap_or_default().is_empty() {
@@ -149,6 +155,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         if known.is_empty() {
             self.notes.set(ProblemKind::DockerSharedNetwork, None);
             self.notes.set(ProblemKind::MixedProjects, None);
+            if let Some(services) = &self.dns_services {
+                services.set_unhealthy(std::iter::empty());
+            }
             *observed = ObservedContainers::default();
             return Ok(true);
         }
@@ -164,6 +173,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         // The networks come before the labels, which release a new container's first query.
         if let Some(services) = &self.dns_services {
             services.set_networks(client_networks(list));
+            services.set_unhealthy(list.iter().filter(|it| is_unhealthy(it)).flat_map(weave_addresses));
         }
         let endpoint_ids: Vec<_> = known.keys().cloned().collect();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
@@ -313,6 +323,10 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
     let name = own_names(listed).next().map(str::to_owned);
     let description = ContainerDescription { name, labels: labels(&listed["Labels"]) };
     cni.describe_endpoint(endpoint_id, description).await.map_err(|error| anyhow!("{error}"))
+}
+
+fn is_unhealthy(listed: &Value) -> bool {
+    listed["Status"].as_str().is_some_and(|text| text.ends_with("(unhealthy)"))
 }
 
 /// Returns whether a container of Docker's list has this name and no other. Docker reports a rename before it releases the old

@@ -10,6 +10,7 @@ use weave_proto::{Ipv6Range, PeerName};
 use weave_router::NodeSnapshot;
 
 use super::content::FolderPolicies;
+use super::node_names::HostNames;
 use crate::identity::{LocalContainer, to_pod};
 
 /// The objects for the policy engine.
@@ -23,7 +24,7 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    /// Returns the objects of the folder, and a node for each peer. A node has no labels, and only its addresses in the range.
+    /// Returns the objects of the folder, and a node for each peer. A node has only its addresses in the range.
     pub(super) fn new(folder: FolderPolicies, me: PeerName, snapshot: Option<&NodeSnapshot>) -> Self {
         let FolderPolicies { policies, namespaces } = folder;
         let container_ranges = Some(BTreeSet::new());
@@ -63,8 +64,22 @@ impl Objects {
 
     fn add_node(&mut self, peer: PeerName, address: IpAddr) {
         let addresses = self.with_twin(address);
-        let new = || Node { name: peer.to_string(), ..Node::default() };
-        self.cluster.nodes.entry(peer.to_string()).or_insert_with(new).addresses.extend(addresses);
+        self.node_mut(peer).addresses.extend(addresses);
+    }
+
+    /// Labels the nodes, and adds those that have no route yet.
+    pub(super) fn name_nodes(&mut self, names: HostNames) {
+        for (peer, nickname) in names.nicknames {
+            self.node_mut(peer).nickname = Some(nickname);
+        }
+        self.cluster.label_nodes(names.naming);
+    }
+
+    fn node_mut(&mut self, peer: PeerName) -> &mut Node {
+        self.cluster
+            .nodes
+            .entry(peer.to_string())
+            .or_insert_with_key(|name| Node { name: name.clone(), ..Node::default() })
     }
 
     /// Adds the pod for a container of this node, if its labels are known and usable.

@@ -14,7 +14,9 @@ mod cluster;
 mod content;
 mod folder;
 mod mesh;
+mod node_names;
 mod other_networks;
+mod references;
 mod resolvers;
 mod stamp;
 mod summary;
@@ -31,11 +33,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::OptionFuture;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::block_in_place;
+use weave_base::data_dir::DataFile;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_event_loop::EventLoopHandle;
+use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_node::policy::{PacketHold, PolicyHandle};
 use weave_proto::PeerName;
 use weave_router::{NodeSnapshot, Router};
@@ -62,6 +65,9 @@ pub struct PolicyDir<A, P> {
     pub policy_hash: watch::Sender<Option<u64>>,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
     pub label_changes: watch::Receiver<()>,
+    pub members: MembersReceiver,
+    /// Keeps what the policies have referred to.
+    pub references_file: DataFile,
     pub resolv_conf: PathBuf,
     pub notes: Notes,
 }
@@ -121,8 +127,12 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let (resolv_conf, engine) = (self.resolv_conf.clone(), self.engine.clone());
         let identities = self.identities.clone();
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
+        let engine_changed = Notify::new();
+        let own_node = self.me.to_string();
+        let references_file = self.references_file.clone();
         tokio::select! {
-            result = self.update_engine(policies.clone(), host_resolvers.subscribe()) => result,
+            result = self.update_engine(policies.clone(), host_resolvers.subscribe(), &engine_changed) => result,
+            () = references::watch(&engine, &engine_changed, &own_node, references_file, &notes) => Ok(()),
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             Some(result) = OptionFuture::from(folder) => result,
             () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),
@@ -135,6 +145,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         mut self,
         mut policies: PolicySources,
         mut host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
+        engine_changed: &Notify,
     ) -> Result<()> {
         // Rules without this node's containers would isolate them all.
         self.identities.table().wait_for(|table| !table.is_starting).await?;
@@ -145,12 +156,15 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
             // Both are of the same moment. Otherwise, the containers of a new peer could count as ones without labels.
-            let read = |router: &Router| (router.labelling_peers(), router.remote_identities());
-            let (peers, identities) = self.event_loop.read(read).await?;
+            let read = |router: &Router| {
+                (router.labelling_peers(), router.remote_identities(), node_names::read(router))
+            };
+            let (peers, identities, host_names) = self.event_loop.read(read).await?;
             let mut objects = Objects::new(folder.unwrap_or_default(), self.me, snapshot.as_ref());
             if let Some(snapshot) = &snapshot {
                 objects.add_labelling_peers(&peers, snapshot);
             }
+            objects.name_nodes(host_names);
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
             local.borrow_and_update().values().for_each(|container| objects.add_local(container));
             identities.remote().for_each(|(peer, container)| drop(objects.add_pod(peer, container)));
@@ -165,12 +179,16 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
                 if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY },
             );
             self.requests.answer(&result);
+            if snapshot.is_some() {
+                engine_changed.notify_one();
+            }
 
             tokio::select! {
                 biased;
                 Some(()) = self.requests.accept() => {}
                 changed = local.changed() => changed?,
                 changed = self.snapshots.changed() => changed?,
+                changed = self.members.changed() => changed?,
                 changed = host_resolvers.changed() => changed?,
                 changed = policies.changed() => changed?,
                 changed = self.label_changes.changed() => changed?,

@@ -73,6 +73,10 @@ impl Wiring {
                 requests,
                 snapshots: self.snapshots.clone(),
                 label_changes: self.label_changes.clone(),
+                members: self.members.clone(),
+                references_file: weave_base::data_dir::POLICY_REFERENCES
+                    .at(&settings.paths.data_dir)
+                    .reporting_to(&self.notes),
                 resolv_conf: settings.dns.resolv_conf.clone(),
                 notes: self.notes.clone(),
             };

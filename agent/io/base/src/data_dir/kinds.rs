@@ -66,6 +66,7 @@ files! {
         unread: ProblemKind::UnreadNames,
         unsaved: Some(ProblemKind::UnsavedNames);
     DNS_SERVICES: "dns-services.json", "the services of each namespace", unsaved: Some(ProblemKind::UnsavedServices);
+    POLICY_REFERENCES: "policy-references.json", "what the policies refer to", unsaved: Some(ProblemKind::UnsavedReferences);
     FLOW_LOG: "flow-log/flows", "the flow log",
         header: "weave flow log, format 1\n",
         damaged_name: Some("flows.unreadable"),

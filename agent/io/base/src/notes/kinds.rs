@@ -97,7 +97,7 @@ kinds! {
         Membership: NotReady,
         /// The members of a locked mesh refuse this node, or wait for the admin node to admit it.
         NotAdmitted: NotReady,
-        /// The admin node is restored from a backup, and no member has connected yet.
+        /// The admin node is restored from a backup, and the operator has not accepted its state yet.
         RestoredAdmin: NotReady,
         /// The bridge has no room for another pod.
         FullBridge: NotReady,
@@ -147,6 +147,12 @@ kinds! {
         UnsavedEnforcedPolicies: Warning,
         /// The labels of other nodes' containers cannot be saved.
         UnsavedLabels: Warning,
+        /// A policy refers to a node, an address or containers that have gone or changed hands.
+        PolicyReferences: Warning,
+        /// What the policies refer to cannot be saved.
+        UnsavedReferences: Warning,
+        /// Containers that accept no outside host have a published port or another network.
+        ExposedContainers: Warning,
         /// Other peers enforce other policies.
         DifferentPolicies: Warning,
         /// The labels of some containers are unknown or unusable.
@@ -322,6 +328,10 @@ kinds! {
         Options: Warning,
         /// The node cannot apply settings or policies of its locked mesh.
         UnappliedSettings: Warning,
+        /// A rule of DNAT diverts the TCP port for control connections.
+        DivertedTcpPort: Warning,
+        /// A setting of the mesh names a revoked node.
+        SettingReferences: Warning,
         /// Only some peers require encryption.
         PlaintextPeers: Warning,
         /// Peers disagree on founders, the ring, keys, secrets or versions.

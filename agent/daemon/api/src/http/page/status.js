@@ -1,4 +1,4 @@
-// Polls /ui/report and draws it. The table of peers and the details have all facts of the two pictures as text.
+// Polls /ui/report and draws it. The table of peers and the details have all facts of the picture as text.
 
 import { compare, emptyRow, find, html, join, label, navigateRows, number, plural, searchWords, shape, show, svg, withCode } from "./shared.js";
 
@@ -248,58 +248,21 @@ function drawMap(peers, shown) {
   find("#map").ariaLabel = `Paths from ${report.nickname} to ${plural(peers.length, "peer")}. See the table Peers.`;
 }
 
-/** Returns a part of a ring, between two radii and two fractions of a turn. */
-function sector(inner, outer, from, to, style) {
-  const large = Number(to - from > .5);
-  const arc = (radius, sweep, turn) => `A${radius} ${radius} 0 ${large} ${sweep} ${polar(radius, turn)}`;
-  return shape(`M${polar(outer, from)}${arc(outer, 1, to)}L${polar(inner, to)}${arc(inner, 0, from)}Z`, style);
-}
-
-/** Returns this node's share, and one for all reachable peers and one for all others. They cannot be selected. */
-function joinShares(owners) {
-  const groups = Map.groupBy(owners, (owner) => owner.kind === "own" ? "own" : owner.reachable ? "reachable" : "away");
-  return [...groups].map(([state, members]) => {
-    if (members.length === 1) return members[0];
-    const sum = (value) => members.reduce((total, member) => total + value(member), 0);
-    const addresses = sum((member) => member.addresses);
-    const use = sum((member) => member.use * member.addresses) / addresses;
-    const useText = `${plural(members.length, "peer")} with ${number(addresses)} addresses`;
-    return { name: "", nickname: state === "away" ? state : "others", reachable: members[0].reachable, addresses, use, useText };
-  });
-}
-
-/** Draws the shares as sectors, which fill from the inside with their use. */
-function drawRing(owners) {
-  const [inner, outer, listed] = [62, 108, 5];
-  const total = owners.reduce((sum, owner) => sum + owner.addresses, 0);
-  const kind = (owner) => owner.kind === "own" ? "own" : owner.reachable ? "good" : owner.kind ?? "down";
-  let end = 0;
-  const sectors = (owners.length > MAX_DRAWN ? joinShares(owners) : owners).map((owner) => {
-    const size = owner.addresses / total;
-    const gap = size > .01 ? .002 : 0;
-    const [from, to] = [end + gap, end + size - gap];
-    const [x, y] = polar(outer + 10, end + size / 2);
-    end += size;
-    return svg("g", { ...selectable(owner, kind(owner)), "text-anchor": x > 0 ? "start" : "end" },
-      svg("title", {}, `${owner.nickname}: ${owner.useText}`),
-      sector(inner, outer, from, to, "share"),
-      sector(inner, inner + (outer - inner) * owner.use, from, to, "tone"),
-      size > .07 && label(x, y + 4, shorten(owner.nickname, 8)));
-  });
-  const [range, count] = [report.ipam?.range ?? "no range", plural(owners.length, "share")];
-  show("#ring", sectors, label(0, -3, range), label(0, 17, count, "soft"));
-  find("#ring").ariaLabel = `${count} of ${range}. The details of each peer have the size and the use of its share.`;
-
-  const fullest = owners.toSorted((a, b) => (b.kind === "own") - (a.kind === "own") || b.use - a.use);
-  show("#shares", fullest.slice(0, listed).map((owner) => html("li", selectable(owner, `bar ${kind(owner)}`),
-    `${owner.nickname} `, html("span", { class: "soft" }, owner.useText),
-    html("span", { class: "meter", style: `--use: ${100 * owner.use}%` }))));
-  const help = join([owners.length > listed && "This node and the fullest shares.", "A share fills from the inside.",
-    owners.length > 1 && "Other peers report their use only roughly."], " ");
-  show("#ring-help", owners.length ? help : withCode(report.ipam?.state ?? "This agent allocates no addresses."));
-}
-
 // Tables and lists
+
+function drawContainers({ containers, unanswered, has_key }) {
+  const maxRows = 200;
+  show("#containers", containers.slice(0, maxRows).map(({ namespace, name, node, address, isolated }) => {
+    const isolation = isolated ? isolated.join(", ") || "no" : "unknown";
+    return html("tr", {}, [namespace ?? "-", name, node, address, isolation].map((text) => html("td", {}, text)));
+  }));
+  const silent = unanswered.slice(0, 10).map(({ node }) => node).join(", ");
+  show("#containers-help", withCode(join([
+    !has_key && "This list has only this node. For all nodes, first open the map's address that `weave ui` prints.",
+    containers.length > maxRows && `\`weave ps --all\` lists all ${number(containers.length)}.`,
+    silent && `No list from ${plural(unanswered.length, "node")}: ${silent}. \`weave ps --all\` says why.`,
+  ], " ")));
+}
 
 const rowButton = (name) => find(`#peers [data-peer="${CSS.escape(name)}"] button`);
 
@@ -457,7 +420,6 @@ function draw() {
   show("#node", `${report.nickname} and ${plural(peers.length, "peer")} · version ${report.version}`);
   const shown = drawn(peers);
   drawMap(peers, shown);
-  drawRing(all.filter((node) => node.addresses));
   drawPeers(peers, shown);
   drawDetail();
   drawDrops();
@@ -484,6 +446,14 @@ async function loadHealth() {
   const headers = { Authorization: `Bearer ${sessionStorage.accessKey ?? ""}` };
   const newest = await fetch("ui/health", { headers }).then((answer) => answer.json()).catch(() => null);
   if (newest?.nodes) health = newest;
+}
+
+/** Asks every node, so a larger mesh is asked less often. */
+async function loadContainers() {
+  const headers = { Authorization: `Bearer ${sessionStorage.accessKey ?? ""}` };
+  const newest = await fetch("ui/containers", { headers }).then((answer) => answer.json()).catch(() => null);
+  if (newest?.containers) drawContainers(newest);
+  await new Promise((resolve) => setTimeout(resolve, 1000 * nodes.size));
 }
 
 async function poll(work) {
@@ -515,3 +485,4 @@ find("#find").addEventListener("input", draw);
 navigateRows(find("#peers"), (row) => cursor = row.dataset.peer);
 poll(load);
 poll(loadHealth);
+poll(loadContainers);

@@ -214,8 +214,8 @@ impl MemberCommands {
     ) -> Result<MembersAnswer, Failure> {
         if view.is_restored {
             return Err(refused(
-                "no member has returned since the restore, so a new node could get addresses that are in use: wait for one, \
-                 or run `weave admin accept` if none will return",
+                "this node is restored from a backup, so a new node could get addresses that are in use: see in `weave status` who is \
+                 back, and then run `weave admin accept`",
             ));
         }
         let signer = new_key()?;

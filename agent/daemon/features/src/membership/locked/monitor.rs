@@ -13,8 +13,9 @@ use weave_proto::local::status::ConnectionState;
 use weave_proto::peer::RefusalCode;
 use weave_proto::peer::members::MemberList;
 use weave_proto::text::abridged;
+use weave_router::Router;
 use weave_status::StatusReceiver;
-use weave_status::membership::{RESTORED, label};
+use weave_status::membership::{RESTORED, label, settings_naming};
 use weave_status::render::clean_lines;
 
 use super::admin_key::{self, AdminKeyFile};
@@ -66,8 +67,13 @@ impl MembershipMonitor {
                 }
                 self.notes.set(ProblemKind::AdminKey, problem);
                 self.notes.set(ProblemKind::LostChanges, loss_problem(&view));
-                self.notes.set(ProblemKind::RestoredAdmin, view.is_restored.then(|| RESTORED.to_owned()));
+                let wait = if view.is_restored { Some(self.restore_progress(list).await) } else { None };
+                self.notes.set(ProblemKind::RestoredAdmin, wait);
                 self.notes.set(ProblemKind::OtherAdminKey, trust_problem(&view, list));
+                self.notes.set(
+                    ProblemKind::SettingReferences,
+                    if is_admin_node { revoked_in_settings(&view) } else { None },
+                );
                 self.update_mark(list.locked.value);
             }
             drop(file);
@@ -75,12 +81,32 @@ impl MembershipMonitor {
             self.notes.set(ProblemKind::NotLocked, is_ignored.then(|| NOT_LOCKED.to_owned()));
             self.check_admission(&view, &mut refused_since)?;
 
-            let has_problem = view.refusal.is_some() || self.notes.has(ProblemKind::AdminKey);
+            let has_problem =
+                view.is_restored || view.refusal.is_some() || self.notes.has(ProblemKind::AdminKey);
             tokio::select! {
                 Ok(()) = self.members.changed() => {}
                 () = tokio::time::sleep(if has_problem { PROBLEM_INTERVAL } else { IDLE_INTERVAL }) => {}
             }
         }
+    }
+
+    /// Says which members have returned to a restored admin node.
+    async fn restore_progress(&self, list: &MemberList) -> String {
+        let reachable = self.event_loop.read(Router::reachable_names).await.unwrap_or_default();
+        let own_name = self.status.borrow().name;
+        let others = list.members.iter().filter(|member| member.name != own_name);
+        let (back, missing): (Vec<_>, Vec<_>) = others.partition(|member| reachable.contains(&member.name));
+        let [back, missing] = [back, missing].map(|members| {
+            if members.is_empty() {
+                "none".to_owned()
+            } else {
+                abridged(members.iter().map(|it| &it.nickname), MAX_NAMED)
+            }
+        });
+        format!(
+            "{RESTORED}: run it once a member is back that was online until the loss, because only that one knows all revocations \
+             and policies (back: {back}; missing: {missing}); members need the lost node's address and ports, and the present mesh secret"
+        )
     }
 
     /// Shows why no peer accepts this node. Returns an error if that is final for a node that has never joined.
@@ -171,6 +197,17 @@ fn trust_problem(view: &MembersView, list: &MemberList) -> Option<String> {
     Some(format!(
         "{problem}: `weave admin` on the admin node shows the right key; run `weave admin trust` with it on each node that differs"
     ))
+}
+
+fn revoked_in_settings(view: &MembersView) -> Option<String> {
+    let mesh = weave_status::membership::status(view)?;
+    mesh.revoked.iter().find_map(|peer| {
+        let setting = settings_naming(&mesh, peer.name).next()?;
+        Some(format!(
+            "the setting {setting} names the revoked node {}: change it with `weave set`",
+            peer.nickname
+        ))
+    })
 }
 
 fn loss_problem(view: &MembersView) -> Option<String> {

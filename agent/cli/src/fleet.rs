@@ -1,0 +1,74 @@
+//! `weave ps --all`: lists the containers of all nodes.
+
+use weave_policy::ClusterState;
+use weave_proto::local::control::{PeerAnswer, PeerQuery, PodSelection};
+use weave_proto::local::status::Status;
+use weave_status::answers::fleet::{self, Fleet};
+use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
+use weave_status::peers::reachable_peers;
+use weave_status::render::Table;
+
+use super::client::{AgentClient, ClientError};
+use super::error::{CommandError, CommandResult, Exit};
+use super::terminal::{JsonArgs, Terminal};
+
+/// Limits the size of one request for pods.
+const ADDRESSES_PER_REQUEST: usize = 1000;
+
+pub(super) fn run(
+    agent: &AgentClient,
+    status: &Status,
+    output: JsonArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let mut fleet = Fleet::new(status);
+    let peers = reachable_peers(status).into_iter().filter(|&peer| peer != status.name).collect();
+    let query = PeerQuery { peers, query: fleet::QUERY, timeout: NODE_TIMEOUT, parallel: MAX_PARALLEL };
+    agent.ask(query, |PeerAnswer { peer, result }| fleet.add(peer, result.map(serde_json::from_value)))?;
+    fleet.finish(&request_policies(agent, &fleet)?);
+
+    if output.json {
+        terminal.print_json(&fleet)?;
+    } else {
+        write!(terminal.out, "{}", table(&fleet))?;
+    }
+    terminal.print_notes(
+        fleet.unanswered.iter().map(|it| format!("the containers of {} are missing: {}", it.node, it.reason)),
+    );
+    if fleet.unanswered.is_empty() { Ok(()) } else { Err(CommandError::Printed(Exit::NotReady)) }
+}
+
+/// Returns the policies, and the pods of these containers.
+fn request_policies(agent: &AgentClient, fleet: &Fleet) -> CommandResult<ClusterState> {
+    let mut cluster = ClusterState::default();
+    for containers in fleet.containers.chunks(ADDRESSES_PER_REQUEST) {
+        let addresses = containers.iter().map(|container| container.address.to_string()).collect();
+        let mut part = match agent.policies(PodSelection::Named(addresses)) {
+            Ok(objects) => objects.cluster,
+            // This agent enforces no policies.
+            Err(ClientError::Refused(_)) => break,
+            Err(error) => return Err(error.into()),
+        };
+        part.pods.append(&mut cluster.pods);
+        cluster = part;
+    }
+    Ok(cluster)
+}
+
+fn table(fleet: &Fleet) -> Table {
+    let mut table = Table::default();
+    table.row(["NAMESPACE", "NAME", "NODE", "ADDRESS", "ISOLATED"].map(str::to_owned));
+    for container in &fleet.containers {
+        let isolated = match container.isolated.as_deref() {
+            None => "unknown".to_owned(),
+            Some([]) => "no".to_owned(),
+            Some(directions) => directions.join(","),
+        };
+        let namespace = container.namespace.as_deref().unwrap_or("-");
+        table.row(
+            [namespace, &container.name, &container.node, &container.address.to_string(), &isolated]
+                .map(str::to_owned),
+        );
+    }
+    table
+}

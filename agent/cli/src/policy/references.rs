@@ -1,0 +1,101 @@
+//! Says at once if a command leaves a policy without the node or the container that it is about.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_policy::{Action, ClusterState, Direction, Node, Peer};
+use weave_proto::PeerName;
+use weave_proto::local::control::PodSelection;
+use weave_proto::text::abridged;
+
+use crate::client::AgentClient;
+use crate::error::{CommandError, CommandResult};
+
+const MAX_NAMED: usize = 20;
+const MANUAL: &str = "docs/tasks/container-policies.md#admit-a-node";
+
+/// Names the rules that select no node, and those that depend on a node's address.
+pub(super) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String> {
+    let mut notes = BTreeSet::new();
+    for policy in cluster.policies.values() {
+        for peer in policy.peers() {
+            if let Peer::Nodes(selector) = peer
+                && !cluster.nodes.values().any(|node| node.is_selected_by(selector))
+            {
+                notes.insert(format!(
+                    "a rule of {policy} selects no node. If that node joins later, apply the policies again"
+                ));
+            }
+            let Peer::Block(block) = peer else { continue };
+            for node in block.single_addresses().filter_map(|address| cluster.endpoint(address).node) {
+                let name = node.host_name();
+                notes.insert(format!("{policy} has the address of {name}, which can pass to another node. Select it by name: {MANUAL}"));
+            }
+        }
+    }
+    notes
+}
+
+/// Returns a note if agents before 0.5.0 would admit less, because they know no labels of nodes. Fails if they would admit more.
+pub(super) fn check_older_agents(
+    manifests: &ClusterState,
+    older_agents: &[String],
+    unchecked: &[String],
+) -> CommandResult<Option<String>> {
+    if older_agents.is_empty() && unchecked.is_empty() {
+        return Ok(None);
+    }
+    let agents = abridged(older_agents, MAX_NAMED);
+    let mut note = None;
+    for policy in manifests.policies.values() {
+        for rule in policy.ingress.iter().chain(&policy.egress).flatten() {
+            for peer in rule.peers.iter().flatten() {
+                let Peer::Nodes(selector) = peer else { continue };
+                if selector.0.is_empty() {
+                    continue;
+                }
+                if Node::default().is_selected_by(selector) == (rule.action == Action::Accept) {
+                    let all = abridged(older_agents.iter().chain(unchecked), MAX_NAMED);
+                    return Err(CommandError::failed(format!(
+                        "{policy} excludes nodes by their labels, which agents before 0.5.0 ignore: first upgrade or start the agents of {all}"
+                    )));
+                }
+                note = (!older_agents.is_empty()).then(|| {
+                    format!("the agents of {agents} admit no node by its labels until you upgrade them")
+                });
+            }
+        }
+    }
+    Ok(note)
+}
+
+/// Names the policies that single out these nodes.
+pub(crate) fn notes_for_leaving_nodes(agent: &AgentClient, peers: &BTreeSet<PeerName>) -> Vec<String> {
+    // An agent that enforces no policies refuses this request.
+    let Ok(objects) = agent.policies(PodSelection::Workloads(Vec::new())) else { return Vec::new() };
+    let mut notes = Vec::new();
+    for node in peers.iter().filter_map(|peer| objects.cluster.nodes.get(&peer.to_string())) {
+        for policy in objects.cluster.policies.values().filter(|policy| policy.names_node(node)) {
+            notes.push(format!(
+                "{policy} names {}: remove that rule, because a later node can get the same address or name",
+                node.host_name()
+            ));
+        }
+    }
+    notes
+}
+
+/// Returns the policies that apply to the containers with these addresses.
+pub(crate) fn policies_at(agent: &AgentClient, addresses: &[IpAddr]) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    if addresses.is_empty() {
+        return names;
+    }
+    let Ok(objects) = agent.policies(PodSelection::Local) else { return names };
+    for pod in addresses.iter().filter_map(|&address| objects.cluster.endpoint(address).pod) {
+        for direction in [Direction::Ingress, Direction::Egress] {
+            names.extend(objects.cluster.policies_of(pod, direction).iter().map(ToString::to_string));
+        }
+    }
+    names
+}

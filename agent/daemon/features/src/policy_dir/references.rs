@@ -1,0 +1,232 @@
+//! Warns of policies whose nodes, addresses or containers have gone or changed hands.
+//!
+//! A policy does not say whom its author meant. So each node remembers what it referred to at first, until the policy is edited.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use weave_base::data_dir::{DataFile, json};
+use weave_base::notes::{Notes, ProblemKind};
+use weave_node::policy::PolicyHandle;
+use weave_policy::{ClusterState, Direction, Node, ObjectName, Peer, Pod, Policy};
+
+use super::summary::first_of;
+
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a check is so many times as long as the check. That bounds the load in a large mesh.
+const PAUSE_FACTOR: u32 = 20;
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
+/// Above so many workloads of one policy, those that do not run are forgotten. Many containers have random names.
+const MAX_WORKLOADS: usize = 256;
+
+/// Keeps the warning up to date. `changed` reports new objects in the engine. Never returns.
+pub(super) async fn watch(
+    engine: &PolicyHandle,
+    changed: &Notify,
+    own_node: &str,
+    file: DataFile,
+    notes: &Notes,
+) {
+    let mut references: References = file.load(json).unwrap_or_default();
+    let mut saved = references.clone();
+    loop {
+        if saved == references {
+            changed.notified().await;
+        }
+        let cluster = engine.read(|compiler| compiler.cluster().clone()).await.unwrap_or_default();
+        let began = Instant::now();
+        // The engine has no nodes while it stops.
+        if !cluster.nodes.is_empty() {
+            let problems = references.check(&cluster, own_node);
+            let warning = first_of(&problems)
+                .map(|text| format!("{text}: see docs/tasks/container-policies.md#outdated-policies"));
+            notes.set(ProblemKind::PolicyReferences, warning);
+        }
+        let pause = (began.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        // The file reports a failed write in the status.
+        if saved != references && file.write_json_async(&references).await.is_ok() {
+            saved = references.clone();
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct References(BTreeMap<ObjectName, PolicyReferences>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct PolicyReferences {
+    policy: Option<Policy>,
+    /// Who first had each address that the policy names.
+    holders: BTreeMap<IpAddr, Holder>,
+    /// The workloads that the policy has selected, each with the namespaces in which an unselected namesake ran at the same time.
+    workloads: BTreeMap<String, BTreeSet<String>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum Holder {
+    Node { peer: String, host_name: String },
+    Workload(String),
+}
+
+impl References {
+    /// Notes what the policies refer to now, and returns the problems.
+    fn check(&mut self, cluster: &ClusterState, own_node: &str) -> Vec<String> {
+        self.0.retain(|name, _| cluster.policies.contains_key(name));
+        let mut problems = Vec::new();
+        for (name, policy) in &cluster.policies {
+            let references = self.0.entry(name.clone()).or_default();
+            if references.policy.as_ref() != Some(policy) {
+                *references =
+                    PolicyReferences { policy: Some(policy.clone()), ..PolicyReferences::default() };
+            }
+            problems.extend(missing_nodes(cluster, policy));
+            problems.extend(references.check_addresses(cluster, policy));
+            problems.extend(references.check_workloads(cluster, policy, own_node));
+        }
+        problems
+    }
+}
+
+fn missing_nodes(cluster: &ClusterState, policy: &Policy) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (key, value) in policy.node_labels() {
+        if !cluster.nodes.values().any(|node| node.labels.get(key) == Some(value)) {
+            problems.push(format!(
+                "{policy} names the node {value}, which is gone or has joined after the policies were applied"
+            ));
+        }
+    }
+    problems
+}
+
+impl PolicyReferences {
+    fn check_addresses(&mut self, cluster: &ClusterState, policy: &Policy) -> Vec<String> {
+        let mut addresses = BTreeSet::new();
+        for peer in policy.peers() {
+            if let Peer::Block(block) = peer {
+                addresses.extend(block.single_addresses());
+            }
+        }
+        let mut problems = Vec::new();
+        for address in addresses {
+            let end = cluster.endpoint(address);
+            let workload = end.pod.map(Pod::to_string);
+            if let Some(holder) =
+                end.node.map(Holder::from).or_else(|| workload.clone().map(Holder::Workload))
+            {
+                self.holders.entry(address).or_insert(holder);
+            }
+            let (former, has_lost_it) = match self.holders.get(&address) {
+                None => continue,
+                Some(Holder::Node { peer, host_name }) => {
+                    let is_taken = end.pod.is_some() || end.node.is_some_and(|node| node.name != *peer);
+                    (host_name, is_taken || !cluster.nodes.contains_key(peer))
+                }
+                // A container that is stopped can return to its address.
+                Some(Holder::Workload(name)) => {
+                    (name, end.node.is_some() || workload.is_some_and(|now| now != *name))
+                }
+            };
+            if has_lost_it {
+                problems.push(format!("{policy} names {address}, which no longer belongs to {former}"));
+            }
+        }
+        problems
+    }
+
+    /// Finds the own containers that have left the policy, for example because their project was renamed.
+    fn check_workloads(&mut self, cluster: &ClusterState, policy: &Policy, own_node: &str) -> Vec<String> {
+        let (selected, others): (Vec<_>, Vec<_>) =
+            cluster.pods.values().partition(|pod| cluster.selects(&policy.subject, pod));
+        let running = BTreeSet::from_iter(selected.iter().map(|pod| pod.workload.as_str()));
+        if self.workloads.len() > MAX_WORKLOADS {
+            self.workloads.retain(|name, _| running.contains(name.as_str()));
+        }
+        for &name in &running {
+            self.workloads.entry(name.to_owned()).or_default();
+        }
+        let mut problems = Vec::new();
+        for pod in others {
+            let Some(namesakes) = self.workloads.get_mut(pod.workload.as_str()) else { continue };
+            // While the application runs, a namesake in another project is no part of it. A container without labels is in `default`.
+            let is_of_other_project = !running.is_empty()
+                && ![policy.namespace.as_str(), "default"].contains(&pod.namespace.as_str());
+            if is_of_other_project || running.contains(pod.workload.as_str()) {
+                namesakes.insert(pod.namespace.to_string());
+            } else if pod.node == own_node
+                && !namesakes.contains(pod.namespace.as_str())
+                && is_open_without(cluster, policy, pod)
+            {
+                problems.push(format!("{policy} has lost {}, and {pod} runs without a policy", pod.workload));
+            }
+        }
+        problems
+    }
+}
+
+/// Returns whether the pod has no policy in a direction that this policy would restrict.
+fn is_open_without(cluster: &ClusterState, policy: &Policy, pod: &Pod) -> bool {
+    let mut directions = [Direction::Ingress, Direction::Egress].into_iter();
+    directions
+        .any(|direction| policy.rules(direction).is_some() && cluster.policies_of(pod, direction).is_empty())
+}
+
+impl From<&Node> for Holder {
+    fn from(node: &Node) -> Self {
+        Self::Node { peer: node.name.clone(), host_name: node.host_name().to_owned() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the problems after each step. A step lists the running containers as `NAMESPACE/NAME@LAST-BYTE`.
+    fn problems_after(steps: &[&str]) -> Vec<String> {
+        let rule = json!({"from": [{"ipBlock": {"cidr": "10.32.0.9/32"}}]});
+        let object = json!({"metadata": {"name": "p", "namespace": "shop"}, "spec": {"ingress": [rule]}});
+        let (policy, _) = Policy::from_network_policy(&serde_json::from_value(object).unwrap());
+        let mut references = References::default();
+        let mut problems = Vec::new();
+        for step in steps {
+            let mut cluster = ClusterState::default();
+            cluster.policies.insert(policy.object_name(), policy.clone());
+            for word in step.split_whitespace() {
+                let (name, byte) = word.split_once('@').unwrap();
+                let ObjectName { namespace, name } = name.to_owned().into();
+                let mut pod =
+                    Pod { namespace, workload: name.clone(), name, node: "own".into(), ..Pod::default() };
+                pod.addresses.push([10, 32, 0, byte.parse().unwrap()].into());
+                cluster.pods.insert(pod.object_name(), pod.into());
+            }
+            problems = references.check(&cluster, "own");
+            references = serde_json::from_value(json!(references)).unwrap();
+        }
+        problems
+    }
+
+    #[test]
+    fn stopped_application_is_no_problem() {
+        assert!(problems_after(&["shop/db@1 blog/db@2 blog/web@9", "blog/db@2"]).is_empty());
+        assert!(problems_after(&["shop/db@1 blog/web@9", "", "shop/db@3 blog/web@9"]).is_empty());
+    }
+
+    #[test]
+    fn renamed_project_is_reported_until_it_ends() {
+        let expected = "NetworkPolicy shop/p has lost db, and store/db runs without a policy";
+        assert_eq!(problems_after(&["shop/db@1", "", "store/db@2", "store/db@2"]), [expected]);
+        assert!(problems_after(&["shop/db@1", "store/db@2", "shop/db@1"]).is_empty());
+    }
+
+    #[test]
+    fn address_of_another_container_is_reported() {
+        let expected = "NetworkPolicy shop/p names 10.32.0.9, which no longer belongs to blog/web";
+        assert_eq!(problems_after(&["blog/web@9", "", "blog/job@9"]), [expected]);
+    }
+}

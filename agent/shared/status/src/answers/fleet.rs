@@ -1,0 +1,126 @@
+//! Collects the containers of all nodes, for `weave ps --all` and the page of nodes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::Serialize;
+use weave_policy::{ClusterState, Direction};
+use weave_proto::PeerName;
+use weave_proto::local::control::Failure;
+use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
+
+use crate::containers::{label, short_id, split_name};
+use crate::peers::{host_names, member_names};
+
+/// The query whose answer lists a node's containers.
+pub const QUERY: Query = Query::Status { brief: false };
+
+/// The containers of a mesh.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Fleet {
+    /// Sorted by namespace and name.
+    pub containers: Vec<FleetContainer>,
+    /// The nodes whose containers are missing.
+    pub unanswered: Vec<UnansweredNode>,
+}
+
+/// One interface of a container.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct FleetContainer {
+    /// `None` if its labels are unknown.
+    pub namespace: Option<String>,
+    /// Its name, or else the start of its ID.
+    pub name: String,
+    /// The host name of its node.
+    pub node: String,
+    /// Its IPv4 address.
+    pub address: IpAddr,
+    /// The directions in which policies apply to it: `ingress` and `egress`. `None` if this node lacks its labels.
+    pub isolated: Option<Vec<String>>,
+}
+
+/// A node that has not listed its containers.
+#[derive(Debug, Clone, Serialize)]
+pub struct UnansweredNode {
+    /// Its host name.
+    pub node: String,
+    /// Its peer name.
+    pub peer: PeerName,
+    /// A phrase for the operator.
+    pub reason: String,
+}
+
+impl Fleet {
+    /// Starts with the containers of this node.
+    pub fn new(own: &Status) -> Self {
+        let mut fleet = Self::default();
+        let mut nodes = member_names(own);
+        if !own.membership.as_ref().is_some_and(|mesh| mesh.locked) {
+            nodes = host_names(own);
+        }
+        for (peer, node) in nodes {
+            fleet.unanswered.push(UnansweredNode { node, peer, reason: "it is unreachable".to_owned() });
+        }
+        fleet.add_status(own.name, own);
+        fleet
+    }
+
+    /// Adds a node's answer to [`QUERY`].
+    pub fn add(&mut self, peer: PeerName, answer: Result<serde_json::Result<Status>, Failure>) {
+        match answer {
+            Ok(Ok(status)) => self.add_status(peer, &status),
+            Ok(Err(error)) => self.set_reason(peer, &format!("its answer is invalid: {error}")),
+            Err(failure) => self.set_reason(peer, &failure.message),
+        }
+    }
+
+    fn add_status(&mut self, peer: PeerName, status: &Status) {
+        let Some(ipam) = &status.ipam else {
+            // A node that hides its containers from this one says so in its only warning.
+            return self.set_reason(peer, status.warnings.first().map_or("it is starting", String::as_str));
+        };
+        self.unanswered.retain(|node| node.peer != peer);
+        for allocation in ipam.allocations.iter().filter(|it| it.host_interface.is_some()) {
+            let of_runtime = allocation.identity.as_ref().map(|it| (it.namespace.as_str(), it.name.as_str()));
+            let (namespace, name) = of_runtime.or_else(|| allocation.pod.as_deref().map(split_name)).unzip();
+            self.containers.push(FleetContainer {
+                namespace: namespace.map(str::to_owned),
+                name: name
+                    .map(str::to_owned)
+                    .or_else(|| label(allocation))
+                    .unwrap_or_else(|| short_id(allocation)),
+                node: status.nickname.to_string(),
+                address: allocation.address,
+                isolated: Some(Vec::new()),
+            });
+        }
+    }
+
+    fn set_reason(&mut self, peer: PeerName, reason: &str) {
+        if let Some(node) = self.unanswered.iter_mut().find(|node| node.peer == peer) {
+            node.reason = reason.to_owned();
+        }
+    }
+
+    /// Sorts the containers, and notes which of them the policies isolate.
+    pub fn finish(&mut self, cluster: &ClusterState) {
+        self.containers.sort_unstable();
+        if cluster.policies.is_empty() {
+            return;
+        }
+        let mut pods = BTreeMap::new();
+        for pod in cluster.pods.values() {
+            pods.extend(pod.addresses.iter().map(|&address| (address, pod)));
+        }
+        for container in &mut self.containers {
+            container.isolated = pods.get(&container.address).map(|pod| {
+                let directions = [Direction::Ingress, Direction::Egress].into_iter();
+                directions
+                    .filter(|&it| !cluster.policies_of(pod, it).is_empty())
+                    .map(|it| it.to_string())
+                    .collect()
+            });
+        }
+    }
+}
