@@ -6,6 +6,8 @@ mod fleet;
 mod invitations;
 mod locking;
 mod overview;
+mod policies;
+mod recipes;
 mod revocation;
 
 use std::net::{Ipv4Addr, UdpSocket};

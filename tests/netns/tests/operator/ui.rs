@@ -51,8 +51,8 @@ fn page_follows_three_real_agents() {
         )?;
         page.wait_text("#map .slow", &["node3", "sleeve"])?;
         page.wait_text("#trouble", &["slower path", "node3"])?;
-        // Each node uses one address itself. The first and the last address of the range are not free either.
-        page.wait_true("/node1 3 of.*node2 [78] of/.test(document.querySelector('#shares').textContent)")?;
+        page.wait_text("#containers", &["default", "node1", "no"])?;
+        page.wait_text("#containers-help", &["only this node"])?;
         // The focus stays on node3, whose row has moved to the top.
         page.wait_text("#peers tr:first-child :focus", &["node3"])?;
         page.press(&["Enter"])?;

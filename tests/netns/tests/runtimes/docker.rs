@@ -392,3 +392,59 @@ fn timed_container_is_found_within_a_second_of_its_start() {
         eventually(Duration::from_secs(1), "the name is known", || client.check("web.weave.local", &expected))
     });
 }
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn name_leaves_out_unhealthy_replicas_unless_all_are() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab, &[])?;
+        scene.docker.run(&format!("{CREATE} weave"))?;
+        let options = "--detach --network weave --network-alias api --health-interval 300ms --health-retries 1 --health-cmd /health";
+        let mut addresses = Vec::new();
+        for name in ["one", "two"] {
+            scene.docker.run(&format!("{RUN} {options} --name {name} {IMAGE}"))?;
+            addresses.push(scene.wait_found(name, name)?);
+        }
+        let set_health = |name: &str, status: u8| {
+            scene
+                .docker
+                .exec(name, &["sh", "-c", &format!("echo exit {status} > /health; busybox chmod +x /health")])
+        };
+        let client = Client::new(scene.far.ns(), &scene.other)?;
+        set_health("one", 0)?;
+        client.wait("api.weave.local", &addresses[..1])?;
+        set_health("one", 1)?;
+        client.wait("api.weave.local", &addresses)?;
+        set_health("two", 0)?;
+        client.wait("api.weave.local", &addresses[1..])?;
+        ensure!(!scene.other.weave(&["status", "dns"])?.contains("unhealthy"), "a mark is listed as a name");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn published_port_of_an_isolated_container_is_reported() {
+    run_in_lab(|lab| {
+        let policies = lab.scratch().join("policies");
+        std::fs::create_dir(&policies)?;
+        let scene = Scene::new(lab, &[&format!("--policy-dir={}", policies.display())])?;
+        scene.docker.run(&format!("{CREATE} weave"))?;
+        scene.docker.run(&format!("{RUN} --detach --network weave --publish 8080:80 --name db {IMAGE}"))?;
+        for (ingress, is_reported) in [(json!([]), true), (json!([{"ports": [{"port": 80}]}]), false)] {
+            let spec = json!({"podSelector": {}, "ingress": ingress});
+            let metadata = json!({"name": "db", "namespace": "default"});
+            let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec});
+            std::fs::write(policies.join("db.json"), policy.to_string())?;
+            eventually(TIMEOUT, "the status follows the policy", || {
+                let warnings = scene.host.status(&[])?["warnings"].to_string();
+                ensure!(
+                    warnings.contains("ingress policies of containers: default/db") == is_reported,
+                    "{warnings}"
+                );
+                Ok(())
+            })?;
+        }
+        Ok(())
+    });
+}

@@ -55,7 +55,8 @@ impl Fleet<'_> {
         self.advised_revocations.clear();
         self.model = Model::new(state);
         let losses = self.losses()?;
-        if !losses.is_empty() {
+        let awaited = wait_for("the hub answers", || self.hub().status(&[]))?["waiting_for"].to_string();
+        if !losses.is_empty() || awaited.contains("restored from a backup") {
             self.announce(&format!("the operator accepts: {losses}"));
             // The merge that has dropped the change may also restart the agent.
             wait_for("the hub accepts the losses", || self.hub().weave(&["admin", "accept"]))?;

@@ -140,6 +140,31 @@ fn files_are_saved_when_a_full_disk_has_room_again() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn neither_a_revoked_node_nor_an_older_store_decides_a_restore() {
+    run_in_lab(|lab| {
+        let [admin, stolen] = lab.locked_mesh(["admin", "stolen"], &[])?;
+        let old_backup = admin.folder().join("old").display().to_string();
+        admin.weave(&["admin", "backup", &old_backup])?;
+        stolen.stop_agent()?;
+        admin.weave(&["revoke", "--yes", "--no-wait", "stolen"])?;
+        let new_backup = back_up(&admin)?;
+        admin.power_off()?;
+
+        let new = lab.host("new")?;
+        restore(&new, &old_backup)?;
+        new.launch(&AgentOptions::secured())?;
+        wait_output(&new, &["status"], "back: none; missing: stolen")?;
+        stolen.launch(&AgentOptions::secured().flag(&new.address().to_string()))?;
+        wait_output(&new, &["status"], "back: stolen; missing: none")?;
+        new.ensure_fails(&["prime", "--timeout=2"], "no addresses yet")?;
+        let refusal = restore(&new, &new_backup).map_err(|error| format!("{error:#}"));
+        ensure!(refusal.as_ref().is_err_and(|text| text.contains("an older member list")), "{refusal:?}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn restored_node_changes_only_what_the_operator_names() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &["--encrypt=false"])?;
@@ -214,6 +239,7 @@ fn long_first_backup_brings_back_the_hub_and_its_sites() {
         restore(&hub, &backup)?;
 
         wait_members(&hub, &["hub", "plant", "shop"])?;
+        eventually(TIMEOUT, "the restore is accepted", || hub.weave(&["admin", "accept"]))?;
         wait_owners(&hub, &["hub", "plant", "shop"])?;
         wait_no_problems(&hub)?;
         let restored = Node::new(&hub)?;

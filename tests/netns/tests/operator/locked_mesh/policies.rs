@@ -1,0 +1,298 @@
+//! An operator sees who can reach what, and what a change opens.
+
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use weave_netns::command::Finished;
+use weave_netns::ns::Netns;
+use weave_netns::probe::{self, PORT, Server};
+use weave_netns::program::Version;
+use weave_netns::{Host, eventually, run_in_lab};
+
+use super::{TIMEOUT, wait_no_problems, wait_output};
+
+struct Container {
+    netns: Netns,
+    service: SocketAddr,
+    _server: Server,
+}
+
+impl Container {
+    fn start(host: &Host, namespace: &str, name: &str) -> Result<Self> {
+        let netns = host.bare_pod(name)?;
+        let address = attach(host, &netns, &format!("works.weave.namespace={namespace}"))?.stdout;
+        let server = Server::start(&netns, name, PORT)?;
+        Ok(Self { netns, service: SocketAddr::new(address.trim().parse()?, PORT), _server: server })
+    }
+}
+
+fn attach(host: &Host, netns: &Netns, label: &str) -> Result<Finished> {
+    host.try_weave(&["attach", "--label", label, &netns.path().display().to_string()])
+}
+
+fn node_peer(label: &str, value: &str) -> Value {
+    json!({
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "weave.nodes"}},
+        "podSelector": {"matchLabels": {label: value}},
+    })
+}
+
+fn named_node(name: &str) -> Value {
+    node_peer("kubernetes.io/hostname", name)
+}
+
+fn apply_object(admin: &Host, object: &Value, options: &[&str]) -> Result<Finished> {
+    let file = admin.folder().join("policy.json");
+    std::fs::write(&file, object.to_string())?;
+    admin.try_weave(&[&["policy", "apply", "--yes", &file.display().to_string()], options].concat())
+}
+
+fn policy(namespace: &str, ingress: &Value) -> Value {
+    json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "access", "namespace": namespace},
+        "spec": {"podSelector": {}, "ingress": ingress},
+    })
+}
+
+/// Lets only these peers reach the namespace `shop`. Returns the command's output.
+fn admit(admin: &Host, peers: &[Value]) -> Result<String> {
+    let applied = apply_object(admin, &policy("shop", &json!([{"from": peers}])), &[])?;
+    ensure!(applied.success(), "{applied:?}");
+    Ok(applied.output())
+}
+
+fn connects(from: &Netns, to: SocketAddr) -> Result<bool> {
+    from.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(250)).is_ok())
+}
+
+fn wait_reaches(from: &Netns, to: SocketAddr) -> Result<()> {
+    eventually(TIMEOUT, &format!("{} reaches {to}", from.name()), || probe::ask_tcp(from, to).map(drop))
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn no_node_inherits_the_access_of_a_named_one() {
+    run_in_lab(|lab| {
+        let [hub, laptop] = lab.locked_mesh(["hub", "laptop"], &[])?;
+        let db = Container::start(&hub, "shop", "db")?;
+        let open = Container::start(&hub, "blog", "open")?;
+        admit(&hub, &[named_node("laptop")])?;
+        let impostor = lab.host("impostor")?;
+        impostor.join(&hub.invite(&[])?, &["--nickname=laptop"])?;
+        admit(&hub, &[named_node("laptop")])?;
+        wait_reaches(&*laptop.ns()?, db.service)?;
+        wait_reaches(&*impostor.ns()?, open.service)?;
+        ensure!(!connects(&*impostor.ns()?, db.service)?, "a namesake has the laptop's access");
+
+        let peer_name =
+            |host: &Host| anyhow::Ok(host.status(&[])?["name"].as_str().context("no name")?.to_owned());
+        let revoked = peer_name(&laptop)?;
+        laptop.stop_agent()?;
+        let output = hub.try_weave(&["revoke", "--yes", "--no-wait", &revoked])?.output();
+        ensure!(output.contains("NetworkPolicy shop/access names laptop"), "{output}");
+        wait_output(&hub, &["status"], "shop/access names the node laptop")?;
+        ensure!(!connects(&*impostor.ns()?, db.service)?, "a namesake inherits the access");
+
+        let again = apply_object(
+            &hub,
+            &policy("shop", &json!([{"from": [named_node("laptop")]}])),
+            &["--fail-on-opening"],
+        )?;
+        ensure!(!again.success() && again.stdout.contains("from the node laptop"), "{again:?}");
+        admit(&hub, &[node_peer("works.weave.peer", &peer_name(&impostor)?.replace(':', "-"))])?;
+        wait_reaches(&*impostor.ns()?, db.service)?;
+        wait_no_problems(&hub)?;
+        let output = hub.try_weave(&["revoke", "--yes", "--no-wait", "laptop"])?.output();
+        ensure!(output.contains("revokes its replacement"), "{output}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn lost_references_are_reported_also_after_a_restart() {
+    run_in_lab(|lab| {
+        let [hub, laptop] = lab.locked_mesh(["hub", "laptop"], &[])?;
+        let db = Container::start(&hub, "shop", "db")?;
+        wait_reaches(&*laptop.ns()?, db.service)?;
+        let address = probe::ask_tcp(&*laptop.ns()?, db.service)?.client.ip();
+        let output = admit(&hub, &[json!({"ipBlock": {"cidr": format!("{address}/32")}})])?;
+        ensure!(output.contains("has the address of laptop"), "{output}");
+        hub.weave(&["set", "flow-readers=laptop"])?;
+        eventually(TIMEOUT, "the references are saved", || {
+            Ok(std::fs::metadata(hub.data_dir().join("policy-references.json"))?)
+        })?;
+        laptop.stop_agent()?;
+        hub.weave(&["revoke", "--yes", "--no-wait", "laptop"])?;
+        hub.kill_agent()?;
+        hub.resume()?;
+        wait_output(&hub, &["status"], &format!("names {address}, which no longer belongs to laptop"))?;
+        wait_output(&hub, &["status"], "flow-readers names the revoked node laptop")?;
+        hub.weave(&["set", "flow-readers=admin"])?;
+        admit(&hub, &[named_node("hub")])?;
+
+        let output = attach(&hub, &db.netns, "backup=daily")?.output();
+        ensure!(output.contains("shop/access no longer applies"), "{output}");
+        wait_output(&hub, &["status"], "runs without a policy")?;
+        attach(&hub, &db.netns, "works.weave.namespace=shop")?;
+        wait_no_problems(&hub)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn apply_shows_what_it_opens_and_the_fleet_what_is_isolated() {
+    run_in_lab(|lab| {
+        let [hub, site] = lab.locked_mesh(["hub", "site"], &[])?;
+        let db = Container::start(&site, "shop", "db")?;
+        let web = Container::start(&hub, "blog", "web")?;
+        wait_reaches(&web.netns, db.service)?;
+        let own = json!([{"podSelector": {}}]);
+        let ports = json!([{"port": PORT}]);
+        let closed = apply_object(
+            &hub,
+            &policy("shop", &json!([{"from": own, "ports": ports}])),
+            &["--fail-on-opening"],
+        )?;
+        ensure!(closed.success(), "{closed:?}");
+
+        let extra_dash = policy("shop", &json!([{"from": own}, {"ports": ports}]));
+        for (object, text) in [
+            (&extra_dash, "accepts TCP 7000 from any outside host"),
+            (&policy("other", &json!([])), "loses its isolation"),
+        ] {
+            let refused = apply_object(&hub, object, &["--fail-on-opening"])?;
+            ensure!(!refused.success() && refused.stdout.contains(text), "{refused:?}");
+        }
+        ensure!(!connects(&web.netns, db.service)?, "a refused policy applies");
+        eventually(TIMEOUT, "the dry run names the denied flow", || {
+            let tried = apply_object(&hub, &extra_dash, &["--dry-run"])?;
+            ensure!(tried.stdout.contains("would allow these denied flows"), "{tried:?}");
+            Ok(())
+        })?;
+
+        let fleet: Value = hub.weave(&["ps", "--all", "--json"])?.parse()?;
+        let rows = fleet["containers"].as_array().context("no containers")?.iter();
+        let rows = Value::from_iter(
+            rows.map(|it| json!([it["namespace"], it["node"], it["address"], it["isolated"]])),
+        );
+        ensure!(
+            rows == json!([
+                ["blog", "hub", web.service.ip(), []],
+                ["shop", "site", db.service.ip(), ["ingress"]]
+            ]),
+            "{fleet}"
+        );
+        site.ensure_fails(&["ps", "--all"], "the containers of hub are missing")?;
+        ensure!(site.try_weave(&["stop"])?.stderr.contains("encrypted packets"), "the stop is silent");
+        hub.ensure_fails(&["ps", "--all"], "the containers of site are missing")
+    });
+}
+
+/// A way to a container, and the arguments with which `weave policy why` is asked about it.
+struct Route<'a> {
+    from: &'a Netns,
+    to: SocketAddr,
+    question: String,
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn why_agrees_with_connections_of_containers_nodes_and_outside_hosts() {
+    run_in_lab(|lab| {
+        let [hub, office] = lab.locked_mesh(["hub", "office"], &[])?;
+        hub.weave(&["set", "gateways=office"])?;
+        let guest = lab.host("guest")?;
+        let outside = guest.ns()?;
+        outside.ip(&format!("route add 10.32.0.0/12 via {}", office.address()))?;
+        let targets = [Container::start(&hub, "shop", "far")?, Container::start(&office, "shop", "near")?];
+        let web = Container::start(&office, "blog", "web")?;
+        let nodes = [("hub", hub.ns()?), ("office", office.ns()?)];
+
+        let mut routes = Vec::new();
+        for (target, published) in targets.iter().zip(8080..) {
+            let to = target.service;
+            let question = |from: &str| format!("policy why {from} {} {PORT}", to.ip());
+            hub.ns()?.run(&format!(
+                "iptables -t nat -A PREROUTING -p tcp --dport {published} -j DNAT --to-destination {to}"
+            ))?;
+            routes.push(Route { from: &web.netns, to, question: question(&web.service.ip().to_string()) });
+            routes.extend(nodes.iter().map(|(name, from)| Route { from, to, question: question(name) }));
+            for (via, to) in [("office", to), ("hub", (hub.address(), published).into())] {
+                routes.push(Route {
+                    from: &outside,
+                    to,
+                    question: question(&format!("--via={via} {}", guest.address())),
+                });
+            }
+        }
+        routes.iter().try_for_each(|route| wait_reaches(route.from, route.to))?;
+
+        let guest_cidr = format!("{}/32", guest.address());
+        let peers = [
+            named_node("hub"),
+            named_node("office"),
+            json!({"namespaceSelector": {}}),
+            json!({"podSelector": {}}),
+            json!({"ipBlock": {"cidr": guest_cidr}}),
+            json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": [guest_cidr]}}),
+            json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.32.0.0/12"]}}),
+        ];
+        let seed = std::env::var_os("PROPTEST_RNG_SEED").unwrap_or_default();
+        for (round, first) in peers.iter().enumerate() {
+            let drawn = BuildHasherDefault::<DefaultHasher>::new().hash_one((&seed, round)) as usize;
+            let admitted = [first.clone(), peers[drawn % peers.len()].clone()];
+            admit(&hub, &admitted)?;
+            for route in &routes {
+                compare(&hub, route)
+                    .with_context(|| format!("{} with {}", route.question, json!(admitted)))?;
+            }
+        }
+        Ok(())
+    });
+}
+
+fn compare(admin: &Host, route: &Route<'_>) -> Result<()> {
+    let answer = admin.try_weave(&Vec::from_iter(route.question.split(' ')))?;
+    if answer.success() {
+        return wait_reaches(route.from, route.to);
+    }
+    ensure!(answer.stdout.contains("is denied") && !connects(route.from, route.to)?, "{answer:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system"]
+fn last_release_admits_no_node_by_its_name() {
+    run_in_lab(|lab| {
+        let [hub] = lab.locked_mesh(["hub"], &[])?;
+        let old = lab.host("old")?;
+        old.install(Version::Released, Version::Released)?;
+        old.join(&hub.invite(&[])?, &[])?;
+        let db = Container::start(&old, "shop", "db")?;
+        wait_reaches(&*hub.ns()?, db.service)?;
+        let output = admit(&hub, &[named_node("hub")])?;
+        ensure!(output.contains("the agents of old admit no node"), "{output}");
+        ensure!(!connects(&*hub.ns()?, db.service)?);
+
+        let rule =
+            json!({"action": "Deny", "to": [{"nodes": {"matchLabels": {"kubernetes.io/hostname": "hub"}}}]});
+        let denying = json!({
+            "apiVersion": "policy.networking.k8s.io/v1alpha2",
+            "kind": "ClusterNetworkPolicy",
+            "metadata": {"name": "not-the-hub"},
+            "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": [rule]},
+        });
+        let refused = apply_object(&hub, &denying, &[])?;
+        ensure!(
+            !refused.success() && refused.stderr.contains("first upgrade or start the agents of old"),
+            "{refused:?}"
+        );
+        Ok(())
+    });
+}
