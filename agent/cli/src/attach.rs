@@ -22,7 +22,7 @@ use super::address::{self, AddressArg, AddressChoice};
 use super::client::AgentClient;
 use super::container::{Container, is_inside};
 use super::error::{CommandError, CommandResult};
-use super::policy::references::policies_at;
+use super::policy_references::policies_at;
 use super::resolver::Resolver;
 use super::terminal::{JsonArgs, Terminal};
 

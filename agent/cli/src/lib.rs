@@ -33,6 +33,7 @@ mod node_report;
 mod nodes;
 mod peers;
 mod policy;
+mod policy_references;
 mod portmap;
 mod prime;
 mod ps;

@@ -17,7 +17,6 @@ mod isolation;
 mod live;
 mod observed;
 mod question;
-pub(crate) mod references;
 mod suggest;
 
 pub(super) use apply::{apply, show};

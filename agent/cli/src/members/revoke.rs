@@ -25,7 +25,7 @@ use super::risks::{MAX_NAMED, risks};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, POLL_INTERVAL, Rollout, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
-use crate::policy::references::notes_for_leaving_nodes;
+use crate::policy_references::notes_for_leaving_nodes;
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
 /// How long the command waits for the addresses. The voters sign a removal after they have not reached the peer for five seconds.

@@ -93,7 +93,7 @@ fn try_out(
         ..before.clone()
     };
     after.label_nodes(NodeNaming::Bound);
-    terminal.print_notes(super::references::notes_for_new_policies(&after));
+    terminal.print_notes(crate::policy_references::notes_for_new_policies(&after));
     let opened = openings(&before, &after);
     for opening in &opened {
         let _ = writeln!(terminal.out, "open   {opening}");

@@ -49,7 +49,7 @@ pub(super) fn report(
             }
         }
     })?;
-    terminal.print_notes(super::references::check_older_agents(
+    terminal.print_notes(crate::policy_references::check_older_agents(
         manifests,
         &older_agents,
         &Vec::from_iter(unchecked.values().cloned()),

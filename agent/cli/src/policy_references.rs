@@ -15,7 +15,7 @@ const MAX_NAMED: usize = 20;
 const MANUAL: &str = "docs/tasks/container-policies.md#admit-a-node";
 
 /// Names the rules that select no node, and those that depend on a node's address.
-pub(super) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String> {
+pub(crate) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String> {
     let mut notes = BTreeSet::new();
     for policy in cluster.policies.values() {
         for peer in policy.peers() {
@@ -37,7 +37,7 @@ pub(super) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String>
 }
 
 /// Returns a note if agents before 0.5.0 would admit less, because they know no labels of nodes. Fails if they would admit more.
-pub(super) fn check_older_agents(
+pub(crate) fn check_older_agents(
     manifests: &ClusterState,
     older_agents: &[String],
     unchecked: &[String],
