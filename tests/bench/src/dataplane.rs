@@ -1,7 +1,7 @@
 //! Throughput and round trips: weave against the hand-made network, and that against the underlay.
 //!
 //! Each network has two nodes, connected by a veth pair. All nodes have the same NAT table, so that connections are
-//! tracked, and `bridge-nf-call-iptables` is 1, as kubelet sets it.
+//! tracked, and `bridge-nf-call-iptables` is 1, as kubelet sets it. weave's nodes also have the policy table of a cluster without policies.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use weave_netns::ns::Netns;
 use weave_netns::reference::{self, ReferenceNode, ReferencePod};
 use weave_netns::settings::Settings;
 use weave_netns::wait::pause;
-use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, probe};
+use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, netfilter, probe};
+use weave_policy::{Ruleset, nftables};
 
 use crate::rows::{Goal, Row};
 
@@ -46,10 +47,11 @@ pub(crate) enum Measurement {
     RoundTripLoaded,
     Tcp1NoOffload,
     Connections,
+    Requests,
 }
 
 impl Measurement {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Tcp1,
         Self::Tcp4,
         Self::Udp,
@@ -57,6 +59,7 @@ impl Measurement {
         Self::RoundTripLoaded,
         Self::Tcp1NoOffload,
         Self::Connections,
+        Self::Requests,
     ];
     /// What is also measured through a Service.
     pub(crate) const OF_SERVICES: [Self; 4] = [Self::Tcp1, Self::Udp, Self::RoundTrip, Self::Connections];
@@ -67,7 +70,7 @@ impl Measurement {
             "streams" => Some(&[Self::Tcp1, Self::Tcp4, Self::Tcp1NoOffload]),
             "floods" => Some(&[Self::Udp]),
             "trips" => Some(&[Self::RoundTrip, Self::RoundTripLoaded]),
-            "connections" => Some(&[Self::Connections]),
+            "connections" => Some(&[Self::Connections, Self::Requests]),
             _ => None,
         }
     }
@@ -85,6 +88,7 @@ impl Measurement {
             }
             Self::Tcp1NoOffload => vec![("tcp1_nooffload", "Gb/s", high)],
             Self::Connections => vec![("connect_rate", "1/s", Goal::AtLeast(1.0))],
+            Self::Requests => vec![("request_rate", "1/s", Goal::AtLeast(1.0))],
         }
     }
 
@@ -99,6 +103,7 @@ impl Measurement {
                 vec![flood.kilopackets, flood.nanoseconds]
             }
             Self::Connections => vec![measure::connections_per_second(path, SLICE)?],
+            Self::Requests => vec![measure::requests_per_second(path, SLICE)?],
             Self::RoundTrip => both(measure::round_trips(path, SLICE)?),
             Self::RoundTripLoaded => both(measure::round_trips_loaded(path, SLICE)?),
         })
@@ -164,6 +169,15 @@ impl WeaveNetwork {
         Ok(Self { hosts, nodes, pods })
     }
 
+    /// Loads the policy table that each cluster and locked mesh has even without policies.
+    pub(crate) fn with_policy_table(self) -> Result<Self> {
+        let table = nftables::replacement(&Ruleset::default());
+        for node in &self.nodes {
+            node.enter(|| netfilter::send(&netfilter::open()?, &table))??;
+        }
+        Ok(self)
+    }
+
     pub(crate) const fn hosts(&self) -> &[Arc<Host>; 2] {
         &self.hosts
     }
@@ -193,7 +207,8 @@ impl WeaveNetwork {
 /// Compares weave with the hand-made network, and for information with the underlay.
 pub(crate) fn ours(settings: &Settings, rounds: usize, measurements: &[Measurement]) -> Result<Vec<Row>> {
     let lab = Lab::new(settings)?;
-    let (hand_made, ours) = (HandMade::set_up(&lab)?, WeaveNetwork::set_up(&lab)?);
+    let hand_made = HandMade::set_up(&lab)?;
+    let ours = WeaveNetwork::set_up(&lab)?.with_policy_table()?;
     let nodes: Vec<_> = hand_made.nodes.iter().chain(&ours.nodes).map(Arc::as_ref).collect();
     let paths = [ours.path(), hand_made.path(), hand_made.underlay()];
     let mut rows = Vec::new();
@@ -219,7 +234,8 @@ pub(crate) fn ours(settings: &Settings, rounds: usize, measurements: &[Measureme
 
 /// Compares small packets between two nodes themselves, with and without the flow cache's programs on their uplinks.
 fn uplink_cost(lab: &Lab, with: &WeaveNetwork, rounds: usize) -> Result<Row> {
-    let without = WeaveNetwork::with(lab, "bare", |options| options.flag("--no-shortcut"))?;
+    let without =
+        WeaveNetwork::with(lab, "bare", |options| options.flag("--no-shortcut"))?.with_policy_table()?;
     let paths = [with, &without].map(|it| Path::new(&it.nodes[0], &it.nodes[1], it.hosts[1].address()));
     let mut ours = Vec::new();
     let mut reference = Vec::new();

@@ -15,7 +15,7 @@ use weave_policy::{
     Change, ClusterState, Compiler, Labels, NamedPort, Pod, Policy, Protocol, Update, nftables,
 };
 
-use crate::dataplane::Measurement::{self, Connections, RoundTrip, Tcp1, Tcp4, Udp};
+use crate::dataplane::Measurement::{self, Connections, Requests, RoundTrip, Tcp1, Tcp4, Udp};
 use crate::dataplane::{HandMade, WeaveNetwork, take_turns, through_service};
 use crate::rows::{Goal, Row};
 
@@ -40,13 +40,14 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         Row::budget("policy_full_load_ms", "ms", &loads, LOAD_MS),
         Row::budget("policy_change_ms", "ms", &changes, CHANGE_MS),
     ];
-    let (with, without) = (WeaveNetwork::with(&lab, "some", |it| it)?, WeaveNetwork::set_up(&lab)?);
+    let with = WeaveNetwork::with(&lab, "some", |it| it)?;
+    let without = WeaveNetwork::set_up(&lab)?.with_policy_table()?;
     for node in with.nodes() {
         load(node, &cluster, &with.addresses())?;
     }
     let hand_made = HandMade::set_up(&lab)?;
     let direct = [with.path(), without.path(), hand_made.path()];
-    let of_pods = [Tcp1, Tcp4, Udp, RoundTrip, Connections].map(|it| ("policy", it, direct));
+    let of_pods = [Tcp1, Tcp4, Udp, RoundTrip, Connections, Requests].map(|it| ("policy", it, direct));
     let of_services = Measurement::OF_SERVICES.map(|it| ("policy_service", it, direct.map(through_service)));
     for (prefix, measurement, paths) in of_pods.into_iter().chain(of_services) {
         let ((name, unit, goal), values) =

@@ -178,6 +178,32 @@ pub fn connections_per_second(path: Path<'_>, period: Duration) -> Result<f64> {
     })
 }
 
+/// Returns the rate of whole short connections: connect, one byte each way, and an orderly close. One thread runs both ends.
+pub fn requests_per_second(path: Path<'_>, period: Duration) -> Result<f64> {
+    let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))?.context("listening")?;
+    let target = path.target(listener.local_addr()?);
+    // This limits `accept`, and accepted sockets inherit it.
+    sockopt::set_socket_timeout(&listener, sockopt::Timeout::Recv, Some(CONNECT_TIMEOUT))?;
+    path.from.enter(|| {
+        pin_to_processor(0);
+        let start = Instant::now();
+        let mut count = 0;
+        while start.elapsed() < period {
+            let mut client = TcpStream::connect_timeout(&target, CONNECT_TIMEOUT).context("connecting")?;
+            client.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+            let (mut server, _) = listener.accept()?;
+            client.write_all(b"?")?;
+            server.read_exact(&mut [0])?;
+            server.write_all(b"!")?;
+            client.read_exact(&mut [0])?;
+            // The end that closes first keeps TIME_WAIT. On the client, that would use up ports.
+            drop(server);
+            count += 1;
+        }
+        Ok(as_f64(count) / start.elapsed().as_secs_f64())
+    })?
+}
+
 /// Percentiles of the round-trip time of small datagrams, in microseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct RoundTrips {
