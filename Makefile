@@ -172,10 +172,11 @@ k8s-ci: k8s-test
 k8s: image test-programs ## start a Kubernetes cluster of three nodes with weave (root)
 	@target/debug/k8s
 
-manifest: ## write deploy/weave-daemonset.yaml from the Helm chart
+manifest: ## write the manifest, the alerts and the dashboard in deploy from the Helm chart
 	@mkdir -p target
 	@helm=$$(command -v helm) || helm=$$(tests/k8s/fetch-kubernetes.sh)/helm; deploy/chart/manifest.sh "$$helm" > target/manifest.yaml
 	@cp target/manifest.yaml deploy/weave-daemonset.yaml
+	@cp deploy/chart/files/prometheus-alerts.yaml deploy/chart/files/grafana-dashboard.json deploy/
 
 bpf: prerequisites ## compile the BPF programs that the agent embeds
 	agent/io/flow-cache/bpf/compile.sh
