@@ -1,5 +1,6 @@
-//! Shortens `weave --help` and `weave launch -h` to what a new user needs.
+//! Shortens `weave --help` and `weave launch -h` to what a new user needs, and answers the commands of other tools.
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
 
 const START: &str = "\
@@ -81,4 +82,23 @@ pub(super) fn with_short_help(command: Command) -> Command {
             one
         }
     })
+}
+
+/// Returns weave's counterpart of an unknown command that Tailscale or Docker has.
+pub(super) fn counterpart(error: &clap::Error) -> Option<&'static str> {
+    let Some(ContextValue::String(command)) = error.get(ContextKind::InvalidSubcommand) else { return None };
+    match command.as_str() {
+        "up" => Some("`weave launch` runs the agent. With the package, run `systemctl enable --now weave`"),
+        "join" => {
+            Some("run `weave invite` on the admin node, and here the `weave launch --token …` that it prints")
+        }
+        "ls" => Some(
+            "`weave nodes` lists the nodes, `weave ps --all` the containers, and `weave policy show` the policies",
+        ),
+        "ping" => Some(
+            "`weave check` tests the paths between all nodes, and `weave trace FROM TO` follows one packet",
+        ),
+        "ip" => Some("`weave nodes` shows the addresses of nodes, and `weave ps` those of containers"),
+        _ => None,
+    }
 }

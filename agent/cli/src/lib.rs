@@ -136,7 +136,7 @@ fn run_on(
 
 /// Prints clap's message. Help and version are successes and go to standard output.
 fn show_usage(mut error: clap::Error, terminal: &mut Terminal<'_>) -> Exit {
-    let note = weave_net::note(&error);
+    let note = weave_net::note(&error).or_else(|| help::counterpart(&error));
     if note.is_some() {
         // The note says what to use instead. clap's suggestion of a similar word would mislead.
         error.remove(ContextKind::SuggestedSubcommand);

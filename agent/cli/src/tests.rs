@@ -161,6 +161,21 @@ fn status_prints_each_part_as_text_or_json() {
 }
 
 #[test]
+fn commands_of_other_tools_name_their_counterpart() {
+    for (typed, meant) in
+        [("up", "launch"), ("join", "invite"), ("ls", "nodes"), ("ping", "check"), ("ip", "ps")]
+    {
+        let output = weave(&FakeBackend::default(), &[typed]);
+        assert_eq!(output.exit, Exit::Usage);
+        assert!(
+            output.err.contains(&format!("`weave {meant}`")) && !output.err.contains("similar"),
+            "{}",
+            output.err
+        );
+    }
+}
+
+#[test]
 fn run_dir_is_accepted_before_and_after_the_command() {
     let node = node();
     let output = weave(&FakeBackend::default(), &["status", "--run-dir", node.run_dir()]);
