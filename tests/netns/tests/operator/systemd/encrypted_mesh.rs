@@ -8,13 +8,18 @@ use weave_netns::recording::{self, Recording};
 use super::*;
 
 const README: &str = include_str!("../../../../../README.md");
+const INSTALL: &str = include_str!("../../../../../docs/start/install.md");
 const TODAY: &str = Version::Today.number();
 /// Pings with the bytes of `PODBYTES`.
 const PING: &str = "ping -n -q -p 504f444259544553";
 
-/// Returns the README's command that begins with these words.
+/// Returns the command that begins with these words, from the README or the page on packages to which it refers.
 pub(super) fn readme(start: &str) -> Result<&'static str> {
-    README.lines().find(|line| line.starts_with(start)).with_context(|| format!("the README lacks {start}"))
+    README
+        .lines()
+        .chain(INSTALL.lines())
+        .find(|line| line.starts_with(start))
+        .with_context(|| format!("the README lacks {start}"))
 }
 
 /// Builds today's package, and that of a release with its own scripts and unit. Returns their folder.
