@@ -340,7 +340,7 @@ impl Overlay {
 
     fn on_traffic(&mut self, peer: PeerName, sign: TrafficSign, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
-        let has_begun = state.on_traffic(sign, now);
+        let has_begun = state.traffic.on_own(sign, now);
         // A peer without a session gets no probes, so no timer would notice that its packets still wait.
         let awaits_session = state.is_on_demand && !state.paths.contains_key(&PathId::SLEEVE);
         if has_begun || awaits_session {

@@ -14,7 +14,7 @@ use super::budget::PathCounts;
 use super::health::Health;
 use super::pmtu::Pmtu;
 use super::relays::Relays;
-use super::traffic::{Traffic, TrafficSign};
+use super::traffic::Traffic;
 use crate::reason::Unusable;
 use crate::{Method, Path, PeerInfo, SavedPath, Transport, Via};
 
@@ -303,15 +303,5 @@ impl PeerState {
     /// Returns whether pods send packets on this path.
     pub(super) fn carries(&self, id: PathId, now: Instant) -> bool {
         self.traffic.has_own(now) && self.selected.is_some_and(|selected| selected.id == id)
-    }
-
-    /// Notes traffic between pods. Returns true if there was none before.
-    pub(super) fn on_traffic(&mut self, sign: TrafficSign, now: Instant) -> bool {
-        let has_begun = self.traffic.on_own(sign, now);
-        if has_begun && let Some(path) = self.selected.and_then(|selected| self.paths.get_mut(&selected.id)) {
-            // The path MTU may have shrunk while it was rarely verified.
-            path.pmtu.verify(now);
-        }
-        has_begun
     }
 }

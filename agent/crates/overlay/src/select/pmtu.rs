@@ -63,6 +63,8 @@ pub(crate) struct Pmtu {
     too_large: Option<u32>,
     test: Option<SizeTest>,
     next_probe_at: Instant,
+    /// Whether the path had no traffic when its last test ended. The next one is then far away.
+    was_idle: bool,
     /// When to forget `too_large` and try `max_packet` again.
     raise_at: Option<Instant>,
     raise_interval: Duration,
@@ -81,6 +83,7 @@ impl Pmtu {
             too_large: None,
             test: None,
             next_probe_at: now,
+            was_idle: false,
             raise_at: None,
             raise_interval: MIN_RAISE_INTERVAL,
         }
@@ -119,9 +122,10 @@ impl Pmtu {
         self.raise_interval = MIN_RAISE_INTERVAL;
     }
 
-    /// Verifies the size in use now, unless a test is running.
-    pub(crate) fn verify(&mut self, now: Instant) {
-        if self.test.is_none() {
+    /// Notes that the path carries packets. If it was idle, its size is verified now, because it may have shrunk unnoticed.
+    pub(crate) fn on_use(&mut self, now: Instant) {
+        let was_idle = std::mem::take(&mut self.was_idle);
+        if was_idle && self.test.is_none() {
             self.next_probe_at = self.next_probe_at.min(now);
         }
     }
@@ -202,6 +206,7 @@ impl Pmtu {
             return;
         }
         self.last_result = self.current;
+        self.was_idle = !in_use;
         // A jitter of up to a quarter in each direction separates paths that became usable at the same time.
         let idle_interval = VERIFY_INTERVAL_IDLE * (48 + hashed_jitter(nonce)) / 64;
         self.next_probe_at = now + if in_use { VERIFY_INTERVAL } else { idle_interval };

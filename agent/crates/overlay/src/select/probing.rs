@@ -58,6 +58,9 @@ impl Overlay {
         in_use: bool,
         now: Instant,
     ) -> ProbeTimer {
+        if in_use {
+            state.pmtu.on_use(now);
+        }
         let at = state.pmtu.due();
         if at > now {
             return ProbeTimer::on_time(at);

@@ -476,6 +476,18 @@ fn mtu_follows_a_path_that_shrinks_and_grows() {
 }
 
 #[test]
+fn mtu_follows_a_path_that_shrinks_soon_after_its_selection() {
+    let mut sim = Simulation::with(&[SLEEVE]);
+    sim.run(secs(10));
+    sim.open(FASTDP);
+    sim.run(secs(30));
+    assert_eq!(sim.history.last().unwrap().1, Some(FASTDP));
+    sim.open.insert((PEER, FASTDP), 1250);
+    sim.run(secs(8));
+    assert!(sim.mtu() <= Some(1250), "{:?}", sim.mtu());
+}
+
+#[test]
 fn new_device_limit_during_a_raise_keeps_the_confirmed_mtu() {
     let mut sim = Simulation::with(&[]);
     sim.open.insert((PEER, FASTDP), 1250);
