@@ -52,6 +52,8 @@ fn policies_without_pods(cluster: &ClusterState) -> Option<String> {
     const MAX_NAMED: usize = 20;
     let mut unused = Vec::from_iter(cluster.policies.values());
     unused.retain(|policy| !cluster.pods.values().any(|pod| cluster.selects(&policy.subject, pod)));
+    // Pods with `hostNetwork` are not missing, and have their own note.
+    unused.retain(|&policy| host_network_notes(std::iter::once(policy), cluster).is_empty());
     if unused.is_empty() || cluster.pods.is_empty() {
         return None;
     }
