@@ -108,8 +108,10 @@ impl AgentOptions {
             "launch".to_owned(),
             format!("--data-dir={}", node.data_dir.display()),
             format!("--run-dir={}", node.run_dir.display()),
-            format!("--nickname={}", node.nickname),
         ];
+        if !self.has_flag("--nickname") {
+            arguments.push(format!("--nickname={}", node.nickname));
+        }
         if !self.has_flag("--machine-id") {
             arguments.push(format!("--machine-id={}", node.machine_id));
         }
