@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_policy::{Action, ClusterState, Direction, Node, Peer};
+use weave_policy::{Action, ClusterState, Direction, HOST_NAME_LABEL, NODES_NAMESPACE, Node, Peer};
 use weave_proto::PeerName;
 use weave_proto::local::control::PodSelection;
 use weave_proto::text::abridged;
@@ -23,7 +23,15 @@ pub(crate) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String>
                 && !cluster.nodes.values().any(|node| node.is_selected_by(selector))
             {
                 notes.insert(format!(
-                    "a rule of {policy} selects no node. If that node joins later, apply the policies again"
+                    "a rule of {policy} selects no node. The label {HOST_NAME_LABEL} needs a name exactly as in `weave nodes`. \
+                     If that node joins later, apply the policies again"
+                ));
+            }
+            if let Peer::Pods(selector) = peer
+                && selector.pods.0.iter().any(|requirement| requirement.key == HOST_NAME_LABEL)
+            {
+                notes.insert(format!(
+                    "a rule of {policy} looks for {HOST_NAME_LABEL} on containers. For nodes, select the namespace {NODES_NAMESPACE}: {MANUAL}"
                 ));
             }
             let Peer::Block(block) = peer else { continue };

@@ -88,7 +88,7 @@ pub(crate) fn run(agent: &AgentClient, args: &AdminArgs, terminal: &mut Terminal
         }
         AdminAction::Backup { file } => status().and_then(|_| backup::save(agent, file, terminal)),
         AdminAction::Restore { file, data_dir } => backup::restore(agent, file, data_dir, terminal),
-        AdminAction::Accept => status().and_then(|_| accept(agent, terminal)),
+        AdminAction::Accept => accept(agent, &status()?, terminal),
         AdminAction::TakeOver { file } => take_over(agent, &status()?, file, terminal),
         AdminAction::NewKey(confirm) => replace_key(agent, &status()?, confirm, terminal),
         AdminAction::Trust { key } => {
@@ -117,7 +117,8 @@ fn show(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> Comma
     Ok(())
 }
 
-fn accept(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+fn accept(agent: &AgentClient, status: &Status, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+    terminal.print_notes(doubt(status));
     let MembersAnswer::Accepted(losses) = agent.members(MembersRequest::Accept {})? else {
         return Err(agent.malformed("it sent no lost changes").into());
     };

@@ -60,10 +60,12 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
     }
     if args.dry_run {
         let mut outcome = Outcome::new(false, None).with("would_change", true);
-        outcome.error = try_out(agent, args, &status, &manifests, terminal).err();
-        return Ok(outcome);
+        let comparison = compare(agent, &manifests, terminal)?;
+        outcome.error = try_out(agent, args, &status, &comparison, terminal).err();
+        return Ok(outcome.with("openings", comparison.opened));
     } else if is_new {
-        try_out(agent, args, &status, &manifests, terminal)?;
+        let comparison = compare(agent, &manifests, terminal)?;
+        try_out(agent, args, &status, &comparison, terminal)?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
     }
     let old = status.membership.as_ref().and_then(|mesh| mesh.policies.clone());
@@ -77,14 +79,20 @@ fn request_bundle(agent: &AgentClient, request: MembersRequest) -> CommandResult
     Ok(if let MembersAnswer::Policies(bundle) = agent.members(request)? { bundle } else { None })
 }
 
-/// Prints what the policies would change, deny and open. In a dry run, fails if they would break something.
-fn try_out(
+/// How new policies differ from the applied ones.
+struct Comparison<'a> {
+    manifests: &'a ClusterState,
+    had_policies: bool,
+    /// One sentence for each opening.
+    opened: Vec<String>,
+}
+
+/// Prints what the policies would change and open.
+fn compare<'a>(
     agent: &AgentClient,
-    args: &ApplyArgs,
-    status: &Status,
-    manifests: &ClusterState,
+    manifests: &'a ClusterState,
     terminal: &mut Terminal<'_>,
-) -> CommandResult {
+) -> CommandResult<Comparison<'a>> {
     let before = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster;
     print_changes(&before, manifests, terminal);
     let mut after = ClusterState {
@@ -94,16 +102,28 @@ fn try_out(
     };
     after.label_nodes(NodeNaming::Bound);
     terminal.print_notes(crate::policy_references::notes_for_new_policies(&after));
-    let opened = openings(&before, &after);
+    let opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
     for opening in &opened {
         let _ = writeln!(terminal.out, "open   {opening}");
     }
+    Ok(Comparison { manifests, had_policies: !before.policies.is_empty(), opened })
+}
+
+/// Prints how the policies would treat observed flows. In a dry run, fails if they would break something.
+fn try_out(
+    agent: &AgentClient,
+    args: &ApplyArgs,
+    status: &Status,
+    comparison: &Comparison<'_>,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let manifests = comparison.manifests;
     let refusal = || {
         CommandError::failed(
             "the policies would open what is named above, and --fail-on-opening forbids that",
         )
     };
-    if args.fail_on_opening && !opened.is_empty() {
+    if args.fail_on_opening && !comparison.opened.is_empty() {
         return Err(refusal());
     }
     let isolates =
@@ -118,7 +138,7 @@ fn try_out(
             let _ = writeln!(terminal.out, "{}", to_text(&trial, &report, "These policies"));
             if args.fail_on_opening && !trial.replay.opened.is_empty() {
                 return Err(refusal());
-            } else if args.dry_run && isolates && before.policies.is_empty() {
+            } else if args.dry_run && isolates && !comparison.had_policies {
                 return Err(CommandError::failed(
                     "the first policy would isolate the containers named above",
                 ));

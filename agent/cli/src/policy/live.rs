@@ -155,7 +155,8 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
     match entry.zip(entry_text.as_deref()) {
         Some((address, text)) if gateways::hides_client(&objects, &question, address)? => {
             terminal.print_notes([format!(
-                "the destination's policies see {from} as {text}, the address of the node by which it enters"
+                "the destination's policies see {from} as {text}, the address of the node by which it enters. That node must be a \
+                 gateway or forward a port, which this answer does not check"
             )]);
             question.from = text;
         }

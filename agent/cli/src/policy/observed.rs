@@ -158,6 +158,9 @@ pub(super) fn to_text(trial: &Trial, report: &FlowReport, subject: &str) -> Stri
             "{subject} would allow these denied flows:\n{}\n",
             table(opened, "DENIED TODAY BY", now)
         );
+        if !denied.is_empty() {
+            text += &format!("{subject} would deny these allowed flows:\n");
+        }
     }
     if !denied.is_empty() {
         text += &format!("{}\n", table(denied, WOULD_DENY, now));

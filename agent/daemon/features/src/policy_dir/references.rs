@@ -11,7 +11,9 @@ use tokio::sync::Notify;
 use weave_base::data_dir::{DataFile, json};
 use weave_base::notes::{Notes, ProblemKind};
 use weave_node::policy::PolicyHandle;
-use weave_policy::{ClusterState, Direction, Node, ObjectName, Peer, Pod, Policy};
+use weave_policy::{
+    ClusterState, Direction, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
+};
 
 use super::summary::first_of;
 
@@ -94,9 +96,13 @@ impl References {
 fn missing_nodes(cluster: &ClusterState, policy: &Policy) -> Vec<String> {
     let mut problems = Vec::new();
     for (key, value) in policy.node_labels() {
-        if !cluster.nodes.values().any(|node| node.labels.get(key) == Some(value)) {
+        if key != HOST_NAME_LABEL && key != PEER_LABEL {
             problems.push(format!(
-                "{policy} names the node {value}, which is gone or has joined after the policies were applied"
+                "{policy} selects nodes by {key}, but they have only {HOST_NAME_LABEL} and {PEER_LABEL}"
+            ));
+        } else if !cluster.nodes.values().any(|node| node.labels.get(key) == Some(value)) {
+            problems.push(format!(
+                "{policy} names the node {value}, which is misspelled, is gone, or has joined after the policies were applied"
             ));
         }
     }

@@ -134,7 +134,14 @@ fn lost_references_are_reported_also_after_a_restart() {
         wait_output(&hub, &["status"], &format!("names {address}, which no longer belongs to laptop"))?;
         wait_output(&hub, &["status"], "flow-readers names the revoked node laptop")?;
         hub.weave(&["set", "flow-readers=admin"])?;
+        admit(&hub, &[node_peer("hostname", "hub")])?;
+        wait_output(&hub, &["status"], "selects nodes by hostname")?;
+        let output = admit(&hub, &[json!({"podSelector": named_node("hub")["podSelector"]})])?;
+        ensure!(output.contains("select the namespace weave.nodes"), "{output}");
         admit(&hub, &[named_node("hub")])?;
+        let tried = apply_object(&hub, &policy("blog", &json!([])), &["--dry-run", "--json"])?;
+        let openings = &serde_json::from_str::<Value>(&tried.stdout)?["openings"];
+        ensure!(openings.to_string().contains("loses its isolation"), "{tried:?}");
 
         let output = attach(&hub, &db.netns, "backup=daily")?.output();
         ensure!(output.contains("shop/access no longer applies"), "{output}");
