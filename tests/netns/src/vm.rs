@@ -112,7 +112,7 @@ impl Nic {
             Self::Virtio => format!("{backend} -device virtio-net-pci,{card}"),
             Self::E1000 | Self::Vmxnet3 => format!("{backend},vnet_hdr=off -device {},{card}", self.driver()),
             Self::Igb => format!(
-                "{backend},vnet_hdr=off -machine q35 -device pcie-root-port,id=port -device igb,bus=port,{card}"
+                "{backend},vnet_hdr=off -machine q35 -device pcie-root-port,id=rp1 -device igb,bus=rp1,{card}"
             ),
         }
     }

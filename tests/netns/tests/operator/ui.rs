@@ -5,7 +5,7 @@ mod map;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use weave_netns::browser::Browser;
 use weave_netns::pair::PASSWORD;
 use weave_netns::{Host, eventually, probe, run_in_lab};
@@ -51,8 +51,12 @@ fn page_follows_three_real_agents() {
         )?;
         page.wait_text("#map .slow", &["node3", "sleeve"])?;
         page.wait_text("#trouble", &["slower path", "node3"])?;
-        page.wait_text("#containers", &["default", "node1", "no"])?;
+        page.wait_text("#containers", &["lab", "pod0", "node1"])?;
         page.wait_text("#containers-help", &["only this node"])?;
+        let printed = hosts[0].weave(&["ui"])?;
+        let key = printed.lines().find_map(|line| line.split_once("#key=")).context("no key")?.1;
+        page.evaluate(&format!("sessionStorage.accessKey = '{key}'"))?;
+        page.wait_text("#containers", &["pod2", "node2", "pod10", "node3"])?;
         // The focus stays on node3, whose row has moved to the top.
         page.wait_text("#peers tr:first-child :focus", &["node3"])?;
         page.press(&["Enter"])?;
@@ -173,7 +177,7 @@ fn check_accessibility_tree(page: &mut Browser) -> Result<()> {
     for start in [
         "status: ",
         "image: Paths from node1",
-        "image: 3 shares of 10.32.0.0/27",
+        "cell: pod0",
         "searchbox: Find",
         "rowheader: node3",
         "cell: fallback",
