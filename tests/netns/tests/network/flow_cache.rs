@@ -492,7 +492,9 @@ fn cached_flow_follows_to_another_method() {
         lab.add_rules("no-vxlan", "udp dport 6784 drop")?;
         pair.wait_methods(["sleeve"; 2])?;
         flow.wait_echoes(SAMPLE)?;
-        let plain = Capture::start(&*pair.hosts[0].ns()?, UPLINK, "udp dst port 6784 and udp[28:2] = 0x800")?;
+        // The first byte of the inner source tells pods from the probes of offloads.
+        let of_pods = "udp dst port 6784 and udp[28:2] = 0x800 and udp[42] = 10";
+        let plain = Capture::start(&*pair.hosts[0].ns()?, UPLINK, of_pods)?;
         flow.wait_echoes(SAMPLE)?;
         ensure!(plain.finish()?.is_empty(), "packets of pods still take VXLAN");
         lab.add_rules("no-sleeve", BLOCK_SLEEVE)?;

@@ -21,8 +21,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(20);
-/// Unencrypted packets of pods, without a tunnel or in VXLAN. Probes in VXLAN do not match.
-const UNENCRYPTED: &str = "net 10.32.0.0/12 or net fd00:6::/64 or (udp dst port 6784 and (udp[28:2] == 0x0800 or udp[28:2] == 0x86dd))";
+/// Unencrypted packets of pods, without a tunnel or in VXLAN. Probes do not match: they are no IP, or come from 192.0.2.1.
+const UNENCRYPTED: &str = "net 10.32.0.0/12 or net fd00:6::/64 or \
+    (udp dst port 6784 and ((udp[28:2] == 0x0800 and udp[42:4] != 0xc0000201) or udp[28:2] == 0x86dd))";
 
 fn peer_name(host: &Host) -> Result<Value> {
     Ok(host.status(&["peers"])?[0]["name"].clone())

@@ -9,6 +9,7 @@ use weave_netns::wait::eventually_true;
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_millis(20);
 
 fn renumber(host: &Host, address: &str) -> Result<()> {
     let old = host.address();
@@ -30,7 +31,9 @@ fn wait_for_link(host: &Host, is_expected: bool) -> Result<()> {
 fn nodes_that_both_move_without_a_link_connect_again() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;
-        let _traffic = Flow::udp(pair.one.ns(), pair.other.service(), Duration::from_millis(20))?;
+        // A tunnel learns an address from the packets of the node that has moved, so both must send.
+        let _there = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        let _back = Flow::udp(pair.other.ns(), pair.one.service(), INTERVAL)?;
         lab.add_rules("control", "udp dport 6783 drop")?;
         for (moving, other, address) in [(0, 1, "172.30.0.201"), (1, 0, "172.30.0.202")] {
             renumber(&pair.hosts[moving], address)?;
