@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use weave_members::StoredLists;
-use weave_overlay::SavedPath;
+use weave_paths::SavedPath;
 use weave_proto::PeerName;
 use weave_proto::peer::IpamState;
 use weave_proto::peer::members::{MemberRequest, PolicyBundle};

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use weave_ipam::Mode;
-use weave_overlay::EncryptionPolicy;
+use weave_paths::EncryptionPolicy;
 use weave_proto::peer::Features;
 use weave_simnet::Conditions;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use weave_ipam::Mode;
-use weave_overlay::{Method, ProbeReply, Transport, TransportEvent};
+use weave_paths::{Method, ProbeReply, Transport, TransportEvent};
 use weave_proto::addr::{address_at, position};
 use weave_proto::codec::{advertisement_text, encode};
 use weave_proto::peer::checkpoint::{Base, Checkpoint, CheckpointState, Owner, SignedCheckpoint};
@@ -195,8 +195,7 @@ impl LoneRouter {
                 } else if let Output::Send { message, .. } = output {
                     self.bytes +=
                         encode(&message, SUPPORTED_VERSIONS.1).map_or(0, |frame| frame.len() as u64);
-                } else if let Output::Probe(weave_overlay::Probe { peer, path, nonce, packet_len, .. }) =
-                    output
+                } else if let Output::Probe(weave_paths::Probe { peer, path, nonce, packet_len, .. }) = output
                 {
                     self.bytes += probe_bytes(packet_len) + probe_bytes(0);
                     self.router.handle_probe_reply(ProbeReply { peer, path, nonce, packet_len }, self.now);

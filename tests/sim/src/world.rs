@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weave_ipam::{Answer, Mode, Request, RequestError, RequestId};
-use weave_overlay::{EncryptionPolicy, Method, ProbeReply, Transport};
+use weave_paths::{EncryptionPolicy, Method, ProbeReply, Transport};
 use weave_proto::codec::{Encoder, Framer};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::{Directory, Entries, ListedPeer, Listing};

@@ -19,7 +19,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-nftables", &[]),
     ("weave-flow-log", &["serde", "weave-nftables", "weave-policy", "weave-proto"]),
     ("weave-policy-advice", &["weave-flow-log", "weave-policy", "weave-proto"]),
-    ("weave-overlay", &["serde", "weave-proto"]),
+    ("weave-paths", &["serde", "weave-proto"]),
     (
         "weave-policy",
         &[
@@ -39,15 +39,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ("weave-sessions", &["tracing", "weave-proto", "weave-sleeve", "weave-topology", "zeroize"]),
     (
         "weave-router",
-        &[
-            "serde",
-            "tracing",
-            "weave-ipam",
-            "weave-members",
-            "weave-overlay",
-            "weave-proto",
-            "weave-topology",
-        ],
+        &["serde", "tracing", "weave-ipam", "weave-members", "weave-paths", "weave-proto", "weave-topology"],
     ),
     ("weave-cni", &["rustix", "serde", "serde_json", "weave-files", "weave-proto"]),
 ];
@@ -160,7 +152,7 @@ fn check_source(Source { path, text }: &Source, found: &mut Vec<String>) {
     if is_in("agent") && !is_in("agent/io/store") && text.contains("bincode::") {
         found.push(format!("{path} must not use bincode: only proto parses messages"));
     }
-    let is_pure = ["proto", "agent/crates", "tests/sim", "tests/simnet"].into_iter().any(is_in);
+    let is_pure = ["proto", "agent/logic", "tests/sim", "tests/simnet"].into_iter().any(is_in);
     if is_pure && (text.contains("thread::sleep(") || text.contains("time::sleep(")) {
         found.push(format!("{path} must not sleep"));
     }

@@ -10,7 +10,7 @@ pub(super) fn notice(notice: &Notice) {
         Notice::Ipam(notice) => tracing::info!(target: "weave_ipam", "{notice}"),
         Notice::Overlay(moved, nickname) => {
             let nickname = nickname.as_ref().map_or_else(String::new, |nickname| format!("({nickname})"));
-            tracing::info!(target: "weave_overlay", "to {}{nickname}, {moved}", moved.peer);
+            tracing::info!(target: "weave_paths", "to {}{nickname}, {moved}", moved.peer);
         }
         Notice::Topology(
             mesh @ (Mesh::NameCollision { .. }

@@ -4,7 +4,7 @@ use tokio::sync::watch;
 use weave_base::identity::{self, Identity};
 use weave_base::task;
 use weave_ipam::Mode;
-use weave_overlay::EncryptionPolicy;
+use weave_paths::EncryptionPolicy;
 use weave_proto::codec::{advertisement_text, pods_text};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::status::{EncryptionStatus, NodeStatus, ProblemStatus, Status};

@@ -282,7 +282,7 @@ pub fn dns_network(snapshot: &NodeSnapshot) -> Network {
 
 /// Returns the addresses at which multicast can reach each peer.
 pub fn multicast_remotes(snapshot: &NodeSnapshot) -> Option<Remotes> {
-    let remote = |route: &weave_overlay::PeerRoute| {
+    let remote = |route: &weave_paths::PeerRoute| {
         let underlay = route.underlay.filter(|address| address.is_ipv4() && !route.path.is_encrypted());
         (route.peer, Remote { underlay, overlay: route.overlay, mtu: route.mtu })
     };

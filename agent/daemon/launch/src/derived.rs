@@ -15,7 +15,7 @@ use weave_features::membership::locked;
 use weave_features::membership::trust::TrustPlan;
 use weave_ipam::Mode;
 use weave_node::spec::{HostOptions, SourcePorts};
-use weave_overlay::Method;
+use weave_paths::Method;
 use weave_peer::Secrets;
 use weave_policy::PodNetwork;
 use weave_proto::PeerName;
@@ -70,7 +70,7 @@ pub(super) fn router(
         },
         ipam: weave_ipam::Config { me, signer, range: settings.network.range, mode, alone },
         restored: loaded.ipam,
-        encryption: weave_overlay::EncryptionPolicy {
+        encryption: weave_paths::EncryptionPolicy {
             required: settings.network.encrypt,
             trusted: settings.network.trusted_subnets.concat(),
         },

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weave_base::identity::{Identity, IdentityError, Machine};
 use weave_ipam::Restored;
-use weave_overlay::SavedPath;
+use weave_paths::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::{Founding, IpamState};
 use weave_proto::{PeerName, PeerUid};

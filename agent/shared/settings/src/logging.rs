@@ -69,7 +69,7 @@ fn filter(level: LogLevel) -> Targets {
 const MODULE_NAMES: [(&str, &str); 15] = [
     ("weave_ipam", "ipalloc"),
     ("weave_topology", "mesh"),
-    ("weave_overlay", "overlay"),
+    ("weave_paths", "overlay"),
     ("weave_router", "router"),
     ("weave_peer", "peer"),
     ("weave_node::net", "net"),

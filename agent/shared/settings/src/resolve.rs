@@ -5,7 +5,7 @@ pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 
-use weave_overlay::Method;
+use weave_paths::Method;
 
 use crate::Settings;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};

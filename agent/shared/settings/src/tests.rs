@@ -1,5 +1,5 @@
 use clap::Parser;
-use weave_overlay::Method;
+use weave_paths::Method;
 
 use super::*;
 

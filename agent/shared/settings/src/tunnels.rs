@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
-use weave_overlay::Method;
+use weave_paths::Method;
 
 use super::values::{List, ListOf, parse_lenient_switch};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weave_overlay::{Method, Path, Probe, ProbeReply, Transport, TransportEvent, Via};
+use weave_paths::{Method, Path, Probe, ProbeReply, Transport, TransportEvent, Via};
 use weave_proto::PeerName;
 use weave_proto::peer::{HandshakeStep, MeshHandshake, RoutedBody};
 

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use rand::Rng;
-use weave_overlay::Method;
+use weave_paths::Method;
 use weave_topology::{LinkId, PortState, Reason, Target, Watch};
 
 use super::{DEAD_LINK_TIMEOUT, Event, Link, NodeIndex, PORT, World, addr, number};

@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use weave_ipam::Mode;
-use weave_overlay::{EncryptionPolicy, Method, Path, Via};
+use weave_paths::{EncryptionPolicy, Method, Path, Via};
 use weave_proto::PeerUid;
 use weave_proto::peer::{Advertisement, GossipVersion, Message};
 use weave_sim::gossip_mesh::GossipMesh;

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use weave_overlay::{EncryptionPolicy, Method, Path, Via};
+use weave_paths::{EncryptionPolicy, Method, Path, Via};
 use weave_sim::large_mesh::default_setup;
 use weave_sim::world::{NodeIndex, Setup};
 use weave_sim::{Step, World};

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_overlay::{Method, Path};
+use weave_paths::{Method, Path};
 use weave_proto::peer::{Features, HandshakeStep, MeshHandshake, RoutedBody};
 use weave_sim::World;
 use weave_sim::world::{NodeIndex, Setup, Step};

@@ -5,7 +5,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use weave_overlay::{EncryptionPolicy, Method, Path};
+use weave_paths::{EncryptionPolicy, Method, Path};
 use weave_proto::peer::Features;
 use weave_sim::World;
 use weave_sim::world::{DEAD_LINK_TIMEOUT, NodeIndex, Setup, Step};

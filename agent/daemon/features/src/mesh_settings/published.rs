@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tokio::sync::watch;
 use weave_base::data_dir::{DataFile, EXPECTED_OPTIONS, FOLDER_POLICIES, json};
 use weave_base::notes::{Notes, ProblemKind};
-use weave_overlay::{Method, Path as PeerPath};
+use weave_paths::{Method, Path as PeerPath};
 use weave_proto::peer::Features;
 use weave_settings::Mtu;
 use weave_settings::advice::Deployment;

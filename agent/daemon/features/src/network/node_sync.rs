@@ -25,7 +25,7 @@ use weave_node::net::send_rates::SendRates;
 use weave_node::net::{NetError, NodeNetwork, damaged_packets, mtu};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::{HostOptions, NodeSpec, PeerSpec};
-use weave_overlay::{ForwardingTable, PeerRoute, Vtep};
+use weave_paths::{ForwardingTable, PeerRoute, Vtep};
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_proto::{Names, PeerName};

@@ -11,7 +11,7 @@ use weave_dataplane::driver::{
 };
 use weave_dataplane::sleeve;
 use weave_event_loop::{Input, MembersReceiver};
-use weave_overlay::Method;
+use weave_paths::Method;
 use weave_peer::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet, Secrets};
 use weave_proto::peer::{Hello, RefusalCode};
 use weave_settings::TunnelSettings;

@@ -45,7 +45,7 @@ use weave_base::notes::{Notes, ProblemKind};
 use weave_base::tick::{TICK, align};
 use weave_kernel::names;
 use weave_node::net::UnderlayWatch;
-use weave_overlay::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
+use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
 use weave_peer::{DataConnectionEvent, LinkKeys, MeshTrust};
 use weave_proto::local::status::SessionStatus;
 use weave_proto::peer::{MeshHandshake, Message, SessionOffer};
@@ -206,7 +206,7 @@ pub struct Driver {
     /// The probes without a reply by their nonce.
     pending_probes: BTreeMap<u64, PendingProbe>,
     offload_tests: OffloadTests,
-    reported_transports: BTreeMap<(PeerName, weave_overlay::Transport), TransportEvent>,
+    reported_transports: BTreeMap<(PeerName, weave_paths::Transport), TransportEvent>,
     reported_vxlan: publish::ReportedVxlan,
     engine_peers: Vec<PeerConfig>,
     /// Whether changes have to be published.

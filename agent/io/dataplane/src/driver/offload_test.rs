@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use weave_overlay::Method;
+use weave_paths::Method;
 use weave_proto::PeerName;
 
 /// The number of the control within a round. A probe carries its number in the field `len`, in which 0 has another meaning.

@@ -7,7 +7,7 @@ use weave_base::notes::{Notes, ProblemKind};
 use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_node::net::mtu::output_device;
 use weave_node::net::offload::OffloadSwitch;
-use weave_overlay::Method;
+use weave_paths::Method;
 use weave_proto::PeerName;
 use weave_sleeve::header::OVERHEAD;
 

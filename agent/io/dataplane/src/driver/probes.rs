@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weave_overlay::{Method, Path, Probe, ProbeReply, Via};
+use weave_paths::{Method, Path, Probe, ProbeReply, Via};
 use weave_proto::PeerName;
 use weave_sessions::ports::{Port, PortChoice};
 

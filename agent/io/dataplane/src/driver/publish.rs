@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use weave_overlay::{Method, Path, Transport, TransportEvent};
+use weave_paths::{Method, Path, Transport, TransportEvent};
 use weave_proto::PeerName;
 use weave_proto::peer::{Message, VxlanSource};
 use weave_sleeve::header::OVERHEAD;

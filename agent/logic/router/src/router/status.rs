@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use weave_ipam::{Ipam, RequestError};
-use weave_overlay::{Method, Path, PathReport, Via};
+use weave_paths::{Method, Path, PathReport, Via};
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, IpamStatus, MethodName, MethodStatus, NatStatus, Obstacle, PeerStatus,
     TargetStatus,

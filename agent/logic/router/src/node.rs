@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use weave_overlay::ForwardingTable;
+use weave_paths::ForwardingTable;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Ipv6Range, PeerKey, PeerName, PeerUid};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use weave_ipam::{Answer, RequestError, RequestId};
 use weave_members::{MembersConfig, MembersView, StoredLists};
-use weave_overlay::{EncryptionPolicy, Probe, SavedPath};
+use weave_paths::{EncryptionPolicy, Probe, SavedPath};
 use weave_proto::local::control::Failure;
 use weave_proto::peer::directory::ListedPeer;
 use weave_proto::peer::members::PolicyBundle;
@@ -146,7 +146,7 @@ pub enum Notice {
     /// An event of the allocator.
     Ipam(weave_ipam::Notice),
     /// A change of the path to a peer, with the peer's nickname if it is known.
-    Overlay(weave_overlay::PathChange, Option<Nickname>),
+    Overlay(weave_paths::PathChange, Option<Nickname>),
 }
 
 /// Identifies a query of one agent. It is a random number, so that only the peer and the relays between can forge an answer.

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use weave_overlay::PeerInfo;
+use weave_paths::PeerInfo;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::{EncryptionTerms, Features, MeshHandshake, Message};
 use weave_proto::{AddressRange, Cidr, PeerName};
@@ -117,7 +117,7 @@ impl Router {
     fn forward_overlay_outputs(&mut self) {
         while let Some(output) = self.overlay.poll_output() {
             match output {
-                weave_overlay::Output::Probe(probe) => {
+                weave_paths::Output::Probe(probe) => {
                     if probe.urgent {
                         let links = self.topology.suspect_links(probe.peer).into_iter();
                         self.outputs.extend(links.map(|link| Output::Watch(link, Watch::ProbeNow)));
@@ -125,9 +125,9 @@ impl Router {
                     self.outputs.push_back(Output::Probe(probe));
                 }
                 // A neighbour that does not know of a removal yet may still send the removed peer's advertisement.
-                weave_overlay::Output::Persist(path) if self.removals.is_forgotten(path.peer) => {}
-                weave_overlay::Output::Persist(path) => self.persist(StoreOp::Path(path)),
-                weave_overlay::Output::Notify(change) => {
+                weave_paths::Output::Persist(path) if self.removals.is_forgotten(path.peer) => {}
+                weave_paths::Output::Persist(path) => self.persist(StoreOp::Path(path)),
+                weave_paths::Output::Notify(change) => {
                     let nickname = self.nickname(change.peer);
                     self.outputs.push_back(Output::Notify(Notice::Overlay(change, nickname)));
                 }

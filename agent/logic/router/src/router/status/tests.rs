@@ -1,7 +1,7 @@
 #![expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
 
 use weave_ipam::Mode;
-use weave_overlay::EncryptionPolicy;
+use weave_paths::EncryptionPolicy;
 use weave_proto::codec::advertisement_text;
 use weave_proto::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, Features, Hello, Message, SUPPORTED_VERSIONS,

@@ -30,7 +30,7 @@ use std::time::Instant;
 
 use weave_ipam::{Answer, Ipam, Mode, ReachablePeer, Request, RequestError, RequestId};
 use weave_members::{ConnectionId, Gate};
-use weave_overlay::{Method, Overlay, Path, ProbeReply, TransportEvent};
+use weave_paths::{Method, Overlay, Path, ProbeReply, TransportEvent};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::{
@@ -102,7 +102,7 @@ impl Router {
         config.topology.features = features(&config);
         let known = config.topology.known.iter().map(|peer| peer.name).collect();
         let resumes_tcp = has_needed_tcp(&config);
-        let overlay = weave_overlay::Config {
+        let overlay = weave_paths::Config {
             own_features: config.topology.features,
             encryption: config.encryption,
             saved_paths: config.paths,
