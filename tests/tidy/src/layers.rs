@@ -27,7 +27,7 @@ impl Layers {
     /// Returns whether the crate in the folder `own` may depend on `used`, which is a folder or the name of another crate.
     pub(super) fn allows(&self, own: &str, used: &str) -> bool {
         match used {
-            "clap" => ["cli", "shared/settings"].contains(&own),
+            "clap" => ["cli", "settings"].contains(&own),
             "kube" => own == "daemon/kube",
             _ if own == "cli" && used.starts_with("daemon/") => false,
             _ => self.row(used).is_none_or(|row| Some(row) > self.row(own)),

@@ -5,7 +5,7 @@ use super::Source;
 /// The code that runs only with Kubernetes.
 const ONLY_WITH_KUBERNETES: [&str; 3] = [
     "agent/daemon/kube/",
-    "agent/daemon/features/src/attachment/standing.rs",
+    "agent/daemon/controllers/src/attachment/standing.rs",
     "agent/daemon/launch/src/join_cluster.rs",
 ];
 

@@ -19,7 +19,7 @@ use kube::Api;
 use tokio::time::{sleep, timeout};
 use weave_base::data_dir::DataFile;
 use weave_base::random::random_bytes;
-use weave_features::membership::secret_copy;
+use weave_controllers::membership::secret_copy;
 use weave_manifests::mesh_secret;
 use weave_node::net::overlap;
 use weave_proto::peer::ipam::Founding;

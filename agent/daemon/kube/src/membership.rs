@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use tokio::time::sleep;
 use weave_base::notes::ProblemKind;
 use weave_cni_server::running_pods::running_pods;
-use weave_features::attachment::standing::Membership;
+use weave_controllers::attachment::standing::Membership;
 use weave_kernel::KernelError;
 use weave_proto::local::status::Status;
 

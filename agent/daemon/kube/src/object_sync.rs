@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_base::notes::ProblemKind;
 use weave_base::task;
-use weave_features::membership::secret_copy;
+use weave_controllers::membership::secret_copy;
 use weave_manifests::mesh_secret;
 use weave_settings::advice::Deployment;
 

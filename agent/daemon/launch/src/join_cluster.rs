@@ -9,7 +9,7 @@ use weave_api::control::{Control, ControlSocket};
 use weave_api::http::{HttpServer, MapSource};
 use weave_base::notes::ProblemKind;
 use weave_base::task;
-use weave_features::membership::trust;
+use weave_controllers::membership::trust;
 use weave_kernel::KernelError;
 use weave_kube::{Cluster, JoinResult, PodCidrChoice, RemovedForGood, has_pods};
 use weave_policy::ClusterState;

@@ -25,6 +25,20 @@ use weave_base::identity::Identity;
 use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, Paths, pending_dels};
+use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_controllers::attachment::lost_pods;
+use weave_controllers::attachment::standing::Membership;
+use weave_controllers::flow_log::{FlowLogHandle, LogAccess, MeshFlows};
+use weave_controllers::identity::{ContainerUpdates, Identities};
+use weave_controllers::membership::invitation::Inviter;
+use weave_controllers::membership::locked::MemberCommands;
+use weave_controllers::membership::trust::TrustPlan;
+use weave_controllers::mesh_settings::differences;
+use weave_controllers::migration::{old_network, weave_net_pods};
+use weave_controllers::network::hidden::HiddenSetting;
+use weave_controllers::network::ipv6::Ipv6Gate;
+use weave_controllers::network::node_sync::NodeSync;
+use weave_controllers::network::shared_limits::LimitWatch;
 use weave_dataplane::driver::DriverCommand;
 use weave_diagnose::check::{AskPeer, Checker};
 use weave_diagnose::trace::Tracer;
@@ -34,20 +48,6 @@ use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use weave_event_loop::{
     Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, MembersReceiver, run_executor,
 };
-use weave_features::attachment::adapters::{AllocatorAdapter, NodeAdapter};
-use weave_features::attachment::lost_pods;
-use weave_features::attachment::standing::Membership;
-use weave_features::flow_log::{FlowLogHandle, LogAccess, MeshFlows};
-use weave_features::identity::{ContainerUpdates, Identities};
-use weave_features::membership::invitation::Inviter;
-use weave_features::membership::locked::MemberCommands;
-use weave_features::membership::trust::TrustPlan;
-use weave_features::mesh_settings::differences;
-use weave_features::migration::{old_network, weave_net_pods};
-use weave_features::network::hidden::HiddenSetting;
-use weave_features::network::ipv6::Ipv6Gate;
-use weave_features::network::node_sync::NodeSync;
-use weave_features::network::shared_limits::LimitWatch;
 use weave_flow_cache::FlowCache;
 use weave_kernel::tun::Steering;
 use weave_members::MembersView;
@@ -604,7 +604,7 @@ impl Wiring {
         if let Some(port) = settings.network.tcp_port
             && !settings.kubernetes.kubernetes
         {
-            let task = weave_features::network::diverted_port::watch(port.get(), self.notes.clone());
+            let task = weave_controllers::network::diverted_port::watch(port.get(), self.notes.clone());
             self.spawn_endless("the watch of the TCP port", "it has ended", task);
         }
         self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));

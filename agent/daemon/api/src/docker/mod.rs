@@ -3,7 +3,7 @@
 //! ```text
 //!   docker network create ── RequestPool, CreateNetwork ──> checks only: all networks share the range of the agents
 //!   docker run ───────────── RequestAddress, CreateEndpoint, Join ──> weave_cni_server::endpoints
-//!                       <─── which container has this endpoint? ───── weave_features::identity::docker
+//!                       <─── which container has this endpoint? ───── weave_controllers::identity::docker
 //! ```
 //! The calls are those of libnetwork's `remote.md` and `ipam.md`. The drivers have local scope, so they need no swarm.
 //!
@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
 use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
-use weave_features::identity::docker::describe_leaving;
+use weave_controllers::identity::docker::describe_leaving;
 use weave_proto::Cidr;
 use weave_proto::local::cni::{CniError, mac_from_text};
 use weave_proto::ports::DNS_ADDRESS;

@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use serde_json::Value;
 use tokio::time::timeout;
 use weave_base::sync::lock;
-use weave_features::identity::docker::own_names;
+use weave_controllers::identity::docker::own_names;
 use weave_http_client::get_json;
 
 /// How long the search may delay a container. Docker describes an unlocked one within milliseconds.

@@ -12,7 +12,7 @@ use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use weave_base::time::unix_time;
-use weave_features::flow_log::MeshFlows;
+use weave_controllers::flow_log::MeshFlows;
 use weave_flow_log::FlowReport;
 use weave_proto::PeerName;
 use weave_proto::peer::flows::FlowFilter;

@@ -3,7 +3,7 @@
 use tokio::sync::watch;
 use weave_base::data_dir;
 use weave_base::notes::ProblemKind;
-use weave_features::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
+use weave_controllers::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
 use weave_ipam::Allocation;
 use weave_settings::Settings;
 

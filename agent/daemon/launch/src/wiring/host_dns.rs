@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use weave_base::notes::ProblemKind;
+use weave_controllers::directory::DirectoryAdapter;
 use weave_dns::HostDns;
-use weave_features::directory::DirectoryAdapter;
 use weave_settings::Settings;
 
 use super::Wiring;

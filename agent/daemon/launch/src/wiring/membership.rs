@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use weave_base::data_dir::LOCKED;
 use weave_base::identity::Identity;
-use weave_features::membership::invitation::Inviter;
-use weave_features::membership::locked::{AdminKeyFile, MemberCommands, MembershipMonitor};
-use weave_features::mesh_settings::restart::Restart;
+use weave_controllers::membership::invitation::Inviter;
+use weave_controllers::membership::locked::{AdminKeyFile, MemberCommands, MembershipMonitor};
+use weave_controllers::mesh_settings::restart::Restart;
 use weave_settings::Settings;
 use weave_store::Store;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
-use weave_dns::{NameRegistry, NodeNames, Server, ServerInputs, ServiceRegistry, Zone};
-use weave_features::directory::{
+use weave_controllers::directory::{
     DirectoryAdapter, DnsParts, dns_network, follow, follow_node_names, multicast_remotes, ping_lost_nodes,
 };
+use weave_dns::{NameRegistry, NodeNames, Server, ServerInputs, ServiceRegistry, Zone};
 use weave_node::multicast::{self, Members, Multicast};
 use weave_settings::Settings;
 

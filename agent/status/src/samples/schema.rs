@@ -7,7 +7,7 @@ use weave_proto::local::status::Status;
 
 /// Returns the published schema.
 fn schema() -> Value {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/status.schema.json");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/status.schema.json");
     serde_json::from_str(&std::fs::read_to_string(page).unwrap()).unwrap()
 }
 

@@ -121,7 +121,7 @@ fn libraries_log_only_warnings_and_errors() {
 
 #[test]
 fn each_named_module_exists() {
-    let agent = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let agent = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     for path in MODULE_NAMES.iter().filter_map(|(path, _)| path.strip_prefix("weave_")) {
         let (name, module) = path.split_once("::").unwrap_or((path, "lib"));
         let name = name.trim_end_matches("_server");

@@ -1,6 +1,6 @@
-//! The tasks of a running agent, with one module per feature.
+//! The controllers of a running agent: tasks that each keep one thing, such as the node's routes, in its desired state.
 //!
-//! A feature connects the event loop to the crates under `agent/io`. `weave-launch` starts its tasks.
+//! A controller connects the event loop to the crates under `agent/io`. `weave-launch` starts its tasks.
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
