@@ -34,7 +34,7 @@ include tests/prerequisites.mk
 
 # The demonstration and the bench add their package to this command. So cargo selects the same features, and compiles no dependency again.
 # CHECK_MIR=1 also searches the compiled crates for calls that rustc translates wrongly.
-BUILD_RELEASE := $(if $(CHECK_MIR),RUSTC_WRAPPER="$(CURDIR)/tests/mir/rustc.sh") $(CARGO_AS_USER) build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
+BUILD_RELEASE := $(if $(CHECK_MIR),RUSTC_WRAPPER="$(CURDIR)/lint/mir/rustc.sh") $(CARGO_AS_USER) build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
 .PHONY: help demo test check build image test-system demo-clean test-unit test-netns k8s-test k8s-ci test-long test-all test-vm \
         test-cargo test-install test-image test-programs downloads k8s-downloads last-release chaos explore k8s manifest bpf push push-check \
@@ -157,7 +157,7 @@ test-cargo: prerequisites ## run `cargo test` as an ordinary user, who exists on
 test-install: build ## install the last commit with `cargo install`, and follow the README with it (root)
 	clone=$$PWD && outside=$$($(AS_USER) mktemp -d) && trap 'rm -rf "$$outside"' EXIT && \
 	$(AS_USER) tests/copy-dependencies.sh target/release "$$outside/target/release" && \
-	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 RUSTC_WRAPPER="$$clone/tests/mir/rustc.sh" \
+	cd "$$outside" && AWS_LC_SYS_NO_JITTER_ENTROPY=1 RUSTC_WRAPPER="$$clone/lint/mir/rustc.sh" \
 	"$$clone"/$(CARGO_AS_USER) install --locked --force --root "$$clone/target/installed" --target-dir target --git "file://$$clone" $(PROGRAMS)
 	WEAVE_BIN_DIR="$$PWD/target/installed/bin" STAGE=short ONLY=readme:: tests/run.sh test-system
 
@@ -197,9 +197,9 @@ lint: prerequisites ## check formatting, clippy, scripts, workflows, BPF objects
 	$(CARGO_AS_USER) fmt --all --check
 	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	$(CARGO_AS_USER) clippy $(LOCKED) --workspace --all-targets -- -D warnings
-	$(AS_USER) tests/check-dependencies.sh
+	$(AS_USER) lint/check-dependencies.sh
 	tests/with-tool.sh actionlint .github/workflows/*.yml
-	MAKEFLAGS= $(AS_USER) tests/mir/self-test.sh
+	MAKEFLAGS= $(AS_USER) lint/mir/self-test.sh
 
 lint-docs: prerequisites ## check the links in the documentation of the code
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" $(CARGO_AS_USER) doc $(LOCKED) --workspace --no-deps --document-private-items

@@ -32,7 +32,7 @@ list_tests() {
 # Fails if a test of the sources is in no binary, for example because its crate has `test = false`.
 check_all_compiled() {
     local lost
-    lost=$(grep -rhzoP --include='*.rs' --exclude-dir=target '#\[(tokio::)?test\b.*\n( *#\[.*\n)* *(async )?fn \K\w+' agent cni-shim files proto tests |
+    lost=$(grep -rhzoP --include='*.rs' --exclude-dir=target '#\[(tokio::)?test\b.*\n( *#\[.*\n)* *(async )?fn \K\w+' agent cni-shim files lint proto tests |
         tr '\0' '\n' | sort -u | comm -23 - <(cut -f2 "$work/tests" | sed 's/.*:://' | sort -u))
     [ -z "$lost" ] || { printf 'cargo does not compile these tests:\n%s\n' "$lost" >&2; exit 1; }
 }

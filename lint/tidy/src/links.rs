@@ -31,7 +31,7 @@ fn read_files(root: &Path, folder: &str, files: &mut Files) -> io::Result<()> {
         let is_hidden = name.starts_with('.') && name != ".github" && name != ".ci";
         // The files of a release never change, and this file has broken examples.
         let is_release = kind.is_dir() && folder == "tests/releases/";
-        let is_read = !(is_hidden || is_release || name == "target" || path == "tests/tidy/src/links.rs");
+        let is_read = !(is_hidden || is_release || name == "target" || path == "lint/tidy/src/links.rs");
         let mut text = String::new();
         if is_read && kind.is_dir() {
             read_files(root, &format!("{path}/"), files)?;

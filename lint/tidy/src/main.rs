@@ -71,7 +71,7 @@ fn main() -> ExitCode {
 fn violations() -> Result<Vec<String>, Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut sources = Vec::new();
-    for folder in ["agent", "cni-shim", "files", "proto", "tests"] {
+    for folder in ["agent", "cni-shim", "files", "lint", "proto", "tests"] {
         read_sources(&root, root.join(folder), &mut sources)?;
     }
     let architecture = fs::read_to_string(root.join("ARCHITECTURE.md"))?;
