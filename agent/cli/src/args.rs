@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, Command, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_settings::values::{list_items, parse_switch};
 use weave_settings::{DEFAULT_RUN_DIR, Settings};
 

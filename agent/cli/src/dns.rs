@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use clap::{ArgAction, Args};
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_proto::local::directory::{DnsRequest, DnsStatus, NameSelection, NameStatus};
 use weave_proto::ports::DNS_ADDRESS;
 use weave_settings::values::Url;

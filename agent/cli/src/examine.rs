@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use weave_base::time::unix_time;
 use weave_diagnose::doctor::{Finding, Node, PeerClock, Severity};
 use weave_diagnose::weave_net::WeaveNetPaths;
+use weave_os::time::unix_time;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;

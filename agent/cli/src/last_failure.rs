@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weave_base::time::{timestamp, unix_time};
+use weave_os::time::{timestamp, unix_time};
 use weave_proto::local::control::SOCKET;
 use weave_settings::DEFAULT_RUN_DIR;
 

@@ -1,7 +1,7 @@
 //! `weave launch`: checks the options in ways that the parser cannot, and runs the agent.
 
 use clap::{ArgMatches, Command};
-use weave_base::VERSION;
+use weave_os::VERSION;
 use weave_settings::sources::{Invocation, RESTART_VARIABLE};
 use weave_settings::{Settings, logging};
 

@@ -3,13 +3,13 @@
 use std::{fs, io};
 
 use rustix::thread::{CapabilitySet, capabilities};
-use weave_base::data_dir;
 use weave_diagnose::doctor;
 use weave_diagnose::weave_net::{self, WeaveNetPaths};
 use weave_kernel::KernelError;
 use weave_node::net;
 use weave_proto::Names;
 use weave_settings::sources::Invocation;
+use weave_state_files::data_dir;
 
 use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
 

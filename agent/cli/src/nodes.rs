@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
-use weave_base::time::{timestamp, unix_time};
+use weave_os::time::{timestamp, unix_time};
 use weave_proto::local::members::AbsenceMark;
 use weave_proto::local::status::{MethodName, Severity, Status};
 use weave_proto::text::{abridged, abridged_with};

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use clap::{ArgAction, Args};
-use weave_base::run_dir;
 use weave_proto::local::status::{ProblemCategory, Status};
 use weave_settings::values::{parse_lenient_switch, parse_seconds};
+use weave_state_files::run_dir;
 
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::{Value, json};
-use weave_base::VERSION;
-use weave_base::time::unix_time;
+use weave_os::VERSION;
+use weave_os::time::unix_time;
 use weave_proto::PeerName;
 use weave_proto::local::control::{FailureCode, PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;

@@ -8,8 +8,6 @@ use std::process::Command;
 use std::{fs, io};
 
 use clap::Args;
-use weave_base::data_dir::{ADMIN_KEY, LOCKED};
-use weave_base::run_dir::{DERIVED_KEYS, HANDOVER};
 use weave_diagnose::weave_net::{self, WeaveNetPaths};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Request, SOCKET};
@@ -18,6 +16,8 @@ use weave_proto::peer::members::Denial;
 use weave_settings::access_key::AccessKeyFile;
 use weave_settings::sources::HTTP_PORTS;
 use weave_settings::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, DOCKER_SOCKET};
+use weave_state_files::data_dir::{ADMIN_KEY, LOCKED};
+use weave_state_files::run_dir::{DERIVED_KEYS, HANDOVER};
 use weave_status::peers::locked_membership;
 use weave_status::render;
 use weave_store::Store;

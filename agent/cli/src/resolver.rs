@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_base::text::trim;
 use weave_cni::netns::PodNetns;
+use weave_os::text::trim;
 use weave_proto::local::control::PeerQuery;
 use weave_proto::local::directory::DnsRequest;
 use weave_proto::local::status::{AllocationStatus, Status};

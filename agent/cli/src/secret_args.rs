@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_peer::{JoinToken, TOKEN_PREFIXES, TokenError};
 use weave_settings::sources::{PASSWORD, SECRETS, TOKEN, option_marker};
 

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 
 use clap::{Arg, Command};
-use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
+use weave_os::text::{self, MAX_SETTINGS_MIB, trim};
 use weave_settings::advice::MOVE_TO_UNIT;
 use weave_settings::table::{Setting, TABLE};
 use weave_settings::unused_variables;
@@ -200,7 +200,7 @@ fn intended_value(text: &str, name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use weave_base::text::encodings;
+    use weave_os::text::encodings;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};

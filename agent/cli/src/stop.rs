@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use weave_base::run_dir::HANDOVER;
 use weave_proto::local::control::Request;
+use weave_state_files::run_dir::HANDOVER;
 
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult};
@@ -79,7 +79,7 @@ mod tests {
     fn advice_names_the_standby_only_with_handover() {
         let dir = tempfile::tempdir().unwrap();
         assert!(advice(dir.path()).contains("systemctl stop weave"));
-        weave_base::run_dir::open_handover(dir.path()).unwrap();
+        weave_state_files::run_dir::open_handover(dir.path()).unwrap();
         assert!(advice(dir.path()).contains("stands by"));
     }
 }

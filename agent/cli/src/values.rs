@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_settings::values::{parse_switch, trim_path};
 
 /// Variables that count as set if they have only blanks. Otherwise a damaged value would switch encryption off.

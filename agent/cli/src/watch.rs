@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use rustix::termios::{Winsize, tcgetwinsize};
 use tokio::signal::unix::{SignalKind, signal};
-use weave_base::time::{timestamp, unix_time};
+use weave_os::time::{timestamp, unix_time};
 
 use super::client::ClientError;
 use super::error::{CommandError, CommandResult};

@@ -12,7 +12,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use anyhow::{Context as _, Result, bail};
 use etherparse::Ethernet2Header;
 use tokio::sync::{mpsc, watch};
-use weave_base::identity::Identity;
 use weave_kernel::names::probe_mac;
 use weave_peer::{PeerEvent, PeerNet, Secrets, Settings};
 use weave_proto::codec::advertisement_text;
@@ -24,6 +23,7 @@ use weave_proto::peer::{
     Message, Signer as _,
 };
 use weave_proto::{Cidr, Nickname, PeerName, PeerUid};
+use weave_state_files::identity::Identity;
 use weave_topology::{DialId, LinkId};
 
 pub(crate) const SECRET: &str = "the secret of a mesh that is only measured";

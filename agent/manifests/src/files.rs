@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::Value;
-use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim};
+use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim};
 
 use super::mistakes::{self, Mistake};
 

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
-use weave_base::text;
+use weave_os::text;
 use weave_peer::Secrets;
 
 pub const NAME: &str = "weave-net-secret";

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use weave_base::text;
+use weave_os::text;
 
 use super::files::{FoundFile, MAX_FILE_MIB, found_in_folder, from_text};
 

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use weave_base::random::random_bytes;
+use weave_os::random::random_bytes;
 
 /// The length of a key in hexadecimal digits: 128 bits.
 const KEY_LEN: usize = 32;

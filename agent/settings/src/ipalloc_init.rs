@@ -5,7 +5,7 @@ use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_proto::PeerName;
 
 use super::values::list_items;

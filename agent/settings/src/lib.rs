@@ -40,8 +40,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::{ArgAction, Args, ValueEnum};
-use weave_base::text::{self, MAX_SETTINGS_MIB, trim};
 use weave_node::spec::ForwardAccept;
+use weave_os::text::{self, MAX_SETTINGS_MIB, trim};
 use weave_peer::{JoinToken, TokenError};
 use weave_proto::names::USUAL;
 use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT};

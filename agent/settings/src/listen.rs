@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use weave_base::text::trim;
+use weave_os::text::trim;
 
 use super::values::Url;
 

@@ -79,7 +79,7 @@ const MODULE_NAMES: [(&str, &str); 15] = [
     ("weave_store", "store"),
     ("weave_api::http", "http"),
     ("weave_api::control", "control"),
-    ("weave_base::identity", "identity"),
+    ("weave_state_files::identity", "identity"),
     ("weave_kube", "kube"),
     ("weave", "agent"),
 ];

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use weave_base::text::trim;
+use weave_os::text::trim;
 
 use super::values::{parse_seconds_in, parse_switch};
 

@@ -8,10 +8,10 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use weave_base::notes::ProblemKind;
 use weave_dns::Domain;
 use weave_proto::peer::settings::{AdvertisedSetting, DEFAULT_DOMAIN};
 use weave_proto::{Cidr, Ipv6Prefix, names};
+use weave_reporting::notes::ProblemKind;
 
 use crate::values::{List, OFF, OrOff, SettingValue, normalise, parse_lenient_switch};
 use crate::{DEFAULT_RANGE, Mtu, Settings};

@@ -1,7 +1,7 @@
 //! Settings for networks without UDP: the proxy for dialling.
 
 use clap::Args;
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_peer::{ProxyLogins, ProxySettings};
 
 use super::tunnels::Password;

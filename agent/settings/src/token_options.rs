@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use weave_base::data_dir::MESH_OPTIONS;
-use weave_base::text::{self, MAX_SETTINGS_MIB};
+use weave_os::text::{self, MAX_SETTINGS_MIB};
 use weave_peer::JoinToken;
+use weave_state_files::data_dir::MESH_OPTIONS;
 
 use crate::table::{DNS_DOMAIN, SECOND_NAMES, TABLE, Values};
 

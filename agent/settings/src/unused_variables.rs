@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use weave_base::text::trim;
+use weave_os::text::trim;
 
 use super::values::parse_switch;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::members::{MemberList, PolicyHash};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::table::{Setting, Values};
 
 /// How long a new container waits. It covers the comparison with a peer, and the delay of a restart in a large mesh.

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weave_base::data_dir;
-use weave_base::notes::Notes;
-use weave_base::task::{self, Task};
+use weave_os::task::{self, Task};
 use weave_proto::PeerName;
 use weave_proto::local::status::ShareStatus;
+use weave_reporting::notes::Notes;
+use weave_state_files::data_dir;
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);

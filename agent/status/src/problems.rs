@@ -19,7 +19,6 @@ mod model;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use weave_base::notes::{HOW_TO_SET, ProblemKind};
 use weave_node::firewall::DropReason;
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, InvitationState, MethodName, MethodStatus, NodeStatus, PeerStatus,
@@ -28,6 +27,7 @@ use weave_proto::local::status::{
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
+use weave_reporting::notes::{HOW_TO_SET, ProblemKind};
 
 use crate::absence::excused;
 use model::Affected;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use weave_base::notes::{Notes, ProblemKind};
 use weave_dataplane::sleeve::THREAD_PREFIX;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::advice;
 
 /// The time between two readings.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde_json::Value;
 pub use table::Table;
 use table::clean;
-use weave_base::time::timestamp;
+use weave_os::time::timestamp;
 use weave_proto::local::status::{
     AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, FlowCacheStatus,
     IpamStatus, MethodStatus, NatStatus, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, ProblemStatus,

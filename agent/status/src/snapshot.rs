@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use weave_base::notes::ProblemKind;
-use weave_base::time::unix_time;
+use weave_os::time::unix_time;
 use weave_proto::local::status::{AllocationStatus, Status};
+use weave_reporting::notes::ProblemKind;
 
 use super::problems::{Problem, ProblemTracker, Problems};
 

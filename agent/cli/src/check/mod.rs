@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
-use weave_base::sync::lock;
 use weave_diagnose::check::schedule::longest_check;
+use weave_os::sync::lock;
 use weave_proto::local::control::{Failure, FailureCode, PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;

@@ -9,10 +9,10 @@ mod text;
 
 use std::net::IpAddr;
 
-use weave_base::text::trim;
-use weave_base::time::{timestamp, unix_time};
 pub(super) use weave_flow_log::period;
 use weave_flow_log::{Flow, FlowReport, Gap, GapKind, Protocol, RETENTION};
+use weave_os::text::trim;
+use weave_os::time::{timestamp, unix_time};
 use weave_proto::Cidr;
 use weave_proto::local::status::Status;
 use weave_proto::peer::flows::FlowFilter;

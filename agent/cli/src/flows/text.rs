@@ -1,8 +1,8 @@
 //! Shows flows as a table, as single lines, and as JSON.
 
 use serde::Serialize;
-use weave_base::time::timestamp;
 use weave_flow_log::{Flow, FlowKey, FlowReport, period};
+use weave_os::time::timestamp;
 use weave_status::render::{Table, clean_lines};
 
 /// Logs that began within this many seconds count as equally long. The agents of a new cluster do not start together.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::status::Status;
 use weave_settings::DEFAULT_DATA_DIR;

@@ -6,10 +6,10 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use weave_base::data_dir::ADMIN_KEY;
-use weave_base::text::{self, trim};
+use weave_os::text::{self, trim};
 use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_settings::advice::start_command;
+use weave_state_files::data_dir::ADMIN_KEY;
 use weave_store::backup::{Backup, MAX_BACKUP_MIB};
 
 use super::outcome::Outcome;

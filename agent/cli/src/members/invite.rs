@@ -3,7 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
-use weave_base::time::timestamp;
+use weave_os::time::timestamp;
 use weave_proto::local::control::{FailureCode, PeerQuery};
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus, Status};

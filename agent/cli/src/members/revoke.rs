@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::Serialize;
-use weave_base::time::timestamp;
+use weave_os::time::timestamp;
 use weave_proto::PeerName;
 use weave_proto::local::members::MembersRequest;
 use weave_proto::local::status::{InvitationState, MembershipStatus, Status};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_base::time::timestamp;
+use weave_os::time::timestamp;
 use weave_proto::PeerName;
 use weave_proto::local::status::{Obstacle, PeerStatus, Status};
 use weave_proto::text::abridged;

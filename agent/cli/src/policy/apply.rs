@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use weave_base::text::{self, MAX_SETTINGS_MIB};
 use weave_manifests::{Gap, Manifests};
+use weave_os::text::{self, MAX_SETTINGS_MIB};
 use weave_policy::{ClusterState, NodeNaming};
 use weave_policy_advice::{Trial, openings};
 use weave_proto::local::control::PodSelection;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use weave_base::time::unix_time;
 use weave_flow_log::{Flow, FlowReport};
+use weave_os::time::unix_time;
 use weave_policy::ClusterState;
 use weave_policy_advice::{Cluster, Denial, FlowName, Outcome, Replay, Trial};
 use weave_proto::local::control::PodSelection;

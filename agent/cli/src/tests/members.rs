@@ -216,7 +216,7 @@ fn backup_is_private_keeps_other_files_and_survives_editors() {
     let file = node.dir.path().join("backup");
     check(&node, &format!("admin backup {}", file.display()), Exit::Done, &[]);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    for bytes in weave_base::text::encodings(&fs::read_to_string(&file).unwrap()) {
+    for bytes in weave_os::text::encodings(&fs::read_to_string(&file).unwrap()) {
         fs::write(&file, &bytes).unwrap();
         check(&node, &format!("admin backup {}", file.display()), Exit::Done, &["Nothing has changed"]);
         assert_eq!(fs::read(&file).unwrap(), bytes);

@@ -1,7 +1,7 @@
 //! Tests `weave policy check --observed` and `weave policy suggest` against an agent with a flow log.
 
-use weave_base::time::unix_time;
 use weave_lab::releases::{assert_kept, fields};
+use weave_os::time::unix_time;
 use weave_policy::ClusterState;
 
 use super::*;

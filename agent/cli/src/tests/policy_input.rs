@@ -1,6 +1,6 @@
 //! Tests that `weave policy check` reads, refuses or names every input that could change its answer.
 
-use weave_base::text::encodings;
+use weave_os::text::encodings;
 
 use super::policy::check;
 use super::*;

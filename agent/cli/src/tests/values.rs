@@ -1,6 +1,6 @@
 //! Tests options and variables with blanks, line ends, byte order marks and another letter case.
 
-use weave_base::text::encodings;
+use weave_os::text::encodings;
 
 use super::*;
 

@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use serde::de::DeserializeOwned;
-use weave_base::random::random_bytes;
+use weave_os::random::random_bytes;
 use weave_policy::{Connection, Endpoint, Protocol};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};

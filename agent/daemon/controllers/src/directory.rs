@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use weave_base::task::TaskGroup;
 use weave_cni_server::AddressAllocator as _;
 use weave_diagnose::check::ping::{Pinger, SMALL, TestPacket};
 use weave_dns::{
@@ -16,6 +15,7 @@ use weave_dns::{
 };
 use weave_event_loop::{EventLoopHandle, Input};
 use weave_node::multicast::{Members, Remote, Remotes};
+use weave_os::task::TaskGroup;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::directory::{
     DnsRequest, DnsStatus, GroupStatus, MemberNode, NameSelection, NameStatus,

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::task;
 use weave_dataplane::driver::DriverCommand;
 use weave_ipam::{Answer, Request, RequestError};
 use weave_members::MembersView;
+use weave_os::task;
 use weave_peer::PeerNet;
 use weave_peer::send_queue::SendQueue;
 use weave_proto::PeerName;
 use weave_proto::peer::{Hello, MembersMessage, Message};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Output, QueryId, StoreOp};
 use weave_store::{RETRY_INTERVAL, Store, StoreError};
 use weave_topology::LinkId;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
-use weave_base::random::random_bytes;
 use weave_ipam::reclaim::RingSnapshot;
 use weave_ipam::{Answer, Request, RequestError};
+use weave_os::random::random_bytes;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
 use weave_proto::peer::labels::NodeLabels;

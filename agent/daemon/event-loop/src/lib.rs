@@ -29,16 +29,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot, watch};
-use weave_base::recorder::recorder;
-use weave_base::time::unix_time;
 use weave_dataplane::driver::DriverEvent;
 use weave_ipam::{Allocation, Answer, Request, RequestId};
 use weave_members::MembersView;
+use weave_os::time::unix_time;
 use weave_peer::PeerEvent;
 use weave_proto::peer::directory::{Directory, Entries};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::{PodAddress, RoutedBody};
 use weave_proto::{PeerKey, PeerName};
+use weave_reporting::recorder::recorder;
 use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
-use weave_base::notes::ProblemKind;
-use weave_base::time::unix_time;
 use weave_dataplane::driver::DataplaneStats;
 use weave_members::MembersView;
+use weave_os::time::unix_time;
 use weave_proto::local::status::{
     AbsentPeer, EncryptionStatus, IpamStatus, MethodStatus, NodeStatus, ReceivedTraffic, RouterStatus, Status,
 };
 use weave_proto::peer::is_large_mesh;
 use weave_proto::{Names, PeerName};
+use weave_reporting::notes::ProblemKind;
 use weave_router::Router;
 use weave_status::last_seen::LastSeen;
 use weave_status::problems::{Problem, ProblemTracker, Problems};
@@ -189,7 +189,7 @@ impl StatusPublisher {
             if self.changed || interval < FIGURES_INTERVAL {
                 last + interval
             } else {
-                weave_base::tick::align(last + interval)
+                weave_os::tick::align(last + interval)
             }
         });
         [update, self.answer_due()].into_iter().flatten().min()

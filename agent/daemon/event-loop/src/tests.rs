@@ -1,9 +1,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use tokio::sync::watch;
-use weave_base::identity::{self, Identity};
-use weave_base::task;
 use weave_ipam::Mode;
+use weave_os::task;
 use weave_paths::EncryptionPolicy;
 use weave_proto::codec::{advertisement_text, pods_text};
 use weave_proto::local::cni::AttachmentKey;
@@ -13,6 +12,7 @@ use weave_proto::peer::{
     Hello, Message, PodAnnouncement, SUPPORTED_VERSIONS, Signer as _, VxlanSource,
 };
 use weave_proto::{Cidr, Nickname, PeerName, PeerUid};
+use weave_state_files::identity::{self, Identity};
 use weave_status::{StatusReceiver, complete_status};
 use weave_topology::{Direction, LinkId, LinkUp};
 

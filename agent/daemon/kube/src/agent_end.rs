@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kube::Client;
 use tokio::time::timeout;
-use weave_base::notes::ProblemKind;
+use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
 
 use super::api::{self, ApiError};

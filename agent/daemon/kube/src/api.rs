@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, ServiceBuilder, service_fn};
-use weave_base::random::random_bytes;
+use weave_os::random::random_bytes;
 use weave_peer::ProxySettings;
 use weave_proto::Backoff;
 use weave_settings::KubernetesSettings;

@@ -11,8 +11,8 @@ use kube::Api;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist;
+use weave_reporting::notes::ProblemKind;
 
 use super::context::AgentContext;
 use super::{Cluster, api};

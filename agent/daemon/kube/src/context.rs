@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use tokio::sync::{mpsc, watch};
-use weave_base::notes::Notes;
 use weave_cni_server::conflist::KubeletConflist;
 use weave_controllers::attachment::standing::Membership;
 use weave_controllers::identity::OwnPods;
@@ -11,6 +10,7 @@ use weave_event_loop::EventLoopHandle;
 use weave_node::policy::PolicyHandle;
 use weave_policy::Change;
 use weave_proto::peer::ipam::Founding;
+use weave_reporting::notes::Notes;
 use weave_settings::Target;
 use weave_status::StatusReceiver;
 

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use weave_base::notes::ProblemKind;
 use weave_proto::PeerName;
 use weave_proto::ports::SLEEVE_PORT;
+use weave_reporting::notes::ProblemKind;
 use weave_status::problems::reached_peers;
 
 use super::Cluster;

@@ -1,7 +1,7 @@
 //! Warns if the cluster has IPv6 for pods, and the operator has neither turned it on nor off in weave.
 
-use weave_base::notes::ProblemKind;
 use weave_proto::Ipv6Prefix;
+use weave_reporting::notes::ProblemKind;
 use weave_settings::table::IPV6_PREFIX;
 
 use super::Cluster;

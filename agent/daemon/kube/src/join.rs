@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use tokio::time::{sleep, timeout};
-use weave_base::data_dir::DataFile;
-use weave_base::random::random_bytes;
 use weave_controllers::membership::secret_copy;
 use weave_manifests::mesh_secret;
 use weave_node::net::overlap;
+use weave_os::random::random_bytes;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, Ipv6Prefix, Names};
 use weave_settings::table::{IPV6_PREFIX, RANGE};
 use weave_settings::{DEFAULT_RANGE, IpallocInit, Target};
+use weave_state_files::data_dir::DataFile;
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::membership::has_pods;

@@ -80,10 +80,10 @@ use list_delay::{MAX_NODE_LIST_DELAY, watch_nodes};
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use watcher::ObjectCache;
-use weave_base::data_dir::DataFile;
-use weave_base::task::{self, Task};
+use weave_os::task::{self, Task};
 use weave_proto::{Cidr, Ipv6Prefix, PeerKey, PeerName};
 use weave_settings::{IpallocInit, KubernetesSettings, NetworkSettings};
+use weave_state_files::data_dir::DataFile;
 use weave_store::Loaded;
 
 pub use agent_end::report_end;

@@ -56,7 +56,7 @@ pub(super) async fn watch_nodes(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use weave_base::task;
+    use weave_os::task;
 
     use super::*;
     use crate::api::test_server::{Reply, TestServer};

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use tokio::time::sleep;
-use weave_base::notes::ProblemKind;
 use weave_cni_server::running_pods::running_pods;
 use weave_controllers::attachment::standing::Membership;
 use weave_kernel::KernelError;
 use weave_proto::local::status::Status;
+use weave_reporting::notes::ProblemKind;
 
 use super::api::ApiBackoff;
 use super::context::AgentContext;

@@ -13,12 +13,12 @@ use std::{fs, io};
 use kube::api::ListParams;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::conflist::{self, EARLY_FILE};
 use weave_policy::v1;
 use weave_proto::Cidr;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetwork};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::{KubernetesSettings, SKIP_MIGRATION};
 
 use super::api;

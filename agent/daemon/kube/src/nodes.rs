@@ -13,13 +13,13 @@ use std::net::IpAddr;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::{Value, json};
-use weave_base::identity::name_of;
-use weave_base::notes::ProblemKind;
 use weave_ipam::reclaim::{RegisteredNode, RegisteredNodes};
 use weave_policy::OVERLAY_ANNOTATION as OVERLAY;
 use weave_policy::v1;
 use weave_proto::peer::UniverseId;
 use weave_proto::{Cidr, PeerKey, PeerName};
+use weave_reporting::notes::ProblemKind;
+use weave_state_files::identity::name_of;
 use weave_topology::Target;
 
 use super::api::{self, ApiError};

@@ -14,10 +14,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_base::notes::ProblemKind;
-use weave_base::task;
 use weave_controllers::membership::secret_copy;
 use weave_manifests::mesh_secret;
+use weave_os::task;
+use weave_reporting::notes::ProblemKind;
 use weave_settings::advice::Deployment;
 
 use super::Cluster;

@@ -12,11 +12,11 @@ use kube::runtime::watcher::Config;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::ProblemKind;
-use weave_base::task;
+use weave_os::task;
 use weave_proto::local::status::{ShareStatus, Status};
 use weave_proto::peer::{Message, WireVersion};
 use weave_proto::{PeerName, codec};
+use weave_reporting::notes::ProblemKind;
 use weave_router::{Roster, RosterStep};
 use weave_settings::advice::Deployment;
 

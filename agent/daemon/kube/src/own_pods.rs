@@ -9,11 +9,11 @@ use std::sync::Arc;
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt};
 use tokio::sync::watch;
-use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist::StandardPlugin;
 use weave_flow_log::End;
 use weave_policy::Update;
 use weave_policy::v1::Pod;
+use weave_reporting::notes::ProblemKind;
 
 use super::Cluster;
 use super::api::{ApiError, ApiErrorKind};

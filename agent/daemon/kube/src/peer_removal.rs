@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
-use weave_base::notes::ProblemKind;
 use weave_ipam::reclaim::{ReclaimStep, Reclaimer};
 use weave_ipam::{Answer, Request};
 use weave_proto::PeerName;
 use weave_proto::local::status::{RemovalState, Status};
+use weave_reporting::notes::ProblemKind;
 
 use super::context::AgentContext;
 use super::universe::some_of;

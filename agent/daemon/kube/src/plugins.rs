@@ -7,9 +7,9 @@ use std::time::Duration;
 use kube::ResourceExt;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist::{self, MissingPlugin, StandardPlugin};
 use weave_policy::v1::Pod;
+use weave_reporting::notes::ProblemKind;
 
 use super::context::AgentContext;
 

@@ -19,12 +19,12 @@ use kube::{Api, Client, Resource, ResourceExt};
 use resolvers::{RESOLVERS_INTERVAL, find_resolvers};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_manifests::ignored_annotations;
 use weave_node::policy::PolicyHandle;
 use weave_policy::v1::{Namespace, Pod};
 use weave_policy::{Change, Compiler, Labels, ObjectName, PodPool, Pods, Policy, Problem, Update};
 use weave_proto::text::abridged_with;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::Cluster;
 use super::api::{ApiBackoff, ApiError, ApiErrorKind, random_delay};

@@ -1,6 +1,6 @@
 //! Shows the agent's problems as Kubernetes does: by reason. `report` writes them as Events and in the condition `WeaveReady`.
 
-use weave_base::notes::ProblemKind;
+use weave_reporting::notes::ProblemKind;
 use weave_status::problems::Problems;
 
 use super::condition::Condition;

@@ -10,7 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, PostParams, Request};
 use kube::{Client, Resource};
 use tokio::time::{sleep, timeout};
-use weave_base::notes::ProblemKind;
+use weave_reporting::notes::ProblemKind;
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError};

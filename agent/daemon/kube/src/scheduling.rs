@@ -4,7 +4,7 @@
 //! may still work. The condition `WeaveReady` reports the agent's problems.
 
 use tokio::time::sleep;
-use weave_base::notes::ProblemKind;
+use weave_reporting::notes::ProblemKind;
 
 use super::api::ApiBackoff;
 use super::condition::{Condition, NETWORK_UNAVAILABLE};

@@ -7,9 +7,9 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::Api;
 use kube::api::ListParams;
 use tokio::time::sleep;
-use weave_base::notes::ProblemKind;
 use weave_policy::v1::Service;
 use weave_proto::Cidr;
+use weave_reporting::notes::ProblemKind;
 use weave_settings::table::{IPV6_PREFIX, RANGE};
 
 use super::Cluster;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
-use weave_base::notes::ProblemKind;
+use weave_reporting::notes::ProblemKind;
 
 use super::Cluster;
 use super::context::AgentContext;

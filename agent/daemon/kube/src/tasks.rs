@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{interval, sleep};
-use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist;
 use weave_proto::local::control::Failure;
+use weave_reporting::notes::ProblemKind;
 use weave_settings::Target;
 
 use super::context::AgentContext;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::Value;
-use weave_base::notes::ProblemKind;
 use weave_proto::Names;
+use weave_reporting::notes::ProblemKind;
 
 use crate::context::AgentContext;
 use crate::{Cluster, api};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use weave_base::task::TaskGroup;
 use weave_flow_cache::CacheThread;
 use weave_kube::RemovedForGood;
+use weave_os::task::TaskGroup;
 use weave_settings::PathSettings;
 
 use crate::handover::{self, Replaced};

@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
-use weave_base::identity::{self, Identity};
-use weave_base::random::random_bytes;
-use weave_base::time::unix_time;
 use weave_controllers::membership::locked;
 use weave_controllers::membership::trust::TrustPlan;
 use weave_dataplane::driver::DriverSettings;
 use weave_event_loop::status_publisher::StaticStatus;
 use weave_ipam::Mode;
 use weave_node::spec::{HostOptions, SourcePorts};
+use weave_os::random::random_bytes;
+use weave_os::time::unix_time;
 use weave_paths::Method;
 use weave_peer::Secrets;
 use weave_policy::PodNetwork;
@@ -26,6 +25,7 @@ use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_router::Router;
 use weave_settings::table::DNS_DOMAIN;
 use weave_settings::{Accelerate, IpallocInit, Settings, Target};
+use weave_state_files::identity::{self, Identity};
 use weave_store::Loaded;
 
 /// Returns whether the settings make packets pass through the agent, and not only through the kernel.
@@ -159,7 +159,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
 
 pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
     Status {
-        version: weave_base::VERSION.to_owned(),
+        version: weave_os::VERSION.to_owned(),
         started_at: unix_time(),
         ..Status::starting(identity.name(), settings.nickname(), identity.uid())
     }

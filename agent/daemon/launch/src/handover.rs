@@ -20,12 +20,12 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
-use weave_base::run_dir;
 use weave_controllers::mesh_settings::restart;
 use weave_proto::local::control::{Request, SOCKET};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_settings::sources::{HTTP_PORTS, Invocation};
 use weave_settings::{ListenAddress, PathSettings, Settings};
+use weave_state_files::run_dir;
 
 use crate::plan;
 

@@ -25,7 +25,6 @@ use anyhow::{Context, Result};
 use futures_util::FutureExt as _;
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
-use weave_base::run_dir::DERIVED_KEYS;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::membership::locked;
 use weave_controllers::mesh_settings::restart::{self, Fallback, Restart};
@@ -35,6 +34,7 @@ pub use weave_kube::report_end;
 use weave_node::net::{NodeNetwork, NodeSettings};
 use weave_settings::advice;
 use weave_settings::sources::{Invocation, RESTART_VARIABLE};
+use weave_state_files::run_dir::DERIVED_KEYS;
 use weave_store::Store;
 
 use agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
@@ -175,7 +175,7 @@ async fn start(
     drop(claim);
     let mut plan = StartPlan::new(own, &loaded, Restart::of_this_run())?;
     let settings = &plan.start.resolved.settings;
-    weave_base::data_dir::remove_temporary_files(&settings.paths.data_dir);
+    weave_state_files::data_dir::remove_temporary_files(&settings.paths.data_dir);
     let control = ControlSocket::bind(&settings.paths.run_dir)?;
     let map_source = MapSource::new(&settings.paths.run_dir);
     let mut cluster = None;

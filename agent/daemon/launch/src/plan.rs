@@ -6,9 +6,6 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use weave_base::data_dir::SECRET;
-use weave_base::identity::Machine;
-use weave_base::run_dir::DERIVED_KEYS;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::membership::locked::{self, MembershipPlan};
 use weave_controllers::membership::trust::{self, TrustPlan};
@@ -24,6 +21,9 @@ use weave_proto::names::USUAL;
 use weave_settings::sources::{Invocation, MeshValues};
 use weave_settings::table::{IPV6_PREFIX, RANGE};
 use weave_settings::{ListenAddress, Settings};
+use weave_state_files::data_dir::SECRET;
+use weave_state_files::identity::Machine;
+use weave_state_files::run_dir::DERIVED_KEYS;
 use weave_store::{Loaded, Store};
 
 use crate::derived;

@@ -31,7 +31,7 @@ pub(super) fn listen(settings: &Settings) -> Result<Option<TcpListener>, String>
 }
 
 fn open(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = weave_base::listen::open(address, SocketType::STREAM)?;
+    let socket = weave_os::listen::open(address, SocketType::STREAM)?;
     rustix::net::listen(&socket, BACKLOG)?;
     TcpListener::from_std(socket.into())
 }

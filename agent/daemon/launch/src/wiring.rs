@@ -20,9 +20,6 @@ use weave_api::control::ControlSocket;
 use weave_api::control::adapter::ControlAdapter;
 use weave_api::http::{HttpServer, MapSource};
 use weave_api::queries::Responder;
-use weave_base::data_dir::expire_damage_warnings;
-use weave_base::identity::Identity;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, Paths, pending_dels};
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
@@ -59,9 +56,12 @@ use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::Hello;
 use weave_proto::peer::directory::Directory;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 use weave_settings::resolve::Resolved;
 use weave_settings::{Accelerate, PathSettings, Settings};
+use weave_state_files::data_dir::expire_damage_warnings;
+use weave_state_files::identity::Identity;
 use weave_status::StatusReceiver;
 use weave_status::applied::AppliedHandle;
 use weave_status::last_seen::LastSeen;
@@ -243,7 +243,6 @@ struct NodeParts {
 
 impl Wiring {
     /// Creates all channels, and the event loop around the router.
-    #[expect(clippy::too_many_lines, reason = "one list of channels, without a branch")]
     fn new(
         rules: &mut RuleSources,
         mut router: Router,

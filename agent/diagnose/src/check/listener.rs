@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
-use weave_base::random::random_bytes;
-use weave_base::sync::lock;
-use weave_base::task::{self, Task};
+use weave_os::random::random_bytes;
+use weave_os::sync::lock;
+use weave_os::task::{self, Task};
 use weave_proto::local::control::{Failure, FailureCode};
 
 use super::outcome::ConnectionError;

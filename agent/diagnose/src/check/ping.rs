@@ -22,8 +22,8 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout_at;
-use weave_base::random::random_bytes;
 use weave_kernel::sys;
+use weave_os::random::random_bytes;
 
 use super::schedule::REPLY_TIMEOUT;
 

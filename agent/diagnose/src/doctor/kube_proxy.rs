@@ -9,9 +9,9 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
 use weave_proto::Cidr;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::StatusReceiver;
 
 use super::{Finding, Node, Severity, or_ok};

@@ -7,9 +7,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weave_base::sync::lock;
 use weave_ipam::Allocation;
 use weave_kernel::{KernelError, Netlink};
+use weave_os::sync::lock;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Del, ErrorCode, PodPort};
 use weave_proto::{Ipv6Range, Names};
 

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
-use weave_base::notes::ProblemKind;
 use weave_proto::local::cni::{CniError, ErrorCode};
+use weave_reporting::notes::ProblemKind;
 
 use super::{AddressAllocator, Cni, PortManager};
 

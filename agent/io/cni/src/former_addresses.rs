@@ -6,8 +6,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use weave_base::sync::lock;
 use weave_ipam::{Allocation, PortPlan};
+use weave_os::sync::lock;
 use weave_proto::local::cni::AttachmentKey;
 
 use super::{AddressAllocator, AddressError, Cni, PortManager};

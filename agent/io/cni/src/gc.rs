@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::ProblemKind;
 use weave_ipam::Allocation;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
+use weave_reporting::notes::ProblemKind;
 
 use super::attachments::Attachment;
 use super::del::DetachRequest;

@@ -29,13 +29,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Notify, Semaphore, watch};
-use weave_base::notes::Notes;
 use weave_dns::NameRegistry;
 use weave_ipam::{Allocation, PortPlan};
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, DATA_DIR, ErrorCode, PodPort, RUN_DIR};
 use weave_proto::names::USUAL;
 use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_reporting::notes::Notes;
 
 use self::attachments::{Attachment, AttachmentFiles, FileError};
 use self::failures::FailureSeries;

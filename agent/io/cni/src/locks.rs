@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 use weave_proto::local::cni::AttachmentKey;
 
 type Locks = Arc<Mutex<BTreeMap<AttachmentKey, Arc<AsyncMutex<()>>>>>;

@@ -9,10 +9,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use weave_base::notes::HOW_TO_SET;
 use weave_proto::Cidr;
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU};
 use weave_proto::local::cni::{Address, CniError, DelegatedAddress, ErrorCode, Route, Settings};
+use weave_reporting::notes::HOW_TO_SET;
 
 use super::BridgeInfo;
 

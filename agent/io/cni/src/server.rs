@@ -16,8 +16,8 @@ use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weave_base::recorder::recorder;
 use weave_proto::local::cni::{Answer, Call, CniError, ErrorCode, MAX_LINE, PROTOCOL, Request, SOCKET};
+use weave_reporting::recorder::recorder;
 
 use super::pod::PodNetns;
 use super::{AddressAllocator, Cni, PortManager};

@@ -14,8 +14,8 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_proto::ports::DNS_ADDRESS;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use crate::client::{Transport, exchange, query, resolvers};
 use crate::domain::Domain;

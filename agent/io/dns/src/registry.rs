@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weave_base::data_dir::{DNS_NAMES, DataFile, json};
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::NameSelection;
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry, is_valid_name};
+use weave_reporting::notes::{Notes, ProblemKind};
+use weave_state_files::data_dir::{DNS_NAMES, DataFile, json};
 
 use crate::domain::{Domain, NameError};
 

@@ -20,12 +20,12 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::{HOW_TO_SET, Notes, ProblemKind};
-use weave_base::random::random_bytes;
-use weave_base::task::TaskGroup;
+use weave_os::random::random_bytes;
+use weave_os::task::TaskGroup;
 use weave_proto::identity::IdentityTable;
 use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
 use weave_proto::{Cidr, PeerName};
+use weave_reporting::notes::{HOW_TO_SET, Notes, ProblemKind};
 
 use crate::PORT;
 use crate::client::{Transport, read_message, write_message};

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_base::data_dir::{DNS_SERVICES, DataFile, json};
-use weave_base::notes::Notes;
-use weave_base::time::unix_time;
+use weave_os::time::unix_time;
 use weave_proto::identity::IdentityTable;
 use weave_proto::peer::directory::{Directory, MAX_NAMES, NameEntry};
+use weave_reporting::notes::Notes;
+use weave_state_files::data_dir::{DNS_SERVICES, DataFile, json};
 
 use crate::scope::ClientNetworks;
 use crate::services::Services;

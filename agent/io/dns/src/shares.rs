@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 
 /// The time for which a client's queries are counted. It is short, because a client above the limit waits so long.
 pub(crate) const RATE_INTERVAL: Duration = Duration::from_millis(100);

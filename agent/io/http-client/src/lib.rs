@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio_util::io::StreamReader;
-use weave_base::task;
+use weave_os::task;
 
 /// How long Docker or podman may take for one answer.
 pub const API_TIMEOUT: Duration = Duration::from_secs(10);

@@ -21,9 +21,9 @@ use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{RecvFlags, SendFlags, sockopt};
 
-use weave_base::sync::lock;
 pub use weave_nftables::attributes;
 use weave_nftables::describe;
+use weave_os::sync::lock;
 
 use crate::error::{KernelError, errno, with_text};
 

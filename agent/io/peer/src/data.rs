@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use quinn::{Connection, ConnectionId, Incoming, TransportConfig, VarInt};
 use tokio::sync::mpsc;
-use weave_base::identity;
-use weave_base::random::random_bytes;
+use weave_os::random::random_bytes;
 use weave_proto::{PeerKey, PeerName};
+use weave_state_files::identity;
 use weave_topology::Reason;
 
 use super::endpoint::{self, Protocol};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, VarInt};
-use weave_base::identity::Identity;
-use weave_base::random::random_bytes;
+use weave_os::random::random_bytes;
+use weave_state_files::identity::Identity;
 
 use super::admission::MAX_HANDSHAKES;
 use super::tls::{SERVER_NAME, Trust};
@@ -139,7 +139,7 @@ pub(super) fn source(listen: SocketAddr, to: SocketAddr) -> Option<SocketAddr> {
 pub(super) fn socket(listen: SocketAddr) -> std::io::Result<std::net::UdpSocket> {
     use rustix::net::{SocketType, sockopt};
 
-    let fd = weave_base::listen::open(listen, SocketType::DGRAM)?;
+    let fd = weave_os::listen::open(listen, SocketType::DGRAM)?;
     // The packet threads bind this port, too. The option is set after binding, so that a second agent still finds the port in use.
     sockopt::set_socket_reuseport(&fd, true)?;
     // Only CAP_NET_ADMIN allows a size above the system's limit.

@@ -54,12 +54,12 @@ pub use tls::{TrustError, list_fingerprint};
 pub use token::{InvitationKeys, JoinToken, PREFIXES as TOKEN_PREFIXES, TokenError};
 use tokio::sync::{mpsc, watch};
 pub use watchdog::{Purpose, Watchdog};
-use weave_base::identity::Identity;
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::sync::lock;
-use weave_base::task::{self, Task};
+use weave_os::sync::lock;
+use weave_os::task::{self, Task};
 use weave_proto::PeerKey;
 use weave_proto::peer::{Hello, Message, Refusal, RefusalCode};
+use weave_reporting::notes::{Notes, ProblemKind};
+use weave_state_files::identity::Identity;
 use weave_topology::{DialId, LinkId, Punch, Target, Watch};
 
 /// Time between two reads of a watched secret file. Comparing the content detects every kind of change, also the
@@ -317,7 +317,7 @@ impl PeerNetHandle {
 
     async fn watch_secret_file(self, path: PathBuf, mut in_use: Secrets, notes: Notes) {
         loop {
-            weave_base::tick::sleep(SECRETS_INTERVAL).await;
+            weave_os::tick::sleep(SECRETS_INTERVAL).await;
             let result = self.apply_secret_file(&path, &mut in_use).await;
             let warning = |error| {
                 format!(

@@ -22,13 +22,13 @@ use quinn::{Connection, ReadError, RecvStream, SendStream, VarInt, WriteError};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
-use weave_base::identity;
-use weave_base::random::random_bytes;
-use weave_base::recorder::recorder;
-use weave_base::sync::lock;
+use weave_os::random::random_bytes;
+use weave_os::sync::lock;
 use weave_proto::codec::{self, Encoder, Framer, Kind};
 use weave_proto::peer::{Hello, Message, Refusal, RefusalCode, WireVersion};
 use weave_proto::{PeerKey, RateLimit, TokenBucket};
+use weave_reporting::recorder::recorder;
+use weave_state_files::identity;
 use weave_topology::{LinkId, Reason, Watch};
 
 use super::event::PeerEvent;

@@ -241,7 +241,10 @@ pub struct MeshSecrets(watch::Sender<Trust>);
 #[expect(clippy::unwrap_used, reason = "tests stop at the first error")]
 impl MeshSecrets {
     /// Returns the secrets and a [`MeshTrust`] that follows their changes.
-    pub fn new(secrets: &super::Secrets, identity: &weave_base::identity::Identity) -> (Self, MeshTrust) {
+    pub fn new(
+        secrets: &super::Secrets,
+        identity: &weave_state_files::identity::Identity,
+    ) -> (Self, MeshTrust) {
         let secrets = Self(watch::Sender::new(Trust::new(secrets, identity).unwrap()));
         let trust = secrets.trust();
         (secrets, trust)
@@ -253,7 +256,7 @@ impl MeshSecrets {
     }
 
     /// Replaces the secrets.
-    pub fn change(&self, secrets: &super::Secrets, identity: &weave_base::identity::Identity) {
+    pub fn change(&self, secrets: &super::Secrets, identity: &weave_state_files::identity::Identity) {
         self.0.send_replace(Trust::new(secrets, identity).unwrap());
     }
 }

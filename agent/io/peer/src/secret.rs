@@ -29,8 +29,8 @@ use std::path::{Path, PathBuf};
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use aws_lc_rs::hmac;
-use weave_base::random::random_bytes;
-use weave_base::text::{self, BOM, MAX_SETTINGS_MIB, trim as without_mark};
+use weave_os::random::random_bytes;
+use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim as without_mark};
 
 /// The salt. It is fixed, because nodes that have never met must derive the same key. It separates this use of a secret
 /// from others. A change would change the authority of every cluster.

@@ -8,11 +8,11 @@ use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use weave_base::identity::{Identity, name_of};
 use weave_proto::peer::Signer as _;
 use weave_proto::peer::ipam::Signature;
 use weave_proto::peer::query::SignedQuery;
 use weave_proto::{PeerKey, PeerName};
+use weave_state_files::identity::{Identity, name_of};
 
 /// Each key encrypts only one message.
 const NONCE: [u8; 12] = [0; 12];

@@ -25,7 +25,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 use weave_topology::{Reason, Target};
 
 use super::endpoint;

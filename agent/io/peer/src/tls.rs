@@ -32,9 +32,9 @@ use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CipherSuite, RootCertStore};
-use weave_base::identity::Identity;
 use weave_proto::PeerKey;
 use weave_proto::hash::fnv1a;
+use weave_state_files::identity::Identity;
 
 use self::fixed_name::FixedNameVerifier;
 use super::secret::Secrets;
@@ -259,7 +259,7 @@ impl ClusterCa {
         // secret then fails as "unknown issuer", not as a wrong signature.
         let public_key = key.public_key_raw().try_into();
         let public_key = public_key.map_err(|_| tls_error("the public key does not have 32 bytes"))?;
-        let fingerprint = weave_base::identity::name_of(&PeerKey(public_key));
+        let fingerprint = weave_state_files::identity::name_of(&PeerKey(public_key));
         params.distinguished_name = common_name(&format!("weave cluster {fingerprint}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];

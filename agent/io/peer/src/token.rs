@@ -142,7 +142,7 @@ impl FromStr for JoinToken {
 
     fn from_str(command: &str) -> Result<Self, Self::Err> {
         let text: String = command.split_whitespace().collect();
-        if weave_base::text::trim(&text).is_empty() {
+        if weave_os::text::trim(&text).is_empty() {
             return Err(TokenError::Empty);
         }
         let (token, damaged) = match text.split_once(INVITATION_PREFIX) {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use quinn::{Connecting, Connection, ConnectionError, FrameStats, VarInt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
-use weave_base::tick::{TICK, align};
+use weave_os::tick::{TICK, align};
 use weave_topology::Reason;
 
 use super::endpoint::{Protocol, WINDOW};

@@ -11,13 +11,13 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weave_base::data_dir::{FileKind, MESH_OPTIONS, RESTORE, SECRET};
-use weave_base::identity::{Identity, Machine};
-use weave_base::text;
 use weave_members::StoredLists;
+use weave_os::text;
 use weave_proto::hash::fnv1a;
 use weave_proto::name::{bytes_from_hex, bytes_to_hex};
 use weave_proto::{PeerName, PeerUid};
+use weave_state_files::data_dir::{FileKind, MESH_OPTIONS, RESTORE, SECRET};
+use weave_state_files::identity::{Identity, Machine};
 
 use super::rows::{self, IdentityRow, LISTS, SELF, StoredRows};
 use super::table::{Changes, Table};

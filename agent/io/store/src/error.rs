@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use weave_base::identity::IdentityError;
+use weave_state_files::identity::IdentityError;
 
 /// Why the store cannot be opened, or a change cannot be saved.
 #[derive(Debug, thiserror::Error)]

@@ -59,11 +59,11 @@ pub use members::SavedRequest;
 use redb::Database;
 pub use rows::Loaded;
 use table::{Changes, Table};
-use weave_base::identity::Machine;
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 use weave_proto::peer::ipam::IpamPhase;
 use weave_proto::peer::members::PolicyBundle;
 pub use weave_router::StoreOp;
+use weave_state_files::identity::Machine;
 
 /// The name of the store's file in the data directory.
 pub(crate) const FILE_NAME: &str = "weave.redb";

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_base::identity::Identity;
 use weave_members::{StoredLists, sign_request};
 use weave_proto::PeerKey;
 use weave_proto::peer::members::{MemberAction, MemberRequest, PolicyBundle};
+use weave_state_files::identity::Identity;
 
 /// The rows of the table `members`.
 #[derive(Debug, Clone, Default)]

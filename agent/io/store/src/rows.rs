@@ -2,13 +2,13 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weave_base::identity::{Identity, IdentityError, Machine};
 use weave_ipam::Restored;
 use weave_paths::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::{Founding, IpamState};
 use weave_proto::{PeerName, PeerUid};
 use weave_router::{OutsideMachines, SavedTrust, StoreOp};
+use weave_state_files::identity::{Identity, IdentityError, Machine};
 use weave_topology::{SavedPeer, Target};
 
 use super::members::{SavedMembership, SavedRequest};

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Mutex;
 
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 
 /// The most bytes that are kept: some thousand lines.
 const MAX_BYTES: usize = 256 * 1024;

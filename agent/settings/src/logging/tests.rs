@@ -124,7 +124,7 @@ fn each_named_module_exists() {
     let agent = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     for path in MODULE_NAMES.iter().filter_map(|(path, _)| path.strip_prefix("weave_")) {
         let (name, module) = path.split_once("::").unwrap_or((path, "lib"));
-        let name = name.trim_end_matches("_server");
+        let name = name.trim_end_matches("_server").replace('_', "-");
         let folders = [format!("io/{name}"), format!("logic/{name}"), format!("daemon/{name}")];
         let found = folders.map(|folder| agent.join(folder).join("src").join(module.replace("::", "/")));
         assert!(found.iter().any(|it| it.exists() || it.with_extension("rs").exists()), "{path}");

@@ -1,8 +1,8 @@
 mod rules;
 
-use weave_base::data_dir::{EXPECTED_OPTIONS, MESH_OPTIONS};
 use weave_lab::releases::stored_texts;
 use weave_proto::PeerName;
+use weave_state_files::data_dir::{EXPECTED_OPTIONS, MESH_OPTIONS};
 
 use super::*;
 use crate::advice::Deployment;

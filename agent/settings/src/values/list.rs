@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 
 use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Arg, Command};
-use weave_base::text::trim;
+use weave_os::text::trim;
 
 /// Splits a list into its items.
 pub fn list_items(text: &str) -> impl Iterator<Item = &str> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weave_base::text::trim;
+use weave_os::text::trim;
 
 /// A suggestion differs by at most one typo per this many letters.
 const LETTERS_PER_TYPO: usize = 3;

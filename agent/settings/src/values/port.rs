@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
-use weave_base::text::trim;
+use weave_os::text::trim;
 use weave_policy::Protocol;
 
 /// A port, written as `53`, `53/udp`, `udp/53` or `UDP 53`.

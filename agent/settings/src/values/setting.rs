@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 
-use weave_base::text::trim;
 use weave_dns::Domain;
+use weave_os::text::trim;
 use weave_policy::Protocol;
 use weave_proto::{Cidr, CidrError, Ipv6Prefix};
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use jiff::tz::Offset;
 use jiff::{Span, SpanRelativeTo, Timestamp, civil};
-use weave_base::text::trim;
+use weave_os::text::trim;
 
 /// Parses a duration such as `90`, `10min` or `1h30m`, and returns its seconds. A day has 24 hours.
 pub fn parse_seconds(text: &str) -> Result<u64, &'static str> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use weave_base::time::unix_time;
 use weave_flow_log::{FlowReport, NodeFlows, ReportBuilder};
+use weave_os::time::unix_time;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 

@@ -1,10 +1,10 @@
 //! Reads the problems of other nodes from their status, for `weave nodes`, `weave check` and the web page.
 
 use serde::{Deserialize, Serialize};
-use weave_base::notes::ProblemKind;
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::{ProblemStatus, Status};
 use weave_proto::peer::Query;
+use weave_reporting::notes::ProblemKind;
 
 use crate::problems::Problem;
 

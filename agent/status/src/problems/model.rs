@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use weave_base::notes::ProblemKind;
-use weave_base::time::timestamp;
+use weave_os::time::timestamp;
 use weave_proto::local::status::{ProblemCategory, ProblemStatus, Status};
+use weave_reporting::notes::ProblemKind;
 
 /// A problem shows the time of its first object. An object that follows more than this many seconds later also shows its own.
 const MAX_SAME_TIME: u64 = 60;

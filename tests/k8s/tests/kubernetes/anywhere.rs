@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
-use weave_base::identity::Identity;
 use weave_k8s::Cluster;
 use weave_k8s::agents::{AGENT_TIMEOUT, join_from_outside};
 use weave_k8s::cluster::pod;
@@ -23,6 +22,7 @@ use weave_netns::site::{Nat, Site};
 use weave_netns::{Docker, Host, Lab, run_in_lab};
 use weave_peer::{JoinToken, PeerEvent, PeerNet, Settings};
 use weave_proto::{PeerName, PeerUid};
+use weave_state_files::identity::Identity;
 use weave_topology::DialId;
 
 const NODES: [&str; 4] = ["hub", "home", "shop", "plant"];

@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_base::notes::Notes;
 use weave_cni_server::{AddressAllocator as _, AddressError};
 use weave_controllers::attachment::adapters::{AllocatorAdapter, unexpected};
 use weave_controllers::directory::DirectoryAdapter;
@@ -26,6 +25,7 @@ use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::migration::{MigrationStatus, OldNetwork};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
+use weave_reporting::notes::Notes;
 use weave_settings::KubernetesSettings;
 use weave_status::StatusReceiver;
 use weave_status::answers::policies::Resolved;

@@ -13,9 +13,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde_json::Value;
 use tokio::time::timeout;
-use weave_base::sync::lock;
 use weave_controllers::identity::docker::own_names;
 use weave_http_client::get_json;
+use weave_os::sync::lock;
 
 /// How long the search may delay a container. Docker describes an unlocked one within milliseconds.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);

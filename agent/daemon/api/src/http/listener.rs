@@ -55,7 +55,7 @@ impl BoundedListener {
         let (socket, address) = match address {
             ListenAddress::Off => return Ok(None),
             ListenAddress::Tcp(requested) => {
-                let socket = weave_base::listen::open(*requested, SocketType::STREAM)?;
+                let socket = weave_os::listen::open(*requested, SocketType::STREAM)?;
                 rustix::net::listen(&socket, BACKLOG)?;
                 let listener = StdTcpListener::from(socket);
                 let bound = ListenAddress::Tcp(listener.local_addr()?);

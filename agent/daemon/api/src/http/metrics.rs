@@ -21,8 +21,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use table::Metric;
-use weave_base::recorder::{Recorder, recorder};
 use weave_proto::local::status::Status;
+use weave_reporting::recorder::{Recorder, recorder};
 use weave_status::problems::Problems;
 
 /// The text format of metrics.

@@ -23,12 +23,12 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
-use weave_base::task::{self, Task};
-use weave_base::time::unix_time;
 use weave_controllers::flow_log::{FlowLogHandle, LogAccess, shows_connections};
 use weave_diagnose::check::Checker;
 use weave_diagnose::trace::Tracer;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, QueryEvent};
+use weave_os::task::{self, Task};
+use weave_os::time::unix_time;
 use weave_peer::MeshTrust;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -109,7 +109,7 @@ impl Responder {
             Query::Status { brief } => to_json(&self.status_excerpt(brief).await),
             Query::Log {} => to_json(&logging::recent_lines()),
             Query::Clock {} => to_json(&unix_time()),
-            Query::Version {} => to_json(&weave_base::VERSION),
+            Query::Version {} => to_json(&weave_os::VERSION),
             Query::Settings {} => {
                 let list = self.members.borrow().list.clone();
                 to_json(&settings::describe(
@@ -150,7 +150,7 @@ impl Responder {
                 FailureCode::Unsupported,
                 format!(
                     "its agent has version {}, which does not know the query: update it",
-                    weave_base::VERSION
+                    weave_os::VERSION
                 ),
             )),
         }

@@ -1,13 +1,13 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weave_base::identity::Identity;
 use weave_diagnose::check::AskPeer;
 use weave_event_loop::Input;
 use weave_node::net::{NodeNetwork, NodeSettings};
 use weave_peer::{MeshSecrets, Secrets};
 use weave_proto::PeerUid;
 use weave_proto::names::USUAL;
+use weave_state_files::identity::Identity;
 use weave_status::samples::{peer, sample};
 
 use weave_settings::resolve::resolve;

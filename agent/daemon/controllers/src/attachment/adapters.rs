@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::{AddressError, BridgeInfo};
 use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
@@ -16,6 +15,7 @@ use weave_node::net::{self, NodeNetwork};
 use weave_node::policy::PolicyHandle;
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::{Cidr, Names};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::StatusReceiver;
 use weave_status::applied::AppliedHandle;
 

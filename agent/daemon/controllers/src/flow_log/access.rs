@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use weave_base::identity::Identity;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, internal};
 use weave_peer::signed_query::{self, AnswerKey};
 use weave_proto::local::control::{Failure, FailureCode};
@@ -11,6 +10,7 @@ use weave_proto::peer::Query;
 use weave_proto::peer::query::SignedQuery;
 use weave_proto::{PeerKey, PeerName};
 use weave_router::QueryResult;
+use weave_state_files::identity::Identity;
 
 /// Returns true if the answer can show with whom a node or its containers communicate.
 pub const fn shows_connections(query: &Query) -> bool {

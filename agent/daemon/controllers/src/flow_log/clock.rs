@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use rustix::time::{ClockId, clock_gettime};
-use weave_base::time::unix_time_ms;
 use weave_flow_log::{Clocks, Uptime};
+use weave_os::time::unix_time_ms;
 
 /// The years 2001 and 2096. The log needs room before its clock's start, and keeps seconds in 32 bits.
 const MIN_WALL_MS: u64 = 1_000_000_000_000;

@@ -5,8 +5,8 @@
 use std::io::{self, ErrorKind, Read as _};
 
 use serde::{Deserialize, Serialize};
-use weave_base::data_dir::DataFile;
 use weave_flow_log::{Baseline, ClockShift, Clocks, FlowLog, SavedLog, Sighting};
+use weave_state_files::data_dir::DataFile;
 
 /// Limits what is read. The fullest log takes less than 20 MiB.
 const MAX_FILE_BYTES: u64 = 32 << 20;
@@ -93,10 +93,10 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    use weave_base::data_dir::FLOW_LOG;
     use weave_flow_log::Uptime;
     use weave_lab::releases::{assert_contains, stored_texts};
     use weave_proto::peer::flows::FlowFilter;
+    use weave_state_files::data_dir::FLOW_LOG;
 
     use super::*;
 

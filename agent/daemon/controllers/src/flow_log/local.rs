@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
-use weave_base::sync::lock;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_flow_log::{End, Holders, HoldersAnswer, Naming, Occupant, Workload};
 use weave_ipam::Allocation;
+use weave_os::sync::lock;
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::local::status::AllocationStatus;
 use weave_status::containers::{is_endpoint, label, short_id};

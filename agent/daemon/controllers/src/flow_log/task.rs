@@ -7,15 +7,15 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout};
-use weave_base::data_dir::FLOW_LOG;
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::time::unix_time;
 use weave_flow_log::{Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, Protocol, Sighting};
 use weave_node::net::own;
+use weave_os::time::unix_time;
 use weave_proto::ipv6::to_ipv4;
 use weave_proto::local::status::FlowLogStatus;
 use weave_proto::peer::flows::FlowFilter;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::NodeSnapshot;
+use weave_state_files::data_dir::FLOW_LOG;
 
 use super::clock;
 use super::counters::{CounterReader, Findings, SharedCounters, has_table};

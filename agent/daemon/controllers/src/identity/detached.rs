@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tokio::time::sleep;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
 use weave_http_client::get_json;
 use weave_proto::text::abridged;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::registry::Identities;
 use super::rules::{LocalContainer, is_recovered};

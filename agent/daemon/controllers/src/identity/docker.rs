@@ -18,12 +18,12 @@ use tokio::io::{AsyncBufReadExt, Lines};
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::{ClientNetworks, HOST_NAME_SUFFIX, ServiceRegistry};
 use weave_http_client::{API_TIMEOUT, BodyReader};
 use weave_proto::local::cni::ContainerDescription;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::api::{NetworkSharer, description, labels};
 use super::compose;

@@ -16,14 +16,14 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::tick::sleep;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_os::tick::sleep;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
 use weave_proto::peer::directory::Directory;
 use weave_proto::peer::labels::NAMESPACE_LABEL;
 use weave_proto::ports::DNS_ADDRESS;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::api::{self, NetworkSharer};
 use super::differences::{self, ContainerNetworks};

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tokio::sync::watch;
-use weave_base::data_dir::PEER_LABELS;
-use weave_base::notes::Notes;
 use weave_event_loop::EventLoopHandle;
 use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::NodeLabels;
+use weave_reporting::notes::Notes;
 use weave_router::Router;
+use weave_state_files::data_dir::PEER_LABELS;
 
 /// The minimum interval between two writes of the listings. Containers that start together share one.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,7 +8,6 @@ use anyhow::{Result, anyhow};
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::{NameRegistry, ServiceRegistry};
@@ -16,6 +15,7 @@ use weave_event_loop::EventLoopHandle;
 use weave_policy::ipv4;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
 use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 
 use super::compose;

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use weave_base::data_dir::DataFile;
-use weave_base::text::{self, MAX_SETTINGS_MIB};
+use weave_os::text::{self, MAX_SETTINGS_MIB};
+use weave_state_files::data_dir::DataFile;
 
 pub fn read(copy: &DataFile) -> io::Result<String> {
     let text = copy.read(|reader| text::decode(text::read_bytes(reader, MAX_SETTINGS_MIB)?))?;
@@ -29,7 +29,7 @@ mod tests {
     #[test]
     fn copy_is_private_and_replaced_without_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        let copy = weave_base::data_dir::SECRET.at(dir.path());
+        let copy = weave_state_files::data_dir::SECRET.at(dir.path());
         write(&copy, "one\n").unwrap();
         write(&copy, "two\n").unwrap();
         assert_eq!(std::fs::read_to_string(copy.path()).unwrap(), "two\n");

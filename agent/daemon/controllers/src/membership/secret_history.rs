@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weave_base::data_dir::{self, DataFile};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_peer::MeshTrust;
+use weave_reporting::notes::{Notes, ProblemKind};
+use weave_state_files::data_dir::{self, DataFile};
 
 const WARNING: &str = "a retired mesh secret is in use again (was etcd restored?), so its tokens admit machines: run \
                        `kubectl weave change-secret`";

@@ -28,10 +28,10 @@ mod token;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
-use weave_base::data_dir::{OUTSIDE, SECRET};
 use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
 use weave_settings::{IpallocInit, Settings, Target};
+use weave_state_files::data_dir::{OUTSIDE, SECRET};
 use weave_store::{Loaded, Store, StoreOp};
 
 pub(crate) use self::token::token_with_options;

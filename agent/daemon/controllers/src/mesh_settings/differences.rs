@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tokio::sync::watch;
-use weave_base::notes::Notes;
 use weave_event_loop::EventLoopHandle;
 use weave_proto::Nickname;
 use weave_proto::text::abridged;
+use weave_reporting::notes::Notes;
 use weave_router::Router;
 use weave_settings::resolve::{MESH_POLICIES, Resolved};
 use weave_settings::table::{Comparison, POLICY_DIR, Setting, TABLE};
@@ -51,7 +51,7 @@ pub async fn watch(
     let mut last_found = BTreeMap::new();
     loop {
         let owners = status.borrow().ipam.as_ref().map_or(0, |ipam| ipam.shares.len());
-        weave_base::tick::sleep(CHECK_INTERVAL + INTERVAL_PER_OWNER * owners as u32).await;
+        weave_os::tick::sleep(CHECK_INTERVAL + INTERVAL_PER_OWNER * owners as u32).await;
         for Difference { setting, comparison, own, mut peers } in event_loop.read(compare).await? {
             let resolved = settings.borrow();
             // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has its own warning.

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use tokio::sync::watch;
-use weave_base::data_dir::{DataFile, EXPECTED_OPTIONS, FOLDER_POLICIES, json};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_paths::{Method, Path as PeerPath};
 use weave_proto::peer::Features;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::Mtu;
 use weave_settings::advice::Deployment;
 use weave_settings::resolve::Resolved;
 use weave_settings::table::{ENCRYPT, MTU, POLICY_DIR, TCP_PORT, Values};
 use weave_settings::warnings::GUESSED;
+use weave_state_files::data_dir::{DataFile, EXPECTED_OPTIONS, FOLDER_POLICIES, json};
 use weave_store::Loaded;
 
 /// The values stay until the agent restarts. Their sources change with the member list.

@@ -8,11 +8,11 @@ use std::{fs, io};
 use anyhow::{Result, ensure};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_diagnose::weave_net;
 use weave_node::net::{overlap, own};
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 use weave_proto::names::{self, Names};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::table::{ENCRYPT, SECOND_NAMES};
 
 /// Time between two checks. The old network creates its devices again after a reboot.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use weave_base::notes::{Notes, ProblemKind};
 use weave_diagnose::weave_net;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 /// Time between two counts.
 const INTERVAL: Duration = Duration::from_secs(5);

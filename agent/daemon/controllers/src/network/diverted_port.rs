@@ -6,9 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_kernel::Netlink;
 use weave_kernel::nftables::generation;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -30,7 +30,7 @@ pub async fn watch(port: u16, notes: Notes) {
             });
             notes.set(ProblemKind::DivertedTcpPort, warning);
         }
-        weave_base::tick::sleep(CHECK_INTERVAL).await;
+        weave_os::tick::sleep(CHECK_INTERVAL).await;
     }
 }
 

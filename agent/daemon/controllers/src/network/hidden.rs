@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use tokio::sync::watch;
-use weave_base::data_dir::{DataFile, HIDDEN};
+use weave_state_files::data_dir::{DataFile, HIDDEN};
 
 /// The setting, on the disk and for the node's network. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use weave_base::data_dir::IPV6_RANGES;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_node::net::{NodeHealth, ipv6, overlap};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::NodeSpec;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_reporting::notes::{Notes, ProblemKind};
+use weave_state_files::data_dir::IPV6_RANGES;
 
 use super::ipv6_history::Ipv6History;
 

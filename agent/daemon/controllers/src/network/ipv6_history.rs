@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _};
 use std::time::{Duration, Instant};
 
-use weave_base::data_dir::DataFile;
 use weave_proto::{Cidr, Ipv6Range};
+use weave_state_files::data_dir::DataFile;
 
 /// How long a range is kept after the last node has given it up. Pods that were not recreated still have such addresses.
 const RANGE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -71,7 +71,7 @@ impl Ipv6History {
 
 #[cfg(test)]
 mod tests {
-    use weave_base::data_dir::IPV6_RANGES;
+    use weave_state_files::data_dir::IPV6_RANGES;
 
     use super::*;
 

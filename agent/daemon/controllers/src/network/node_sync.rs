@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::attachments::{external_ports, translations};
 use weave_event_loop::Input;
 use weave_flow_cache::FlowCache;
@@ -29,6 +28,7 @@ use weave_paths::{ForwardingTable, PeerRoute, Vtep};
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::{NodeStatus, PeerTraffic};
 use weave_proto::{Names, PeerName};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::NodeSnapshot;
 use weave_status::problems::BAD_CHECKSUM;
 use weave_store::Presence;

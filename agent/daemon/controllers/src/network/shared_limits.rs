@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use weave_base::notes::{Notes, ProblemKind};
 use weave_node::net::NodeNetwork;
 use weave_node::net::shared_limits::{ReassemblyTimeouts, Shortage, shortages};
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::node_sync::pod_label;
 
@@ -43,7 +43,7 @@ impl LimitWatch {
         // Timeouts before the agent's start do not count.
         timeouts.check(Instant::now());
         loop {
-            weave_base::tick::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
+            weave_os::tick::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
             let percent = if is_warning { RESOLVED_PERCENT } else { WARNING_PERCENT };
             let mut warnings = self.warnings(percent).await;
             if let Some(shortage) = timeouts.check(Instant::now()) {

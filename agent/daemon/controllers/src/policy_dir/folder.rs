@@ -12,8 +12,8 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Result, ensure};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use weave_base::data_dir::{DataFile, FOLDER_POLICIES, json};
-use weave_base::notes::{Notes, ProblemKind};
+use weave_reporting::notes::{Notes, ProblemKind};
+use weave_state_files::data_dir::{DataFile, FOLDER_POLICIES, json};
 
 use super::content::{Content, FiledPolicies, FolderPolicies};
 use super::stamp::{Stamp, stamp};

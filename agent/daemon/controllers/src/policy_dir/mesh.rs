@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use weave_base::data_dir::{DataFile, json};
 use weave_manifests::Manifests;
 use weave_proto::peer::members::PolicyBundle;
+use weave_state_files::data_dir::{DataFile, json};
 
 use super::content::FolderPolicies;
 use super::summary::first_of;

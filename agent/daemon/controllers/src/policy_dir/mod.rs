@@ -35,13 +35,13 @@ use anyhow::Result;
 use futures_util::future::OptionFuture;
 use tokio::sync::{Notify, watch};
 use tokio::task::block_in_place;
-use weave_base::data_dir::DataFile;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_node::policy::{PacketHold, PolicyHandle};
 use weave_proto::PeerName;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
+use weave_state_files::data_dir::DataFile;
 
 use self::cluster::Objects;
 use self::content::FolderPolicies;

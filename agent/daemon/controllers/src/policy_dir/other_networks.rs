@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weave_base::notes::{Notes, ProblemKind};
 use weave_cni_server::descriptions::AttachedContainer;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{Action, Compiler, Direction, ObjectName, Peer, Policy, Tier};
 use weave_proto::ports::DNS_ADDRESS;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::summary::first_of;
 use crate::identity::Identities;
@@ -25,7 +25,7 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     notes: &Notes,
 ) {
     loop {
-        weave_base::tick::sleep(CHECK_INTERVAL).await;
+        weave_os::tick::sleep(CHECK_INTERVAL).await;
         let attached = Vec::from_iter(identities.local().borrow().values().map(|it| it.attached.clone()));
         let read = move |compiler: &Compiler| {
             [Direction::Ingress, Direction::Egress].map(|it| restricted(compiler, &attached, it))

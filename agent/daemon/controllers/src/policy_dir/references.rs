@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use weave_base::data_dir::{DataFile, json};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{
     ClusterState, Direction, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
 };
+use weave_reporting::notes::{Notes, ProblemKind};
+use weave_state_files::data_dir::{DataFile, json};
 
 use super::summary::first_of;
 

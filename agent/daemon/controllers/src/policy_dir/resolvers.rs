@@ -29,7 +29,7 @@ pub(super) fn read(resolv_conf: &Path) -> BTreeSet<IpAddr> {
 /// Keeps `servers` up to date. Never returns.
 pub(super) async fn watch(resolv_conf: &Path, servers: &watch::Sender<BTreeSet<IpAddr>>) {
     loop {
-        weave_base::tick::sleep(READ_INTERVAL).await;
+        weave_os::tick::sleep(READ_INTERVAL).await;
         let found = read(resolv_conf);
         if found != *servers.borrow() {
             servers.send_replace(found);

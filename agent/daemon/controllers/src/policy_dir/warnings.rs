@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_proto::peer::labels::NAMESPACE_LABEL;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::content::FolderPolicies;
 use super::summary::first_of;
@@ -24,7 +24,7 @@ pub(super) async fn watch(
 ) {
     let mut unlabelled = LastCheck::default();
     loop {
-        weave_base::tick::sleep(CHECK_INTERVAL).await;
+        weave_os::tick::sleep(CHECK_INTERVAL).await;
         let Some(folder) = policies() else {
             notes.set(ProblemKind::UnlabelledContainers, None);
             continue;

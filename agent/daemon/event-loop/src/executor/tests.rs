@@ -1,11 +1,11 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use weave_base::identity::{Identity, Machine};
 use weave_peer::{PeerEvent, Secrets, Settings};
 use weave_proto::PeerUid;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
 use weave_proto::peer::member_exchange::Inventory;
+use weave_state_files::identity::{Identity, Machine};
 
 use super::*;
 

@@ -8,8 +8,8 @@ use kube::{Client, Config};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
-use weave_base::sync::lock;
-use weave_base::task::{self, Task};
+use weave_os::sync::lock;
+use weave_os::task::{self, Task};
 use weave_peer::ProxySettings;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,7 +2,7 @@
 
 use kube::api::ListParams;
 use tokio::sync::watch;
-use weave_base::task::{self, Task};
+use weave_os::task::{self, Task};
 use weave_policy::v1;
 
 use super::test_server::{Reply, TestServer};

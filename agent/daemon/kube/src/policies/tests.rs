@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use weave_base::task::{self, Task};
+use weave_os::task::{self, Task};
 
 use super::*;
 use crate::api::test_server::{Reply, TestServer};

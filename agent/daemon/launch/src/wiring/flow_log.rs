@@ -1,11 +1,11 @@
 //! Starts the tasks of the flow log.
 
 use tokio::sync::watch;
-use weave_base::data_dir;
-use weave_base::notes::ProblemKind;
 use weave_controllers::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
 use weave_ipam::Allocation;
+use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
+use weave_state_files::data_dir;
 
 use super::Wiring;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use weave_base::notes::ProblemKind;
 use weave_controllers::directory::DirectoryAdapter;
 use weave_dns::HostDns;
+use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
 
 use super::Wiring;

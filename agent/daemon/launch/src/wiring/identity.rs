@@ -6,8 +6,6 @@ use std::time::Instant;
 use anyhow::{Context as _, Result};
 use tokio::sync::{Notify, watch};
 use weave_api::docker::DockerPlugin;
-use weave_base::data_dir::{PEER_LABELS, json};
-use weave_base::notes::Notes;
 use weave_cni_server::Cni;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_controllers::identity::docker::DockerWatch;
@@ -16,8 +14,10 @@ use weave_controllers::identity::{Identities, IdentityTracker, UpdateRequests, d
 use weave_dns::NameRegistry;
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::NodeLabels;
+use weave_reporting::notes::Notes;
 use weave_router::Router;
 use weave_settings::Settings;
+use weave_state_files::data_dir::{PEER_LABELS, json};
 use weave_status::AllocationNamer;
 
 use super::Wiring;

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::mpsc;
-use weave_base::data_dir::SECRET_HISTORY;
-use weave_base::notes::ProblemKind;
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_controllers::membership::secret_history;
 use weave_diagnose::doctor;
@@ -16,8 +14,10 @@ use weave_node::policy::{self, PolicyEngine};
 use weave_peer::MeshTrust;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, PeerName};
+use weave_reporting::notes::ProblemKind;
 use weave_settings::table::IPV6_PREFIX;
 use weave_settings::{KubernetesSettings, Settings};
+use weave_state_files::data_dir::SECRET_HISTORY;
 
 use super::Wiring;
 use crate::join_cluster::ClusterMembership;
@@ -136,7 +136,7 @@ impl Wiring {
             loop {
                 let warning = conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string());
                 notes.set(ProblemKind::OtherNetwork, warning);
-                weave_base::tick::sleep(NETWORKS_INTERVAL).await;
+                weave_os::tick::sleep(NETWORKS_INTERVAL).await;
             }
         });
     }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use weave_base::data_dir::LOCKED;
-use weave_base::identity::Identity;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::locked::{AdminKeyFile, MemberCommands, MembershipMonitor};
 use weave_controllers::mesh_settings::restart::Restart;
 use weave_settings::Settings;
+use weave_state_files::data_dir::LOCKED;
+use weave_state_files::identity::Identity;
 use weave_store::Store;
 
 use super::Wiring;

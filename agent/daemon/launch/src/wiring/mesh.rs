@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow, bail};
 use tokio::sync::{mpsc, watch};
-use weave_base::identity::Identity;
 use weave_dataplane::driver::{
     Driver, DriverCommand, DriverEvent, DriverSettings, PeerServices, QuicDialer, Tunnel,
 };
@@ -15,6 +14,7 @@ use weave_paths::Method;
 use weave_peer::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet, Secrets};
 use weave_proto::peer::{Hello, RefusalCode};
 use weave_settings::TunnelSettings;
+use weave_state_files::identity::Identity;
 use weave_topology::Direction;
 
 use super::{PEER_EVENTS, Wiring};

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::watch;
-use weave_base::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
 use weave_cni_server::Cni;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_controllers::identity::{ContainerUpdates, UpdateRequests};
@@ -16,6 +15,7 @@ use weave_controllers::policy_dir::{Folder, MeshPolicies, PolicyDir};
 use weave_node::policy::table::PolicyTable;
 use weave_proto::peer::members::PolicyBundle;
 use weave_settings::Settings;
+use weave_state_files::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
 
 use super::Wiring;
 
@@ -74,7 +74,7 @@ impl Wiring {
                 snapshots: self.snapshots.clone(),
                 label_changes: self.label_changes.clone(),
                 members: self.members.clone(),
-                references_file: weave_base::data_dir::POLICY_REFERENCES
+                references_file: weave_state_files::data_dir::POLICY_REFERENCES
                     .at(&settings.paths.data_dir)
                     .reporting_to(&self.notes),
                 resolv_conf: settings.dns.resolv_conf.clone(),

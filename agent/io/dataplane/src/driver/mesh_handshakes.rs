@@ -232,7 +232,7 @@ impl MeshHandshakes {
         for (&peer, entry) in due.take(MAX_STARTS) {
             entry.next_start = Some(now + entry.backoff.next_delay());
             let message = if entry.is_initiator {
-                let attempt = u64::from_ne_bytes(weave_base::random::random_bytes());
+                let attempt = u64::from_ne_bytes(weave_os::random::random_bytes());
                 entry.begin(attempt, self.trust.connect(offer(&entry.unlinked)), now);
                 entry.next_flight()
             } else {

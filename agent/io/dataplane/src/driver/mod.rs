@@ -41,16 +41,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::tick::{TICK, align};
 use weave_kernel::names;
 use weave_node::net::UnderlayWatch;
+use weave_os::tick::{TICK, align};
 use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
 use weave_peer::{DataConnectionEvent, LinkKeys, MeshTrust};
 use weave_proto::local::status::SessionStatus;
 use weave_proto::peer::{MeshHandshake, Message, SessionOffer};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{PeerKey, PeerName};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::UnlinkedPeer;
 use weave_sessions::offers::{LinkOffers, OfferParams, SessionInputs};
 use weave_sessions::quic_connector::{ControlLink, QuicConnector};
@@ -262,7 +262,7 @@ impl Driver {
             table: Arc::default(),
             pending_probes: BTreeMap::new(),
             offload_tests: OffloadTests::new(
-                u64::from_ne_bytes(weave_base::random::random_bytes()),
+                u64::from_ne_bytes(weave_os::random::random_bytes()),
                 Instant::now(),
             ),
             reported_transports: BTreeMap::new(),
@@ -563,7 +563,7 @@ async fn or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
 }
 
 fn random_index() -> u32 {
-    u32::from_ne_bytes(weave_base::random::random_bytes())
+    u32::from_ne_bytes(weave_os::random::random_bytes())
 }
 
 /// Returns the ciphers that this processor supports well, fastest first.

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use weave_base::notes::{Notes, ProblemKind};
 use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_node::net::mtu::output_device;
 use weave_node::net::offload::OffloadSwitch;
 use weave_paths::Method;
 use weave_proto::PeerName;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_sleeve::header::OVERHEAD;
 
 use super::Driver;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
-use weave_base::task::Task;
+use weave_os::task::Task;
 use weave_peer::{DataConnectionEvent, DataDialer};
 use weave_proto::PeerName;
 use weave_sessions::quic_connector::QuicAction;

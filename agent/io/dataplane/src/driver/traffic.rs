@@ -13,11 +13,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::tick::align;
 use weave_kernel::{KernelError, names};
 use weave_node::net::VxlanUsage;
+use weave_os::tick::align;
 use weave_proto::PeerName;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use crate::sleeve::SessionCounts;
 

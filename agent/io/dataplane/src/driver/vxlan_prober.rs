@@ -128,7 +128,7 @@ impl VxlanProber {
     /// Sends probes as one TCP packet, whose checksums and segments the NIC computes if it can.
     pub(super) fn send_in_tcp(&mut self, to: PeerName, probes: &[[u8; PROBE_LEN]]) -> io::Result<()> {
         // With one port, a single broken link among several (ECMP) would look like a faulty NIC.
-        let port = u16::from_ne_bytes(weave_base::random::random_bytes()).max(1);
+        let port = u16::from_ne_bytes(weave_os::random::random_bytes()).max(1);
         let (offloads, packet) = tcp_probe::wrap(probes, port)?;
         self.send_frame(to, offloads, EtherType::IPV4, &packet)
     }

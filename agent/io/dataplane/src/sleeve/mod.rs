@@ -63,8 +63,8 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use rustix::event::EventfdFlags;
-use weave_base::task::{self, Task};
 use weave_kernel::tun::Tun;
+use weave_os::task::{self, Task};
 use weave_proto::PeerName;
 use weave_sessions::ports::PortChoice;
 use weave_sessions::sessions::SessionSettings;

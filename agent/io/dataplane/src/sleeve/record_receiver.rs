@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arc_swap::{ArcSwap, Cache};
-use weave_base::sync::lock;
 use weave_kernel::tun::Queue;
+use weave_os::sync::lock;
 use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, PacketSink, Record};
 use weave_sleeve::ecn::Ecn;
 use weave_sleeve::encapsulate::Batch;

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use weave_base::sync::lock;
 use weave_kernel::tun::Queue;
+use weave_os::sync::lock;
 use weave_proto::PeerName;
 use weave_sessions::ports::Port;
 

@@ -13,8 +13,8 @@ use hickory_proto::rr::{Name, RecordType};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use weave_base::notes::Notes;
-use weave_base::task::TaskGroup;
+use weave_os::task::TaskGroup;
+use weave_reporting::notes::Notes;
 
 use super::resolv_conf::RESOLV_CONF;
 use crate::PORT;

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_base::notes::{Notes, ProblemKind};
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::listener::Listener;
 pub use self::resolv_conf::{RESOLV_CONF, set_resolv_conf_entry};

@@ -10,10 +10,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use weave_base::notes::HOW_TO_SET;
 use weave_kernel::names::VXLAN;
 use weave_kernel::sys::device_index;
 use weave_proto::ports::DNS_ADDRESS;
+use weave_reporting::notes::HOW_TO_SET;
 
 use super::{listener, program, resolv_conf};
 use crate::domain::Domain;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use weave_base::notes::HOW_TO_SET;
 use weave_proto::{Cidr, Names};
+use weave_reporting::notes::HOW_TO_SET;
 
 use super::foreign::{ForeignChain, Manager};
 

@@ -20,11 +20,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
-use weave_base::notes::{Notes, ProblemKind};
 use weave_kernel::names::MULTICAST_VXLAN;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::peer::directory::Directory;
 use weave_proto::{Names, PeerName};
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::entries::ForwardingEntries;
 use self::limits::Excess;

@@ -16,9 +16,9 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use weave_base::notes::HOW_TO_SET;
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU, next_hop};
 use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_reporting::notes::HOW_TO_SET;
 
 use super::state::{DesiredState, Route, RouteKey};
 use super::sysctl::Sysctls;

@@ -10,10 +10,10 @@ use std::time::Duration;
 use netlink_packet_route::link::LinkAttribute;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::task::{self, Task};
 use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_kernel::{Netlink, sys};
+use weave_os::task::{self, Task};
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::messages;
 

@@ -23,15 +23,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weave_base::data_dir::{DataFile, RESOLUTIONS};
-use weave_base::notes::{HOW_TO_SET, Notes};
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 use weave_policy::{
     Compiler, Connection, Direction, MAX_RESOLUTIONS, PodNetwork, Resolutions, Ruleset, allowing_domains,
     ipv4,
 };
 use weave_proto::local::cni::PodPort;
 use weave_proto::ports::DNS_ADDRESS;
+use weave_reporting::notes::{HOW_TO_SET, Notes};
+use weave_state_files::data_dir::{DataFile, RESOLUTIONS};
 
 use self::clock::uptime;
 use self::reader::Reader;

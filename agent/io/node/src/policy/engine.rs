@@ -25,9 +25,8 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::sync::lock;
 use weave_kernel::Netlink;
+use weave_os::sync::lock;
 use weave_policy::{
     Change, ClusterState, Compiler, DomainName, ObjectName, Packet, Resolution, Resolutions, Update, ipv4,
     nftables,
@@ -36,6 +35,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::paced_job::{PacedJob, Pause};
 use self::startup::Startup;

@@ -12,13 +12,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use weave_base::notes::{Notes, ProblemKind};
-use weave_base::sync::lock;
 use weave_kernel::Netlink;
 use weave_kernel::queue::{HeldPacket, PacketQueue};
 use weave_nftables::{
     BaseHook, Batch, Chain, Element, Hook, IpFamily, KeyField, Rule, Set, SetId, Table, TableFamily, octets,
 };
+use weave_os::sync::lock;
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use crate::firewall::elements::HOLD_TABLE;
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weave_base::data_dir::{DataFile, ENFORCED_POLICIES, json};
-use weave_base::notes::Notes;
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 use weave_policy::{ClusterState, Snapshot};
+use weave_reporting::notes::Notes;
+use weave_state_files::data_dir::{DataFile, ENFORCED_POLICIES, json};
 
 /// How long a change of a policy may wait, so that many changes cause one write.
 const POLICY_DELAY: Duration = Duration::from_secs(1);

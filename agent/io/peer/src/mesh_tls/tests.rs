@@ -1,5 +1,5 @@
-use weave_base::identity::Identity;
 use weave_proto::PeerUid;
+use weave_state_files::identity::Identity;
 
 use super::*;
 use crate::Secrets;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 
 /// The delays after refusals in a row. The first is short, because a proxy also refuses while its directory is down. The last one
 /// repeats. It exceeds the half hour after which directories usually forget failures.

@@ -1,4 +1,4 @@
-use weave_base::text::encodings;
+use weave_os::text::encodings;
 
 use super::*;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::net::UdpSocket;
-use weave_base::task::{self, Task};
+use weave_os::task::{self, Task};
 
 /// The longest datagram that the relay forwards (RFC 9000, section 14).
 const MAX_DATAGRAM: usize = 1200;

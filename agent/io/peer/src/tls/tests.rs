@@ -217,7 +217,7 @@ fn aes_128_comes_first_and_all_ciphers_stay() {
 
 #[test]
 fn secret_keeps_the_fingerprint_that_a_release_has_saved() {
-    use weave_base::data_dir::{SECRET, SECRET_HISTORY};
+    use weave_state_files::data_dir::{SECRET, SECRET_HISTORY};
 
     let identity = Identity::generate(PeerUid(1)).unwrap();
     for archive in weave_lab::releases::archives_with(SECRET_HISTORY.name) {

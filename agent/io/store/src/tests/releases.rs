@@ -4,9 +4,6 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use weave_base::data_dir::{self, DNS_NAMES, ENFORCED_POLICIES, SECRET};
-use weave_base::identity::Identity;
-use weave_base::notes::Notes;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_ipam::{Config, Ipam, Mode};
@@ -17,6 +14,9 @@ use weave_policy::ClusterState;
 use weave_proto::local::cni::{PENDING_DELS, PendingDel};
 use weave_proto::local::status::IpamStatus;
 use weave_proto::name::bytes_to_hex;
+use weave_reporting::notes::Notes;
+use weave_state_files::data_dir::{self, DNS_NAMES, ENFORCED_POLICIES, SECRET};
+use weave_state_files::identity::Identity;
 
 use super::*;
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use prometheus_client::metrics::counter::ConstCounter;
-use weave_base::recorder::Recorder;
 use weave_proto::PeerName;
 use weave_proto::local::status::{
     CacheState, ConnectionState, DataEncryption, FlowLogStatus, IpamStatus, MethodName, MethodStatus,
     NodeStatus, PeerStatus, PeerTraffic, PolicyStatus, ProblemCategory, RouterStatus, ShareStatus, Status,
     TunnelStatus,
 };
+use weave_reporting::recorder::Recorder;
 use weave_status::problems::Problems;
 use weave_status::selection::PeerSelection;
 

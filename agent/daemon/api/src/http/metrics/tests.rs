@@ -1,11 +1,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weave_base::notes::ProblemKind;
 use weave_proto::codec::Kind as Message;
 use weave_proto::local::status::{
     ConnectionState, MethodName, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
 };
+use weave_reporting::notes::ProblemKind;
 use weave_status::problems::{Problem, ProblemTracker};
 use weave_status::samples::large::{mesh, mesh_with_faults};
 use weave_status::samples::{connection, nickname, peer, sample};

@@ -12,12 +12,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_proto::PeerName;
 use weave_proto::local::control::Failure;
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{ConnectionState, Status};
 use weave_proto::peer::members::{Change, InvitationId};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
 use weave_settings::table::TEMPORARY;
 use weave_status::absence::{MIN_ABSENCE_SECS, marks, with_mark};

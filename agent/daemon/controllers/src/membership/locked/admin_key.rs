@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use weave_base::data_dir::{ADMIN_KEY, DataFile};
-use weave_base::identity::Identity;
-use weave_base::text;
+use weave_os::text;
 use weave_proto::peer::Signer;
+use weave_state_files::data_dir::{ADMIN_KEY, DataFile};
+use weave_state_files::identity::Identity;
 use weave_store::backup::{MAX_BACKUP_MIB, key_to_text, parse_key};
 
 #[derive(Debug)]

@@ -18,17 +18,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use weave_base::data_dir::{ADMIN_KEY, LOCKED, RESTORE};
-use weave_base::identity::{Identity, Machine};
-use weave_base::random::random_bytes;
-use weave_base::time::unix_time;
 use weave_members::{Admin, Lists, MembersConfig, sign_request};
+use weave_os::random::random_bytes;
+use weave_os::time::unix_time;
 use weave_peer::InvitationKeys;
 use weave_proto::PeerUid;
 use weave_proto::peer::members::{Change, MemberAction};
 use weave_settings::Settings;
 use weave_settings::resolve::Resolved;
 use weave_settings::sources::Source;
+use weave_state_files::data_dir::{ADMIN_KEY, LOCKED, RESTORE};
+use weave_state_files::identity::{Identity, Machine};
 use weave_store::backup::{Backup, read_text};
 use weave_store::{Loaded, SavedRequest, Store, StoreOp};
 

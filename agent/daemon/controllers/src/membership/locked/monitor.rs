@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use tokio::sync::Mutex;
-use weave_base::data_dir::DataFile;
-use weave_base::notes::{Notes, ProblemKind};
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_members::MembersView;
 use weave_proto::local::status::ConnectionState;
 use weave_proto::peer::RefusalCode;
 use weave_proto::peer::members::MemberList;
 use weave_proto::text::abridged;
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
+use weave_state_files::data_dir::DataFile;
 use weave_status::StatusReceiver;
 use weave_status::membership::{RESTORED, label, settings_naming};
 use weave_status::render::clean_lines;

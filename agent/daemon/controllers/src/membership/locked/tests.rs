@@ -1,12 +1,12 @@
 mod releases;
 
 use tempfile::TempDir;
-use weave_base::identity::Machine;
 use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_proto::{PeerKey, PeerName};
 use weave_settings::DEFAULT_RANGE;
 use weave_settings::sources::Invocation;
+use weave_state_files::identity::Machine;
 use weave_store::SavedMembership;
 
 use super::*;
@@ -129,7 +129,7 @@ fn no_mesh_is_founded_next_to_an_admin_key() {
 
 #[test]
 fn backup_survives_editors_but_is_refused_if_damaged() {
-    use weave_base::text::{decode, encodings};
+    use weave_os::text::{decode, encodings};
 
     for archive in weave_lab::releases::archives_with(ADMIN_KEY.name) {
         let copy = TempDir::new().unwrap();

@@ -1,11 +1,11 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use weave_base::identity::Machine;
 use weave_peer::JoinToken;
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_settings::DEFAULT_RANGE;
 use weave_settings::sources::Invocation;
+use weave_state_files::identity::Machine;
 
 use super::*;
 use crate::mesh_settings::start::StartSettings;
@@ -175,7 +175,7 @@ fn used_token_undoes_neither_new_targets_nor_a_later_token() {
     assert_eq!(start(&first).peers, ["moved"]);
 
     // 0.3.0 has no such file.
-    weave_base::data_dir::USED_TOKENS.at(node.folder.path()).remove().unwrap();
+    weave_state_files::data_dir::USED_TOKENS.at(node.folder.path()).remove().unwrap();
     assert_eq!(start(&first).peers, ["moved", "10.0.0.1:6783"]);
 
     let peers = vec!["later".parse().unwrap()];

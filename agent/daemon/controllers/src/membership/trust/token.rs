@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use weave_base::data_dir::{DataFile, MESH_OPTIONS, SECRET, USED_TOKENS, json};
 use weave_peer::JoinToken;
 use weave_settings::{Settings, Target, token_options};
+use weave_state_files::data_dir::{DataFile, MESH_OPTIONS, SECRET, USED_TOKENS, json};
 use weave_store::{Loaded, Store, StoreOp};
 
 use super::universe;

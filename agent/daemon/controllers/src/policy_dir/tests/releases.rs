@@ -3,11 +3,11 @@
 use std::fs;
 
 use serde_json::json;
-use weave_base::data_dir::{self, FOLDER_POLICIES, LOCKED, PEER_LABELS};
-use weave_base::identity::Machine;
 use weave_lab::releases::{archives_with, assert_contains, stored_texts, unpack};
 use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::NodeLabels;
+use weave_state_files::data_dir::{self, FOLDER_POLICIES, LOCKED, PEER_LABELS};
+use weave_state_files::identity::Machine;
 use weave_store::Store;
 
 use crate::policy_dir::MeshPolicies;

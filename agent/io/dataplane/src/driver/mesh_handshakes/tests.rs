@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-use weave_base::identity::Identity;
 use weave_peer::{MeshSecrets, Secrets};
 use weave_proto::PeerUid;
 use weave_proto::peer::SessionOffer;
+use weave_state_files::identity::Identity;
 
 use super::*;
 

@@ -2,11 +2,11 @@
 
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc as async_mpsc, watch};
-use weave_base::identity::Identity;
 use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets, Settings};
 use weave_proto::PeerUid;
 use weave_proto::peer::Hello;
 use weave_proto::ports::DEFAULT_PORT;
+use weave_state_files::identity::Identity;
 
 use super::*;
 

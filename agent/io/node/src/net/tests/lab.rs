@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use weave_base::sync::lock;
 use weave_kernel::names::BRIDGE_MAC;
 use weave_lab::TempNetns;
 pub(crate) use weave_lab::{TIMEOUT, eventually};
+use weave_os::sync::lock;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, PeerName};
 

@@ -1,7 +1,7 @@
 //! The clock of resolutions: the seconds since the node has booted. Nobody can set it, and it runs on while the agent restarts.
 
 use rustix::time::{ClockId, clock_gettime};
-use weave_base::time::unix_time;
+use weave_os::time::unix_time;
 
 pub(super) fn uptime() -> u64 {
     clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs()

@@ -8,8 +8,8 @@
 use std::io::{self, BufRead};
 
 use serde_json::{Value, json};
-use weave_base::data_dir::DataFile;
 use weave_policy::Resolution;
+use weave_state_files::data_dir::DataFile;
 
 use super::clock::{boot_id, boot_time};
 
@@ -79,8 +79,8 @@ fn encode(resolutions: &[Resolution], boot_id: &str) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use weave_base::data_dir::RESOLUTIONS;
     use weave_lab::releases::{assert_contains, stored_texts};
+    use weave_state_files::data_dir::RESOLUTIONS;
 
     use super::*;
 

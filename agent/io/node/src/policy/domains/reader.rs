@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use weave_base::data_dir::DataFile;
-use weave_base::sync::lock;
 use weave_kernel::Netlink;
 use weave_kernel::queue::{HeldPacket, PacketQueue};
 use weave_nftables::Hook;
+use weave_os::sync::lock;
 use weave_policy::DnsAnswer;
 use weave_policy::nftables::{DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, queue_probe};
+use weave_state_files::data_dir::DataFile;
 
 use super::clock::uptime;
 use super::journal::Journal;

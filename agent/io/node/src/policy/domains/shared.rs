@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use weave_base::sync::lock;
+use weave_os::sync::lock;
 use weave_policy::{Resolution, Resolutions, Ruleset};
 
 use super::clock::uptime;

@@ -188,7 +188,7 @@ fn announced_address_is_known_after_a_restart() {
     task.runtime.block_on(task.announced.send(pod)).unwrap();
     task.wait_for_address();
     eventually("the address is saved", || {
-        std::fs::read_to_string(dir.path().join(weave_base::data_dir::ENFORCED_POLICIES.name))
+        std::fs::read_to_string(dir.path().join(weave_state_files::data_dir::ENFORCED_POLICIES.name))
             .is_ok_and(|saved| saved.contains("10.32.0.7"))
     });
     drop(task);

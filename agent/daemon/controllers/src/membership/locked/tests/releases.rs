@@ -3,9 +3,9 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use weave_base::data_dir::{MESH_OPTIONS, SECRET, USED_TOKENS};
 use weave_lab::releases::{archives_with, assert_contains, assert_kept, fields, unpack};
 use weave_settings::advice::Deployment;
+use weave_state_files::data_dir::{MESH_OPTIONS, SECRET, USED_TOKENS};
 use weave_status::answers::settings::{NodeSettings, describe};
 
 use super::*;

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use weave_proto::peer::ipam::Signature;
 use weave_proto::{PeerKey, PeerName, PeerUid};
 
-use crate::random::random_bytes;
+use weave_os::random::random_bytes;
 
 /// The file with the firmware's number of this machine. Only root can read it.
 const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";

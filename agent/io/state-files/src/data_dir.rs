@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use weave_proto::local::cni::PENDING_DELS;
 
 pub use self::kinds::*;
-use crate::notes::{Notes, ProblemKind};
+use weave_reporting::notes::{Notes, ProblemKind};
 
 const MODE: u32 = 0o600;
 /// How long the status names an unreadable file that needs nothing from the operator.

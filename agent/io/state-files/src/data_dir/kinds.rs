@@ -1,6 +1,6 @@
 //! The table of the files in the data directory.
 
-use crate::notes::ProblemKind;
+use weave_reporting::notes::ProblemKind;
 
 /// One entry of the table.
 #[derive(Debug)]

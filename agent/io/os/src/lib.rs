@@ -1,0 +1,12 @@
+//! What the agent takes from the operating system: tasks, locks, clocks, random bytes, listening sockets and text files.
+
+pub mod listen;
+pub mod random;
+pub mod sync;
+pub mod task;
+pub mod text;
+pub mod tick;
+pub mod time;
+
+/// The version of the programs.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,0 +1,4 @@
+//! Lets any task of the agent report a problem to the status, or count an event for the metrics.
+
+pub mod notes;
+pub mod recorder;
