@@ -22,11 +22,16 @@ const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/package/b
 
 /// Enters the control group $1, and runs the script $2 with the arguments $3 and $4 in new namespaces.
 ///
-/// The node needs its own group in each hierarchy in which systemd tracks processes. In a shared one, another node's systemd can
-/// remove a unit's new group, and that unit then fails with status 219.
+/// The node needs its own group in each hierarchy, because systemd removes all empty groups below its own. In a shared hierarchy,
+/// that includes the new group of another test's unit or container. A new cpuset accepts no process until it has CPUs and memory.
 const ENTER: &str = r#"set -eu
-for hierarchy in /sys/fs/cgroup/{systemd,unified,pids} /sys/fs/cgroup; do
-    if [ -e "$hierarchy/cgroup.procs" ]; then mkdir -p "$hierarchy/$1"; echo $$ > "$hierarchy/$1/cgroup.procs"; fi
+for hierarchy in /sys/fs/cgroup/*/ /sys/fs/cgroup; do
+    mountpoint --quiet "$hierarchy" && [ -e "$hierarchy/cgroup.procs" ] || continue
+    mkdir -p "$hierarchy/$1"
+    for file in cpuset.cpus cpuset.mems; do
+        if [ "$(stat -f -c %T "$hierarchy")" = cgroupfs ] && [ -e "$hierarchy/$file" ]; then cat "$hierarchy/$file" > "$hierarchy/$1/$file"; fi
+    done
+    echo $$ > "$hierarchy/$1/cgroup.procs"
 done
 exec unshare --fork --kill-child --pid --mount --cgroup --uts --propagation private bash -c "$2" boot "$3" "$4""#;
 
@@ -100,6 +105,10 @@ impl SystemdNode {
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         let node = Self { unshare: host.ns()?.start(command)?, group, disk };
         eventually(TIMEOUT, "systemd runs", || node.run("systemctl is-active multi-user.target"))?;
+        // The fields are the hierarchy, its controllers and the group.
+        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", node.unshare.id()))?;
+        let shared = groups.lines().find(|line| !line.contains("::") && !line.contains(&node.group));
+        ensure!(shared.is_none(), "systemd would remove the groups of other tests in {shared:?}");
         Ok(node)
     }
 
