@@ -17,7 +17,7 @@ use weave_settings::access_key::AccessKeyFile;
 use weave_settings::sources::HTTP_PORTS;
 use weave_settings::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, DOCKER_SOCKET};
 use weave_state_files::data_dir::{ADMIN_KEY, LOCKED};
-use weave_state_files::run_dir::{DERIVED_KEYS, HANDOVER};
+use weave_state_files::run_dir::{DERIVED_KEYS, HANDOVER, NO_UDP_OFFLOAD, POD_PLUGINS};
 use weave_status::peers::locked_membership;
 use weave_status::render;
 use weave_store::Store;
@@ -129,7 +129,17 @@ fn remove(
     items.extend(args.docker.remove(run_dir));
     terminal.print_notes(detachment_note(backend.attached_containers()));
     items.extend(backend.reset(paths));
-    let run_files = [SOCKET, "cni.sock", DOCKER_SOCKET, DERIVED_KEYS, HANDOVER, HTTP_PORTS, PRESENCE_FILE];
+    let run_files = [
+        SOCKET,
+        "cni.sock",
+        DOCKER_SOCKET,
+        DERIVED_KEYS,
+        HANDOVER,
+        NO_UDP_OFFLOAD,
+        POD_PLUGINS,
+        HTTP_PORTS,
+        PRESENCE_FILE,
+    ];
     let key_file = AccessKeyFile::at(run_dir).path().to_owned();
     for file in run_files.into_iter().map(|name| run_dir.join(name)).chain([key_file]) {
         items.push(ResetItem::of_file(file.display().to_string(), fs::remove_file(&file)));

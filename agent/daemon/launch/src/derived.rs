@@ -5,12 +5,12 @@ use std::num::{NonZeroU16, NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use weave_controllers::membership::locked;
 use weave_controllers::membership::trust::TrustPlan;
 use weave_dataplane::driver::DriverSettings;
 use weave_event_loop::status_publisher::StaticStatus;
-use weave_ipam::Mode;
+use weave_ipam::{Mode, RestoreError};
 use weave_node::spec::{HostOptions, SourcePorts};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
@@ -24,6 +24,7 @@ use weave_proto::peer::settings::DEFAULT_DOMAIN;
 use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_router::Router;
 use weave_settings::table::DNS_DOMAIN;
+use weave_settings::table::RANGE;
 use weave_settings::{Accelerate, IpallocInit, Settings, Target};
 use weave_state_files::identity::{self, Identity};
 use weave_store::Loaded;
@@ -79,7 +80,14 @@ pub(super) fn router(
         trust: loaded.trust,
         members,
     };
-    let mut router = Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now())?;
+    let mut router = match Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now()) {
+        // The usual advice includes `weave reset`, which would cut this node's pods off.
+        Err(RestoreError::Range { stored, given }) if settings.kubernetes.kubernetes => bail!(
+            "the mesh keeps its pod CIDR {stored}, but this agent is configured with {given}: {}",
+            RANGE.advice(&stored.to_string(), false)
+        ),
+        result => result?,
+    };
     router.set_wall_clock(unix_time(), Instant::now());
     Ok(router
         .with_ipv6(settings.network.ipv6_prefix)
@@ -128,6 +136,7 @@ pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSett
         old_range: settings.migration.migrate_from.map(|old| old.range),
         accepts_udp: settings.tunnels.allows(Method::Sleeve),
         vxlan_port: settings.names.vxlan_port,
+        run_dir: settings.paths.run_dir.clone(),
         has_express_queue: settings.node.accelerate == Accelerate::Auto && weave_flow_cache::is_permitted(),
     }
 }

@@ -15,6 +15,7 @@ use weave_state_files::identity::Identity;
 
 use super::admission::MAX_HANDSHAKES;
 use super::tls::{SERVER_NAME, Trust};
+use super::udp_socket::QuicSocket;
 
 /// QUIC's own idle timeout. The module `watchdog` closes a dead connection sooner. The shorter value of the two ends applies, which
 /// is 2 s with an agent of 0.2.0.
@@ -51,7 +52,7 @@ pub enum Protocol {
 
 /// Makes an endpoint from a [`socket`].
 pub(super) fn open(
-    socket: std::net::UdpSocket,
+    socket: Arc<QuicSocket>,
     trust: &Trust,
     identity: &Identity,
     max_udp_payload: Option<u16>,
@@ -68,7 +69,7 @@ pub(super) fn open(
         config.max_udp_payload_size(max).map_err(std::io::Error::other)?;
     }
     let server = server_config(Arc::clone(&trust.server));
-    quinn::Endpoint::new(config, Some(server), socket, Arc::new(quinn::TokioRuntime))
+    quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(quinn::TokioRuntime))
 }
 
 /// Returns the settings for inbound links with these certificates.
@@ -156,6 +157,8 @@ fn link_transport_config() -> TransportConfig {
     acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
     let mut config = transport_config();
     config.ack_frequency_config(Some(acknowledgements)).datagram_receive_buffer_size(Some(PROBE_BUFFER));
+    // A link must work before any test of the NIC's offloads, and sends too little to gain from them.
+    config.enable_segmentation_offload(false);
     config
 }
 

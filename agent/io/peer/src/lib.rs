@@ -33,6 +33,7 @@ pub mod signed_query;
 mod tcp;
 mod tls;
 mod token;
+mod udp_socket;
 mod watchdog;
 
 use std::net::SocketAddr;
@@ -53,6 +54,7 @@ use tls::Trust;
 pub use tls::{TrustError, list_fingerprint};
 pub use token::{InvitationKeys, JoinToken, PREFIXES as TOKEN_PREFIXES, TokenError};
 use tokio::sync::{mpsc, watch};
+use udp_socket::QuicSocket;
 pub use watchdog::{Purpose, Watchdog};
 use weave_os::sync::lock;
 use weave_os::task::{self, Task};
@@ -120,9 +122,15 @@ impl LinkKeys {
 #[derive(Debug, Clone)]
 pub struct DataDialer {
     commands: mpsc::UnboundedSender<Command>,
+    socket: Arc<QuicSocket>,
 }
 
 impl DataDialer {
+    /// Sets whether these connections leave the segmentation of their UDP packets to the kernel and the NIC.
+    pub fn set_gso(&self, uses_gso: bool) {
+        self.socket.set_gso(uses_gso);
+    }
+
     /// Dials the peer with this key at the address of its link. One [`DataConnectionEvent`] reports the result. Does
     /// nothing if [`Settings::data`] is `None`.
     pub fn open(&self, addr: SocketAddr, key: PeerKey) {
@@ -134,6 +142,7 @@ impl DataDialer {
 /// All links of this peer. Dropping it cuts them. [`shutdown`](Self::shutdown) notifies the peers first.
 pub struct PeerNet {
     handle: PeerNetHandle,
+    socket: Arc<QuicSocket>,
     manager: Task,
 }
 
@@ -163,10 +172,11 @@ impl PeerNet {
         let Settings { listen, data } = settings;
         let socket_error = |error| BindError::Socket { listen, error };
         // The socket comes before the slow derivation of keys, so that a port in use is reported at once.
-        let socket = endpoint::socket(listen).map_err(socket_error)?;
+        let socket = endpoint::socket(listen).and_then(QuicSocket::new).map_err(socket_error)?;
         let trust = derive_trust(secrets, identity.clone()).await?;
         let max_udp_payload = data.as_ref().map(|data| data.max_udp_payload);
-        let endpoint = endpoint::open(socket, &trust, &identity, max_udp_payload).map_err(socket_error)?;
+        let endpoint =
+            endpoint::open(Arc::clone(&socket), &trust, &identity, max_udp_payload).map_err(socket_error)?;
         let shared = Arc::new(Shared {
             links: Mutex::default(),
             tcp_links: Mutex::default(),
@@ -180,7 +190,7 @@ impl PeerNet {
         let manager = ConnectionManager::new(endpoint.clone(), Arc::clone(&shared), trust.clone(), inbox);
         let trust = Arc::new(watch::Sender::new(trust));
         let handle = PeerNetHandle { shared, identity, endpoint, commands, trust };
-        Ok(Self { handle, manager: task::spawn("peer connections", manager.run()) })
+        Ok(Self { handle, socket, manager: task::spawn("peer connections", manager.run()) })
     }
 
     /// Returns the address of the socket, with the port that the system chose if port 0 was requested.
@@ -222,7 +232,7 @@ impl PeerNet {
 
     /// Returns the dialer of connections for pods' packets.
     pub fn data_dialer(&self) -> DataDialer {
-        DataDialer { commands: self.handle.commands.clone() }
+        DataDialer { commands: self.handle.commands.clone(), socket: Arc::clone(&self.socket) }
     }
 
     /// Queues a message for a link and returns at once. A newer message replaces an older one that has not been sent

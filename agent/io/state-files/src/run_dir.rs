@@ -9,6 +9,12 @@ use std::path::Path;
 /// The keys that the agent has derived from the mesh secrets.
 pub const DERIVED_KEYS: &str = "derived-keys";
 
+/// Exists while UDP segmentation offload is off, and names the NIC that damages such packets.
+pub const NO_UDP_OFFLOAD: &str = "no-udp-offload";
+
+/// Lists the pods that need a standard CNI plugin, and whether the network configuration had it when they started.
+pub const POD_PLUGINS: &str = "pod-plugins";
+
 /// Names the container whose agent serves the node. An agent locks this file while it takes the node over.
 pub const HANDOVER: &str = "handover";
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::Flow;
@@ -97,13 +97,56 @@ fn broken_segmentation_is_avoided_until_the_operator_repairs_it() {
 #[test]
 #[ignore = "needs root: make test"]
 fn encrypted_packets_avoid_broken_udp_segmentation() {
+    run_in_lab(|lab| check_broken_udp_segmentation(lab, PathKind::Sleeve, "sleeve"));
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn quic_avoids_broken_udp_segmentation() {
+    run_in_lab(|lab| check_broken_udp_segmentation(lab, PathKind::Quic, "quic"));
+}
+
+fn check_broken_udp_segmentation(lab: &Lab, path: PathKind, method: &str) -> Result<()> {
+    const WARNING: &str = "the NIC eth0 damages UDP packets";
+    let pair = Pair::new(lab, path)?;
+    let host = &pair.hosts[0];
+    let _traffic = start_traffic(&pair)?;
+    break_segmentation(lab, host)?;
+    wait_for_warning(host, WARNING)?;
+    pair.transfer(8 << 20)?;
+    pair.ensure_methods([method; 2])?;
+
+    // The NIC is healthy now, so only the saved result can cause the warning.
+    lab.remove_rules("nic")?;
+    host.kill_agent()?;
+    host.relaunch()?;
+    wait_for_warning(host, WARNING)?;
+
+    let warning = warnings(host)?;
+    let (_, advice) = warning.split_once("then remove ").context("the warning names no file")?;
+    std::fs::remove_file(advice.split(' ').next().unwrap_or_default())?;
+    host.kill_agent()?;
+    host.relaunch()?;
+    eventually(TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+    wait_for_no_warning(host)
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn agents_connect_although_segmentation_is_broken_from_their_start() {
     run_in_lab(|lab| {
-        let pair = Pair::new(lab, PathKind::Sleeve)?;
-        let _traffic = start_traffic(&pair)?;
-        break_segmentation(lab, &pair.hosts[0])?;
-        wait_for_warning(&pair.hosts[0], "the NIC eth0 damages UDP packets")?;
-        pair.transfer(8 << 20)?;
-        pair.ensure_methods(["sleeve"; 2])
+        let pair = Pair::new(lab, PathKind::Quic)?;
+        let first = &pair.hosts[0];
+        let second = &pair.hosts[1];
+        lab.add_rules("nic", "meta length > 1514 drop")?;
+        for host in [first, second] {
+            host.kill_agent()?;
+            host.relaunch()?;
+        }
+        eventually(TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+        wait_for_warning(first, "damages UDP packets")?;
+        wait_for_warning(second, "damages UDP packets")?;
+        pair.transfer(8 << 20).map(drop)
     });
 }
 
@@ -128,18 +171,23 @@ fn path_that_drops_all_tcp_is_replaced_while_that_lasts() {
 #[test]
 #[ignore = "needs root: make test"]
 fn packet_loss_leaves_the_offloads_on() {
-    run_in_lab(|lab| {
-        let pair = Pair::new(lab, PathKind::Fastdp)?;
-        let _traffic = start_traffic(&pair)?;
-        lab.lose(20, &[&pair.hosts[0]], &[&pair.hosts[1]])?;
-        weave_netns::wait::pause(Duration::from_secs(10));
-        for host in &pair.hosts {
-            ensure!(
-                has_offload(host, "weave-vx")? && !warnings(host)?.contains("damages"),
-                "{}",
-                warnings(host)?
-            );
-        }
-        Ok(())
-    });
+    run_in_lab(|lab| check_packet_loss(lab, PathKind::Fastdp));
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn packet_loss_leaves_the_offloads_of_quic_on() {
+    run_in_lab(|lab| check_packet_loss(lab, PathKind::Quic));
+}
+
+fn check_packet_loss(lab: &Lab, path: PathKind) -> Result<()> {
+    let pair = Pair::new(lab, path)?;
+    let _traffic = start_traffic(&pair)?;
+    lab.lose(20, &[&pair.hosts[0]], &[&pair.hosts[1]])?;
+    weave_netns::wait::pause(Duration::from_secs(10));
+    for host in &pair.hosts {
+        let warnings = warnings(host)?;
+        ensure!(has_offload(host, "weave-vx")? && !warnings.contains("damages"), "{warnings}");
+    }
+    Ok(())
 }

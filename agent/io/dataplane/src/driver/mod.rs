@@ -61,7 +61,6 @@ use weave_topology::LinkId;
 
 use self::mesh_handshakes::MeshHandshakes;
 use self::offload_test::OffloadTests;
-use self::offloads::OffloadFixes;
 use self::probes::PendingProbe;
 pub use self::quic::QuicDialer;
 use self::quic::TunnelConnection;
@@ -93,6 +92,8 @@ pub struct DriverSettings {
     pub has_express_queue: bool,
     /// The UDP port for VXLAN.
     pub vxlan_port: u16,
+    /// The directory for files that last until a reboot.
+    pub run_dir: std::path::PathBuf,
 }
 
 /// What the driver needs of the module [`peer`](weave_peer).
@@ -288,7 +289,7 @@ impl Driver {
             }
             Err(_cancelled) => {}
         }
-        let mut offload_fixes = OffloadFixes::start(&notes);
+        let mut offload_fixes = self.start_offload_fixes(&notes);
         loop {
             match self.wait(&mut underlay_watch, &notes).await {
                 Wake::Command(None) => return,

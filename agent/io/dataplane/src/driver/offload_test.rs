@@ -32,7 +32,7 @@ const TEST_INTERVAL: Duration = Duration::from_secs(4);
 /// How often an idle path is tested that has failed. A failing test sends 75 kB.
 const IDLE_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A direct path by VXLAN or UDP.
+/// A direct path by VXLAN, UDP, or QUIC over UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TestedPath {
     pub(super) peer: PeerName,

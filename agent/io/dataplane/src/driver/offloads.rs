@@ -1,7 +1,9 @@
 //! Carries out the [tests of offloads](super::offload_test), and reports their results.
 
+use std::fs;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::path::PathBuf;
 
 use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_node::net::mtu::output_device;
@@ -10,34 +12,44 @@ use weave_paths::Method;
 use weave_proto::PeerName;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_sleeve::header::OVERHEAD;
+use weave_state_files::run_dir::NO_UDP_OFFLOAD;
 
 use super::Driver;
 use super::offload_test::{CHECKSUMMED, CONTROL, OffloadAction, SEGMENT_LEN, SEGMENTED, TestedPath};
 use super::probe_packet::{PROBE_LEN, ProbePacket};
 use super::probes::prober;
+use crate::sleeve::Egress;
+
+/// By so many bytes the control is shorter than the other probes in QUIC. That leaves room for an acknowledgement in its packet.
+const QUIC_CONTROL_MARGIN: usize = 64;
 
 /// The changes that the tests have caused.
 pub(super) struct OffloadFixes {
     notes: Notes,
     vxlan: OffloadSwitch,
+    /// The file that keeps UDP segmentation off through a restart.
+    udp_file: PathBuf,
     /// How many tests have turned UDP segmentation off, and have not reverted that.
     udp_turn_offs: u32,
     reported_failure: Option<TestedPath>,
 }
 
-impl OffloadFixes {
-    /// Needs a tokio runtime.
-    pub(super) fn start(notes: &Notes) -> Self {
-        Self {
+impl Driver {
+    /// Restores the changes of an earlier agent. Needs a tokio runtime.
+    pub(super) fn start_offload_fixes(&self, notes: &Notes) -> OffloadFixes {
+        let mut fixes = OffloadFixes {
             notes: notes.clone(),
             vxlan: OffloadSwitch::start(notes.clone()),
+            udp_file: self.settings.run_dir.join(NO_UDP_OFFLOAD),
             udp_turn_offs: 0,
             reported_failure: None,
+        };
+        if let Ok(nic) = fs::read_to_string(&fixes.udp_file) {
+            self.turn_udp_offload_off(&nic, &mut fixes);
         }
+        fixes
     }
-}
 
-impl Driver {
     pub(super) fn run_offload_actions(&mut self, fixes: &mut OffloadFixes) {
         while let Some((path, action)) = self.offload_tests.poll_action() {
             if path.method == Method::FastDp {
@@ -80,31 +92,71 @@ impl Driver {
     }
 
     fn run_udp_action(&self, path: TestedPath, action: OffloadAction, fixes: &mut OffloadFixes) {
-        let Ok(tunnel) = &self.tunnel else { return };
         match action {
-            OffloadAction::SendRound { nonce } => {
-                let Some((session, _)) = self.sessions.session_for(path.peer) else { return };
-                for numbers in [CHECKSUMMED, SEGMENTED, CONTROL..CONTROL + 1] {
-                    tunnel.engine.probe_in_batch(session, &requests(nonce, numbers), SEGMENT_LEN + OVERHEAD);
-                }
+            OffloadAction::SendRound { nonce } if path.method == Method::Quic => {
+                self.send_quic_round(path.peer, nonce);
             }
+            OffloadAction::SendRound { nonce } => self.send_udp_round(path.peer, nonce),
             OffloadAction::TurnOff => {
-                tunnel.engine.set_gso(false);
-                fixes.udp_turn_offs += 1;
                 let nic = nic_towards(self.table.route(path.peer).and_then(|route| route.underlay));
-                let warning = format!(
-                    "{nic} damages UDP packets that it segments, so the agent sends encrypted packets one by one, which costs \
-                     throughput: upgrade the NIC's driver or firmware, and restart the agent"
-                );
-                fixes.notes.set(ProblemKind::UdpOffload, Some(warning));
+                if let Err(error) = fs::write(&fixes.udp_file, &nic) {
+                    // The next agent then finds the fault by its own test.
+                    tracing::warn!(%error, "cannot save that UDP segmentation is off");
+                }
+                self.turn_udp_offload_off(&nic, fixes);
             }
             OffloadAction::Revert => {
                 fixes.udp_turn_offs = fixes.udp_turn_offs.saturating_sub(1);
                 if fixes.udp_turn_offs == 0 {
-                    tunnel.engine.set_gso(true);
+                    // Fails only if the file could not be written.
+                    let _ = fs::remove_file(&fixes.udp_file);
+                    self.set_gso(true);
                     fixes.notes.set(ProblemKind::UdpOffload, None);
                 }
             }
+        }
+    }
+
+    fn send_udp_round(&self, peer: PeerName, nonce: u64) {
+        let Ok(tunnel) = &self.tunnel else { return };
+        let Some((session, _)) = self.sessions.session_for(peer) else { return };
+        for numbers in [CHECKSUMMED, SEGMENTED, CONTROL..CONTROL + 1] {
+            tunnel.engine.probe_in_batch(session, &requests(nonce, numbers), SEGMENT_LEN + OVERHEAD);
+        }
+    }
+
+    /// quinn sends consecutive packets of one length as a batch. So each probe is too long to share a packet with another. The
+    /// control goes first and is a little shorter, which keeps it out of the batch.
+    fn send_quic_round(&self, peer: PeerName, nonce: u64) {
+        let Some((session, _)) = self.sessions.session_for(peer) else { return };
+        let Some(quic) = self.quic_connection(peer) else { return };
+        let len = quic.max_datagram() * 2 / 3;
+        let egress = Egress::Quic(quic.clone());
+
+        let control = ProbePacket::request(nonce, CONTROL);
+        self.send_in_session(session, &egress, control, len.saturating_sub(QUIC_CONTROL_MARGIN));
+        for number in CHECKSUMMED.chain(SEGMENTED) {
+            self.send_in_session(session, &egress, ProbePacket::request(nonce, number), len);
+        }
+    }
+
+    fn turn_udp_offload_off(&self, nic: &str, fixes: &mut OffloadFixes) {
+        self.set_gso(false);
+        fixes.udp_turn_offs += 1;
+        let warning = format!(
+            "{nic} damages UDP packets that it segments, so the agent sends encrypted packets one by one, which costs \
+             throughput: upgrade the NIC's driver or firmware, then remove {} and restart the agent",
+            fixes.udp_file.display()
+        );
+        fixes.notes.set(ProblemKind::UdpOffload, Some(warning));
+    }
+
+    fn set_gso(&self, uses_gso: bool) {
+        if let Ok(tunnel) = &self.tunnel {
+            tunnel.engine.set_gso(uses_gso);
+        }
+        if let Some(quic) = &self.quic {
+            quic.dialer.set_gso(uses_gso);
         }
     }
 }

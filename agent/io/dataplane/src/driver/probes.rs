@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weave_paths::{Method, Path, Probe, ProbeReply, Via};
+use weave_peer::Protocol;
 use weave_proto::PeerName;
 use weave_sessions::ports::{Port, PortChoice};
 
@@ -26,11 +27,6 @@ const REPEAT_WINDOW: Duration = Duration::from_millis(50);
 pub(super) struct PendingProbe {
     probe: Probe,
     sent: Instant,
-}
-
-enum ReplyVia {
-    Session,
-    Vxlan,
 }
 
 impl Driver {
@@ -69,7 +65,13 @@ impl Driver {
                 self.send_in_session(session, &egress, packet.reply(), 0);
                 self.report_if_urgent(peer, packet);
             }
-            Kind::Reply => self.on_probe_reply(peer, packet, ReplyVia::Session),
+            Kind::Reply => {
+                let method = match from {
+                    RecordSource::Udp(..) | RecordSource::Relay(_) => Method::Sleeve,
+                    RecordSource::Quic(_) => Method::Quic,
+                };
+                self.on_probe_reply(peer, packet, method);
+            }
             Kind::KeyConfirmation => {}
         }
         // This is the session's first record. `on_tick` finds it in the engine's counters, and marks the session as confirmed.
@@ -105,7 +107,7 @@ impl Driver {
                 }
                 self.report_if_urgent(from, packet);
             }
-            Kind::Reply => self.on_probe_reply(from, packet, ReplyVia::Vxlan),
+            Kind::Reply => self.on_probe_reply(from, packet, Method::FastDp),
             Kind::KeyConfirmation => {}
         }
     }
@@ -129,12 +131,8 @@ impl Driver {
     }
 
     /// Reports a reply to the router, if it comes from the probed peer and is encrypted if and only if the probe was.
-    fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, via: ReplyVia) {
+    fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, method: Method) {
         let now = Instant::now();
-        let method = match via {
-            ReplyVia::Session => Method::Sleeve,
-            ReplyVia::Vxlan => Method::FastDp,
-        };
         let tested = TestedPath { peer, method };
         let Some(&PendingProbe { probe, .. }) = self.pending_probes.get(&packet.nonce) else {
             return self.offload_tests.handle_reply(tested, packet.nonce, packet.len, now);
@@ -144,9 +142,12 @@ impl Driver {
             return;
         }
         self.pending_probes.remove(&packet.nonce);
-        if probe.path == (Path { method, via: Via::Direct })
-            && (method == Method::Sleeve || packet.answers_tcp)
-        {
+        let is_testable = match method {
+            Method::FastDp => packet.answers_tcp,
+            Method::Sleeve => true,
+            Method::Quic => self.quic_connection(peer).is_some_and(|quic| quic.protocol() == Protocol::Udp),
+        };
+        if is_testable && probe.path == (Path { method, via: Via::Direct }) {
             let is_selected = self.table.route(peer).is_some_and(|route| route.path == probe.path);
             let has_failed = self.offload_tests.failed().contains(&tested);
             if is_selected || has_failed {
@@ -241,7 +242,13 @@ impl Driver {
     }
 
     /// Sends a probe packet that is padded to at least `len` bytes. Returns whether it was sent.
-    fn send_in_session(&self, index: u32, egress: &Egress, packet: ProbePacket, len: usize) -> bool {
+    pub(super) fn send_in_session(
+        &self,
+        index: u32,
+        egress: &Egress,
+        packet: ProbePacket,
+        len: usize,
+    ) -> bool {
         let Ok(tunnel) = &self.tunnel else { return false };
         tunnel.engine.probe(index, egress, &packet.to_bytes(), len.max(PROBE_LEN) + egress.overhead())
     }

@@ -25,6 +25,7 @@ pub struct QuicConnection(Arc<Inner>);
 struct Inner {
     connection: Connection,
     peer: PeerName,
+    protocol: Protocol,
     max_datagram: AtomicUsize,
     backlog: Mutex<Backlog>,
     has_backlog: Notify,
@@ -34,12 +35,16 @@ impl QuicConnection {
     pub(super) fn new(peer: PeerName, connection: Connection, protocol: Protocol) -> Self {
         let max_datagram = AtomicUsize::new(connection.max_datagram_size().unwrap_or(0));
         let (backlog, has_backlog) = (Mutex::new(Backlog::new(protocol)), Notify::new());
-        Self(Arc::new(Inner { connection, peer, max_datagram, backlog, has_backlog }))
+        Self(Arc::new(Inner { connection, peer, protocol, max_datagram, backlog, has_backlog }))
     }
 
     /// Returns the peer at the other end.
     pub fn peer(&self) -> PeerName {
         self.0.peer
+    }
+
+    pub(crate) fn protocol(&self) -> Protocol {
+        self.0.protocol
     }
 
     /// Returns the present maximum length of a datagram in bytes. 0 if the peer accepts none.

@@ -126,7 +126,7 @@ impl MisbehavingPeer {
         let identity = Identity::generate(PeerUid(1)).unwrap();
         let trust = derive_trust(secrets(text), identity.clone()).await.unwrap();
         let listen = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0);
-        let socket = endpoint::socket(listen).unwrap();
+        let socket = endpoint::socket(listen).and_then(QuicSocket::new).unwrap();
         let endpoint = endpoint::open(socket, &trust, &identity, None).unwrap();
         let connecting = endpoint.connect_with(
             endpoint::client_config(Arc::clone(&trust.client)),
