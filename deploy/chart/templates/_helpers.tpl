@@ -92,6 +92,12 @@ the agents refuse can be corrected. `helm template` cannot read the cluster, and
   {{- end }}
 {{- end }}
 
+{{- /* Prints "true" if agents of the DaemonSet with the given name are ready, but the ConfigMap with their range is deleted. */}}
+{{- define "weave.hasLostRange" }}
+  {{- $agents := lookup "apps/v1" "DaemonSet" "kube-system" . }}
+  {{- if and ($agents.status).numberReady (not (lookup "v1" "ConfigMap" "kube-system" "weave-net-universe")) }}true{{ end }}
+{{- end }}
+
 {{- /* Prints the name of the DaemonSet, which is also the label `name` of all objects. */}}
 {{- define "weave.name" -}}
   weave-net{{ if or .Values.secondNames (hasPrefix "weave-net" .Values.migrateFrom) }}2{{ end }}

@@ -10,8 +10,14 @@
 {{- $old := include "weave.clusterRange" $name -}}
 {{- $new := include "weave.range" (merge (dict) (.Values.env | default dict) (dict "IPALLOC_RANGE" .Values.ipallocRange)) -}}
 {{- /* Agents before 0.5.0 do not find the range of their mesh themselves. */ -}}
-{{- if and (not $new) (regexMatch `^v?0\.[1-4]\.` (toString .Values.image.tag)) -}}
+{{- $needsRange := regexMatch `^v?0\.[1-4]\.` (toString .Values.image.tag) -}}
+{{- if and (not $new) $needsRange -}}
 {{- $range = $old -}}
+{{- end -}}
+{{- if and (not $old) (or $new $needsRange) (include "weave.hasLostRange" $name) -}}
+{{- fail (cat
+  "the ConfigMap weave-net-universe is missing, so the chart cannot check the pod CIDR."
+  "Upgrade once with the present values: the agents then fill the ConfigMap again") -}}
 {{- end -}}
 {{- if and $old $new (ne $old $new) -}}
 {{- fail (cat

@@ -278,7 +278,17 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
             working,
         ])?;
         check_refused(upgrade("ipallocRange=10.32.0.0/12"), REFUSAL)?;
-        upgrade("ipallocRange=10.42.0.0/16").map(drop)
+        upgrade("ipallocRange=10.42.0.0/16")?;
+
+        // The agents have found the range themselves, so only the ConfigMap could name it.
+        upgrade("multicast=true")?;
+        kubectl.run(&["-n", "kube-system", "delete", "configmap/weave-net-universe"])?;
+        let ready = r#"--patch={"status": {"numberReady": 2}}"#;
+        kubectl.run(&["-n", "kube-system", "patch", "daemonset/weave-net", "--subresource=status", ready])?;
+        for settings in ["ipallocRange=10.32.0.0/12", "image.tag=0.4.0"] {
+            check_refused(upgrade(settings), "cannot check the pod CIDR")?;
+        }
+        upgrade("multicast=true").map(drop)
     });
 }
 
