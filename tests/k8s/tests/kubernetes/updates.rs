@@ -115,7 +115,15 @@ fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
     helm(cluster, &["rollback", "weave-net"])?;
     wait_for_rollout(cluster)?;
     upgrade(cluster, "maxUnavailable=100%,podAnnotations.step=all")?;
-    wait_for_rollout(cluster)
+    wait_for_rollout(cluster)?;
+
+    upgrade(cluster, "handover=false,env.WEAVE_MTU=junk")?;
+    eventually(CLUSTER_TIMEOUT, "the plugin for kubectl says why no agent runs", || {
+        let error = cluster.kubectl.run(&["weave", "status"]).err().context("an agent runs")?;
+        let error = format!("{error:#}");
+        ensure!(error.contains("node1: CrashLoopBackOff") && error.contains("junk"), "{error}");
+        Ok(())
+    })
 }
 
 fn check_updates_from(release: Version) {
@@ -185,6 +193,8 @@ fn run_bad_updates(cluster: &KubeadmCluster, observer: &Observer<'_>) -> Result<
     observer.step("a wrong tag", Expected::Alert, || {
         upgrade(cluster, "image.tag=mistyped")?;
         check_stalled(cluster, observer, "ErrImageNeverPull")?;
+        let checked = cluster.kubectl.run(&["weave", "check"])?;
+        ensure!(checked.contains("an update does not finish"), "{checked}");
         roll_back()
     })?;
     observer.step("a wrong range", Expected::Alert, || {
@@ -193,7 +203,7 @@ fn run_bad_updates(cluster: &KubeadmCluster, observer: &Observer<'_>) -> Result<
         ensure!(format!("{refusal:#}").contains("would change the range"), "{refusal:#}");
         // Tools that only render the chart lack that check.
         kubectl(cluster, "set env daemonset/weave-net -c weave IPALLOC_RANGE=10.48.0.0/12")?;
-        check_stalled(cluster, observer, "10.48.0.0/12")?;
+        check_stalled(cluster, observer, "configured with 10.48.0.0/12")?;
         kubectl(cluster, "set env daemonset/weave-net -c weave IPALLOC_RANGE-")?;
         wait_for_rollout(cluster)
     })?;
