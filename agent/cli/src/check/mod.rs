@@ -138,7 +138,8 @@ fn ask_groups(
     plan: &CheckPlan,
     terminal: &mut Terminal<'_>,
 ) -> Result<Answers, ClientError> {
-    let (nodes, seconds) = (plan.nodes(), plan.duration().as_secs());
+    let nodes = plan.nodes();
+    let seconds = plan.duration().as_secs();
     let paths = if plan.is_sample { "a sample of the paths" } else { "the paths" };
     terminal.progress(&format!("testing {paths} between {nodes} nodes; this takes about {seconds} s"));
     let groups = Mutex::new(plan.groups.iter());

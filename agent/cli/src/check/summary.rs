@@ -226,7 +226,8 @@ impl Summary {
         }
         let mut lines = Vec::new();
         for ((code, message, is_silent), peers) in groups {
-            let (nodes, reason) = (self.list(&peers), message.to_owned());
+            let nodes = self.list(&peers);
+            let reason = message.to_owned();
             let problem = problem_of_missing(code, is_silent);
             let help = help_for_missing(code, is_silent, self.ports.control_port, self.is_locked);
             lines.push(Line { is_warning: false, nodes, problem, reason, help });

@@ -38,7 +38,7 @@ async fn report(client: &Client, node: &str, error: Option<&str>) -> Result<(), 
     let Some(before) = nodes::fetch(client, node).await? else { return Ok(()) };
     let reason = kind.node_reason().unwrap_or_default();
     let condition = Condition { is_true: false, reason, message: message.to_owned() };
-    let was_true = before.weave_ready.as_ref().map(|(is_true, _)| *is_true);
+    let was_true = before.weave_ready.as_ref().map(|ready| ready.is_true);
     nodes::patch(client, node, &condition.patch(WEAVE_READY, was_true)).await?;
     if before.reports(kind) {
         return Ok(());

@@ -13,7 +13,7 @@ use weave_status::problems::reached_peers;
 
 use super::Cluster;
 use super::context::AgentContext;
-use super::nodes::{Node, Nodes};
+use super::nodes::{KubeletState, Node, Nodes};
 
 /// A shorter separation is not reported. Agents that restart find each other in less time.
 const CUT_OFF_DELAY: Duration = Duration::from_secs(15);
@@ -66,7 +66,7 @@ fn is_cut_off(nodes: &Nodes, own: &str, reached: &BTreeSet<PeerName>) -> bool {
 /// Returns false if the Node itself explains why its pods are out of reach. Nodes that are cut off still count: otherwise the
 /// agents of a partition would end each other's reports, again and again.
 fn should_answer(node: &Node) -> bool {
-    node.is_weave_ready() || (!node.is_silent && node.reports(ProblemKind::CutOff))
+    node.is_weave_ready() || (node.kubelet != KubeletState::Silent && node.reports(ProblemKind::CutOff))
 }
 
 #[cfg(test)]

@@ -236,7 +236,7 @@ impl Joiner<'_> {
         let Cluster { node: own, name, key, has_ring, .. } = self.cluster;
         let found = nodes.get(own).cloned().unwrap_or_default();
         // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer removes it.
-        let universe = found.universe.as_deref().filter(|_| *has_ring);
+        let universe = if *has_ring { found.universe.as_deref() } else { None };
         let Some(patch) = nodes::registration_patch(&found, *key, universe, None) else { return Ok(()) };
         self.cluster.patch_node(&patch).await?;
         tracing::info!(node = own, peer = %name, "registered this peer at its Node");

@@ -163,7 +163,8 @@ impl Cluster {
         let server = config.api_server().ok_or(ClusterError::NoServer)?;
         let client = api::connect(&server, config)?;
         let (cache, nodes) = watch::channel(ObjectCache::default());
-        let (needs_nodes, delay) = (Arc::new(Notify::new()), random_delay(MAX_NODE_LIST_DELAY));
+        let needs_nodes = Arc::new(Notify::new());
+        let delay = random_delay(MAX_NODE_LIST_DELAY);
         let watcher = watch_nodes(client.clone(), cache, delay, saved_peers, Arc::clone(&needs_nodes));
         Ok(Self {
             client,

@@ -48,8 +48,10 @@ impl Cluster {
     pub(super) async fn sync_registration(&self, context: &AgentContext) {
         // This comes before any write. Otherwise the check would find the agent's own annotations, and always pass.
         self.check_first_list(context).await;
-        let (mut cache, mut status) = (self.nodes.clone(), context.status.clone());
-        let (mut membership, mut backoff) = (context.membership.subscribe(), ApiBackoff::default());
+        let mut cache = self.nodes.clone();
+        let mut status = context.status.clone();
+        let mut membership = context.membership.subscribe();
+        let mut backoff = ApiBackoff::default();
         loop {
             let known = universe_and_address(&status.borrow_and_update());
             let (universe, address) = &known;

@@ -43,7 +43,7 @@ fn is_labelled(node: &Node) -> bool {
 /// Returns whether the Node has an agent that can attach pods.
 fn is_ready(node: &Node) -> bool {
     // The condition outlasts the removal of weave from a Node, and the annotation does not.
-    node.peer.is_some() && node.weave_ready.as_ref().is_some_and(|(is_ready, _)| *is_ready)
+    node.peer.is_some() && node.weave_ready.as_ref().is_some_and(|ready| ready.is_true)
 }
 
 /// Writes the network configuration if the own Node has the label, and removes it if not. Without current `nodes`, nothing changes.
@@ -110,8 +110,9 @@ pub async fn status(
     for_each(&client, "list the Nodes", |node: v1::Node| {
         let node = Node::from(node);
         if !is_skipped(&node) {
-            let (name, is_ready, is_labelled) =
-                (node.selectable.name.clone(), is_ready(&node), is_labelled(&node));
+            let name = node.selectable.name.clone();
+            let is_ready = is_ready(&node);
+            let is_labelled = is_labelled(&node);
             nodes.insert(
                 name.clone(),
                 MigratingNode { name, is_ready, is_labelled, ..MigratingNode::default() },
@@ -136,7 +137,8 @@ pub async fn status(
 
 /// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of its own now.
 fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
-    let (spec, status) = (pod.spec?, pod.status?);
+    let spec = pod.spec?;
+    let status = pod.status?;
     if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return None;
     }
@@ -149,7 +151,8 @@ async fn for_each<K>(client: &Client, action: &str, mut found: impl FnMut(K)) ->
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
 {
-    let (objects, mut page) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE_SIZE));
+    let objects = Api::<K>::all(client.clone());
+    let mut page = ListParams::default().limit(PAGE_SIZE);
     loop {
         let list = api::request(action, objects.list(&page)).await.map_err(|error| failed(&error))?;
         list.items.into_iter().for_each(&mut found);
@@ -175,7 +178,7 @@ mod tests {
         let mut node = Node::default();
         node.selectable.labels = [(LABEL.0.to_owned(), label.to_owned())].into();
         node.peer = has_agent.then(|| "7a:3f:00:00:00:01".parse().unwrap());
-        node.weave_ready = Some((true, String::new()));
+        node.weave_ready = Some(crate::nodes::WeaveReady { is_true: true, reason: String::new() });
         node
     }
 

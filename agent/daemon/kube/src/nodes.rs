@@ -42,20 +42,36 @@ pub(super) struct Node {
     pub(super) universe: Option<String>,
     /// The Node's address in the pod network.
     pub(super) overlay: Option<IpAddr>,
-    /// The kubelet reports the condition `Ready`, as true or false. Kubernetes makes it unknown when the reports end.
-    pub(super) is_running: bool,
-    /// The kubelet has reported once, and no longer does.
-    pub(super) is_silent: bool,
+    pub(super) kubelet: KubeletState,
     /// Whether the condition `NetworkUnavailable` exists and is false.
     pub(super) is_network_available: bool,
     /// The kubelet reports that the container runtime has no usable network configuration.
     pub(super) lacks_cni_network: bool,
     /// The Node's parts of the cluster's pod CIDRs. The addresses of its pods need not be in them.
     pub(super) pod_cidrs: Vec<Cidr>,
-    /// Whether the condition `WeaveReady` is true, and its reason.
-    pub(super) weave_ready: Option<(bool, String)>,
+    /// `None` if no agent has written the condition yet.
+    pub(super) weave_ready: Option<WeaveReady>,
     /// The parts that network policies select.
     pub(super) selectable: weave_policy::Node,
+}
+
+/// What the Node's condition `Ready` says about its kubelet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum KubeletState {
+    /// The condition does not exist yet.
+    #[default]
+    NeverReported,
+    /// The kubelet reports the condition, as true or false.
+    Running,
+    /// The reports have ended, so Kubernetes has made the condition unknown.
+    Silent,
+}
+
+/// The Node's condition `WeaveReady`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct WeaveReady {
+    pub(super) is_true: bool,
+    pub(super) reason: String,
 }
 
 pub(super) type Nodes = BTreeMap<String, Node>;
@@ -68,12 +84,12 @@ impl Node {
 
     /// Returns whether the condition `WeaveReady` is true. That of a silent Node is outdated.
     pub(super) fn is_weave_ready(&self) -> bool {
-        !self.is_silent && matches!(self.weave_ready, Some((true, _)))
+        self.kubelet != KubeletState::Silent && self.weave_ready.as_ref().is_some_and(|ready| ready.is_true)
     }
 
     /// Returns whether the condition `WeaveReady` has the reason of this kind.
     pub(super) fn reports(&self, kind: ProblemKind) -> bool {
-        self.weave_ready.as_ref().is_some_and(|(_, reason)| kind.node_reason() == Some(reason.as_str()))
+        self.weave_ready.as_ref().is_some_and(|ready| kind.node_reason() == Some(ready.reason.as_str()))
     }
 }
 
@@ -81,32 +97,48 @@ impl From<v1::Node> for Node {
     fn from(node: v1::Node) -> Self {
         let selectable = weave_policy::Node::from(&node);
         let status = node.status.unwrap_or_default();
-        let (addresses, conditions) =
-            (status.addresses.unwrap_or_default(), status.conditions.unwrap_or_default());
-        let of_kind = |kind| {
-            addresses.iter().filter(move |it| it.type_ == kind).filter_map(|it| it.address.parse().ok())
+        let address = preferred_address(&status);
+        let conditions = status.conditions.unwrap_or_default();
+        let ready = conditions.iter().find(|condition| condition.type_ == "Ready");
+        let unavailable = conditions.iter().find(|condition| condition.type_ == NETWORK_UNAVAILABLE);
+        let weave_ready = conditions.iter().find(|condition| condition.type_ == WEAVE_READY);
+        let kubelet = match ready {
+            None => KubeletState::NeverReported,
+            Some(ready) if ready.status == "Unknown" => KubeletState::Silent,
+            Some(_) => KubeletState::Running,
         };
-        let condition = |kind: &str| conditions.iter().find(|it| it.type_ == kind);
+        let ready_message = ready.and_then(|ready| ready.message.as_deref()).unwrap_or_default();
+
         let pod_cidrs = node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default();
         let mut annotations = node.metadata.annotations.unwrap_or_default();
         Self {
-            address: of_kind("InternalIP").chain(of_kind("ExternalIP")).min_by_key(IpAddr::is_ipv6),
+            address,
             peer: annotations.get(PEER).and_then(|name| name.parse().ok()),
             key: annotations.get(KEY).and_then(|text| parse_key(text)),
             universe: annotations.remove(UNIVERSE),
             overlay: annotations.get(OVERLAY).and_then(|address| address.parse().ok()),
-            is_running: condition("Ready").is_some_and(|it| it.status != "Unknown"),
-            is_silent: condition("Ready").is_some_and(|it| it.status == "Unknown"),
-            is_network_available: condition(NETWORK_UNAVAILABLE).is_some_and(|it| it.status == "False"),
-            lacks_cni_network: condition("Ready")
-                .and_then(|it| it.message.as_ref())
-                .is_some_and(|text| text.contains("NetworkPluginNotReady")),
+            kubelet,
+            is_network_available: unavailable.is_some_and(|condition| condition.status == "False"),
+            // The kubelet gives this reason of the runtime only as a part of its message.
+            lacks_cni_network: ready_message.contains("NetworkPluginNotReady"),
             pod_cidrs: pod_cidrs.iter().filter_map(|text| text.parse().ok()).collect(),
-            weave_ready: condition(WEAVE_READY)
-                .map(|it| (it.status == "True", it.reason.clone().unwrap_or_default())),
+            weave_ready: weave_ready.map(|condition| WeaveReady {
+                is_true: condition.status == "True",
+                reason: condition.reason.clone().unwrap_or_default(),
+            }),
             selectable,
         }
     }
+}
+
+/// Returns [`Node::address`].
+fn preferred_address(status: &v1::NodeStatus) -> Option<IpAddr> {
+    let mut candidates = Vec::new();
+    for kind in ["InternalIP", "ExternalIP"] {
+        let of_kind = status.addresses.iter().flatten().filter(|address| address.type_ == kind);
+        candidates.extend(of_kind.filter_map(|address| address.address.parse::<IpAddr>().ok()));
+    }
+    candidates.into_iter().min_by_key(IpAddr::is_ipv6)
 }
 
 /// Reads one Node. The agents may list Nodes, but not get them.
@@ -149,11 +181,15 @@ pub(super) fn keys(nodes: &Nodes) -> BTreeSet<PeerKey> {
 /// Returns the Nodes that name a peer, except those whose peers are in another universe.
 pub(super) fn in_mesh(nodes: &Nodes, universe: Option<UniverseId>) -> RegisteredNodes {
     let universe = universe.map(universe_name);
-    let members = nodes.iter().filter(|(_, node)| node.universe.is_none() || node.universe == universe);
-    let register = |(name, node): (&String, &Node)| {
-        Some((node.peer?, RegisteredNode { name: name.clone(), is_running: node.is_running }))
-    };
-    members.filter_map(register).collect()
+    let mut members = RegisteredNodes::new();
+    for (name, node) in nodes {
+        let Some(peer) = node.peer else { continue };
+        if node.universe.is_none() || node.universe == universe {
+            let is_running = node.kubelet == KubeletState::Running;
+            members.insert(peer, RegisteredNode { name: name.clone(), is_running });
+        }
+    }
+    members
 }
 
 /// Returns the annotation for a universe.
@@ -179,14 +215,18 @@ pub(super) fn registration_patch(
     universe: Option<&str>,
     overlay: Option<IpAddr>,
 ) -> Option<Value> {
-    let (name, overlay) = (name_of(&key), overlay.or(node.overlay));
+    let name = name_of(&key);
+    let overlay = overlay.or(node.overlay);
     let is_correct = node.peer == Some(name)
         && node.key == Some(key)
         && node.universe.as_deref() == universe
         && node.overlay == overlay;
+    if is_correct {
+        return None;
+    }
     let annotations =
         json!({ PEER: name.to_string(), KEY: key_text(key), UNIVERSE: universe, OVERLAY: overlay });
-    (!is_correct).then(|| json!({ "metadata": { "annotations": annotations } }))
+    Some(json!({ "metadata": { "annotations": annotations } }))
 }
 
 /// Changes annotations or conditions of the own Node.

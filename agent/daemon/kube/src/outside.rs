@@ -49,8 +49,10 @@ impl Cluster {
         let selection = Config::default().fields(&format!("metadata.name={NAME}"));
         let _watcher =
             task::spawn("roster watcher", run_watcher::<ConfigMap, _>(self.objects(), selection, sender));
-        let (mut nodes, mut status) = (self.nodes.clone(), context.status.clone());
-        let (mut backoff, mut failing_since) = (ApiBackoff::default(), None);
+        let mut nodes = self.nodes.clone();
+        let mut status = context.status.clone();
+        let mut backoff = ApiBackoff::default();
+        let mut failing_since = None;
         loop {
             let last_ring = ring_summary(&status.borrow_and_update());
             let problems = self.update_roster(context, &mut objects, &mut nodes, &mut backoff).await;
@@ -148,7 +150,8 @@ fn find_object(cache: &ObjectCache<ConfigMap>) -> Option<Result<ConfigMap, Strin
 
 /// Returns `None` if the object is empty or malformed. The agents then write it again.
 fn read(object: &ConfigMap) -> Option<Roster> {
-    let (data, frame) = (object.data.as_ref()?, object.binary_data.as_ref()?.get(RING)?);
+    let data = object.data.as_ref()?;
+    let frame = object.binary_data.as_ref()?.get(RING)?;
     let Ok(Some(Message::Ipam(ring))) = codec::decode_frame(RING_VERSION, &frame.0) else { return None };
     let addresses = serde_json::from_str(data.get(ADDRESSES)?).ok()?;
     let nicknames = serde_json::from_str(data.get(NICKNAMES)?).ok()?;
@@ -157,7 +160,8 @@ fn read(object: &ConfigMap) -> Option<Roster> {
 
 fn content(roster: &Roster) -> Result<Value, codec::EncodeError> {
     let frame = codec::encode(&Message::Ipam(Box::new(roster.ring.clone())), RING_VERSION)?;
-    let (addresses, nicknames) = (json!(roster.addresses).to_string(), json!(roster.nicknames).to_string());
+    let addresses = json!(roster.addresses).to_string();
+    let nicknames = json!(roster.nicknames).to_string();
     Ok(
         json!({ "data": { ADDRESSES: addresses, NICKNAMES: nicknames }, "binaryData": { RING: ByteString(frame) } }),
     )

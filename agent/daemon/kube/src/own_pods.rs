@@ -9,7 +9,6 @@ use std::sync::Arc;
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt};
 use tokio::sync::watch;
-use weave_cni_server::conflist::StandardPlugin;
 use weave_flow_log::End;
 use weave_policy::Update;
 use weave_policy::v1::Pod;
@@ -19,7 +18,7 @@ use super::Cluster;
 use super::api::{ApiError, ApiErrorKind};
 use super::cni_dirs::WaitingPods;
 use super::context::AgentContext;
-use super::plugins::{self, NeededPlugins};
+use super::plugins::{self, PluginUse};
 use super::watcher::{ObjectSink, run_watcher};
 
 impl Cluster {
@@ -32,11 +31,11 @@ impl Cluster {
             context,
             agents_namespace: &self.namespace,
             pods: BTreeMap::new(),
-            needed_plugins: watch::Sender::default(),
+            plugin_uses: watch::Sender::default(),
             agent_count: watch::Sender::default(),
             waiting: watch::Sender::default(),
         };
-        let missing_plugins = plugins::report_missing(context, sink.needed_plugins.subscribe());
+        let missing_plugins = plugins::report_missing(context, sink.plugin_uses.subscribe());
         let stalled_update = self.watch_stalled_update(context, sink.agent_count.subscribe());
         let bin_dir = self.check_bin_dir(context, sink.waiting.subscribe());
         let watcher = run_watcher(Api::<Pod>::all(self.client.clone()), selection, sink);
@@ -47,7 +46,7 @@ impl Cluster {
 #[derive(PartialEq)]
 struct OwnPod {
     workload: Arc<End>,
-    needed_plugins: Vec<StandardPlugin>,
+    plugin_uses: Vec<PluginUse>,
     /// Whether it belongs to the agents' DaemonSet, and is not being deleted.
     is_agent: bool,
     /// Its UID and its namespace, while it waits for an address.
@@ -59,7 +58,7 @@ struct OwnPodSink<'a> {
     agents_namespace: &'a str,
     /// By `namespace/name`.
     pods: BTreeMap<String, OwnPod>,
-    needed_plugins: watch::Sender<NeededPlugins>,
+    plugin_uses: watch::Sender<Vec<PluginUse>>,
     agent_count: watch::Sender<usize>,
     waiting: watch::Sender<WaitingPods>,
 }
@@ -76,10 +75,15 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
             && object.metadata.deletion_timestamp.is_none();
         let pod = weave_policy::Pod::from(&object);
         let workload = Arc::new(End::Workload((&pod).into()));
-        let needed_plugins = plugins::needed_plugins(&object);
+        let name = pod.object_name().to_string();
+        let mut plugin_uses = Vec::new();
+        for plugin in plugins::needed_plugins(&object) {
+            let has_address = !pod.addresses.is_empty();
+            plugin_uses.push(PluginUse { pod: name.clone(), uid: pod.uid.to_string(), has_address, plugin });
+        }
         let is_waiting = pod.addresses.is_empty() && !pod.host_network && !pod.finished && !pod.terminating;
         let waiting = is_waiting.then(|| (pod.uid.to_string(), pod.namespace.to_string()));
-        (pod.object_name().to_string(), OwnPod { workload, needed_plugins, is_agent, waiting })
+        (name, OwnPod { workload, plugin_uses, is_agent, waiting })
     }
 
     async fn apply(&mut self, update: Update<String, OwnPod>) {
@@ -87,15 +91,15 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
             return;
         }
         let mut workloads = BTreeMap::new();
-        let mut needed_plugins = NeededPlugins::new();
+        let mut plugin_uses = Vec::new();
         for (name, pod) in &self.pods {
             workloads.insert(name.clone(), Arc::clone(&pod.workload));
-            needed_plugins.extend(pod.needed_plugins.iter().map(|&plugin| (name.clone(), plugin)));
+            plugin_uses.extend_from_slice(&pod.plugin_uses);
         }
         if let Some(flow_log) = &self.context.own_pods {
             flow_log.send_replace(workloads);
         }
-        self.needed_plugins.send_replace(needed_plugins);
+        self.plugin_uses.send_replace(plugin_uses);
         self.waiting.send_replace(self.pods.values().filter_map(|pod| pod.waiting.clone()).collect());
         self.agent_count.send_replace(self.pods.values().filter(|pod| pod.is_agent).count());
     }

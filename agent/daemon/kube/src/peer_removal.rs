@@ -26,7 +26,8 @@ const WARNING_DELAY: Duration = Duration::from_secs(10);
 
 impl Cluster {
     pub(super) async fn reclaim_gone_peers(&self, context: &AgentContext) {
-        let (mut cache, mut status) = (self.nodes.clone(), context.status.clone());
+        let mut cache = self.nodes.clone();
+        let mut status = context.status.clone();
         let mut has_roster = self.has_roster.subscribe();
         let mut reclaimer = Reclaimer::new(self.name, context.former_peer, self.reclaim_after);
         // The end of the last round that did not wait for other Nodes.
@@ -40,7 +41,7 @@ impl Cluster {
             let universe = status.borrow().ipam.as_ref().and_then(|ipam| ipam.universe);
             let port = status.borrow().router.port;
             let registered = cache.borrow_and_update().current().map(|all| nodes::in_mesh(all, universe));
-            let registered = registered.filter(|_| is_informed);
+            let registered = if is_informed { registered } else { None };
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
             if reclaimer.gone() != last_sent {
                 last_sent = reclaimer.gone();

@@ -1,15 +1,22 @@
-//! Warns of this Node's pods that need a standard CNI plugin which is not installed.
+//! Warns of this Node's pods that need a standard CNI plugin, and have started without it.
 //!
-//! The container runtime starts such a pod without an error.
+//! The container runtime starts such a pod without an error, and does not call the plugin once it is installed. So the agent records
+//! for each pod whether the network configuration had the plugin in time. The record is a file in the run directory, because deleting
+//! the agent's pod is the usual way to get `portmap` back.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use kube::ResourceExt;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_cni_server::conflist::{self, MissingPlugin, StandardPlugin};
 use weave_policy::v1::Pod;
+use weave_proto::text::abridged;
 use weave_reporting::notes::ProblemKind;
+use weave_state_files::run_dir::POD_PLUGINS;
 
 use super::context::AgentContext;
 
@@ -18,30 +25,119 @@ const PLUGINS_INTERVAL: Duration = Duration::from_secs(10);
 /// The annotations that limit a pod's bandwidth.
 const BANDWIDTH_ANNOTATIONS: [&str; 2] =
     ["kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth"];
+/// Maximum number of pods that a warning names.
+const MAX_NAMED_PODS: usize = 3;
 
-/// Pairs of a pod, as `namespace/name`, and a plugin that it needs.
-pub(super) type NeededPlugins = Vec<(String, StandardPlugin)>;
+/// A pod of this node, and one plugin that it needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PluginUse {
+    /// The pod, as `namespace/name`.
+    pub(super) pod: String,
+    pub(super) uid: String,
+    pub(super) has_address: bool,
+    pub(super) plugin: StandardPlugin,
+}
+
+impl PluginUse {
+    fn key(&self) -> String {
+        format!("{}/{}", self.uid, self.plugin.name())
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Start {
+    WithPlugin,
+    WithoutPlugin,
+}
+
+/// How the pods have started, by [`PluginUse::key`].
+type Starts = BTreeMap<String, Start>;
 
 /// Keeps the warning about missing plugins correct.
-pub(super) async fn report_missing(context: &AgentContext, mut needed: watch::Receiver<NeededPlugins>) {
+pub(super) async fn report_missing(context: &AgentContext, mut uses: watch::Receiver<Vec<PluginUse>>) {
+    // Before the first list of pods, all recorded ones would count as deleted.
+    if uses.changed().await.is_err() {
+        return;
+    }
+    let paths = &context.conflist.paths;
+    let file = paths.run_dir.join(POD_PLUGINS);
+    let mut starts = read_starts(&file);
     loop {
+        let current = uses.borrow_and_update().clone();
+        let omitted = conflist::omitted_plugins(&conflist::path(paths.names, &context.cni_conf_dir));
+        let updated = update_starts(&starts, &current, &omitted);
+        if updated != starts {
+            starts = updated;
+            write_starts(&file, &starts);
+        }
+
         let missing = conflist::missing_chained_plugins(&context.conflist.bin_dir);
-        context.notes.set(ProblemKind::MissingPlugin, missing_warning(&missing, &needed.borrow_and_update()));
+        context.notes.set(ProblemKind::MissingPlugin, warning(&missing, &current, &starts));
         tokio::select! {
             () = sleep(PLUGINS_INTERVAL) => {}
-            changed = needed.changed() => if changed.is_err() { return },
+            changed = uses.changed() => if changed.is_err() { return },
         }
     }
 }
 
-fn missing_warning(missing: &[(StandardPlugin, MissingPlugin)], needed: &NeededPlugins) -> Option<String> {
-    let mut warnings = Vec::new();
-    for (plugin, problem) in missing {
-        if let Some((pod, _)) = needed.iter().find(|(_, needed)| needed == plugin) {
-            warnings.push(format!("{problem}. Then create the pods again that need it, such as {pod}"));
+fn read_starts(file: &Path) -> Starts {
+    let bytes = std::fs::read(file).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+fn write_starts(file: &Path, starts: &Starts) {
+    let bytes = serde_json::to_vec(starts).unwrap_or_default();
+    if let Err(error) = weave_files::replace_without_sync(file, &bytes, 0o600) {
+        tracing::warn!(%error, "cannot save which pods have started without a CNI plugin");
+    }
+}
+
+/// Adds the pods that are starting, and forgets those that are gone. `omitted` has the plugins that the network configuration lacks.
+fn update_starts(known: &Starts, uses: &[PluginUse], omitted: &[StandardPlugin]) -> Starts {
+    let mut starts = Starts::new();
+    for plugin_use in uses {
+        let key = plugin_use.key();
+        if let Some(&start) = known.get(&key) {
+            starts.insert(key, start);
+        } else if omitted.contains(&plugin_use.plugin) {
+            // The kubelet reports an address only after it has pulled the images, so the sandbox may exist without one.
+            starts.insert(key, Start::WithoutPlugin);
+        } else if plugin_use.has_address {
+            starts.insert(key, Start::WithPlugin);
         }
     }
-    (!warnings.is_empty()).then(|| warnings.join("; "))
+    starts
+}
+
+fn warning(
+    missing: &[(StandardPlugin, MissingPlugin)],
+    uses: &[PluginUse],
+    starts: &Starts,
+) -> Option<String> {
+    let mut warnings = Vec::new();
+    for plugin in StandardPlugin::ALL {
+        let users: Vec<_> = uses.iter().filter(|plugin_use| plugin_use.plugin == plugin).collect();
+        if users.is_empty() {
+            continue;
+        }
+        if let Some((_, problem)) = missing.iter().find(|(absent, _)| *absent == plugin) {
+            warnings.push(problem.to_string());
+        }
+        let affected: BTreeSet<_> = users
+            .iter()
+            .filter(|plugin_use| starts.get(&plugin_use.key()) == Some(&Start::WithoutPlugin))
+            .map(|plugin_use| plugin_use.pod.clone())
+            .collect();
+        if !affected.is_empty() {
+            warnings.push(format!(
+                "these pods need the CNI plugin {}, but have started without it: {}. Once it is installed, create them again",
+                plugin.name(),
+                abridged(&affected, MAX_NAMED_PODS)
+            ));
+        }
+    }
+    if warnings.is_empty() { None } else { Some(warnings.join("; ")) }
 }
 
 /// Returns the plugins without which a setting of the pod has no effect.
@@ -68,35 +164,58 @@ pub(super) fn needed_plugins(pod: &Pod) -> Vec<StandardPlugin> {
 mod tests {
     use serde_json::{Value, json};
 
+    use super::StandardPlugin::{Bandwidth, Portmap};
     use super::*;
 
+    fn needed(annotations: &Value, host_port: u16, host_network: bool, phase: &str) -> Vec<StandardPlugin> {
+        let ports = json!([{ "containerPort": 80, "hostPort": host_port }]);
+        let pod = json!({
+            "metadata": { "annotations": annotations },
+            "spec": { "hostNetwork": host_network, "containers": [{ "name": "web", "ports": ports }] },
+            "status": { "phase": phase },
+        });
+        needed_plugins(&serde_json::from_value(pod).unwrap())
+    }
+
+    fn host_port_of(pod: &str, has_address: bool) -> PluginUse {
+        PluginUse { pod: format!("shop/{pod}"), uid: format!("uid-{pod}"), has_address, plugin: Portmap }
+    }
+
     #[test]
-    fn warning_names_a_running_pod_that_needs_the_plugin() {
+    fn only_unfinished_pods_with_an_own_network_need_plugins() {
+        let none = json!({});
+        assert_eq!(needed(&none, 80, false, "Running"), [Portmap]);
+        assert_eq!(needed(&none, 0, false, "Running"), []);
+        assert_eq!(needed(&none, 80, true, "Running"), []);
+        assert_eq!(needed(&none, 80, false, "Failed"), []);
+        let limit = json!({ "kubernetes.io/egress-bandwidth": "1M" });
+        assert_eq!(needed(&limit, 0, false, "Pending"), [Bandwidth]);
+    }
+
+    #[test]
+    fn pod_that_started_without_the_plugin_is_named_until_it_is_gone() {
         let dir = tempfile::tempdir().unwrap();
         let missing = conflist::missing_chained_plugins(dir.path());
-        let warning = |metadata: &Value, spec: &Value, phase: &str| {
-            let pod = json!({ "metadata": metadata, "spec": spec, "status": { "phase": phase } });
-            let plugins = needed_plugins(&serde_json::from_value(pod).unwrap());
-            let needed = plugins.into_iter().map(|plugin| ("shop/web".to_owned(), plugin)).collect();
-            missing_warning(&missing, &needed).unwrap_or_default()
-        };
-        let spec = |port: u16, host_network: bool| {
-            let ports = json!([{ "containerPort": 80, "hostPort": port }]);
-            json!({ "hostNetwork": host_network, "containers": [{ "name": "web", "ports": ports }] })
-        };
-        let mut metadata = json!({ "namespace": "shop", "name": "web" });
-        let text = warning(&metadata, &spec(80, false), "Running");
-        assert!(
-            text.contains("portmap") && text.ends_with("shop/web") && !text.contains("bandwidth"),
-            "{text}"
-        );
-        for (spec, phase) in
-            [(spec(0, false), "Running"), (spec(80, true), "Running"), (spec(80, false), "Failed")]
-        {
-            assert_eq!(warning(&metadata, &spec, phase), "", "{spec} {phase}");
-        }
-        metadata["annotations"] = json!({ "kubernetes.io/egress-bandwidth": "1M" });
-        let text = warning(&metadata, &spec(0, false), "Pending");
-        assert!(text.contains("plugin bandwidth") && !text.contains("portmap"), "{text}");
+        assert_eq!(warning(&missing, &[], &Starts::new()), None);
+
+        let mut uses = vec![host_port_of("early", true)];
+        let starts = update_starts(&Starts::new(), &uses, &[]);
+        uses.push(host_port_of("broken", false));
+        let starts = update_starts(&starts, &uses, &[Portmap]);
+        let text = warning(&missing, &uses, &starts).unwrap();
+        assert!(text.contains("portmap is not in") && text.contains(": shop/broken."), "{text}");
+        assert!(!text.contains("bandwidth") && !text.contains("early"), "{text}");
+
+        // The plugin is back, and the agent has restarted.
+        let file = dir.path().join(POD_PLUGINS);
+        write_starts(&file, &starts);
+        uses.push(host_port_of("late", true));
+        let starts = update_starts(&read_starts(&file), &uses, &[]);
+        let text = warning(&[], &uses, &starts).unwrap();
+        assert!(text.contains(": shop/broken.") && !text.contains("is not in"), "{text}");
+
+        // A new pod with the same name has another UID.
+        uses[1].uid = "new".to_owned();
+        assert_eq!(warning(&[], &uses, &update_starts(&starts, &uses, &[])), None);
     }
 }

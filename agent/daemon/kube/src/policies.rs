@@ -64,7 +64,8 @@ impl Cluster {
     /// Sends the objects on which network policies depend, if the agent enforces policies.
     pub(super) async fn watch_policies(&self, context: &AgentContext) {
         if let Some(changes) = &context.policy_changes {
-            let (client, nodes) = (self.client.clone(), self.nodes.clone());
+            let client = self.client.clone();
+            let nodes = self.nodes.clone();
             let feed = PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes);
             PolicyFeed { saved_peers: self.saved_peers, ..feed }.run().await;
         }
@@ -183,7 +184,8 @@ impl<'a> PolicyFeed<'a> {
     /// An API server that starts may omit the kind for a moment. So known policies are dropped only after two such answers in
     /// a row.
     async fn wait_for_discovery(&self, last: Option<Availability>) -> Availability {
-        let (mut backoff, mut was_absent) = (ApiBackoff::default(), false);
+        let mut backoff = ApiBackoff::default();
+        let mut was_absent = false;
         loop {
             let discovered = cluster_policy::discover(&self.client).await;
             self.set_error(DISCOVERY_KEY, discovered.as_ref().err());
@@ -258,7 +260,8 @@ impl<'a> PolicyFeed<'a> {
         let trim = |object: &Namespace, _: &BTreeMap<String, Labels>| {
             (object.name_any(), object.labels().iter().collect::<Labels>())
         };
-        let (to_change, known) = (Change::Namespaces, BTreeMap::new());
+        let to_change = Change::Namespaces;
+        let known = BTreeMap::new();
         let sink = SelectedSink { feed: self, kind: NAMESPACE_KIND, trim, to_change, known };
         run_delayed_watcher(self.api::<Namespace>(), Config::default(), sink, |added| self.delay_list(added))
             .await;
@@ -281,7 +284,8 @@ impl<'a> PolicyFeed<'a> {
 
     /// Sends the Nodes that the agent watches anyway, whenever their labels or addresses change.
     async fn forward_nodes(&self) {
-        let (mut cache, mut last_sent) = (self.nodes.clone(), None);
+        let mut cache = self.nodes.clone();
+        let mut last_sent = None;
         loop {
             let nodes: Option<BTreeMap<_, _>> = {
                 let cache = cache.borrow_and_update();
@@ -364,7 +368,8 @@ impl<'a> PolicyFeed<'a> {
             let due = failing_since.map(|since| since + self.outage_grace).filter(|due| now < *due);
             let warning = |error: &ApiError| format!("network policies are not up to date: {error}");
             self.notes.set(ProblemKind::PolicyAccess, forbidden.first().map(warning));
-            self.notes.set(ProblemKind::StalePolicies, other.first().filter(|_| due.is_none()).map(warning));
+            let overdue = if due.is_none() { other.first() } else { None };
+            self.notes.set(ProblemKind::StalePolicies, overdue.map(warning));
             tokio::select! {
                 _ = errors.changed() => {}
                 () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}

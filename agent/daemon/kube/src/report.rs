@@ -16,6 +16,7 @@ use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError};
 use super::condition::{Condition, WEAVE_READY, truncate};
 use super::context::AgentContext;
+use super::nodes::WeaveReady;
 use super::problems::{ReasonMessage, by_reason, ready_condition};
 
 /// Shorter problems are not reported: peers that restart are briefly unreachable.
@@ -27,7 +28,8 @@ impl Cluster {
     /// Keeps the condition `WeaveReady` correct, and writes Events when problems begin and end.
     pub(super) async fn report(&self, context: &AgentContext) {
         let mut status = context.status.clone();
-        let (mut nodes, mut backoff) = (self.nodes.clone(), ApiBackoff::default());
+        let mut nodes = self.nodes.clone();
+        let mut backoff = ApiBackoff::default();
         let mut last_reported = None;
         let mut last_problems = Vec::new();
         loop {
@@ -38,7 +40,8 @@ impl Cluster {
             let (condition, problems) = current();
             let mut needs_report = || {
                 // Another program may have changed the condition, or created the Node again.
-                let expected = Some((condition.is_true, condition.reason.to_owned()));
+                let expected =
+                    Some(WeaveReady { is_true: condition.is_true, reason: condition.reason.to_owned() });
                 let node_differs =
                     self.own_node(&nodes.borrow_and_update()).is_some_and(|it| it.weave_ready != expected);
                 node_differs || last_reported.as_ref() != Some(&condition)
@@ -84,7 +87,7 @@ impl Cluster {
 
     async fn set_weave_ready(&self, condition: &Condition) -> Result<(), ApiError> {
         let current = self.own_node(&self.nodes.borrow()).and_then(|node| node.weave_ready.clone());
-        let was_true = current.map(|(is_true, _reason)| is_true);
+        let was_true = current.map(|ready| ready.is_true);
         self.patch_node(&condition.patch(WEAVE_READY, was_true)).await
     }
 
@@ -118,7 +121,8 @@ pub(super) async fn create_event(
     reason: &str,
     message: &str,
 ) -> Result<(), ApiError> {
-    let (node, now) = (Some(own.to_owned()), Time(Timestamp::now()));
+    let node = Some(own.to_owned());
+    let now = Time(Timestamp::now());
     let event = Event {
         metadata: ObjectMeta { generate_name: Some(format!("{own}.")), ..ObjectMeta::default() },
         involved_object: ObjectReference {

@@ -20,7 +20,7 @@ pub async fn find_service(
         Failure::new(FailureCode::NotFound, format!("cannot use the Service {namespace}/{name}: {reason}"))
     };
     let failed = |error: &dyn std::error::Error| Failure::new(FailureCode::Internal, error.to_string());
-    let server = settings.api_server().filter(|_| settings.kubernetes);
+    let server = if settings.kubernetes { settings.api_server() } else { None };
     let server = server.ok_or_else(|| not_found("this agent runs outside of Kubernetes"))?;
     let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
     let services: Api<Service> = Api::namespaced(client, namespace);

@@ -131,7 +131,8 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
     let mut events = Box::pin(watcher(api.clone(), config.clone()));
     let mut updates = Updates::new(sink);
     let mut retries = Retries::default();
-    let (mut list_due, mut list_began) = (Instant::now(), Instant::now());
+    let mut list_due = Instant::now();
+    let mut list_began = Instant::now();
     let slow_list = ApiError::slow_list(&action, LIST_TIMEOUT);
     loop {
         let event = tokio::select! {

@@ -35,7 +35,10 @@ pub async fn list_workloads(
     namespaces: &[String],
 ) -> Result<(ClusterState, ProbePorts), Failure> {
     let failed = |error: &dyn std::error::Error| Failure::new(FailureCode::Internal, error.to_string());
-    let Some(server) = settings.api_server().filter(|_| settings.kubernetes) else {
+    if !settings.kubernetes {
+        return Ok(Default::default());
+    }
+    let Some(server) = settings.api_server() else {
         return Ok(Default::default());
     };
     let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
@@ -59,7 +62,8 @@ async fn list_objects(client: Client, namespaces: &[String]) -> Result<(ClusterS
     // The log may name a namespace that was deleted since.
     let existing = namespaces.iter().filter(|name| cluster.namespaces.contains_key(*name));
     pod_lists.extend(existing.map(|name| Api::namespaced(client.clone(), name)));
-    let (mut first_pods, mut probes) = (BTreeMap::new(), ProbePorts::new());
+    let mut first_pods = BTreeMap::new();
+    let mut probes = ProbePorts::new();
     for pods in pod_lists {
         list(pods, "list the pods", |object| {
             let pod = weave_policy::Pod::from(&object);

@@ -87,9 +87,11 @@ pub enum StandardPlugin {
 }
 
 impl StandardPlugin {
-    const ALL: [Self; 2] = [Self::Portmap, Self::Bandwidth];
+    /// All plugins, in the order in which they run.
+    pub const ALL: [Self; 2] = [Self::Portmap, Self::Bandwidth];
 
-    const fn name(self) -> &'static str {
+    /// Returns the name of its binary.
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Portmap => "portmap",
             Self::Bandwidth => "bandwidth",
@@ -174,6 +176,15 @@ pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPl
         Some((plugin, MissingPlugin::find(bin_dir, plugin.name(), plugin.consequence())?))
     };
     StandardPlugin::ALL.into_iter().filter_map(missing).collect()
+}
+
+/// Returns the standard plugins that the configuration at `path` does not run. Returns none if the file is missing, because no pod
+/// can start then.
+pub fn omitted_plugins(path: &Path) -> Vec<StandardPlugin> {
+    let Some(network) = read(path) else { return Vec::new() };
+    let mut omitted = StandardPlugin::ALL.to_vec();
+    omitted.retain(|standard| !plugins_of(&network).any(|plugin| plugin["type"] == standard.name()));
+    omitted
 }
 
 /// Returns the installed standard plugins, and the missing ones. The configuration must name only installed plugins, or

@@ -124,7 +124,7 @@ fn check_warnings_in_logs(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the Node names a pod that needs a deleted `portmap`, and that a link to the plugin helps without a restart.
+/// Checks that the Node names a pod that has started without `portmap` for as long as the pod exists, and that a link to the plugin helps without a restart.
 fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     let (kubectl, node) = (cluster.kubectl(), cluster.node("node2")?);
     let create = |name: &str, port: u16| {
@@ -136,6 +136,9 @@ fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     cluster.responding_pod("two", "127.0.0.1", HTTP_PORT).context("without the standard loopback")?;
     ensure!(!conditions()?.contains("WeaveMissingPlugin"), "a plugin is reported that no pod needs");
     node.run("rm", &["/opt/cni/bin/portmap"])?;
+    eventually(CLUSTER_TIMEOUT, "the agent misses the plugin", || {
+        node.run("bash", &["-c", "! grep portmap /etc/cni/net.d/10-weave.conflist"])
+    })?;
     create("early", 8888)?;
     eventually(CLUSTER_TIMEOUT, "the Node names the plugin and the pod", || {
         let shown = conditions()?;
@@ -146,6 +149,12 @@ fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     node.run("ln", &["-s", "/usr/lib/cni/portmap", "/opt/cni/bin/"])?;
     eventually(CLUSTER_TIMEOUT, "the agent has found the plugin", || {
         node.run("grep", &["portmap", "/etc/cni/net.d/10-weave.conflist"])?;
+        let shown = conditions()?;
+        ensure!(shown.contains("default/early") && !shown.contains("is not in"), "{shown}");
+        Ok(())
+    })?;
+    kubectl.run(&["delete", "pod", "early", "--grace-period=1"])?;
+    eventually(CLUSTER_TIMEOUT, "the warning ends with the pod", || {
         ensure!(!conditions()?.contains("WeaveMissingPlugin"), "the warning stays");
         Ok(())
     })?;

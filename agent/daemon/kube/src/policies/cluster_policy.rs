@@ -52,7 +52,8 @@ pub(super) enum Availability {
 pub(super) async fn discover(client: &Client) -> Result<(Availability, Option<String>), ApiError> {
     const ACTION: &str = "look for ClusterNetworkPolicies";
     let groups = api::request(ACTION, client.list_api_groups()).await?.groups;
-    let (mut availability, mut warnings) = (Availability::Absent, BTreeSet::new());
+    let mut availability = Availability::Absent;
+    let mut warnings = BTreeSet::new();
     for version in groups.iter().filter(|group| group.name == GROUP).flat_map(|group| &group.versions) {
         let list = match api::request(ACTION, client.list_api_group_resources(&version.group_version)).await {
             // The version has no resources left, or the definition is not established yet.
@@ -82,7 +83,8 @@ pub(super) async fn discover(client: &Client) -> Result<(Availability, Option<St
 
 /// Returns a warning unless the cluster has no object of a kind that the agent does not enforce.
 async fn check_unsupported(client: &Client, resource: &ApiResource) -> Option<String> {
-    let (objects, kind) = (Api::<DynamicObject>::all_with(client.clone(), resource), &resource.kind);
+    let objects = Api::<DynamicObject>::all_with(client.clone(), resource);
+    let kind = &resource.kind;
     let action = format!("look for objects of the kind {kind}, which weave does not enforce");
     match api::request(&action, objects.list(&ListParams::default().limit(1))).await {
         Ok(list) => list.items.first().map(|object| {
@@ -131,7 +133,8 @@ impl ClusterPolicyObject {
                 }
                 _ => nothing(),
             };
-            let (object, field) = (policy.to_string(), "spec".to_owned());
+            let object = policy.to_string();
+            let field = "spec".to_owned();
             (policy, vec![Problem { object, field, reason: error.to_string() }])
         })
     }
