@@ -216,7 +216,8 @@ impl AddressRange {
     /// Returns the smallest set of aligned blocks that cover the range, in ascending order.
     pub fn cidrs(self) -> Vec<Cidr> {
         let bits = family_bits(self.first);
-        let (mut at, last) = (position(self.first), position(self.last));
+        let mut at = position(self.first);
+        let last = position(self.last);
         let mut blocks = Vec::new();
         loop {
             // The next block is the largest one that is aligned at `at`, and ends within the range.

@@ -107,7 +107,8 @@ pub fn negotiate(
     ours: (WireVersion, WireVersion),
     theirs: (WireVersion, WireVersion),
 ) -> Option<WireVersion> {
-    let (lowest, highest) = (ours.0.max(theirs.0), ours.1.min(theirs.1));
+    let lowest = ours.0.max(theirs.0);
+    let highest = ours.1.min(theirs.1);
     (lowest <= highest).then_some(highest)
 }
 
@@ -140,7 +141,8 @@ pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Messag
         return Err(DecodeError::Version(version.0));
     }
     if payload.len() > kind.max_payload() {
-        let (len, max) = (payload.len(), kind.max_payload());
+        let len = payload.len();
+        let max = kind.max_payload();
         return Err(DecodeError::TooLong { kind: kind.number(), len, max });
     }
     let message = kind::read_payload(kind, payload)?;

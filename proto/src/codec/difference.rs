@@ -79,7 +79,9 @@ fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
         blocks[hash(block) & mask] = at * BLOCK;
     }
     // The pieces describe `new` up to `done`. The search for a block of `old` has come to `at`.
-    let (mut pieces, mut done, mut at) = (Vec::new(), 0, 0);
+    let mut pieces = Vec::new();
+    let mut done = 0;
+    let mut at = 0;
     while let Some(block) = new[at..].first_chunk::<BLOCK>() {
         let from = blocks[hash(block) & mask];
         if !old[from..].starts_with(block) {
@@ -115,7 +117,8 @@ pub(super) fn apply(kind: Kind, last: &[u8], difference: &[u8]) -> Result<Vec<u8
                 kind,
                 reason: "its difference names bytes that the last one did not have".to_owned(),
             })?;
-        let (len, max) = (payload.len() + new.len() + old.len(), kind.max_payload());
+        let len = payload.len() + new.len() + old.len();
+        let max = kind.max_payload();
         if len > max {
             return Err(DecodeError::TooLong { kind: KIND, len, max });
         }

@@ -110,7 +110,8 @@ pub fn are_valid_labels(labels: &ContainerLabels) -> bool {
 /// Returns how to write the label, if it is invalid.
 pub fn parse_label(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("write KEY=VALUE")?;
-    let (key, value) = (key.trim(), value.trim());
+    let key = key.trim();
+    let value = value.trim();
     if !is_valid_label(key, value) {
         return Err("write a key of 1 to 317 bytes, and a value of at most 63 bytes");
     }

@@ -132,7 +132,8 @@ pub async fn run_executor(
 
 /// Splits effects into changes of the store and the rest. Both keep their order.
 fn split_off_store_ops(effects: impl Iterator<Item = Effect>) -> (Vec<StoreOp>, Vec<Effect>) {
-    let (mut ops, mut rest) = (Vec::new(), Vec::new());
+    let mut ops = Vec::new();
+    let mut rest = Vec::new();
     for effect in effects {
         if let Effect::Output(Output::Persist(more)) = effect {
             ops.extend(more);

@@ -207,7 +207,8 @@ impl EventLoop {
                 return;
             }
             let wake = self.wake_at();
-            let (mut event, mut report) = (None, None);
+            let mut event = None;
+            let mut report = None;
             tokio::select! {
                 taken = self.inbox.inputs.recv_many(&mut batch, INPUTS_PER_TURN) => {
                     if taken == 0 {

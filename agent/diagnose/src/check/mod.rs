@@ -188,7 +188,8 @@ impl Checker {
             self.test(source, target, number).await
         });
         let mut tests: FuturesOrdered<_> = tests.collect();
-        let (mut outcomes, mut readable) = (Vec::new(), BTreeSet::new());
+        let mut outcomes = Vec::new();
+        let mut readable = BTreeSet::new();
         loop {
             tokio::select! {
                 outcome = tests.next() => match outcome {

@@ -89,7 +89,8 @@ pub struct Pinger {
 impl Pinger {
     /// Opens the socket. Needs a tokio runtime.
     pub fn open(from: impl Into<IpAddr>, to: impl Into<IpAddr>) -> io::Result<Self> {
-        let (from, to) = (SocketAddr::new(from.into(), 0), SocketAddr::new(to.into(), 0));
+        let from = SocketAddr::new(from.into(), 0);
+        let to = SocketAddr::new(to.into(), 0);
         let (family, protocol, level, option) = if to.is_ipv6() {
             (AddressFamily::INET6, ipproto::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
         } else {

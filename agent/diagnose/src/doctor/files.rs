@@ -25,7 +25,8 @@ pub(super) fn tun(node: &Node) -> Vec<Finding> {
 
 pub(super) fn cni(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "cni";
-    let (bin_dir, conf_dir) = (&node.paths.bin_dir, &node.paths.conf_dir);
+    let bin_dir = &node.paths.bin_dir;
+    let conf_dir = &node.paths.conf_dir;
     let plugin = bin_dir.join(node.names.plugin);
     if !plugin.is_file() {
         if advice::has_unit_below(&node.root) && node.status.is_none() && node.agent_error.is_none() {

@@ -41,7 +41,8 @@ fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
     let peers: Vec<_> = links().map(|link| link.address.ip()).collect();
     let uplink = mtu::underlay(node.names, &peers).ok().and_then(|underlay| underlay.device);
     let suspects: Vec<_> = chains.iter().filter(|chain| chain.can_drop()).collect();
-    let (dropping, ports) = (dropping_chains(node, uplink.as_deref(), &suspects), node.port_list());
+    let dropping = dropping_chains(node, uplink.as_deref(), &suspects);
+    let ports = node.port_list();
     if dropping.is_empty() {
         if !misses_packets {
             return Finding::ok(CHECK, format!("none on this node closes UDP {ports}"));
@@ -56,7 +57,8 @@ fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
         );
         return Finding::warning(CHECK, text, remedy);
     }
-    let (names, remedy) = (chain_names(&dropping), remedy(node, uplink.as_deref(), &dropping));
+    let names = chain_names(&dropping);
+    let remedy = remedy(node, uplink.as_deref(), &dropping);
     if !misses_packets {
         let text = format!("this node's firewall may keep other nodes away from UDP {ports}: {names}");
         return Finding::warning(CHECK, text, format!("unless a rule accepts their addresses, {remedy}"));

@@ -90,7 +90,8 @@ impl Node {
     /// Returns the agent's UDP ports: control, VXLAN and encrypted packets.
     fn ports(&self) -> Vec<RangeInclusive<u16>> {
         // The ports of VXLAN and `sleeve` are consecutive. A control port directly before them joins their range.
-        let (first, last) = (self.names.vxlan_port.min(SLEEVE_PORT), self.names.vxlan_port.max(SLEEVE_PORT));
+        let first = self.names.vxlan_port.min(SLEEVE_PORT);
+        let last = self.names.vxlan_port.max(SLEEVE_PORT);
         match self.control_port {
             port if port == first - 1 => vec![port..=last],
             other => vec![other..=other, first..=last],

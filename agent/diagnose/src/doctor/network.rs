@@ -106,7 +106,8 @@ fn iptables_variants(family: IpFamily) -> Finding {
     let (of_legacy, of_nft): (Vec<_>, Vec<_>) =
         chains.into_iter().filter(ForeignChain::is_iptables).partition(ForeignChain::is_legacy);
     let can_drop = |chains: &[ForeignChain]| chains.iter().any(ForeignChain::can_drop);
-    let (legacy, nft) = (foreign::legacy_program(family), foreign::nft_program(family));
+    let legacy = foreign::legacy_program(family);
+    let nft = foreign::nft_program(family);
     if can_drop(&of_legacy) && can_drop(&of_nft) && !foreign::legacy_accepts_all(family) {
         let text =
             format!("both {legacy} and {nft} have rules for forwarded packets, and a packet must pass both");

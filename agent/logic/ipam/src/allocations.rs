@@ -57,7 +57,8 @@ impl Allocations {
         self.lost = lost.into_iter().map(|allocation| (allocation.key.clone(), allocation)).collect();
         self.space.set_own(own);
         for allocation in allocations {
-            let (key, address) = (allocation.key.clone(), allocation.address);
+            let key = allocation.key.clone();
+            let address = allocation.address;
             if self.space.available(address).is_err() || self.by_key.contains_key(&key) {
                 return Err(RestoreError::Allocation { address, key });
             }

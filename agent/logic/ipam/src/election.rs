@@ -82,7 +82,8 @@ pub(crate) enum VoterRole {
 impl Election {
     /// Restores the election from the store. `candidacies` is empty at the first start.
     pub(crate) fn new(me: PeerName, role: VoterRole, candidacies: BTreeMap<PeerName, Candidacy>) -> Self {
-        let (effects, proposer) = (Effects::default(), Proposer::default());
+        let effects = Effects::default();
+        let proposer = Proposer::default();
         Self { me, role, candidacies, effects, proposer, moved_at: None, missed_since: None }
     }
 
@@ -228,7 +229,8 @@ impl Election {
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Founding> {
-        let (me, quorum) = (self.me, majority(lock.members.len()));
+        let me = self.me;
+        let quorum = majority(lock.members.len());
         let mut votes: Votes<'_, Founding> = Votes::new();
         for (peer, other) in &self.candidacies {
             if *peer != me && lock.members.contains(peer) && other.lock.as_ref() == Some(lock) {
@@ -288,7 +290,8 @@ impl Election {
         // An electorate that this peer is leaving must decide or die before its next lock counts.
         if let Some(lock) = self.complete_lock().or_else(|| mine?.leaving.first().cloned()) {
             let missing: Vec<_> = lock.members.iter().copied().filter(|peer| !is_present(peer)).collect();
-            let (present, majority) = (lock.members.len() - missing.len(), majority(lock.members.len()));
+            let present = lock.members.len() - missing.len();
+            let majority = majority(lock.members.len());
             if present < majority {
                 return WaitingFor::Majority { present, majority, missing };
             }

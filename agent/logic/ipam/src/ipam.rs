@@ -413,7 +413,8 @@ impl Ipam {
     }
 
     fn join_universe(&mut self, mut founded: Universe) {
-        let (id, founders) = (founded.notary.universe, founded.founding.founders.clone());
+        let id = founded.notary.universe;
+        let founders = founded.founding.founders.clone();
         founded.effects = Effects { ring_changed: true, ..std::mem::take(self.effects_mut()) };
         founded.effects.notify(Notice::Founded { range: self.config.range, id, founders });
         self.phase = Phase::Founded(Box::new(founded));

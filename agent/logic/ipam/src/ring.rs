@@ -229,7 +229,8 @@ impl Ring {
         donations.sort_unstable_by_key(|donation| (donation.number, *donation));
         let mut by_giver = BTreeMap::<PeerName, Given>::new();
         for donation in donations {
-            let (block, given) = (donation.block, by_giver.entry(donation.giver).or_default());
+            let block = donation.block;
+            let given = by_giver.entry(donation.giver).or_default();
             if block.last() < self.range.last() {
                 // The addresses behind the block keep their last donation.
                 let behind = after(block.last());

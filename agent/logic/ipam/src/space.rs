@@ -180,7 +180,8 @@ impl Space {
 
     /// Returns the addresses that are never allocated.
     fn reserved(&self) -> impl Iterator<Item = IpAddr> + use<> {
-        let (first, last) = (self.range.first(), self.range.last());
+        let first = self.range.first();
+        let last = self.range.last();
         [first].into_iter().chain(last.is_ipv4().then_some(last))
     }
 

@@ -122,7 +122,8 @@ impl Universe {
         if self.base == Base::FirstSplit && self.opinions.is_empty() {
             return IpamPhase::Founded(Box::new(universe));
         }
-        let (base, opinions) = (self.base.clone(), self.opinions.clone());
+        let base = self.base.clone();
+        let opinions = self.opinions.clone();
         IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions }))
     }
 

@@ -183,7 +183,8 @@ impl<'a> Draft<'a> {
     }
 
     fn authorize(&self, change: &Change) -> Result<(), ChangeError> {
-        let (list, admin) = (&self.list, self.admin);
+        let list = &self.list;
+        let admin = self.admin;
         if *change == Change::NewKey {
             return if admin.key == list.admin_key { Err(ChangeError::SameKey) } else { Ok(()) };
         }
@@ -247,7 +248,8 @@ impl<'a> Draft<'a> {
     fn add_member(&mut self, key: PeerKey, nickname: Nickname, invitation: Option<InvitationId>) {
         let name = self.admin.signer.name_of(&key);
         if let Err(index) = self.list.members.binary_search_by_key(&name, |member| member.name) {
-            let (stamp, admitted_at) = (self.next_stamp(), self.now);
+            let stamp = self.next_stamp();
+            let admitted_at = self.now;
             let member = Member {
                 stamp,
                 generation: 0,
@@ -309,7 +311,8 @@ impl<'a> Draft<'a> {
         if self.is_known_invitation(id) {
             return Err(ChangeError::DuplicateInvitation(id));
         }
-        let (stamp, expires_at) = (self.next_stamp(), self.now.saturating_add(lifetime_secs));
+        let stamp = self.next_stamp();
+        let expires_at = self.now.saturating_add(lifetime_secs);
         self.list.invitations.push(Invitation {
             stamp,
             key,
@@ -338,7 +341,8 @@ impl<'a> Draft<'a> {
 
     fn end_invitations(&mut self, reason: EndReason, has_ended: impl Fn(&Invitation) -> bool) {
         for invitation in self.list.invitations.extract_if(.., |open| has_ended(open)) {
-            let (stamp, id) = (next_stamp(&mut self.list.seen, self.admin.writer, self.now), invitation.id());
+            let stamp = next_stamp(&mut self.list.seen, self.admin.writer, self.now);
+            let id = invitation.id();
             self.list.ended.push(EndedInvitation { stamp, id, reason, ended_at: self.now });
             if reason == EndReason::Cancelled {
                 self.cancelled.push(id);
@@ -364,7 +368,8 @@ impl<'a> Draft<'a> {
             MemberAction::Succeed { key } => {
                 let member = self.list.members.iter_mut().find(|member| member.key == signer);
                 let member = member.ok_or(Denial::NotMember)?;
-                let (former, name) = (member.name, self.admin.signer.name_of(&key));
+                let former = member.name;
+                let name = self.admin.signer.name_of(&key);
                 (member.name, member.key, member.predecessor) = (name, key, Some(former));
                 member.generation = member.generation.saturating_add(1);
                 self.list.members.sort_by_key(|member| member.name);

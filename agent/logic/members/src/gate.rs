@@ -112,7 +112,8 @@ impl Gate {
         if !self.is_enabled {
             return;
         }
-        let (name, reads_lists) = (hello.name, hello.features.has(Features::MEMBERS));
+        let name = hello.name;
+        let reads_lists = hello.features.has(Features::MEMBERS);
         let applicant = (!self.lists.admits(name, &key)).then(|| applicants::Applicant::new(now));
         let transfer = exchange::Transfer::new();
         self.connections.insert(id, Connection { name, key, reads_lists, transfer, applicant });

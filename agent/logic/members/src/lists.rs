@@ -88,14 +88,16 @@ impl Lists {
     /// # Errors
     /// Returns an error if the trusted key has not signed the list, or a limit is exceeded.
     pub fn receive(&mut self, signed: SignedList) -> Result<bool, ListError> {
-        let (list, key) = (&signed.list, signed.list.admin_key);
+        let list = &signed.list;
+        let key = signed.list.admin_key;
         if self.admin_key().is_some_and(|trusted| trusted != key) {
             return Err(ListError::OtherAdminKey(key));
         }
         if self.signed().contains(&signed) {
             return Ok(false);
         }
-        let (signer, signature) = (self.verifier.name_of(&key), signed.signature.with_key(key));
+        let signer = self.verifier.name_of(&key);
+        let signature = signed.signature.with_key(key);
         if !list.is_valid() || !self.verifier.verify(signer, &member_list_text(list), &signature) {
             return Err(ListError::Invalid);
         }

@@ -124,7 +124,8 @@ fn surviving_entries<E: Entry>(lists: &[&MemberList]) -> Vec<E> {
 /// Decides between entries that two admin nodes wrote about the same peer or invitation. A revocation wins over an admission.
 /// Otherwise the older entry stays.
 fn resolve_conflicts(list: &mut MemberList) {
-    let (mut revoked, mut ended) = (BTreeSet::new(), BTreeSet::new());
+    let mut revoked = BTreeSet::new();
+    let mut ended = BTreeSet::new();
     list.revoked.retain(|peer| revoked.insert(peer.name));
     list.ended.retain(|invitation| ended.insert(invitation.id));
     list.members.retain(|member| {

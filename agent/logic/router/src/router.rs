@@ -519,7 +519,8 @@ impl Router {
 
     /// Passes what the allocator knows about this peer to the topology. Returns whether it has changed.
     fn update_local_info(&mut self, now: Instant) -> bool {
-        let (universe, founders) = (self.ipam.universe_id(), self.ipam.expected_founders());
+        let universe = self.ipam.universe_id();
+        let founders = self.ipam.expected_founders();
         let Some(info) = self.own_addresses.take_changed_info(universe, founders) else { return false };
         self.topology.set_local_info(info, now);
         true

@@ -216,7 +216,8 @@ impl LinkOffers {
         now: Instant,
     ) -> Option<NegotiatedSession> {
         let link = self.all.get_mut(&link)?;
-        let (own, offer) = (link.own?.index, link.peer_offer.clone()?);
+        let own = link.own?.index;
+        let offer = link.peer_offer.clone()?;
         if link.open_indices == Some((own, offer.index)) {
             return None;
         }

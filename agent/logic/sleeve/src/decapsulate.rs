@@ -140,7 +140,8 @@ impl Decapsulator {
     /// Creates a decapsulator without a held packet.
     pub fn new(coalescing: Coalescing) -> Self {
         let zeros = |len| vec![0; len].into_boxed_slice();
-        let (buffer, scratch) = (zeros(START + MAX_PACKET_LEN + MAX_BATCH_LEN), zeros(MAX_BATCH_LEN));
+        let buffer = zeros(START + MAX_PACKET_LEN + MAX_BATCH_LEN);
+        let scratch = zeros(MAX_BATCH_LEN);
         Self { buffer, scratch, held: None, coalescing, drops: DropCounts::default() }
     }
 

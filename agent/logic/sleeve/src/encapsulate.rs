@@ -526,7 +526,8 @@ impl UdpRun {
 
     /// Returns true if the receiver can join `next` with this packet. `counter` belongs to the record of `next`.
     fn is_continued_by(&self, next: &Self, counter: Option<u64>) -> bool {
-        let (a, b) = (&self.headers, &next.headers);
+        let a = &self.headers;
+        let b = &next.headers;
         // These bytes are the version and the TOS; the fragment field, the TTL and the protocol; the addresses and the ports.
         let same_flow = a[..2] == b[..2] && a[6..10] == b[6..10] && a[12..24] == b[12..24];
         let dont_fragment = b[6] & 0x40 != 0;

@@ -115,7 +115,8 @@ impl<'p> Segmenter<'p> {
             return Err(SegmentError::TooLong);
         }
         if vnet.needs_csum {
-            let (start, offset) = (usize::from(vnet.csum_start), usize::from(vnet.csum_offset));
+            let start = usize::from(vnet.csum_start);
+            let offset = usize::from(vnet.csum_offset);
             self.partial =
                 start == self.inner.ip_len && self.inner.transport.checksum_offset() == Some(offset);
             if !self.partial {

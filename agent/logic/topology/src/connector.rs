@@ -324,7 +324,8 @@ impl Connector {
                 Some(peer) => link_limit::tie_breaker(self.salt, peer),
                 None => link_limit::address_tie_breaker(self.salt, addr),
             };
-            let (priority, has_known_peer) = (entry.intent.priority, entry.peer.is_some());
+            let priority = entry.intent.priority;
+            let has_known_peer = entry.peer.is_some();
             candidates.push(Candidate { priority, has_known_peer, tie_breaker, addr, due });
         }
         candidates.sort_unstable();

@@ -45,7 +45,8 @@ pub(crate) fn check_hellos(
 /// Returns the refusal for two running agents with the same identity.
 pub(crate) fn duplicate_identity_refusal(one: HelloSide<'_>, other: HelloSide<'_>) -> Refusal {
     let (one, other) = in_order(one, other);
-    let (key, both) = (one.key, format!("{} and {}", describe_agent(one), describe_agent(other)));
+    let key = one.key;
+    let both = format!("{} and {}", describe_agent(one), describe_agent(other));
     let text = format!("two running agents hold one identity: {both}, both with key {key}; {CLONE_REMEDY}");
     Refusal { code: RefusalCode::NameCollision, text }
 }
@@ -158,7 +159,8 @@ fn describe_agent(side: HelloSide<'_>) -> String {
 }
 
 fn describe_versions(side: HelloSide<'_>) -> String {
-    let (lowest, highest) = (side.hello.lowest.0, side.hello.highest.0);
+    let lowest = side.hello.lowest.0;
+    let highest = side.hello.highest.0;
     if lowest == highest { lowest.to_string() } else { format!("{lowest} to {highest}") }
 }
 

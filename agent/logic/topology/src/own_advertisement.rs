@@ -182,7 +182,8 @@ impl OwnAdvertisement {
 
     /// Returns how long after the last version one with this content may follow. `None` if nothing has changed.
     fn interval(&self, links: &[AdvertisedLink]) -> Option<Duration> {
-        let (old, info) = (&self.advertisement, &self.info);
+        let old = &self.advertisement;
+        let info = &self.info;
         let shortest = MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links.len()).unwrap_or(u32::MAX);
         // Other peers need the node's address for their routes, and must soon know whether this peer can donate at all.
         if info.overlay != old.overlay || (info.free == 0) != (old.free == 0) || self.features != old.features

@@ -202,7 +202,8 @@ impl Peers {
             return outcome;
         }
         let has_other_links = known.is_none_or(|known| known.links != received.links);
-        let (old_weight, new_weight) = (known.map_or(0, weight), weight(&received));
+        let old_weight = known.map_or(0, weight);
+        let new_weight = weight(&received);
         // A peer that has ever sent its advertisement itself is no invention, so it counts against no limit.
         let reporter = self.entries.get(&name).map_or(from, |entry| entry.reporter);
         let needs_room = from != name && reporter != name && new_weight > old_weight;
@@ -221,7 +222,8 @@ impl Peers {
 
     /// Stores a newer advertisement that has passed the limits.
     fn store(&mut self, received: Advertisement, from: PeerName, now: Instant) {
-        let (name, is_first_hand) = (received.name, from == received.name);
+        let name = received.name;
+        let is_first_hand = from == received.name;
         let entry = match self.entries.entry(name) {
             btree_map::Entry::Vacant(vacant) => vacant.insert(Box::new(Entry {
                 advertisement: received,

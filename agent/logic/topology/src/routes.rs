@@ -104,7 +104,8 @@ impl Graph {
             difference(reported.iter().copied(), self.neighbours(peer)).filter(confirms).collect();
         changed.extend(difference(self.neighbours(peer), reported.iter().copied()));
         for &other in &changed {
-            let (here, there) = (self.position(peer), self.position(other));
+            let here = self.position(peer);
+            let there = self.position(other);
             self.toggle_link(here, there);
             self.toggle_link(there, here);
         }
@@ -152,7 +153,8 @@ impl Graph {
 
     /// Computes the routes of `me`, and forgets the peers without links.
     pub(crate) fn update_routes(&mut self, me: PeerName) -> RouteChanges {
-        let (hops, mut changes) = (self.breadth_first(me), RouteChanges::default());
+        let hops = self.breadth_first(me);
+        let mut changes = RouteChanges::default();
         for (at, (node, hop)) in self.nodes.iter_mut().zip(hops).enumerate() {
             match (std::mem::replace(&mut node.hop, hop), hop) {
                 (Some(old), Some(new)) if old.via != new.via => changes.rerouted.push(node.name),

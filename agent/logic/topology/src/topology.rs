@@ -397,7 +397,8 @@ impl Topology {
         unicast: Unicast<Body>,
         wrap: fn(Unicast<Body>) -> Message,
     ) -> Result<(), Unroutable> {
-        let (dst, message) = (unicast.dst, wrap(unicast));
+        let dst = unicast.dst;
+        let message = wrap(unicast);
         // The answer to a request for addresses returns to the neighbour from which the request came.
         let neighbour = self.return_links.take(&message).and_then(|link| self.peer_of(link));
         let link = self.link_towards(neighbour.unwrap_or(dst)).ok_or(Unroutable(dst))?.id;
@@ -510,7 +511,9 @@ impl Topology {
     }
 
     fn send_gossip(&mut self, now: Instant) {
-        let (own, peers, ipam) = (self.own.advertisement(), &self.peers, self.ipam_digest);
+        let own = self.own.advertisement();
+        let peers = &self.peers;
+        let ipam = self.ipam_digest;
         let advertisement = |name| if name == own.name { Some(own) } else { peers.advertisement(name) };
         let digest = || gossip::digest(peers.offered(now).chain([own]), ipam);
         self.outputs.extend(self.gossip.flush(advertisement, digest, now));

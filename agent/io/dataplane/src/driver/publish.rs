@@ -77,8 +77,8 @@ impl Driver {
     /// Reports the state of `fastdp` for the peers whose address, device or MTU may have changed.
     fn report_vxlan(&mut self) {
         let peers: Vec<_> = self.table.vteps.iter().map(|vtep| (vtep.peer, vtep.underlay)).collect();
-        let (ipv4_device, ipv6_device) =
-            (self.device_state(IpAddr::is_ipv4), self.device_state(IpAddr::is_ipv6));
+        let ipv4_device = self.device_state(IpAddr::is_ipv4);
+        let ipv6_device = self.device_state(IpAddr::is_ipv6);
         let mut last = std::mem::take(&mut self.reported_vxlan);
         for (gone, _) in difference(&last.peers, &peers) {
             last.events.remove(&gone);

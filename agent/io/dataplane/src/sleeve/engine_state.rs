@@ -276,7 +276,8 @@ impl EngineState {
         let mut prefixes = Vec::new();
         let mut slots = BTreeMap::new();
         for (slot, (&name, peer)) in (0_u32..).zip(&self.peers) {
-            let (route, count) = (self.send_route(peer), self.counters.of(name));
+            let route = self.send_route(peer);
+            let count = self.counters.of(name);
             table.peers.push(PeerSlot { route, on_demand: peer.is_on_demand.then_some(name), count });
             table.relay_routes.extend(self.relay_route(peer).map(|route| (name, route)));
             prefixes.extend(peer.ranges.iter().map(|&range| (range, slot)));
@@ -325,7 +326,8 @@ impl EngineState {
             Egress::Quic(quic) => direct(Endpoint::Quic(quic.clone())),
             Egress::Relay(next) => {
                 let RelayRoute { endpoint, receiver, .. } = self.direct_hop(*next)?;
-                let (to, from) = (session.peer, self.name);
+                let to = session.peer;
+                let from = self.name;
                 let relay_header = RelayHeader { hops_left: MAX_HOPS, queue: 0, receiver, to, from };
                 Some(ResolvedEgress { endpoint, relay_header: Some(relay_header) })
             }

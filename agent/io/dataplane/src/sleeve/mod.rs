@@ -139,7 +139,9 @@ impl Engine {
         });
         let mut engine = Self { shared, workers: Vec::new(), threads: Vec::new() };
         for (queue, (file, socket)) in tun.queues.into_iter().zip(sockets).enumerate() {
-            let (tun, socket, shared) = (Arc::new(file), Arc::new(socket), Arc::clone(&engine.shared));
+            let tun = Arc::new(file);
+            let socket = Arc::new(socket);
+            let shared = Arc::clone(&engine.shared);
             let worker = Worker { queue, tun, socket, shared };
             engine.workers.push(worker.clone());
             let thread = std::thread::Builder::new().name(format!("{THREAD_PREFIX}{queue}"));

@@ -42,7 +42,8 @@ pub(super) struct Outbound {
 impl Outbound {
     pub(super) fn new(worker: Worker) -> Self {
         let Worker { queue, tun, socket, shared } = worker;
-        let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
+        let table = shared.table.load_full();
+        let newest_table = Cache::new(Arc::clone(&shared.table));
         let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
         let encapsulator = Encapsulator::new();
         Self { queue, tun, socket, shared, table, newest_table, encapsulator, buffer, route: None }
@@ -103,7 +104,8 @@ impl Outbound {
     fn hold_back(&mut self, peer: &PeerSlot, frame: &Frame<'_>) {
         let Some(name) = peer.on_demand else { return peer.count.no_route.increment() };
         self.flush();
-        let (mut waiting, now) = (self.shared.waiting(), Instant::now());
+        let mut waiting = self.shared.waiting();
+        let now = Instant::now();
         if waiting.push(name, &peer.count, frame, now) {
             self.shared.emit(Event::Demand(name));
         }

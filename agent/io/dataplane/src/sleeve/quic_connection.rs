@@ -34,7 +34,8 @@ struct Inner {
 impl QuicConnection {
     pub(super) fn new(peer: PeerName, connection: Connection, protocol: Protocol) -> Self {
         let max_datagram = AtomicUsize::new(connection.max_datagram_size().unwrap_or(0));
-        let (backlog, has_backlog) = (Mutex::new(Backlog::new(protocol)), Notify::new());
+        let backlog = Mutex::new(Backlog::new(protocol));
+        let has_backlog = Notify::new();
         Self(Arc::new(Inner { connection, peer, protocol, max_datagram, backlog, has_backlog }))
     }
 

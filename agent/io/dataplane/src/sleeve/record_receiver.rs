@@ -107,7 +107,8 @@ impl DeviceWriter<'_> {
     /// Segments a GSO packet that the kernel does not support, and disables coalescing for its type.
     fn deliver_segments(&mut self, frame: &mut [u8]) {
         let Ok(packet) = TunPacket::parse(frame) else { return self.count.device_write_failures.increment() };
-        let (vnet, inner) = (packet.vnet, packet.inner);
+        let vnet = packet.vnet;
+        let inner = packet.inner;
         match vnet.gso {
             Gso::None => return self.count.device_write_failures.increment(),
             Gso::TcpV4 | Gso::TcpV6 => self.coalescing.tcp = false,
@@ -139,7 +140,8 @@ pub(super) fn is_burst(frame: &[u8]) -> bool {
 #[cfg(test)]
 pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coalescing {
     let mut coalescing = Coalescing { tcp: true, udp: true };
-    let (table, mut delivered) = (Table::default(), DeliveredCounts::default());
+    let table = Table::default();
+    let mut delivered = DeliveredCounts::default();
     DeviceWriter {
         tun,
         count,
@@ -157,10 +159,12 @@ pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coa
 impl RecordReceiver {
     pub(super) fn new(worker: &Worker) -> Self {
         let Worker { tun, socket, shared, .. } = worker.clone();
-        let (table, newest_table) = (shared.table.load_full(), Cache::new(Arc::clone(&shared.table)));
+        let table = shared.table.load_full();
+        let newest_table = Cache::new(Arc::clone(&shared.table));
         // Writing GSO packets needs no offload of the device. The first write shows whether the kernel supports them.
         let coalescing = Coalescing { tcp: true, udp: true };
-        let (decapsulator, delivered) = (Decapsulator::new(coalescing), DeliveredCounts::default());
+        let decapsulator = Decapsulator::new(coalescing);
+        let delivered = DeliveredCounts::default();
         Self { tun, socket, shared, table, newest_table, decapsulator, coalescing, delivered }
     }
 
@@ -296,14 +300,17 @@ impl RecordReceiver {
         };
         let Self { tun, shared, coalescing, delivered, .. } = self;
         let slot = session.slot;
-        let (engine, old_range) = (&shared.count, shared.old_range.get());
+        let engine = &shared.count;
+        let old_range = shared.old_range.get();
         let mut device =
             DeviceWriter { tun, count: engine, table, slot, old_range, accepted: 0, coalescing, delivered };
         let mut window = lock(&queue.window);
         let next_counter_before = window.next_counter();
         let outer = Ecn::of(info.traffic_class);
         // Each record confirms the newest epoch that its sender has received from this node.
-        let (mut opened, mut bytes, mut confirmed) = (0, 0, None);
+        let mut opened = 0;
+        let mut bytes = 0;
+        let mut confirmed = None;
         while let Some(record) = records.peek() {
             let Ok(record) = Record::parse(record, outer) else { break };
             let header = record.header;

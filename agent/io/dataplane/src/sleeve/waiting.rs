@@ -69,7 +69,8 @@ impl WaitingPackets {
         let new =
             || PeerQueue { frames: VecDeque::new(), bytes: 0, next_report: now, count: Arc::clone(count) };
         let queue = self.peers.entry(peer).or_insert_with(new);
-        let (source, bytes) = (frame.source, counted_bytes(frame.bytes));
+        let source = frame.source;
+        let bytes = counted_bytes(frame.bytes);
         let own_frames = queue.frames.iter().filter(|waiting| waiting.source == source);
         let own_for_peer = own_frames.map(|waiting| counted_bytes(&waiting.bytes)).sum();
         let own_in_all = self.bytes_by_source.get(&source).copied().unwrap_or(0);

@@ -64,7 +64,8 @@ pub(super) fn run(worker: &Worker) {
     let _: Result<(), Errno> = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1_000));
     // Older kernels do not support this, and a container may forbid it. Packets then wait longer on a busy machine.
     let _: io::Result<()> = sys::set_sched_slice(SCHED_SLICE);
-    let (mut outbound, mut inbound) = (Outbound::new(worker.clone()), Inbound::new(worker.clone()));
+    let mut outbound = Outbound::new(worker.clone());
+    let mut inbound = Inbound::new(worker.clone());
     let mut ready = Ready::UNKNOWN;
     let mut detector = FloodDetector::default();
     while !worker.shared.stopping.load(Ordering::Relaxed) {

@@ -109,7 +109,8 @@ impl Ipam {
     /// Ends the wait of a departure if another peer's state has its donations, or a later checkpoint in which this peer owns
     /// nothing.
     pub(super) fn confirm_departure(&mut self, theirs: &CheckpointState) {
-        let (me, donations) = (self.config.me, &theirs.universe.donations);
+        let me = self.config.me;
+        let donations = &theirs.universe.donations;
         let is_later_without_me = |checkpoint: &Checkpoint| {
             checkpoint.number > self.checkpoint_number()
                 && checkpoint.owners.iter().all(|owner| owner.name != me)

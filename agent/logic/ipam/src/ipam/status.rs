@@ -84,7 +84,8 @@ impl Ipam {
 
     /// Lists this peer first, then the others by name.
     fn share_statuses(&self) -> Vec<ShareStatus> {
-        let (me, own_free) = (self.config.me, saturate(self.allocations.space.free()));
+        let me = self.config.me;
+        let own_free = saturate(self.allocations.space.free());
         let sizes = self.founded().into_iter().flat_map(|founded| founded.ring.sizes());
         let mut shares: Vec<ShareStatus> = sizes
             .map(|(peer, size)| ShareStatus {

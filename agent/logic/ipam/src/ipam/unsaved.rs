@@ -75,7 +75,8 @@ fn without(ranges: &[AddressRange], holes: &[AddressRange]) -> Vec<AddressRange>
 
 /// Returns the parts of `range` before and after `hole`.
 fn parts_around(range: AddressRange, hole: AddressRange) -> [Option<AddressRange>; 2] {
-    let (first, last) = (range.first(), range.last());
+    let first = range.first();
+    let last = range.last();
     if hole.last() < first || last < hole.first() {
         return [Some(range), None];
     }

@@ -46,8 +46,11 @@ impl Ring {
         if settled.values().any(|number| *number > base_number) {
             return Err(MalformedRing::Numbers);
         }
-        let (donations, heirs) = (BTreeMap::new(), BTreeMap::new());
-        let (entries, owners, removed_members) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let donations = BTreeMap::new();
+        let heirs = BTreeMap::new();
+        let entries = BTreeMap::new();
+        let owners = BTreeSet::new();
+        let removed_members = BTreeSet::new();
         let mut ring = Self { range, base, settled, donations, heirs, entries, owners, removed_members };
         ring.compute();
         Ok(ring)

@@ -37,8 +37,11 @@ pub(crate) struct Presence {
 
 impl Presence {
     pub(super) fn new(me: PeerName, now: Instant) -> Self {
-        let (absent_since, returned_at) = (BTreeMap::new(), BTreeMap::new());
-        let (reachable, outside, revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let absent_since = BTreeMap::new();
+        let returned_at = BTreeMap::new();
+        let reachable = BTreeSet::new();
+        let outside = BTreeSet::new();
+        let revoked = BTreeSet::new();
         Self { me, now, reachable, outside, revoked, absent_since, returned_at, steady_from: None }
     }
 

@@ -101,7 +101,9 @@ impl Universe {
 
     /// Promises, accepts and proposes, if this peer is a voter.
     fn take_part(&mut self, mine: &mut Vote<Checkpoint>, rng: &mut impl Rng) {
-        let (me, now, heirs) = (self.notary.me, self.presence.now, self.due_removals());
+        let me = self.notary.me;
+        let now = self.presence.now;
+        let heirs = self.due_removals();
         let is_due = self.needs_checkpoint(&heirs);
         if !is_due && self.opinions.is_empty() {
             return;

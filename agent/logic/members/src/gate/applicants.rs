@@ -105,7 +105,8 @@ impl Gate {
             return;
         }
         let verdict = check_request(list, request, &*self.me.signer).map(drop);
-        let (admin_node, message) = (list.admin_node.value, AdmissionMessage::Request(request.clone()));
+        let admin_node = list.admin_node.value;
+        let message = AdmissionMessage::Request(request.clone());
         (applicant.verdict, applicant.next_check) = (Some(verdict), now + REQUEST_INTERVAL);
         let is_undecided = applicant.final_denial().is_none() && !applicant.is_denied_by_admin;
         self.update_at(now + REQUEST_INTERVAL);

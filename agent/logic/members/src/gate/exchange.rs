@@ -186,9 +186,11 @@ impl Gate {
     pub(super) fn request_missing(&mut self, now: Instant) {
         let policies = self.missing_policies().as_ref().map(ContentId::from);
         let own = self.lists.signed().last().map(ContentId::from);
-        let (mut missing, mut retries) = (BTreeSet::from_iter(policies), Vec::new());
+        let mut missing = BTreeSet::from_iter(policies);
+        let mut retries = Vec::new();
         for (&id, connection) in &mut self.connections {
-            let (transfer, is_admitted) = (&mut connection.transfer, connection.applicant.is_none());
+            let transfer = &mut connection.transfer;
+            let is_admitted = connection.applicant.is_none();
             missing.extend(transfer.missing_lists(&self.exchange));
             let mut requests = Vec::new();
             let next_list =

@@ -60,7 +60,8 @@ impl Budget {
     /// Returns the interval between two probes of a path, given the present number of paths. For example, 166 paths that share 83
     /// probes per second are each probed at most every 2 s.
     pub(crate) fn interval(&self, rate: ProbeRate) -> Duration {
-        let (interval, budget) = (rate.interval(), rate.budget());
+        let interval = rate.interval();
+        let budget = rate.budget();
         if !rate.is_stretched() {
             return interval;
         }

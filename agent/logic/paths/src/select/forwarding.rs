@@ -38,14 +38,16 @@ impl From<&PeerState> for TableInputs {
 impl Overlay {
     /// Returns how every peer is reached. Equal knowledge gives equal tables.
     pub fn table(&self) -> ForwardingTable {
-        let (routes, vteps) = (Vec::with_capacity(self.peers.len()), Vec::with_capacity(self.peers.len()));
+        let routes = Vec::with_capacity(self.peers.len());
+        let vteps = Vec::with_capacity(self.peers.len());
         let mut table = ForwardingTable {
             routes,
             vteps,
             remote_peers: self.remote_peers.clone(),
             ..ForwardingTable::default()
         };
-        let (mut sources, mut must_encrypt) = (Vec::new(), BTreeSet::new());
+        let mut sources = Vec::new();
+        let mut must_encrypt = BTreeSet::new();
         for (&peer, state) in &self.peers {
             table.routes.extend(self.route_to(peer, state).ok());
             let onward = relay_path(state).or_else(|| self.path_along_links(state));
@@ -84,7 +86,9 @@ impl Overlay {
             return Err(NoPath::NoDirectLink);
         }
         let ranges = Arc::clone(&state.info.ranges);
-        let (path, mtu, is_on_demand) = (selected.path, selected.mtu, state.is_on_demand);
+        let path = selected.path;
+        let mtu = selected.mtu;
+        let is_on_demand = state.is_on_demand;
         Ok(PeerRoute {
             peer,
             path,
@@ -110,7 +114,8 @@ impl Overlay {
     fn vtep(&self, peer: PeerName, state: &PeerState) -> Option<Vtep> {
         let is_supported =
             self.own_features.has(Features::FASTDP) && state.info.features.has(Features::FASTDP);
-        let (underlay, overlay) = (state.info.underlay?, state.info.overlay?);
+        let underlay = state.info.underlay?;
+        let overlay = state.info.overlay?;
         is_supported.then_some(Vtep { peer, underlay, overlay, is_accepted: false })
     }
 

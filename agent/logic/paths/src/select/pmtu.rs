@@ -178,7 +178,8 @@ impl Pmtu {
     /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it was one for the size.
     pub(crate) fn on_reply(&mut self, nonce: u64, len: u32, in_use: bool, now: Instant) -> Option<Instant> {
         let test = self.test.as_ref()?;
-        let (size, sent) = (test.size, *test.sent.get(&nonce)?);
+        let size = test.size;
+        let sent = *test.sent.get(&nonce)?;
         if len >= size {
             self.test = None;
             self.confirmed = self.confirmed.max(Some(size));

@@ -357,7 +357,8 @@ impl<C: Replicated> DirectoryState<C> {
         listing: Listing<C>,
         now: Instant,
     ) -> Result<(), &'static str> {
-        let (owner, version) = (listing.owner, listing.stamp());
+        let owner = listing.owner;
+        let version = listing.stamp();
         if !self.lacks(version) {
             return Ok(());
         }

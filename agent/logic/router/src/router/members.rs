@@ -37,7 +37,8 @@ impl MeshState for Modules<'_> {
 }
 
 pub(super) fn local_peer(config: &weave_topology::Config) -> LocalPeer {
-    let (nickname, signer) = (config.nickname.clone(), Arc::clone(&config.signer));
+    let nickname = config.nickname.clone();
+    let signer = Arc::clone(&config.signer);
     LocalPeer { name: config.name, key: config.key, nickname, signer }
 }
 

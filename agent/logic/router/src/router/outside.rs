@@ -113,7 +113,8 @@ impl Router {
         if !is_merged {
             return RosterStep::Behind;
         }
-        let (outside, mut addresses) = (self.outside.all(), self.ipam.ranges());
+        let outside = self.outside.all();
+        let mut addresses = self.ipam.ranges();
         addresses.retain(|peer, _| outside.contains(peer));
         self.outside.listed.retain(|peer, _| addresses.contains_key(peer));
         if self.outside.saved != self.outside.listed {

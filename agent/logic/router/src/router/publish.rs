@@ -204,8 +204,10 @@ impl Router {
         let extra = reserved.filter(|allocation| allocation.key == AttachmentKey::extra(allocation.address));
         let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
         extra_addresses.sort_unstable();
-        let (address, own_ranges) = (self.own_addresses.exposed(), self.ranges_of(self.me));
-        let (ipv6, tcp_listeners) = (self.ipv6_range(), self.tcp_listeners());
+        let address = self.own_addresses.exposed();
+        let own_ranges = self.ranges_of(self.me);
+        let ipv6 = self.ipv6_range();
+        let tcp_listeners = self.tcp_listeners();
         let other_ipv6 = self.other_ipv6_ranges();
         let table = table_changed.then(|| self.overlay.table());
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.

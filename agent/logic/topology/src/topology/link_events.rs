@@ -84,7 +84,9 @@ impl Topology {
             self.peers.saved.set_address(link.peer(), addr);
         }
         if is_first_link {
-            let (peer, nickname, addr) = (link.peer(), link.hello.nickname.clone(), link.addr);
+            let peer = link.peer();
+            let nickname = link.hello.nickname.clone();
+            let addr = link.addr;
             self.outputs.push_back(Output::Notify(Notice::LinkUp { peer, nickname, addr }));
         }
         self.on_links_changed(link.peer());
@@ -153,8 +155,10 @@ impl Topology {
             if reason.refused.is_none() && self.has_feature(link.peer(), Features::BEHIND_NAT) {
                 self.connector.rounds.on_failure(link.peer(), now);
             }
-            let (peer, nickname) = (link.peer(), link.hello.nickname.clone());
-            let (addr, text) = (link.addr, reason.text.clone());
+            let peer = link.peer();
+            let nickname = link.hello.nickname.clone();
+            let addr = link.addr;
+            let text = reason.text.clone();
             self.outputs.push_back(Output::Notify(Notice::LinkDown { peer, nickname, addr, text }));
         }
         self.on_links_changed(link.peer());

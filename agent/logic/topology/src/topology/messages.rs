@@ -72,7 +72,8 @@ impl Topology {
         received: Advertisement,
         now: Instant,
     ) -> Result<(), RejectedGossip> {
-        let (name, key) = (received.name, received.key);
+        let name = received.name;
+        let key = received.key;
         if !self.members.admits(name, &key) {
             self.members.note_early_advertisement(name, link);
             return Ok(());
@@ -147,7 +148,8 @@ impl Topology {
                 self.publish_own_advertisement();
             }
             ConflictAction::GiveUp => {
-                let (host, me) = (&received.nickname, self.me());
+                let host = &received.nickname;
+                let me = self.me();
                 let text = format!(
                     "another running agent, on {host}, has this peer's identity {me}; {CLONE_REMEDY}"
                 );

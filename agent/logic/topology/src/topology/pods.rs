@@ -67,8 +67,10 @@ impl Topology {
         for pods in pods.chunks(MAX_PODS) {
             let signature = self.sign_pods(pods);
             for dst in peers.chunks(MAX_RECEIVERS) {
-                let (src, hops_left) = (self.me(), FrameUnicast::MAX_HOPS);
-                let (dst, pods) = (dst.to_vec(), pods.to_vec());
+                let src = self.me();
+                let hops_left = FrameUnicast::MAX_HOPS;
+                let dst = dst.to_vec();
+                let pods = pods.to_vec();
                 self.send_announcement(&PodAnnouncement { src, dst, hops_left, pods, signature });
             }
         }

@@ -99,7 +99,8 @@ impl Topology {
 
     /// Returns whether no pod needs the link with a peer, and both ends keep a link with a hub.
     fn is_dispensable(&self, peer: PeerName, hubs: &[PeerName]) -> bool {
-        let (graph, sparse) = (self.snapshot.graph(), &self.connector.sparse);
+        let graph = self.snapshot.graph();
+        let sparse = &self.connector.sparse;
         let (Some(link), Some(saved)) = (self.links.to(peer), self.peers.saved.get(peer)) else {
             return false;
         };
