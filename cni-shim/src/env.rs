@@ -139,7 +139,7 @@ impl Environment {
         let parse = |label| {
             parse_label(label).map_err(|remedy| {
                 environment_error(format!("invalid label {label:?} in {LABELS} of CNI_ARGS"))
-                    .with_details(remedy)
+                    .with_details(remedy.to_string())
             })
         };
         let own = self.arg(LABELS).into_iter().flat_map(|labels| labels.split(',')).map(parse);

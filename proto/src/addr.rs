@@ -183,7 +183,7 @@ pub struct AddressRange {
 impl AddressRange {
     /// Returns the range from `first` to `last`. `None` if it is empty or mixes families.
     pub fn new(first: IpAddr, last: IpAddr) -> Option<Self> {
-        (first.is_ipv4() == last.is_ipv4() && first <= last).then_some(Self { first, last })
+        if first.is_ipv4() == last.is_ipv4() && first <= last { Some(Self { first, last }) } else { None }
     }
 
     pub const fn first(self) -> IpAddr {

@@ -109,7 +109,7 @@ pub fn negotiate(
 ) -> Option<WireVersion> {
     let lowest = ours.0.max(theirs.0);
     let highest = ours.1.min(theirs.1);
-    (lowest <= highest).then_some(highest)
+    if lowest <= highest { Some(highest) } else { None }
 }
 
 /// Encodes `message` as one frame in the layout of `version`.

@@ -59,7 +59,7 @@ impl PeerName {
     #[inline]
     pub fn from_mac(mac: [u8; 6]) -> Option<Self> {
         let name = Self::from_bits(mac);
-        (name.0 == mac).then_some(name)
+        if name.0 == mac { Some(name) } else { None }
     }
 
     /// Returns the name as a MAC address.

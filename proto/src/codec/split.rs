@@ -77,7 +77,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
 
 fn halve_list<T: Clone>(items: &[T], message: impl Fn(Vec<T>) -> Message) -> Option<(Message, Message)> {
     let (first, second) = items.split_at(items.len() / 2);
-    (!first.is_empty()).then(|| (message(first.to_vec()), message(second.to_vec())))
+    if first.is_empty() { None } else { Some((message(first.to_vec()), message(second.to_vec()))) }
 }
 
 fn halve_state(state: &IpamState) -> Option<(Box<IpamState>, Box<IpamState>)> {
@@ -105,7 +105,10 @@ fn halve_state(state: &IpamState) -> Option<(Box<IpamState>, Box<IpamState>)> {
 }
 
 fn halve_map<K: Ord + Copy, V: Clone>(items: &BTreeMap<K, V>) -> Option<(BTreeMap<K, V>, BTreeMap<K, V>)> {
-    let middle = items.keys().nth(items.len() / 2).filter(|_| items.len() > 1)?;
+    if items.len() < 2 {
+        return None;
+    }
+    let middle = items.keys().nth(items.len() / 2)?;
     let mut first = items.clone();
     let second = first.split_off(middle);
     Some((first, second))

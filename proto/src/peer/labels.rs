@@ -104,19 +104,33 @@ pub fn are_valid_labels(labels: &ContainerLabels) -> bool {
         && labels.iter().all(|(key, value)| is_valid_label(key, value))
 }
 
+/// Why a text is not a label. Each message says how to write it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum LabelError {
+    /// The text has no `=`.
+    #[error("write KEY=VALUE")]
+    NoEqualsSign,
+    /// The key is empty, or the key or the value is too long.
+    #[error("write a key of 1 to 317 bytes, and a value of at most 63 bytes")]
+    Length,
+    /// The label names an invalid namespace.
+    #[error("write a namespace of small letters, digits and hyphens")]
+    Namespace,
+}
+
 /// Parses a label that the operator has written as `KEY=VALUE`.
 ///
 /// # Errors
 /// Returns how to write the label, if it is invalid.
-pub fn parse_label(text: &str) -> Result<(String, String), &'static str> {
-    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE")?;
+pub fn parse_label(text: &str) -> Result<(String, String), LabelError> {
+    let (key, value) = text.split_once('=').ok_or(LabelError::NoEqualsSign)?;
     let key = key.trim();
     let value = value.trim();
     if !is_valid_label(key, value) {
-        return Err("write a key of 1 to 317 bytes, and a value of at most 63 bytes");
+        return Err(LabelError::Length);
     }
     if key == NAMESPACE_LABEL && !is_valid_namespace(value) {
-        return Err("write a namespace of small letters, digits and hyphens");
+        return Err(LabelError::Namespace);
     }
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -101,14 +101,17 @@ impl fmt::Display for InvitationId {
     }
 }
 
-impl FromStr for InvitationId {
-    type Err = String;
+/// A text is not the ID of an invitation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the ID of an invitation has eight hexadecimal digits; `weave invite --list` shows the IDs")]
+pub struct ParseInvitationIdError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        bytes_from_hex(text).map(|bytes| Self(u32::from_be_bytes(bytes))).ok_or_else(|| {
-            "the ID of an invitation has eight hexadecimal digits; `weave invite --list` shows the IDs"
-                .to_owned()
-        })
+impl FromStr for InvitationId {
+    type Err = ParseInvitationIdError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bytes = bytes_from_hex(text).ok_or(ParseInvitationIdError)?;
+        Ok(Self(u32::from_be_bytes(bytes)))
     }
 }
 

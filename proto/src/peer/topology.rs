@@ -138,7 +138,7 @@ pub struct AdvertisedLink {
 impl AdvertisedLink {
     /// Returns the other end's UDP address. `None` if the link uses TCP.
     pub fn udp_addr(&self) -> Option<SocketAddr> {
-        (self.addr.port() != 0).then_some(self.addr)
+        if self.addr.port() != 0 { Some(self.addr) } else { None }
     }
 }
 

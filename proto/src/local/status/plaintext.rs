@@ -24,7 +24,11 @@ impl PlaintextPeers {
     pub fn new(mut all: Vec<&Nickname>) -> Option<Self> {
         all.sort_unstable_by_key(|nickname| nickname.as_str());
         let count = all.len();
-        (count > 0).then(|| Self { count, nicknames: all.into_iter().take(MAX_NAMED).cloned().collect() })
+        if count > 0 {
+            Some(Self { count, nicknames: all.into_iter().take(MAX_NAMED).cloned().collect() })
+        } else {
+            None
+        }
     }
 
     /// Returns whether packets between two of these peers can be unencrypted.
