@@ -210,13 +210,25 @@ pub enum RequestError {
     Removed { heir: PeerName },
     /// No other peer can take the addresses.
     #[error("this peer cannot hand over its addresses: {0}")]
-    CannotLeave(&'static str),
+    CannotLeave(LeaveError),
     /// Another agent runs with this peer's key.
     #[error("no address is allocated, because another agent could allocate the same: {0}")]
     DuplicateIdentity(String),
     /// The container was deleted while its ADD waited.
     #[error("the request of an address for {0} was cancelled: the container was deleted")]
     Cancelled(AttachmentKey),
+}
+
+/// Why this peer cannot give its addresses to another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum LeaveError {
+    #[error("no other peer is in reach")]
+    NoPeer,
+    #[error("only machines outside the cluster are in reach")]
+    OnlyExternalNodes,
+    #[error("the ring takes no more donations")]
+    RingFull,
 }
 
 /// Why a container cannot have the requested address.

@@ -182,7 +182,7 @@ impl Election {
         let candidates = self.candidates(expected, reachable);
         let misses_member =
             self.mine().lock.as_ref().is_some_and(|lock| !lock.members.is_subset(&candidates));
-        self.missed_since = misses_member.then(|| self.missed_since.unwrap_or(now));
+        self.missed_since = if misses_member { Some(self.missed_since.unwrap_or(now)) } else { None };
         let view = ElectionView {
             me: self.me,
             expected,
@@ -257,7 +257,9 @@ impl Election {
             let own = Founding { founders, nonce: rng.random() };
             Some(paxos::proposals(promises).next().map_or(own, |earlier| earlier.value.clone()))
         });
-        votes.extend(lock.members.contains(&me).then_some((me, &mine)));
+        if lock.members.contains(&me) {
+            votes.insert(me, &mine);
+        }
         let decided = paxos::chosen(&votes, quorum).cloned();
         self.mine().vote = mine;
         decided

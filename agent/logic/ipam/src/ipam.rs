@@ -371,7 +371,7 @@ impl Ipam {
         if effects.unsaved_changed {
             changes.push(StoreOp::PutUnsaved(self.unsaved.clone()));
         }
-        let new_state = (effects.changed || effects.learned).then(|| Box::new(self.state()));
+        let new_state = if effects.changed || effects.learned { Some(Box::new(self.state())) } else { None };
         if let Some(state) = &new_state {
             self.digest = hash::digest(state);
             changes.push(StoreOp::PutState(state.clone()));
@@ -440,7 +440,7 @@ impl Ipam {
             Phase::Electing(election) => (election.deadline(now), None),
             Phase::Founded(founded) => (None, founded.deadline()),
         };
-        let quarantine = self.allocations.space.next_release(now).filter(|_| self.wants_address());
+        let quarantine = if self.wants_address() { self.allocations.space.next_release(now) } else { None };
         let repetitions = self.pending.iter().filter_map(|waiting| Some(waiting.asked?.until));
         let reasons = [
             (self.pending.iter().map(|waiting| waiting.until).min(), "a request times out"),
@@ -474,12 +474,15 @@ impl Ipam {
     fn mesh_counts(&self) -> MeshCounts {
         let owners = self.founded().map(|founded| founded.ring.owners());
         let present = self.donors.len() + usize::from(owners.is_some_and(|it| it.contains(&self.config.me)));
-        let is_offline_owner = |peer: &&PeerName| {
-            **peer != self.config.me
-                && !self.donors.contains_key(peer)
-                && owners.is_some_and(|it| it.contains(peer))
-        };
-        let offline_machines = self.outside.iter().filter(is_offline_owner).count();
+
+        let mut offline_machines = 0;
+        for peer in &self.outside {
+            let is_owner = owners.is_some_and(|it| it.contains(peer));
+            if is_owner && *peer != self.config.me && !self.donors.contains_key(peer) {
+                offline_machines += 1;
+            }
+        }
+
         MeshCounts {
             addresses: self.config.range.len(),
             present: present as u128,

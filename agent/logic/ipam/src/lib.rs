@@ -46,8 +46,8 @@ mod universe;
 mod waiting;
 
 pub use api::{
-    Allocation, Answer, ClaimConflict, Config, FreedAddress, Mode, Notice, Output, PortPlan, Request,
-    RequestError, RequestId, Restored, StoreOp,
+    Allocation, Answer, ClaimConflict, Config, FreedAddress, LeaveError, Mode, Notice, Output, PortPlan,
+    Request, RequestError, RequestId, Restored, StoreOp,
 };
 pub use hash::{digest, universe_id};
 pub use ipam::{Ipam, Membership, REQUEST_TIMEOUT, ReachablePeer};

@@ -128,8 +128,13 @@ impl RejectionCounts {
 
     /// Returns one line per reason.
     pub(crate) fn lines(&self) -> Vec<String> {
-        let line = |(text, count): (&String, &u64)| format!("{text} ({count} times)");
-        let others = (self.others > 0).then(|| format!("{} refusals for other reasons", self.others));
-        self.counts.iter().map(line).chain(others).collect()
+        let mut lines = Vec::new();
+        for (text, count) in &self.counts {
+            lines.push(format!("{text} ({count} times)"));
+        }
+        if self.others > 0 {
+            lines.push(format!("{} refusals for other reasons", self.others));
+        }
+        lines
     }
 }

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use weave_proto::peer::checkpoint::{Checkpoint, Opinion, Stance};
-use weave_proto::peer::ipam::{Accepted, Donation, Signature};
+use weave_proto::peer::ipam::{Donation, Signature};
 use weave_proto::peer::{Signer, UniverseId};
 use weave_proto::{Cidr, PeerName};
 
@@ -78,11 +78,11 @@ impl Notary {
     /// Returns true if `peer` has signed this opinion after the checkpoint `base`, and the checkpoint that it accepts.
     pub fn has_opinion(&self, peer: PeerName, base: u64, opinion: &Opinion) -> bool {
         let Opinion { version, stance, signature } = opinion;
-        let is_approved = |accepted: &Accepted<Checkpoint>| {
-            stance.approval.is_some_and(|approval| self.has_approved(peer, &accepted.value, &approval))
-        };
-        self.signer.verify(peer, &self.stance_text(base, *version, stance), signature)
-            && stance.vote.accepted.as_ref().is_none_or(is_approved)
+        if !self.signer.verify(peer, &self.stance_text(base, *version, stance), signature) {
+            return false;
+        }
+        let Some(accepted) = &stance.vote.accepted else { return true };
+        stance.approval.is_some_and(|approval| self.has_approved(peer, &accepted.value, &approval))
     }
 
     fn donation_text(&self, number: u64, giver: PeerName, block: Cidr, taker: PeerName) -> Vec<u8> {

@@ -230,8 +230,10 @@ impl Universe {
             (one, other) => one == other,
         };
         let has_removals = !universe.removals.is_empty() || !self.decisions.is_empty();
-        (is_same_base && *opinions == self.opinions && !has_removals && universe.founding == self.founding)
-            .then(|| self.ring.donations_since(&universe.donations))
+        if !is_same_base || *opinions != self.opinions || has_removals || universe.founding != self.founding {
+            return None;
+        }
+        Some(self.ring.donations_since(&universe.donations))
     }
 
     fn merge_donations(&mut self, theirs: &[Donation]) -> Option<Refused> {

@@ -114,7 +114,7 @@ impl ElectionView<'_> {
                 let free =
                     self.candidates.iter().copied().filter(|peer| *peer == self.me || !has_accepted(peer));
                 let members: BTreeSet<PeerName> = free.take(wanted).collect();
-                (members.len() == wanted).then_some(Electorate { attempt: next, members })
+                if members.len() == wanted { Some(Electorate { attempt: next, members }) } else { None }
             }
         }
     }

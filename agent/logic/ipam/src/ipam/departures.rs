@@ -7,13 +7,13 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use weave_proto::peer::SpaceMessage;
-use weave_proto::peer::checkpoint::{Base, Checkpoint, CheckpointState};
+use weave_proto::peer::checkpoint::{Base, CheckpointState};
 use weave_proto::peer::ipam::{Donation, SpaceNeed};
 use weave_proto::{AddressRange, PeerName};
 
 use super::requests::{Operation, Pending, Reply};
 use super::{Ipam, Phase, saturate};
-use crate::api::{Answer, RequestError, RequestId};
+use crate::api::{Answer, LeaveError, RequestError, RequestId};
 use crate::donation::OpenRequest;
 
 /// The handover of all addresses of this peer.
@@ -77,19 +77,19 @@ impl Ipam {
 
     /// Returns the reachable owner with the fewest addresses, or else any reachable peer. A machine outside the cluster would
     /// keep the addresses while it is offline. So it is the last choice, and only for another such machine.
-    pub(super) fn choose_heir(&self) -> Result<PeerName, &'static str> {
+    pub(super) fn choose_heir(&self) -> Result<PeerName, LeaveError> {
         let rank = |peer: &PeerName| {
             (self.outside.contains(peer), self.donors.get(peer).map_or(u128::MAX, |donor| donor.owned))
         };
-        let heir = self.peers.keys().copied().min_by_key(rank).ok_or("no other peer is in reach")?;
+        let heir = self.peers.keys().copied().min_by_key(rank).ok_or(LeaveError::NoPeer)?;
         if self.outside.contains(&heir) && !self.outside.contains(&self.config.me) {
-            return Err("only machines outside the cluster are in reach");
+            return Err(LeaveError::OnlyExternalNodes);
         }
         Ok(heir)
     }
 
     /// Gives all addresses that this peer still owns to its heir.
-    fn hand_over(&mut self, now: Instant) -> Result<Departure, &'static str> {
+    fn hand_over(&mut self, now: Instant) -> Result<Departure, LeaveError> {
         let blocks: Vec<_> = self.own_ranges().into_iter().flat_map(AddressRange::cidrs).collect();
         if blocks.is_empty()
             && let Some(departure) = self.departure
@@ -101,7 +101,7 @@ impl Ipam {
         let given: Vec<_> = blocks.iter().map_while(|block| self.donate(*block, heir)).collect();
         self.update_own_ranges(now);
         if given.len() < blocks.len() {
-            return Err("the ring takes no more donations");
+            return Err(LeaveError::RingFull);
         }
         Ok(*self.departure.insert(Departure { heir, addresses, unconfirmed: given.last().copied() }))
     }
@@ -111,13 +111,14 @@ impl Ipam {
     pub(super) fn confirm_departure(&mut self, theirs: &CheckpointState) {
         let me = self.config.me;
         let donations = &theirs.universe.donations;
-        let is_later_without_me = |checkpoint: &Checkpoint| {
-            checkpoint.number > self.checkpoint_number()
-                && checkpoint.owners.iter().all(|owner| owner.name != me)
-                && donations.iter().all(|donation| donation.taker != me)
+        let is_settled = match &theirs.base {
+            Base::Checkpoint(signed) => {
+                signed.checkpoint.number > self.checkpoint_number()
+                    && signed.checkpoint.owners.iter().all(|owner| owner.name != me)
+                    && donations.iter().all(|donation| donation.taker != me)
+            }
+            Base::FirstSplit | Base::Imported(_) => false,
         };
-        let is_settled =
-            matches!(&theirs.base, Base::Checkpoint(signed) if is_later_without_me(&signed.checkpoint));
         if let Some(departure) = &mut self.departure {
             departure.unconfirmed.take_if(|last| is_settled || donations.contains(last));
         }

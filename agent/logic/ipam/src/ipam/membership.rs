@@ -51,7 +51,11 @@ impl Ipam {
     /// Returns the owners in a locked mesh that are away, and neither members nor revoked.
     pub fn unlisted_owners(&self) -> BTreeSet<PeerName> {
         let Membership { members, revoked, .. } = &self.membership;
-        let Some(founded) = self.founded().filter(|_| !members.is_empty()) else { return BTreeSet::new() };
+        let Some(founded) = self.founded() else { return BTreeSet::new() };
+        if members.is_empty() {
+            return BTreeSet::new();
+        }
+
         let mut unlisted = founded.ring.owners() - members;
         unlisted.retain(|owner| !revoked.contains(owner) && founded.presence.is_away(*owner));
         unlisted

@@ -105,7 +105,7 @@ impl Ipam {
     fn cancel_pending(&mut self, selects: impl Fn(&AttachmentKey) -> bool) {
         self.answer_pending(|_, waiting| {
             let Operation::Address { key, .. } = &waiting.operation else { return None };
-            selects(key).then(|| Err(RequestError::Cancelled(key.clone())))
+            if selects(key) { Some(Err(RequestError::Cancelled(key.clone()))) } else { None }
         });
     }
 
@@ -134,7 +134,7 @@ impl Ipam {
             self.request_space(now);
         }
         self.answer_pending(|ipam, waiting| {
-            (waiting.until <= now).then(|| Err(ipam.timeout_error(&waiting.operation)))
+            if waiting.until <= now { Some(Err(ipam.timeout_error(&waiting.operation))) } else { None }
         });
     }
 

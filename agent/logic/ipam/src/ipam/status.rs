@@ -79,7 +79,11 @@ impl Ipam {
         let may_ask = !self.lacks_room() && self.unsaved.is_empty();
         let has_donor = may_ask && self.donors.values().any(|it| u128::from(it.free) > reserve);
         let has_free = self.allocations.space.free() > 0 || has_donor;
-        (self.founded().is_none() || !has_free).then(|| self.waiting_for_address().to_string())
+        if self.founded().is_none() || !has_free {
+            Some(self.waiting_for_address().to_string())
+        } else {
+            None
+        }
     }
 
     /// Lists this peer first, then the others by name.

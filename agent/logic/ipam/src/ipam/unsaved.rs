@@ -48,7 +48,9 @@ impl Ipam {
         }
         // This output precedes the `Persist` that deletes the allocations. So a crash between the two cannot hide a lost one.
         let lost = self.allocations.set_own(own.clone(), now);
-        self.outputs.extend((!lost.is_empty()).then_some(Output::Lost(lost)));
+        if !lost.is_empty() {
+            self.outputs.push_back(Output::Lost(lost));
+        }
         self.effects_mut().notify(Notice::OwnRanges(own));
     }
 
@@ -80,12 +82,16 @@ fn parts_around(range: AddressRange, hole: AddressRange) -> [Option<AddressRange
     if hole.last() < first || last < hole.first() {
         return [Some(range), None];
     }
-    let before = (first < hole.first()).then(|| address_at(position(hole.first()) - 1, first));
-    let after = (hole.last() < last).then(|| address_at(position(hole.last()) + 1, first));
-    [
-        before.and_then(|end| AddressRange::new(first, end)),
-        after.and_then(|start| AddressRange::new(start, last)),
-    ]
+
+    let mut before = None;
+    if first < hole.first() {
+        before = AddressRange::new(first, address_at(position(hole.first()) - 1, first));
+    }
+    let mut after = None;
+    if hole.last() < last {
+        after = AddressRange::new(address_at(position(hole.last()) + 1, first), last);
+    }
+    [before, after]
 }
 
 #[cfg(test)]

@@ -183,13 +183,19 @@ impl Ring {
 /// wins. Otherwise the entry that begins at this token wins, and then the one with the higher version.
 pub(crate) fn merge_imported(one: &[ImportedEntry], other: &[ImportedEntry]) -> Vec<ImportedEntry> {
     let tokens: BTreeSet<IpAddr> = one.iter().chain(other).map(|entry| entry.token).collect();
-    let latest = |token: IpAddr| {
-        let covering = [one, other].into_iter().filter_map(|ring| {
-            ring.get(ring.partition_point(|entry| entry.token <= token).checked_sub(1)?).copied()
-        });
-        let winner = covering.max_by_key(|it| (it.takeovers, it.token == token, it.version, it.owner))?;
-        // If an entry that begins earlier wins, its heir has taken over this token's addresses too.
-        (winner.token == token).then_some(winner)
-    };
-    tokens.into_iter().filter_map(latest).collect()
+    tokens.into_iter().filter_map(|token| latest_entry(one, other, token)).collect()
+}
+
+/// Returns the latest of the entries that cover `token` in two imported rings, if it begins at `token`.
+fn latest_entry(one: &[ImportedEntry], other: &[ImportedEntry], token: IpAddr) -> Option<ImportedEntry> {
+    let covering = covering_entry(one, token).into_iter().chain(covering_entry(other, token));
+    let winner = covering.max_by_key(|it| (it.takeovers, it.token == token, it.version, it.owner))?;
+    // If an entry that begins earlier wins, its heir has taken over this token's addresses too.
+    if winner.token == token { Some(winner) } else { None }
+}
+
+/// Returns the last entry that begins at `token` or before it.
+fn covering_entry(ring: &[ImportedEntry], token: IpAddr) -> Option<ImportedEntry> {
+    let following = ring.partition_point(|entry| entry.token <= token);
+    ring.get(following.checked_sub(1)?).copied()
 }

@@ -55,13 +55,15 @@ impl Universe {
         if number == 0 || number - self.checkpoint_number() > MAX_LEAD {
             return Err(Rejection::CheckpointNumber(number));
         }
+
         let known = self.verified_signatures(&theirs.checkpoint);
-        let is_forged = |(by, signature): &(&PeerName, &Signature)| {
-            known.get(by) != Some(signature) && !self.notary.has_approved(**by, &theirs.checkpoint, signature)
-        };
-        if let Some((&by, _)) = theirs.signatures.iter().find(is_forged) {
-            return Err(Rejection::Forged { by, what: "a checkpoint" });
+        for (&by, signature) in &theirs.signatures {
+            let is_verified = known.get(&by) == Some(signature);
+            if !is_verified && !self.notary.has_approved(by, &theirs.checkpoint, signature) {
+                return Err(Rejection::Forged { by, what: "a checkpoint" });
+            }
         }
+
         let received = theirs.signatures.clone();
         theirs.signatures.extend(known);
         self.countersign(&mut theirs);
@@ -109,8 +111,10 @@ impl Universe {
             return None;
         }
         let objectors = self.objectors(signed, ring);
-        (!objectors.is_empty())
-            .then_some(Rejection::Checkpoint { number: signed.checkpoint.number, objectors })
+        if objectors.is_empty() {
+            return None;
+        }
+        Some(Rejection::Checkpoint { number: signed.checkpoint.number, objectors })
     }
 
     /// Applies the rules to the offer again, because peers come and go. Forgets an offer that no neighbour repeats. Returns true

@@ -56,10 +56,10 @@ impl Universe {
             self.opinions.iter().any(|(peer, ours)| theirs.get(peer).map(order) < Some(order(ours)));
         let mut total: usize = self.opinions.values().map(opinion_size).sum();
         for (peer, opinion) in theirs {
-            let is_known = |ours: &Opinion| {
-                order(ours) >= order(&opinion) || (peer == self.notary.me && ours.version == opinion.version)
-            };
-            if self.opinions.get(&peer).is_some_and(is_known) {
+            if let Some(ours) = self.opinions.get(&peer)
+                && (order(ours) >= order(&opinion)
+                    || (peer == self.notary.me && ours.version == opinion.version))
+            {
                 continue;
             }
             total += opinion_size(&opinion);
@@ -257,7 +257,7 @@ impl Universe {
             };
             // The proposal may have been chosen, so no other one is allowed.
             if self.is_quorum(&its_voters, may_have_accepted) {
-                return self.may_accept(earlier).then(|| earlier.clone());
+                return if self.may_accept(earlier) { Some(earlier.clone()) } else { None };
             }
             // A voter that is removed, or is to be removed, may have completed the proposal's majority. Then the proposal is
             // repeated if it can still be chosen.
@@ -293,11 +293,10 @@ impl Universe {
         let signatures: BTreeMap<_, _> =
             agreeing.filter_map(|(by, it)| Some((*by, it.stance.approval?))).collect();
         let is_chosen = self.is_quorum(&self.voters_of(&mine.value), |voter| signatures.contains_key(voter));
-        is_chosen.then(|| SignedCheckpoint {
-            checkpoint: mine.value.clone(),
-            signatures,
-            evidence: self.evidence(),
-        })
+        if !is_chosen {
+            return None;
+        }
+        Some(SignedCheckpoint { checkpoint: mine.value.clone(), signatures, evidence: self.evidence() })
     }
 
     /// Returns the last donations, the latest first. They show a peer that has missed one that the giver consented to its loss.
