@@ -144,7 +144,8 @@ impl Checker {
         // The status of a large mesh takes much memory, and the tests take long.
         drop(status);
         let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
-        let watch = (encrypted > 0).then(|| WireWatch::open(self.names, source.packet)).transpose();
+        let watch =
+            if encrypted > 0 { WireWatch::open(self.names, source.packet).map(Some) } else { Ok(None) };
         let watch = watch.map_err(|error| {
             Failure::new(
                 FailureCode::Internal,
@@ -215,7 +216,7 @@ impl Checker {
         match pings {
             Ok(pings) => {
                 // A loss of IPv6 packets is a fault of its own only if IPv4 works.
-                let ipv6_loss = ipv6_loss.filter(|_| pings == Pings::AllAnswered);
+                let ipv6_loss = if pings == Pings::AllAnswered { ipv6_loss } else { None };
                 Outcome::Tested { pings, size, connection, ipv6_loss }
             }
             Err(error) => Outcome::Failed(error.to_string()),
@@ -314,5 +315,5 @@ fn owned_by(status: &Status, peer: PeerName, address: IpAddr) -> Option<Ipv4Addr
         || status.node.address == Some(address)
         || ipam.allocations.iter().chain(&ipam.lost).any(|own| own.address == address);
     let IpAddr::V4(ipv4) = address else { return None };
-    (belongs_to_peer && !is_on_this_node).then_some(ipv4)
+    if belongs_to_peer && !is_on_this_node { Some(ipv4) } else { None }
 }

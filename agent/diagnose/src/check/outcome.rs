@@ -116,8 +116,11 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
 fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
     let should_carry_all = target.path.as_ref()?.name.has_full_mtu();
     let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");
-    (should_carry_all && size + MTU_TOLERANCE < expected)
-        .then(|| finding(target, PathProblem::SmallPackets, reason))
+    if should_carry_all && size + MTU_TOLERANCE < expected {
+        Some(finding(target, PathProblem::SmallPackets, reason))
+    } else {
+        None
+    }
 }
 
 /// Describes the path to a peer if NAT or a network without UDP keeps it from the fastest method.
@@ -145,7 +148,7 @@ fn slow_method(names: &Names, target: &Target) -> Option<Finding> {
         .map(|(name, port)| format!("{name} (UDP {port})"))
         .collect();
     let reason = format!("packets take {}; no reply by {}", path.name, silent.join(" and "));
-    (!silent.is_empty()).then(|| finding(target, PathProblem::SlowMethod, reason))
+    if silent.is_empty() { None } else { Some(finding(target, PathProblem::SlowMethod, reason)) }
 }
 
 fn is_silent(path: &MethodStatus, method: MethodName) -> bool {

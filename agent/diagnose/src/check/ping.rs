@@ -91,16 +91,22 @@ impl Pinger {
     pub fn open(from: impl Into<IpAddr>, to: impl Into<IpAddr>) -> io::Result<Self> {
         let from = SocketAddr::new(from.into(), 0);
         let to = SocketAddr::new(to.into(), 0);
-        let (family, protocol, level, option) = if to.is_ipv6() {
-            (AddressFamily::INET6, ipproto::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
+        let (family, protocol) = if to.is_ipv6() {
+            (AddressFamily::INET6, ipproto::ICMPV6)
         } else {
-            (AddressFamily::INET, ipproto::ICMP, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER)
+            (AddressFamily::INET, ipproto::ICMP)
         };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
         rustix::net::bind(&socket, &from)?;
         // The socket then receives only packets from there.
         rustix::net::connect(&socket, &to)?;
+
+        let (level, option) = if to.is_ipv6() {
+            (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
+        } else {
+            (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER)
+        };
         // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the same value.
         sys::set_option(socket.as_fd(), level, option, libc::IP_PMTUDISC_PROBE)?;
         Ok(Self { socket: sys::register_for_reading(socket)?, is_ipv6: to.is_ipv6() })

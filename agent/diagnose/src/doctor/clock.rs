@@ -29,7 +29,7 @@ impl PeerClock {
         } else {
             (seconds_behind, "behind")
         };
-        (seconds > TOLERANCE).then(|| format!("{seconds} s {direction} {}", self.nickname))
+        if seconds > TOLERANCE { Some(format!("{seconds} s {direction} {}", self.nickname)) } else { None }
     }
 }
 

@@ -78,8 +78,11 @@ fn dropping_chains<'a>(
     suspects: &[&'a ForeignChain],
 ) -> Vec<&'a ForeignChain> {
     let by_default: Vec<_> = suspects.iter().copied().filter(|chain| chain.drops_by_default()).collect();
-    let probe = |device| probe_ports(device, node.ports().into_iter().flatten()).ok();
-    match uplink.filter(|_| !suspects.is_empty()).and_then(probe) {
+    let verdict = match uplink {
+        Some(device) if !suspects.is_empty() => probe_ports(device, node.ports().into_iter().flatten()).ok(),
+        _ => None,
+    };
+    match verdict {
         Some(Verdict::Passed) => Vec::new(),
         Some(Verdict::Dropped) if by_default.is_empty() => suspects.to_vec(),
         Some(Verdict::Dropped | Verdict::Lost) | None => by_default,

@@ -47,7 +47,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, notes: Notes) {
     loop {
         let configuration = running_configuration().await.unwrap_or_default();
-        let ipv4 = (!status.borrow().node.ipv6_only).then_some(range);
+        let ipv4 = if status.borrow().node.ipv6_only { None } else { Some(range) };
         let ipv6 = status.borrow().node.ipv6_range;
         let error = ipv4.into_iter().chain(ipv6).find_map(|range| pod_cidr_error(&configuration, range));
         notes.set(ProblemKind::HiddenClients, error);

@@ -15,7 +15,7 @@ use super::{Finding, Fix, Node, matches_pattern, or_ok};
 
 /// The devices of the agent, as patterns of NetworkManager and systemd.
 fn devices(names: &Names) -> [String; 2] {
-    [DEVICE_PREFIX, names.port_prefix].map(|prefix| format!("{prefix}*"))
+    [format!("{DEVICE_PREFIX}*"), format!("{}*", names.port_prefix)]
 }
 
 /// Where these programs look for files, the most important directory first.
@@ -23,7 +23,11 @@ const CONFIGURATION_DIRS: [&str; 3] = ["etc", "run", "usr/lib"];
 
 /// Returns the finding "skipped" if this program runs in a container. `None` on the host.
 fn skip_in_container(check: &'static str, node: &Node) -> Option<Finding> {
-    node.is_container().then(|| Finding::skipped(check, "a container does not see the host's configuration"))
+    if node.is_container() {
+        Some(Finding::skipped(check, "a container does not see the host's configuration"))
+    } else {
+        None
+    }
 }
 
 pub(super) fn network_managers(node: &Node) -> Vec<Finding> {
@@ -147,7 +151,8 @@ impl SystemdFile {
 
     /// Returns the values of each key in the sections with this header.
     fn settings(&self, header: &str) -> BTreeMap<&str, Vec<&str>> {
-        let (mut settings, mut section) = (BTreeMap::<_, Vec<_>>::new(), "");
+        let mut settings = BTreeMap::<_, Vec<_>>::new();
+        let mut section = "";
         for line in self.text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
             if line.starts_with('[') {
                 section = line;
@@ -174,24 +179,31 @@ impl SystemdFile {
         // These policies take precedence over the fixed values.
         let keeps_mac = self.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none");
         let keeps_name = self.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep"));
-        let keys = [(!keeps_mac).then_some("MACAddress"), (!keeps_name).then_some("Name"), Some("MTUBytes")];
-        keys.into_iter()
-            .flatten()
-            .filter_map(|key| Some(format!("{key}={}", self.link_setting(key)?)))
-            .collect()
+
+        let mut keys = Vec::new();
+        if !keeps_mac {
+            keys.push("MACAddress");
+        }
+        if !keeps_name {
+            keys.push("Name");
+        }
+        keys.push("MTUBytes");
+        keys.into_iter().filter_map(|key| Some(format!("{key}={}", self.link_setting(key)?))).collect()
     }
 
     /// Returns whether the device meets all conditions of the section `[Match]`.
     fn matches(&self, device: &Device) -> bool {
         let conditions = self.settings("[Match]");
-        let is_met = |(key, lists): (&&str, &Vec<&str>)| match *key {
+        if conditions.is_empty() {
+            return false;
+        }
+        conditions.iter().all(|(key, lists)| match *key {
             "Name" | "OriginalName" => is_selected(device.name, lists),
             "Kind" | "Driver" => is_selected(device.kind, lists),
             "Type" => is_selected(device.device_type, lists),
             // Other conditions usually select hardware.
             _ => false,
-        };
-        !conditions.is_empty() && conditions.iter().all(is_met)
+        })
     }
 
     /// Returns a warning about this file. It has the fix only if systemd reads the new file first.

@@ -246,17 +246,18 @@ fn agent(node: &Node) -> Vec<Finding> {
             format!("start it with `{}`", weave_settings::advice::start_command()),
         )];
     };
-    let finding = |problem: &status::ProblemStatus| {
+
+    let mut found = Vec::new();
+    for problem in &status.problems {
         let text = match &problem.detail {
             Some(detail) => format!("{}: {detail}", problem.summary),
             None => problem.summary.clone(),
         };
         let remedy = problem.remedy.clone().unwrap_or_default();
-        match problem.severity {
+        found.push(match problem.severity {
             status::Severity::Error => Finding::problem(CHECK, text, remedy),
             status::Severity::Warning => Finding::warning(CHECK, text, remedy),
-        }
-    };
-    let found = status.problems.iter().map(finding).collect();
+        });
+    }
     or_ok(found, CHECK, format!("it is ready and reports no problem ({})", status.version))
 }

@@ -51,27 +51,35 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
 
 pub(super) fn range(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "range";
-    let judge = |route: &OverlappingRoute| {
-        let Overlap { destination, device, table, .. } = &route.overlap;
-        let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
-        let remedy = format!(
-            "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
-        );
+    let mut found = Vec::new();
+    for range in node.ranges() {
+        match overlap::overlapping_routes(node.names, range) {
+            Ok(routes) if routes.is_empty() => {
+                found.push(Finding::ok(CHECK, format!("no route overlaps {range}, the range of pods")));
+            }
+            Ok(routes) => found.extend(routes.iter().map(|route| overlap_finding(CHECK, node, route))),
+            Err(error) => found.push(Finding::from_error(CHECK, error.to_string())),
+        }
+    }
+    found
+}
+
+/// Describes a route that overlaps the pod CIDR, and how to delete it.
+fn overlap_finding(check: &'static str, node: &Node, route: &OverlappingRoute) -> Finding {
+    let Overlap { destination, device, table, .. } = &route.overlap;
+    let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
+    let remedy = format!(
+        "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
+    );
+
+    if node.status.is_none() {
         // Without a running agent, any overlap is a problem, because a new agent refuses to start with it.
-        match (&node.status, route.diverts_pods) {
-            (None, _) => Finding::problem(CHECK, route.overlap.to_string(), remedy),
-            (Some(_), true) => Finding::problem(CHECK, route.to_string(), remedy),
-            (Some(_), false) => Finding::warning(CHECK, route.to_string(), remedy),
-        }
-    };
-    let examine = |range| match overlap::overlapping_routes(node.names, range) {
-        Ok(routes) if routes.is_empty() => {
-            vec![Finding::ok(CHECK, format!("no route overlaps {range}, the range of pods"))]
-        }
-        Ok(routes) => routes.iter().map(judge).collect(),
-        Err(error) => vec![Finding::from_error(CHECK, error.to_string())],
-    };
-    node.ranges().into_iter().flat_map(examine).collect()
+        Finding::problem(check, route.overlap.to_string(), remedy)
+    } else if route.diverts_pods {
+        Finding::problem(check, route.to_string(), remedy)
+    } else {
+        Finding::warning(check, route.to_string(), remedy)
+    }
 }
 
 /// Says which NAT the node is behind, and why peers are relayed. Neither is a fault.

@@ -101,15 +101,6 @@ pub fn detached_ports() -> io::Result<usize> {
 
 /// Returns those devices that belong to Weave Net: first the ports, then the datapath, and the bridge last.
 fn select(devices: &BTreeMap<String, ObservedDevice>) -> Vec<Device> {
-    let is_legacy = |name: &str, device: &ObservedDevice| match name {
-        // This agent creates its bridge with its own group.
-        BRIDGE => {
-            device.kind == OPEN_VSWITCH
-                || (matches!(device.shape, Shape::Bridge { .. }) && device.group != BRIDGE_GROUP)
-        }
-        DATAPATH => device.kind == OPEN_VSWITCH,
-        name => DEVICES.contains(&name),
-    };
     let mut found: Vec<_> = devices
         .iter()
         .filter(|(name, device)| is_legacy(name, device))
@@ -121,6 +112,19 @@ fn select(devices: &BTreeMap<String, ObservedDevice>) -> Vec<Device> {
         .collect();
     found.sort_by_key(|device| (device.name == BRIDGE, device.is_datapath));
     found
+}
+
+/// Returns whether Weave Net has created this device.
+fn is_legacy(name: &str, device: &ObservedDevice) -> bool {
+    match name {
+        // This agent creates its bridge with its own group.
+        BRIDGE => {
+            device.kind == OPEN_VSWITCH
+                || (matches!(device.shape, Shape::Bridge { .. }) && device.group != BRIDGE_GROUP)
+        }
+        DATAPATH => device.kind == OPEN_VSWITCH,
+        name => DEVICES.contains(&name),
+    }
 }
 
 /// Removes a device. It is no error if the device is gone, because devices of a pair disappear together.

@@ -28,14 +28,18 @@ pub(crate) fn differing_keys<'a>(one: &'a Values, other: &'a Values) -> BTreeSet
     one.keys().chain(other.keys()).filter(|key| one.get(*key) != other.get(*key)).collect()
 }
 
+/// Returns [`values`], with the admin node and the admin key.
+fn values_with_admin(list: &MemberList) -> Values {
+    let mut values = values(list);
+    values.insert("admin-node".to_owned(), list.admin_node.value.to_string());
+    values.insert("public-admin-key".to_owned(), bytes_to_hex(&list.admin_key.0));
+    values
+}
+
 /// Logs one line per difference.
 pub(crate) fn log(before: &MemberList, after: &MemberList) {
-    let [old, new] = [before, after].map(|list| {
-        let mut values = values(list);
-        values.insert("admin-node".to_owned(), list.admin_node.value.to_string());
-        values.insert("public-admin-key".to_owned(), bytes_to_hex(&list.admin_key.0));
-        values
-    });
+    let old = values_with_admin(before);
+    let new = values_with_admin(after);
     for key in differing_keys(&old, &new) {
         tracing::info!(%key, new = %value(&new, key), old = %value(&old, key), "changed the mesh");
     }

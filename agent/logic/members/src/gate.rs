@@ -114,10 +114,14 @@ impl Gate {
         }
         let name = hello.name;
         let reads_lists = hello.features.has(Features::MEMBERS);
-        let applicant = (!self.lists.admits(name, &key)).then(|| applicants::Applicant::new(now));
+        let applicant =
+            if self.lists.admits(name, &key) { None } else { Some(applicants::Applicant::new(now)) };
         let transfer = exchange::Transfer::new();
         self.connections.insert(id, Connection { name, key, reads_lists, transfer, applicant });
-        if let Some(request) = self.own_request.as_ref().filter(|_| reads_lists && !self.is_admitted()) {
+        if let Some(request) = &self.own_request
+            && reads_lists
+            && !self.is_admitted()
+        {
             self.outputs.push_back(GateOutput::Send(id, MembersMessage::Apply(request.clone())));
         }
         self.needs_update = true;
@@ -129,7 +133,11 @@ impl Gate {
         self.needs_update = true;
         // A member does not take the word of a stranger.
         let is_credible = connection.applicant.is_none() || !self.is_admitted();
-        let Some(refusal) = refusal.filter(|_| is_credible) else { return };
+        let Some(refusal) = refusal else { return };
+        if !is_credible {
+            return;
+        }
+
         let has_final = self.refused_by.as_ref().is_some_and(|(_, last)| last.code == RefusalCode::NotMember);
         let is_waiting = refusal.code == RefusalCode::AdmissionPending && !self.is_admitted();
         if refusal.code == RefusalCode::NotMember || (is_waiting && !has_final) {
@@ -222,7 +230,11 @@ impl Gate {
 
     /// Returns the last refusal. The admin node talks only to members, so a route to it disproves any refusal.
     fn refusal(&self, mesh: &dyn MeshState) -> Option<&Refusal> {
-        self.refused_by.as_ref().filter(|_| !self.reaches_admin_node(mesh)).map(|(_, refusal)| refusal)
+        let (_, refusal) = self.refused_by.as_ref()?;
+        if self.reaches_admin_node(mesh) {
+            return None;
+        }
+        Some(refusal)
     }
 
     fn reaches_admin_node(&self, mesh: &dyn MeshState) -> bool {

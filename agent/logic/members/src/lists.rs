@@ -175,7 +175,7 @@ impl Lists {
         let before = draft.list().settings.clone();
         draft.apply(change.clone())?;
         amend(&mut draft);
-        let only_list = current.filter(|_| self.signed().len() == 1);
+        let only_list = if self.signed().len() == 1 { current } else { None };
         let (list, outcome) = draft.finish(only_list)?;
         if outcome.is_new {
             journal.note_change(change, &before, &list);

@@ -392,10 +392,12 @@ impl Overlay {
 
     /// Returns what to send to a peer about unencrypted packets. `None` if this node requires no encryption.
     pub fn terms(&self, peer: PeerName) -> Option<EncryptionTerms> {
+        if !self.encryption.required {
+            return None;
+        }
         let underlay = self.peers.get(&peer).and_then(|state| state.info.underlay);
-        self.encryption.required.then(|| EncryptionTerms {
-            allows_plaintext: underlay.is_some_and(|addr| self.encryption.trusts(addr)),
-        })
+        let allows_plaintext = underlay.is_some_and(|addr| self.encryption.trusts(addr));
+        Some(EncryptionTerms { allows_plaintext })
     }
 
     /// Returns whether this node or the peer requires that packets between them are encrypted.

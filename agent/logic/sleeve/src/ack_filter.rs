@@ -59,13 +59,15 @@ fn same_ip_flow(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bool {
 
 /// Returns true if timestamps are the only option of both, and the newer one has the same timestamp or a later one.
 fn has_newer_timestamp(newer: &[u8], older: &[u8]) -> bool {
-    let has_only_timestamps = |tcp: &[u8]| {
-        tcp.len() == TCP_LEN_WITH_TIMESTAMPS && tcp[TcpHeader::MIN_LEN..].starts_with(&TIMESTAMPS)
-    };
     has_only_timestamps(newer)
         && has_only_timestamps(older)
         && (number(newer, TCP_TIMESTAMP) == number(older, TCP_TIMESTAMP)
             || is_ahead(newer, older, TCP_TIMESTAMP))
+}
+
+/// Returns whether timestamps are the only option of a TCP header.
+fn has_only_timestamps(tcp: &[u8]) -> bool {
+    tcp.len() == TCP_LEN_WITH_TIMESTAMPS && tcp[TcpHeader::MIN_LEN..].starts_with(&TIMESTAMPS)
 }
 
 /// Compares the 32-bit numbers at `offset`. Like all numbers of TCP, they wrap around.

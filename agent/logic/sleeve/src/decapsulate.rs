@@ -361,7 +361,10 @@ impl HeldPacket {
 
     /// Writes the fields that the sender left to the receiver. Returns the virtio header.
     fn finish_headers(&self, packet: &mut [u8]) -> VnetHeader {
-        let Some(offset) = self.inner.transport.checksum_offset().filter(|_| self.is_partial) else {
+        if !self.is_partial {
+            return VnetHeader::default();
+        }
+        let Some(offset) = self.inner.transport.checksum_offset() else {
             return VnetHeader::default();
         };
         if self.inner.transport == Transport::Tcp {

@@ -263,17 +263,26 @@ impl Encapsulator {
             }
             self.fragmented = self.fragmented.wrapping_add(1);
             let serial = self.fragmented;
-            let mut push = |bytes: &mut [u8]| {
-                let inner = InnerHeaders::parse(bytes).map_err(SegmentError::from)?;
-                self.push(TunPacket { vnet: VnetHeader::default(), inner, bytes }, params, out)
-            };
             if segment.len() <= params.capacity() {
-                push(segment)?;
+                self.push_complete(segment, params, out)?;
             } else {
-                fragment::split(segment, serial, params.capacity(), push)?;
+                fragment::split(segment, serial, params.capacity(), |bytes| {
+                    self.push_complete(bytes, params, out)
+                })?;
             }
         }
         Ok(())
+    }
+
+    /// Adds a packet or a fragment whose lengths and checksums are filled in.
+    fn push_complete(
+        &mut self,
+        bytes: &mut [u8],
+        params: &SendParams<'_>,
+        out: &mut impl Transmit,
+    ) -> Result<(), EncapsulateError> {
+        let inner = InnerHeaders::parse(bytes).map_err(SegmentError::from)?;
+        self.push(TunPacket { vnet: VnetHeader::default(), inner, bytes }, params, out)
     }
 
     /// Sends a probe at once, after all waiting packets. Its datagram is padded to `len` bytes.
@@ -346,7 +355,7 @@ impl Encapsulator {
             self.seal_bundle(Padding::ToFullRecord, params, out)?;
         }
         // The bundle gets its counter later. It is the key's next one, because an open bundle is always sealed first.
-        let counter = (self.bundle.packets == 0).then(|| params.key.used());
+        let counter = if self.bundle.packets == 0 { Some(params.key.used()) } else { None };
         let flags = packet.flags | self.continue_udp_run(packet, counter);
         self.bundle.push(packet.plaintext, flags);
         if let Some(run) = &mut self.udp_run {

@@ -75,6 +75,40 @@ pub struct InnerHeaders {
 #[error("not a well-formed IP packet")]
 pub struct MalformedPacket;
 
+/// What the IP headers of a packet say.
+struct IpLayer<'a> {
+    v4: bool,
+    claimed_len: usize,
+    /// `None` for a fragment, because its transport header is not used.
+    protocol: Option<IpNumber>,
+    payload: &'a [u8],
+}
+
+impl<'a> IpLayer<'a> {
+    #[inline]
+    fn parse(packet: &'a [u8]) -> Result<Self, MalformedPacket> {
+        if let Ok(ip) = Ipv4HeaderSlice::from_slice(packet) {
+            return Ok(Self {
+                v4: true,
+                claimed_len: usize::from(ip.total_len()),
+                protocol: if ip.is_fragmenting_payload() { None } else { Some(ip.protocol()) },
+                payload: &packet[ip.slice().len()..],
+            });
+        }
+
+        let ip = Ipv6HeaderSlice::from_slice(packet).map_err(|_| MalformedPacket)?;
+        // Errors are ignored: the data after a fragment header can look like a malformed extension header.
+        let (extensions, protocol, payload, _) =
+            Ipv6ExtensionsSlice::from_slice_lax(ip.next_header(), &packet[Ipv6Header::LEN..]);
+        Ok(Self {
+            v4: false,
+            claimed_len: Ipv6Header::LEN + usize::from(ip.payload_length()),
+            protocol: if extensions.is_fragmenting_payload() { None } else { Some(protocol) },
+            payload,
+        })
+    }
+}
+
 impl InnerHeaders {
     /// Finds the headers. Does not check [`Self::claimed_len`], because the segments of a GSO packet have the length of
     /// the whole packet there.
@@ -83,25 +117,16 @@ impl InnerHeaders {
     /// Returns an error if the bytes do not start with a complete IPv4 or IPv6 header.
     #[inline]
     pub fn parse(packet: &[u8]) -> Result<Self, MalformedPacket> {
-        // The transport header of a fragment is not used, so a fragment has no protocol here.
-        let (v4, claimed_len, protocol, payload) = if let Ok(ip) = Ipv4HeaderSlice::from_slice(packet) {
-            let protocol = (!ip.is_fragmenting_payload()).then(|| ip.protocol());
-            (true, usize::from(ip.total_len()), protocol, &packet[ip.slice().len()..])
-        } else {
-            let ip = Ipv6HeaderSlice::from_slice(packet).map_err(|_| MalformedPacket)?;
-            let payload = &packet[Ipv6Header::LEN..];
-            // Errors are ignored, because the data after a fragment header can look like a malformed extension header.
-            let (extensions, protocol, payload, _) =
-                Ipv6ExtensionsSlice::from_slice_lax(ip.next_header(), payload);
-            let protocol = (!extensions.is_fragmenting_payload()).then_some(protocol);
-            (false, Ipv6Header::LEN + usize::from(ip.payload_length()), protocol, payload)
-        };
+        let IpLayer { v4, claimed_len, protocol, payload } = IpLayer::parse(packet)?;
         let (transport, transport_len) = match protocol {
-            Some(IpNumber::TCP) => TcpHeaderSlice::from_slice(payload)
-                .map_or((Transport::Other, 0), |tcp| (Transport::Tcp, tcp.slice().len())),
+            Some(IpNumber::TCP) => match TcpHeaderSlice::from_slice(payload) {
+                Ok(tcp) => (Transport::Tcp, tcp.slice().len()),
+                Err(_) => (Transport::Other, 0),
+            },
             Some(IpNumber::UDP) if payload.len() >= UdpHeader::LEN => (Transport::Udp, UdpHeader::LEN),
             _ => (Transport::Other, 0),
         };
+
         let ip_len = packet.len() - payload.len();
         if v4 && claimed_len < ip_len {
             return Err(MalformedPacket);

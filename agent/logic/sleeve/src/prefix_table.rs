@@ -56,7 +56,7 @@ impl<T: Copy + Eq> PrefixTable<T> {
 fn find<A: Ord + Copy, T: Copy>(intervals: &[Interval<A, T>], address: A) -> Option<T> {
     let following = intervals.partition_point(|interval| interval.first <= address);
     let interval = intervals.get(following.checked_sub(1)?)?;
-    (address <= interval.last).then_some(interval.owner)
+    if address <= interval.last { Some(interval.owner) } else { None }
 }
 
 /// Converts prefixes to disjoint intervals.

@@ -73,7 +73,11 @@ impl Gate {
     }
 
     fn admin_with(&self, signer: Option<Arc<dyn Signer>>) -> Option<Admin> {
-        signer.filter(|_| self.is_enabled).map(|signer| Admin {
+        if !self.is_enabled {
+            return None;
+        }
+        let signer = signer?;
+        Some(Admin {
             // Each signature contains the public key.
             key: signer.sign(&[]).key,
             signer,
@@ -181,11 +185,11 @@ impl Gate {
 
     /// Adds a request to the next batch. An invalid one takes no place there.
     pub(super) fn queue_request(&mut self, from: PeerName, request: MemberRequest) {
-        let Some(list) =
-            self.lists.current().filter(|_| self.is_admin() && self.admin.requests.len() < MAX_BATCH)
-        else {
+        let Some(list) = self.lists.current() else { return };
+        if !self.is_admin() || self.admin.requests.len() >= MAX_BATCH {
             return;
-        };
+        }
+
         // The invitation may be used or cancelled by now, and the new node would pass for a member that has returned.
         if self.view.is_restored && matches!(request.action, MemberAction::Join { .. }) {
             return;
@@ -205,7 +209,8 @@ impl Gate {
             return;
         }
         // If the admin node itself has restarted with a new key, no other node can admit that key.
-        if let Some(request) = self.own_request.as_ref().filter(|_| !self.is_admitted())
+        if let Some(request) = &self.own_request
+            && !self.is_admitted()
             && self.admin_node() == Some(self.me.signer.name_of(&request.signature.key))
         {
             self.decide(self.me.name, request.clone(), now);

@@ -119,7 +119,8 @@ impl Gate {
     fn planned_refusal(&self, id: ConnectionId) -> Option<(Instant, Refusal)> {
         let connection = self.connections.get(&id)?;
         let applicant = connection.applicant.as_ref()?;
-        let list = self.lists.current().filter(|_| self.is_admitted() && !connection.transfer.awaits_list());
+        let has_current_list = self.is_admitted() && !connection.transfer.awaits_list();
+        let list = if has_current_list { self.lists.current() } else { None };
         let (timeout, refusal) = match (list, applicant.verdict) {
             (None, _) => (LIST_TIMEOUT, pending("the peer has not yet received the member list")),
             (Some(list), None) => (IDLE_TIMEOUT, denial_for(list, connection.name).into()),

@@ -55,7 +55,7 @@ impl Exchange {
     }
 
     fn answer(&mut self, wanted: ContentId, base: Option<ContentId>) -> Option<MembersMessage> {
-        let base = base.filter(|_| self.bytes(base).is_some());
+        let base = if self.bytes(base).is_some() { base } else { None };
         let is_cached = matches!(&self.last_answer, Some(MembersMessage::List { id, base: last, .. }) if (*id, *last) == (wanted, base));
         if !is_cached {
             let difference =
@@ -195,13 +195,15 @@ impl Gate {
             let mut requests = Vec::new();
             let next_list =
                 transfer.missing_lists(&self.exchange).find(|list| !transfer.requested.contains(list));
-            if let Some(wanted) = next_list.filter(|_| !transfer.awaits_list) {
-                requests.push((
-                    wanted,
-                    MembersMessage::ListRequest { wanted, base: own.filter(|_| is_admitted) },
-                ));
+            if let Some(wanted) = next_list
+                && !transfer.awaits_list
+            {
+                let base = if is_admitted { own } else { None };
+                requests.push((wanted, MembersMessage::ListRequest { wanted, base }));
             }
-            if let Some(wanted) = policies.filter(|_| is_admitted && transfer.offered.policies == policies)
+            if let Some(wanted) = policies
+                && is_admitted
+                && transfer.offered.policies == policies
                 && !transfer.requested.contains(&wanted)
             {
                 requests.push((wanted, MembersMessage::PoliciesRequest));

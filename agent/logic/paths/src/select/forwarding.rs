@@ -136,5 +136,5 @@ fn relay_path(state: &PeerState) -> Option<Path> {
     }
     let selected = state.selected?;
     let is_alive = state.paths.get(&selected.id)?.health.is_alive();
-    (is_alive && selected.path.via != Via::Direct).then_some(selected.path)
+    if is_alive && selected.path.via != Via::Direct { Some(selected.path) } else { None }
 }

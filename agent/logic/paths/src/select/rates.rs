@@ -18,16 +18,17 @@ use super::schedule::{DEAD_PATH_AFTER, ProbeRate};
 impl PeerState {
     /// Returns the paths to probe, and how often.
     pub(super) fn probe_rates(&self, now: Instant) -> Vec<(PathId, ProbeRate)> {
-        let rate = |id, path: &PathState| {
+        let mut rates = Vec::new();
+        for (&id, path) in &self.paths {
             if self.is_remote() && !self.traffic.has_any(now) {
-                self.idle_remote_rate(id, path, now)
-            } else if self.is_left_to_survey(id, now) {
-                None
-            } else {
-                Some(self.probe_rate(id, path, now))
+                if let Some(rate) = self.idle_remote_rate(id, path, now) {
+                    rates.push((id, rate));
+                }
+            } else if !self.is_left_to_survey(id, now) {
+                rates.push((id, self.probe_rate(id, path, now)));
             }
-        };
-        self.paths.iter().filter_map(|(&id, path)| Some((id, rate(id, path)?))).collect()
+        }
+        rates
     }
 
     /// Forgets the replies on spare tunnels that get no more probes. Such a path must reply again before it is selected.
@@ -42,14 +43,17 @@ impl PeerState {
 
     /// Returns whether this node sends packets to the peer that may be lost. Its probes are then urgent.
     pub(super) fn may_lose_packets(&self, rates: &[(PathId, ProbeRate)], now: Instant) -> bool {
-        let shows_loss = |&(id, rate): &(PathId, ProbeRate)| {
-            let Some(health) = self.paths.get(&id).map(|path| &path.health) else { return false };
-            let is_suspect = health.is_alive() && health.is_suspect(self.traffic.max_reply_wait(now), now);
-            rate == ProbeRate::Failover
-                || (rate == ProbeRate::Revalidate && health.has_unanswered())
-                || (rate == ProbeRate::Active && is_suspect)
-        };
-        self.traffic.is_sending(now) && rates.iter().any(shows_loss)
+        self.traffic.is_sending(now) && rates.iter().any(|&(id, rate)| self.shows_loss(id, rate, now))
+    }
+
+    /// Returns whether the probes of one path suggest that packets are being lost.
+    fn shows_loss(&self, id: PathId, rate: ProbeRate, now: Instant) -> bool {
+        let Some(path) = self.paths.get(&id) else { return false };
+        let health = &path.health;
+        let is_suspect = health.is_alive() && health.is_suspect(self.traffic.max_reply_wait(now), now);
+        rate == ProbeRate::Failover
+            || (rate == ProbeRate::Revalidate && health.has_unanswered())
+            || (rate == ProbeRate::Active && is_suspect)
     }
 
     fn probe_rate(&self, id: PathId, path: &PathState, now: Instant) -> ProbeRate {

@@ -40,7 +40,11 @@ impl PeerState {
     /// Returns until when a remote peer needs a link, without which the NATs allow no direct path. `None` if it needs none.
     pub(super) fn link_needed_until(&self, now: Instant) -> Option<Instant> {
         let until = self.traffic.last_sent()? + SESSION_IDLE_TIMEOUT;
-        (self.is_remote() && self.info.obstacle != Some(Obstacle::NoUdp) && now < until).then_some(until)
+        if self.is_remote() && self.info.obstacle != Some(Obstacle::NoUdp) && now < until {
+            Some(until)
+        } else {
+            None
+        }
     }
 
     /// Returns how often a path to an idle remote peer is probed. `None` if it gets no probes.
@@ -69,7 +73,7 @@ fn working_path_rate(id: PathId, path: &PathState) -> Option<ProbeRate> {
     if !path.pmtu.is_settled() {
         return Some(ProbeRate::Preferred);
     }
-    (id.is_direct() || path.health.has_unanswered()).then_some(ProbeRate::KeepAlive)
+    if id.is_direct() || path.health.has_unanswered() { Some(ProbeRate::KeepAlive) } else { None }
 }
 
 /// Returns the rate of a path that would be selected if it replied. `fastdp` is given up, because few NATs let it pass.

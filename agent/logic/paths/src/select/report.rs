@@ -41,40 +41,49 @@ impl Overlay {
         let state = self.peers.get(&peer)?;
         let context = self.context(state);
         let no_path = self.route_to(peer, state).err();
-        let selected = state.selected.filter(|_| no_path.is_none());
+        let selected = if no_path.is_none() { state.selected } else { None };
         let reason = match (no_path, selected) {
             (Some(no_path), _) => no_path.explain(self.names),
             (None, Some(selected)) => selection_reason(state, selected, &context, now),
             (None, None) => String::new(),
         };
-        let others = state.path_ids().filter(|id| selected.is_none_or(|selected| selected.id != *id));
-        let is_blocked = |&method: &Method| {
+
+        let mut blocked = Vec::new();
+        for method in Method::ALL {
             let id = PathId::Direct(method);
-            selected.is_some_and(|selected| id < selected.id)
-                && state.permitted(id, &context).is_ok()
-                && state.paths.get(&id).is_some_and(|path| path.health.is_down)
-        };
-        let rejected = |id| RejectedMethod {
-            name: path_name(id),
-            reason: rejection_reason(state, id, &context, now),
-            is_silent: state.usable(id, &context).is_ok()
-                && state
-                    .paths
-                    .get(&id)
-                    .is_some_and(|path| path.health.was_probed() && !path.health.is_alive()),
-        };
+            let is_preferred = selected.is_some_and(|selected| id < selected.id);
+            let is_down = state.paths.get(&id).is_some_and(|path| path.health.is_down);
+            if is_preferred && is_down && state.permitted(id, &context).is_ok() {
+                blocked.push(method);
+            }
+        }
+
+        let mut rejected = Vec::new();
+        for id in state.path_ids() {
+            if selected.is_some_and(|selected| selected.id == id) {
+                continue;
+            }
+            let health = state.paths.get(&id).map(|path| &path.health);
+            let has_no_reply = health.is_some_and(|health| health.was_probed() && !health.is_alive());
+            rejected.push(RejectedMethod {
+                name: path_name(id),
+                reason: rejection_reason(state, id, &context, now),
+                is_silent: has_no_reply && state.usable(id, &context).is_ok(),
+            });
+        }
+
         // With a single NAT, a direct path is certain to follow. Otherwise only the relay is.
         let expects_relay = state.awaits_path() && state.info.obstacle != Some(Obstacle::Nat);
-        let expected_relay = self.path_along_links(state).filter(|_| expects_relay);
+        let expected_relay = if expects_relay { self.path_along_links(state) } else { None };
         Some(PathReport {
             path: selected.map(|selected| expected_relay.unwrap_or(selected.path)),
             reason,
             encrypted: selected.is_some_and(|selected| selected.path.is_encrypted()),
             mtu: selected.and_then(|selected| selected.mtu),
-            blocked: Method::ALL.into_iter().filter(is_blocked).collect(),
+            blocked,
             round_trip: selected.and_then(|selected| state.paths.get(&selected.id)?.health.round_trip),
             encryption_required: context.encryption_required,
-            rejected: others.map(rejected).collect(),
+            rejected,
         })
     }
 }
@@ -107,7 +116,7 @@ pub(super) fn path_change(
         Some(selected) => selection_reason(state, selected, context, now),
         None => state.no_path_reason(context).explain(context.names),
     };
-    (to != Some(from)).then(|| PathChange { peer, from, to, reason: reason(), suppressed: 0 })
+    if to != Some(from) { Some(PathChange { peer, from, to, reason: reason(), suppressed: 0 }) } else { None }
 }
 
 fn path_name(id: PathId) -> String {

@@ -180,7 +180,10 @@ impl PeerState {
     fn reply_time_left(&self, id: PathId, hold: Duration) -> Option<Duration> {
         let health = &self.paths.get(&id)?.health;
         let left = (health.alive_since? + hold).saturating_duration_since(health.last_answered_probe?);
-        (!left.is_zero()).then_some(left)
+        if left.is_zero() {
+            return None;
+        }
+        Some(left)
     }
 
     /// Returns how often a path has failed recently while it was selected.
@@ -217,7 +220,7 @@ impl PeerState {
         }
         if self.is_remote() && selected.basis == SelectionBasis::Assumed {
             let has_replied = self.alive_paths().any(|id| id == selected.id);
-            return others.next().filter(|_| !has_replied);
+            return if has_replied { None } else { others.next() };
         }
         let Some(failed) = self.paths.get(&selected.id) else {
             // The path cannot be probed. The kernel may still forward by fastdp, unless it is known to fail.

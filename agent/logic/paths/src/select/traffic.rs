@@ -72,7 +72,7 @@ impl Traffic {
     /// Returns when the present own traffic began. `None` if there is none.
     pub(super) fn own_since(&self, now: Instant) -> Option<Instant> {
         let period = self.period?;
-        (now < period.last + TRAFFIC_TIMEOUT).then_some(period.since)
+        if now < period.last + TRAFFIC_TIMEOUT { Some(period.since) } else { None }
     }
 
     /// Returns how long the present own traffic has lasted, up to its last sign.

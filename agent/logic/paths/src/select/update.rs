@@ -63,7 +63,7 @@ impl Overlay {
         state.update_session_need(&context, now);
         state.update_quic_need(has_use_for_quic, &context, now);
         // The start and the end of a session on demand are no changes to log.
-        let old_path = before.path.filter(|_| !before.awaits_path && !state.awaits_path());
+        let old_path = if before.awaits_path || state.awaits_path() { None } else { before.path };
         let change = old_path.and_then(|from| report::path_change(name, from, state, &context, now));
 
         if state.needs_link(&context, now) {
