@@ -34,6 +34,12 @@ pub enum Effect {
     Ack(Done),
 }
 
+impl Effect {
+    pub(super) const fn is_store_change(&self) -> bool {
+        matches!(self, Self::Output(Output::Persist(_)))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QueryEvent {
     /// The peer `from` has sent a [`Query`](weave_proto::peer::Query). `text` is its JSON.
@@ -107,6 +113,7 @@ pub async fn run_executor(
             Some(()) = lookups.next() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if blocked.is_some() => {}
         }
+
         let (ops, rest) = split_off_store_ops(batches.drain(..).flatten());
         if std::mem::take(&mut is_first) || !ops.is_empty() || blocked.is_some() {
             let store = Arc::clone(&executor.store);
@@ -116,6 +123,7 @@ pub async fn run_executor(
                 Err(error) => return Err(error),
             }
         }
+
         for effect in rest {
             match &mut blocked {
                 None => executor.perform(effect, &mut lookups),
@@ -160,8 +168,6 @@ impl Executor {
     }
 
     fn perform_output(&self, output: Output, lookups: &mut task::TaskGroup<()>) {
-        // Sending fails only while the agent ends.
-        let command = |command| drop(self.tunnel.send(command));
         match output {
             Output::Hello(hello) => drop(self.hello.send_replace(hello)),
             Output::Send { link, message } => self.peers.send(link, message),
@@ -172,15 +178,15 @@ impl Executor {
             Output::Resolve(target) => lookups.spawn(resolve(target, self.port, self.inputs.clone())),
             Output::Close { link, refusal } => self.peers.close(link, refusal),
             Output::Publish(snapshot) => {
-                command(DriverCommand::Table(snapshot.dual_stack_table()));
+                self.command(DriverCommand::Table(snapshot.dual_stack_table()));
                 self.snapshots.send_replace(Some(*snapshot));
             }
             Output::Members(view) => drop(self.members.send_replace(view)),
-            Output::Probe(probe) => command(DriverCommand::Probe(probe)),
-            Output::Offer { link, peer, offer } => command(DriverCommand::Offer { link, peer, offer }),
-            Output::UnlinkedPeers(peers) => command(DriverCommand::UnlinkedPeers(peers)),
-            Output::CloseSessions(peer) => command(DriverCommand::CloseSessions(peer)),
-            Output::Handshake { from, message } => command(DriverCommand::Handshake { from, message }),
+            Output::Probe(probe) => self.command(DriverCommand::Probe(probe)),
+            Output::Offer { link, peer, offer } => self.command(DriverCommand::Offer { link, peer, offer }),
+            Output::UnlinkedPeers(peers) => self.command(DriverCommand::UnlinkedPeers(peers)),
+            Output::CloseSessions(peer) => self.command(DriverCommand::CloseSessions(peer)),
+            Output::Handshake { from, message } => self.command(DriverCommand::Handshake { from, message }),
             Output::Query { from, id, text } => {
                 drop(self.queries.send(QueryEvent::Received { from, id, text }));
             }
@@ -197,6 +203,11 @@ impl Executor {
             | Output::Lost(_)
             | Output::Notify(_) => {}
         }
+    }
+
+    /// Sends a command to the tunnel driver. That fails only while the agent ends.
+    fn command(&self, command: DriverCommand) {
+        drop(self.tunnel.send(command));
     }
 
     /// Carries out an effect while earlier changes are not on the disk. Refuses requests whose answer a restart would
@@ -217,7 +228,8 @@ impl Executor {
                 Ok(Answer::Allocated { allocation, fresh }) => {
                     // An address that the container had before this request stays with it.
                     let generation = Some(allocation.generation);
-                    let free = fresh.then_some(Request::Free { key: allocation.key, generation });
+                    let free =
+                        if fresh { Some(Request::Free { key: allocation.key, generation }) } else { None };
                     lookups.spawn(refuse(caller, blocked.reason.clone(), free, self.inputs.clone()));
                 }
                 Ok(Answer::Removed { .. }) => {

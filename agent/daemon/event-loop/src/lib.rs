@@ -40,7 +40,7 @@ use weave_proto::peer::{PodAddress, RoutedBody};
 use weave_proto::{PeerKey, PeerName};
 use weave_reporting::recorder::recorder;
 use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
-use weave_topology::Target;
+use weave_topology::{LookupError, Target};
 
 pub use executor::{Effect, Executor, QueryEvent, run_executor};
 pub use handle::{EventLoopError, EventLoopHandle, internal};
@@ -71,7 +71,7 @@ pub enum Input {
     /// A link was established. Its later events come through the queue of events.
     Peer(PeerEvent),
     /// The result of resolving a host name.
-    Resolved(Target, Result<Vec<std::net::SocketAddr>, String>),
+    Resolved(Target, Result<Vec<std::net::SocketAddr>, LookupError>),
     /// A request to the allocator.
     Request(Request, ReplySender),
     /// The operator adds peers to connect to.
@@ -191,10 +191,9 @@ impl EventLoop {
     }
 
     fn publish_allocations(&self) {
-        let current = || self.router.ipam().allocations();
-        let is_changed = current().ne(self.allocations.borrow().iter());
+        let is_changed = self.router.ipam().allocations().ne(self.allocations.borrow().iter());
         if is_changed {
-            self.allocations.send_replace(current().cloned().collect());
+            self.allocations.send_replace(self.router.ipam().allocations().cloned().collect());
         }
     }
 
@@ -206,6 +205,7 @@ impl EventLoop {
             if self.send_effects(Vec::new()).await.is_err() {
                 return;
             }
+
             let wake = self.wake_at();
             let mut event = None;
             let mut report = None;
@@ -222,6 +222,7 @@ impl EventLoop {
                 Some(request) = self.status.requests.recv() => self.status.add_request(request),
                 () = sleep_until(wake) => {}
             }
+
             let now = Instant::now();
             self.router.set_wall_clock(unix_time(), now);
             let mut changes = Vec::new();
@@ -374,7 +375,7 @@ impl EventLoop {
             effects.extend(self.effect(output));
         }
         effects.extend(changes.into_iter().map(Effect::Ack));
-        if effects.iter().any(|effect| matches!(effect, Effect::Output(Output::Persist(_)))) {
+        if effects.iter().any(Effect::is_store_change) {
             self.publish_allocations();
         }
         self.update_status(&effects);
@@ -386,21 +387,23 @@ impl EventLoop {
 
     /// Publishes the status if that is due, or if the effects confirm a change: a caller that then reads the status must see it.
     fn update_status(&mut self, effects: &[Effect]) {
-        let has = |is_wanted: fn(&Effect) -> bool| effects.iter().any(is_wanted);
         // Probes change only measurements ("figures"), such as round-trip times. These are published less often.
-        if has(|effect| !matches!(effect, Effect::Output(Output::Probe(_)))) {
+        if effects.iter().any(|effect| !matches!(effect, Effect::Output(Output::Probe(_)))) {
             self.status.mark_changed();
         } else if !effects.is_empty() {
             self.status.mark_figures_changed();
         }
+
         // A brief status need not show the change, because callers then request the complete one.
-        let must_show_change =
-            !self.status.is_brief() && has(|effect| matches!(effect, Effect::Output(Output::Persist(_))));
-        let confirms_targets = must_show_change && has(|effect| matches!(effect, Effect::Ack(_)));
-        let confirms_addresses = must_show_change && has(|effect| matches!(effect, Effect::Reply(..)));
+        let must_show_change = !self.status.is_brief() && effects.iter().any(Effect::is_store_change);
+        let confirms_targets =
+            must_show_change && effects.iter().any(|effect| matches!(effect, Effect::Ack(_)));
+        let confirms_addresses =
+            must_show_change && effects.iter().any(|effect| matches!(effect, Effect::Reply(..)));
         // The admin node's command reports that this node knows a list, so the status must have it by then.
-        let has_new_list =
-            must_show_change && has(|effect| matches!(effect, Effect::Output(Output::Members(_))));
+        let has_new_list = must_show_change
+            && effects.iter().any(|effect| matches!(effect, Effect::Output(Output::Members(_))));
+
         // Only a whole update shows new targets. For addresses, a partial update is enough, and is cheaper.
         if confirms_targets || has_new_list {
             return self.status.publish(&self.router, Instant::now());
@@ -419,13 +422,17 @@ impl EventLoop {
             }
             Output::PodAddresses(pods) => {
                 // Sending fails if nothing enforces policies, or too many pods are new.
-                pods.into_iter().for_each(|pod| drop(self.pods.try_send(pod)));
+                for pod in pods {
+                    drop(self.pods.try_send(pod));
+                }
                 None
             }
             Output::Listed(peer, listed) => {
                 self.directory.send_modify(|directory| {
-                    directory.remove(&peer);
-                    directory.extend(listed.map(|listed| (peer, listed)));
+                    match listed {
+                        Some(listed) => directory.insert(peer, listed),
+                        None => directory.remove(&peer),
+                    };
                 });
                 None
             }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc};
-use weave_topology::Target;
+use weave_topology::{LookupError, Target};
 
 use super::Input;
 
@@ -24,9 +24,12 @@ pub(super) async fn resolve(target: Target, port: u16, inputs: mpsc::Sender<Inpu
     let _ = inputs.send(Input::Resolved(target, found)).await;
 }
 
-async fn look_up(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+async fn look_up(name: &str, port: u16) -> Result<Vec<SocketAddr>, LookupError> {
     let Ok(_slot) = tokio::time::timeout(QUEUE_TIMEOUT, SLOTS.acquire()).await else {
-        return Err(format!("the name server is too slow: {MAX_LOOKUPS} other lookups wait for it"));
+        return Err(LookupError::TooManyLookups(MAX_LOOKUPS));
     };
-    tokio::net::lookup_host((name, port)).await.map(Iterator::collect).map_err(|error| error.to_string())
+    match tokio::net::lookup_host((name, port)).await {
+        Ok(addresses) => Ok(addresses.collect()),
+        Err(error) => Err(LookupError::Resolver(error.to_string())),
+    }
 }

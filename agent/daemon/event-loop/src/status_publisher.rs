@@ -201,8 +201,10 @@ impl StatusPublisher {
             self.brief_interval()
         } else if self.changed || self.links.is_outdated() {
             Some(STATUS_INTERVAL.max(pause_after(self.last_update_took)))
+        } else if self.figures_changed {
+            Some(FIGURES_INTERVAL)
         } else {
-            self.figures_changed.then_some(FIGURES_INTERVAL)
+            None
         }
     }
 
@@ -356,16 +358,17 @@ impl StatusPublisher {
     }
 
     fn absent_peers(&self, router: &Router, ipam: &IpamStatus) -> Vec<AbsentPeer> {
-        let describe = |name| {
-            let saved = router.topology().known_peer(name);
-            AbsentPeer {
-                name,
+        let mut absent = Vec::new();
+        for share in ipam.shares.iter().filter(|share| !share.reachable) {
+            let saved = router.topology().known_peer(share.peer);
+            absent.push(AbsentPeer {
+                name: share.peer,
                 overlay: saved.and_then(|peer| peer.overlay),
                 underlay: saved.and_then(|peer| peer.underlay).map(|address| address.ip()),
-                last_seen: self.last_seen.of(name),
-            }
-        };
-        ipam.shares.iter().filter(|share| !share.reachable).map(|share| describe(share.peer)).collect()
+                last_seen: self.last_seen.of(share.peer),
+            });
+        }
+        absent
     }
 
     fn add_sessions<'a>(&self, methods: impl Iterator<Item = (PeerName, &'a mut MethodStatus)>) {

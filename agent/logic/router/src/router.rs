@@ -38,7 +38,7 @@ use weave_proto::peer::{
     SpaceMessage, Summary,
 };
 use weave_proto::{Cidr, PeerName};
-use weave_topology::{DialId, LinkId, LinkUp, PortState, Reason, Target, Topology};
+use weave_topology::{DialId, LinkId, LinkUp, LookupError, PortState, Reason, Target, Topology};
 
 use self::directories::Directories;
 use self::directory::Mesh;
@@ -190,7 +190,12 @@ impl Router {
     }
 
     /// Handles the result of a name lookup.
-    pub fn handle_resolved(&mut self, target: &Target, found: Result<Vec<SocketAddr>, String>, now: Instant) {
+    pub fn handle_resolved(
+        &mut self,
+        target: &Target,
+        found: Result<Vec<SocketAddr>, LookupError>,
+        now: Instant,
+    ) {
         self.topology.handle_resolved(target, found, now);
         self.run_until_idle(now);
     }

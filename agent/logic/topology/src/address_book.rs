@@ -150,7 +150,7 @@ impl AddressEntry {
 
     /// Returns the peer that must be introduced before the next attempt.
     pub(crate) fn awaited_introduction(&self) -> Option<PeerName> {
-        self.intent.peer.filter(|_| self.intent.needs_introduction && !self.is_introduced)
+        if self.intent.needs_introduction && !self.is_introduced { self.intent.peer } else { None }
     }
 
     /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own address.
@@ -162,8 +162,13 @@ impl AddressEntry {
             DialPriority::Unneeded => return None,
         };
         // The other peer may have traffic, so its introduction interrupts a rest.
-        let rest = self.intent.rest.filter(|_| !self.is_introduced);
-        Some(rest.and_then(|rest| self.attempts.end_of(rest)).map_or(due, |end| end.max(due)))
+        if self.is_introduced {
+            return Some(due);
+        }
+        match self.intent.rest.and_then(|rest| self.attempts.end_of(rest)) {
+            Some(end_of_rest) => Some(end_of_rest.max(due)),
+            None => Some(due),
+        }
     }
 
     const fn is_dialing(&self) -> bool {

@@ -34,7 +34,7 @@ use crate::mesh_snapshot::MeshView;
 use crate::rounds::{QUIET_TIME, Rounds};
 use crate::sparse::{self, Sparse};
 use crate::subnets::is_same_family;
-use crate::target_resolver::TargetResolver;
+use crate::target_resolver::{LookupError, TargetResolver};
 use crate::tcp_targets::TcpTargets;
 use crate::{Config, DialId, Direction, Notice, Output, Reason, SavedPeer, Target, link_limit};
 
@@ -51,6 +51,14 @@ const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 const FULL_PEER_FACTOR: u32 = 10;
 /// Limits how many introductions begin, so that the limit on their steps lets all of them end.
 const INTRODUCTION_LIMIT: RateLimit = RateLimit { per_second: 2, burst: 32 };
+
+/// An address at which a peer may be reached.
+struct DiscoveredAddress {
+    peer: PeerName,
+    addr: SocketAddr,
+    /// The delay of the first attempt.
+    delay: Duration,
+}
 
 #[derive(Debug)]
 pub(crate) struct Connector {
@@ -174,7 +182,7 @@ impl Connector {
     pub(crate) fn on_resolved(
         &mut self,
         target: &Target,
-        found: Result<Vec<SocketAddr>, String>,
+        found: Result<Vec<SocketAddr>, LookupError>,
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Output> {
@@ -385,32 +393,23 @@ impl Connector {
     /// Computes which addresses may be dialled, and why.
     fn dial_intents(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, DialIntent> {
         let linked = view.links.addresses();
-        let priority_of = |addr: SocketAddr, expected: Option<PeerName>| {
-            let peer = self.addresses.peer_at(addr).or(expected);
-            if linked.contains_key(&addr) || peer.is_some_and(|peer| view.links.has_udp(peer)) {
-                DialPriority::Unneeded
-            } else if peer.is_some_and(|peer| view.links.has(peer)) {
-                // A link by UDP would replace the one by TCP, so no limit applies.
-                DialPriority::Required
-            } else {
-                self.sparse.priority(peer, view)
-            }
-        };
         let mut intents: BTreeMap<_, _> =
             linked.iter().map(|(&addr, &peer)| (addr, DialIntent::linked(peer))).collect();
+
         let sampled = self.resolver.addresses().filter(|&addr| self.sparse.may_dial_target(addr));
         let exempt = self.exempt.iter().flat_map(|target| self.resolver.addresses_of(target));
         let hidden = self.hidden_peers(view);
         for (addr, peer) in self.sparse.peers_at(sampled.chain(exempt), view) {
             let hidden = hidden.get(&addr).copied();
-            let mut priority = priority_of(addr, peer.or(hidden));
+            let mut priority = self.dial_priority(addr, peer.or(hidden), &linked, view);
             if priority == DialPriority::Spare && self.needs_hub_at(addr, view) {
                 priority = DialPriority::Optional;
             }
             intents.insert(addr, DialIntent { is_target: true, ..DialIntent::new(priority, hidden) });
         }
-        for (peer, addr, address_delay) in self.discovered(view) {
-            let priority = priority_of(addr, Some(peer));
+
+        for DiscoveredAddress { peer, addr, delay: address_delay } in self.discovered(view) {
+            let priority = self.dial_priority(addr, Some(peer), &linked, view);
             // Other peers cannot know that this one has restarted, and its encrypted packets wait for the links.
             let is_returning = view.links.count() == 0 && !self.sparse.is_large();
             let dialer_delay =
@@ -426,12 +425,32 @@ impl Connector {
             let intent = DialIntent { delay, needs_introduction, ..DialIntent::new(priority, None) };
             intents.entry(addr).or_insert(intent).peer.get_or_insert(peer);
         }
+
         let has_hub = view.links.in_use().any(|link| link.is_quiet && self.leads_to_target(link));
         for (&addr, intent) in &mut intents {
             intent.rest = self.rest(addr, intent, has_hub, view);
         }
         self.plan_second_family(&mut intents, view);
         intents
+    }
+
+    /// Returns how much a link to `addr` is needed. `expected` is the peer to assume if none is known there.
+    fn dial_priority(
+        &self,
+        addr: SocketAddr,
+        expected: Option<PeerName>,
+        linked: &BTreeMap<SocketAddr, PeerName>,
+        view: MeshView<'_>,
+    ) -> DialPriority {
+        let peer = self.addresses.peer_at(addr).or(expected);
+        if linked.contains_key(&addr) || peer.is_some_and(|peer| view.links.has_udp(peer)) {
+            DialPriority::Unneeded
+        } else if peer.is_some_and(|peer| view.links.has(peer)) {
+            // A link by UDP would replace the one by TCP, so no limit applies.
+            DialPriority::Required
+        } else {
+            self.sparse.priority(peer, view)
+        }
     }
 
     /// Changes the intents for the targets in the family that no link with a hub uses (`families.rs`).
@@ -447,7 +466,7 @@ impl Connector {
             let may_be_hub = peer.is_none_or(|peer| hubs.iter().any(|hub| hub.peer() == peer));
             if may_be_hub && !hubs.iter().any(|hub| is_same_family(hub.addr, addr)) {
                 intent.is_second_family = true;
-                intent.rest = (!self.lacks_busy_link(view)).then_some(SHORT_REST);
+                intent.rest = if self.lacks_busy_link(view) { None } else { Some(SHORT_REST) };
                 if self.families.last_checked.is_none() && !linked.contains_key(&addr) {
                     intent.priority = DialPriority::Required;
                 }
@@ -499,7 +518,7 @@ impl Connector {
     ) -> Option<Duration> {
         let Some(peer) = intent.peer.or_else(|| self.addresses.peer_at(addr)) else {
             let is_private = matches!(addr, SocketAddr::V4(addr) if addr.ip().is_private());
-            return (self.is_hidden && has_hub && is_private).then_some(UNKNOWN_REST);
+            return if self.is_hidden && has_hub && is_private { Some(UNKNOWN_REST) } else { None };
         };
         let is_peer_hidden = is_hidden(view.peers.saved.get(peer)?.features);
         let is_nearby = !(self.is_hidden || is_peer_hidden) || self.own_network.contains(&peer);
@@ -508,7 +527,7 @@ impl Connector {
         }
         if !view.snapshot.graph().is_reachable(peer) {
             // A site that returns dials the hub. Without a hub, only the dials of both ends open their NATs.
-            return (has_hub && is_peer_hidden && !intent.is_target).then_some(SHORT_REST);
+            return if has_hub && is_peer_hidden && !intent.is_target { Some(SHORT_REST) } else { None };
         }
         let is_private = is_peer_hidden && view.peers.local_address(peer) == Some(addr);
         if intent.is_target && !is_private {
@@ -533,34 +552,40 @@ impl Connector {
         hidden
     }
 
-    /// Returns the possible addresses of peers without a link by UDP, and the delay of the first attempt at each.
-    fn discovered(&self, view: MeshView<'_>) -> Vec<(PeerName, SocketAddr, Duration)> {
+    /// Returns the possible addresses of peers without a link by UDP.
+    fn discovered(&self, view: MeshView<'_>) -> Vec<DiscoveredAddress> {
         let mut found = Vec::new();
         if !self.discovery {
             return found;
         }
-        let is_wanted = |peer: &&SavedPeer| {
-            peer.name != self.me
-                && !view.links.has_udp(peer.name)
-                && (view.links.has(peer.name) || self.sparse.may_dial(peer.name, peer.features))
-        };
+
         let mut own = view.snapshot.read_addresses(self.me, view.peers);
         own.extend(self.families.own.iter().flat_map(|addresses| addresses.both()));
-        for &SavedPeer { name, .. } in view.peers.saved.expected().filter(is_wanted) {
+        for saved in view.peers.saved.expected().filter(|peer| self.wants_udp_link(peer, view)) {
+            let name = saved.name;
             let seen = view.snapshot.addresses(name).unwrap_or_default();
             let unseen = self.families.unseen(name, seen);
             let is_behind_same_nat =
                 seen.iter().chain(&unseen).any(|addr| own.iter().any(|own| own.ip() == addr.ip()));
             let local = if is_behind_same_nat { view.peers.local_address(name) } else { None };
             for (&addr, position) in local.iter().chain(seen).chain(&unseen).zip(0..) {
-                found.push((name, addr, ADDRESS_INTERVAL * position));
+                found.push(DiscoveredAddress { peer: name, addr, delay: ADDRESS_INTERVAL * position });
             }
         }
-        for peer in view.peers.saved.lost().filter(is_wanted) {
-            let addresses = view.peers.saved.search_addresses(peer);
-            found.extend(addresses.into_iter().map(|addr| (peer.name, addr, Duration::ZERO)));
+
+        for peer in view.peers.saved.lost().filter(|peer| self.wants_udp_link(peer, view)) {
+            for addr in view.peers.saved.search_addresses(peer) {
+                found.push(DiscoveredAddress { peer: peer.name, addr, delay: Duration::ZERO });
+            }
         }
         found
+    }
+
+    /// Returns whether `peer` has no link by UDP, and may be dialled for one.
+    fn wants_udp_link(&self, peer: &SavedPeer, view: MeshView<'_>) -> bool {
+        peer.name != self.me
+            && !view.links.has_udp(peer.name)
+            && (view.links.has(peer.name) || self.sparse.may_dial(peer.name, peer.features))
     }
 
     /// Returns the peers whose links to close, because there are too many. Spare links of a large mesh are closed first.

@@ -76,6 +76,9 @@ impl Attempts {
 
     /// Returns when a rest of this length ends. `None` if the address does not rest yet.
     pub(crate) fn end_of(&self, rest: Duration) -> Option<Instant> {
-        Some(self.last.filter(|_| self.count >= ATTEMPTS_BEFORE_REST)? + rest)
+        if self.count < ATTEMPTS_BEFORE_REST {
+            return None;
+        }
+        Some(self.last? + rest)
     }
 }

@@ -194,7 +194,10 @@ impl Gossip {
 
     /// Returns when to call [`Self::flush`] for announcements that wait.
     pub(crate) fn news_due(&self) -> Option<Instant> {
-        (!self.news.is_empty()).then_some(self.next_news)
+        if self.news.is_empty() {
+            return None;
+        }
+        Some(self.next_news)
     }
 
     /// Returns when to call [`Self::start_round`].

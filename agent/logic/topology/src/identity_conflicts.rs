@@ -82,7 +82,7 @@ impl IdentityConflicts {
     /// Returns a text for the operator if another agent has this peer's identity.
     pub(crate) fn duplicate_holder(&self, now: Instant) -> Option<&str> {
         let (text, until) = self.duplicate.as_ref()?;
-        (now < *until).then_some(text)
+        if now < *until { Some(text) } else { None }
     }
 
     pub(crate) fn duplicate_expires_at(&self) -> Option<Instant> {

@@ -72,4 +72,5 @@ pub use api::{
 pub use comparisons::ComparisonPace;
 pub use link_lists::LinkLists;
 pub use target::{Target, TargetError};
+pub use target_resolver::LookupError;
 pub use topology::{AdmittedKeys, Topology};

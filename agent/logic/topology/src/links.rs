@@ -111,7 +111,10 @@ impl Link {
 
     /// Returns the address at which the peer can be dialled. `None` if the link uses TCP.
     pub(crate) fn udp_addr(&self) -> Option<SocketAddr> {
-        (!self.is_tcp()).then_some(self.addr)
+        if self.is_tcp() {
+            return None;
+        }
+        Some(self.addr)
     }
 
     /// Returns whether the link uses UDP, and its ends are in different subnets.
@@ -300,7 +303,7 @@ fn choose_primary(links: &mut [Link], now: Instant) {
     let lifetime = if is_quiet { QUIET_DUPLICATE_LIFETIME } else { DUPLICATE_LIFETIME };
     for (at, link) in links.iter_mut().enumerate() {
         let is_duplicate = at > 0 && link.confirmed;
-        link.close_at = is_duplicate.then(|| link.close_at.unwrap_or(now + lifetime));
+        link.close_at = if is_duplicate { Some(link.close_at.unwrap_or(now + lifetime)) } else { None };
     }
 }
 

@@ -89,7 +89,8 @@ impl MeshSnapshot {
     pub(crate) fn due(&self) -> Option<Instant> {
         match &self.update {
             Some(update) => Some(update.begun),
-            None => self.next_update.filter(|_| self.outdated),
+            None if self.outdated => self.next_update,
+            None => None,
         }
     }
 

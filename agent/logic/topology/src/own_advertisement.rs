@@ -194,8 +194,10 @@ impl OwnAdvertisement {
                 !old.links.is_empty() && old.links.iter().all(|it| links.binary_search(it).is_ok());
             let longer = if self.has_new_peer { NEW_LINKS_INTERVAL } else { SPARE_LINKS_INTERVAL };
             Some(if self.is_mesh_large && only_adds { longer } else { shortest })
+        } else if info.free != old.free {
+            Some(FREE_COUNT_INTERVAL)
         } else {
-            (info.free != old.free).then_some(FREE_COUNT_INTERVAL)
+            None
         }
     }
 }

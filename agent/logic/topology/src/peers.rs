@@ -140,7 +140,10 @@ struct Entry {
 
 impl Entry {
     fn active_advertisement(&self) -> Option<&Advertisement> {
-        (!matches!(self.reachability, Reachability::Departed { .. })).then_some(&self.advertisement)
+        if matches!(self.reachability, Reachability::Departed { .. }) {
+            return None;
+        }
+        Some(&self.advertisement)
     }
 
     fn is_offered(&self, now: Instant) -> bool {

@@ -35,7 +35,10 @@ impl Rounds {
     pub(crate) fn on_failure(&mut self, peer: PeerName, now: Instant) {
         self.waiting.insert(peer);
         let is_round_ahead = self.next_round.is_some_and(|round| now < round);
-        let latest = self.latest_round.filter(|_| is_round_ahead).unwrap_or(now + MAX_ROUND_INTERVAL);
+        let latest = match self.latest_round {
+            Some(latest) if is_round_ahead => latest,
+            _ => now + MAX_ROUND_INTERVAL,
+        };
         self.last_failure = Some(now);
         self.next_round = Some(latest.min(now + ROUND_INTERVAL));
         self.latest_round = Some(latest);
@@ -53,7 +56,7 @@ impl Rounds {
 
     /// Returns the earliest time for the introduction of a peer. `None` if it need not wait.
     pub(crate) fn earliest(&self, peer: PeerName) -> Option<Instant> {
-        self.next_round.filter(|_| self.waiting.contains(&peer))
+        if self.waiting.contains(&peer) { self.next_round } else { None }
     }
 }
 

@@ -163,7 +163,10 @@ impl SavedPeers {
 
     /// Returns when to call [`Self::take_due`]. `None` if no change waits.
     pub(crate) fn next_write(&self) -> Option<Instant> {
-        self.last_write.filter(|_| self.has_unsaved()).map(|last| last + PERSIST_INTERVAL)
+        if !self.has_unsaved() {
+            return None;
+        }
+        Some(self.last_write? + PERSIST_INTERVAL)
     }
 
     /// Returns the changed peers if it is time to store them.

@@ -282,7 +282,7 @@ impl Sparse {
 
     /// Returns how many links to keep: the `needed` ones and the spare ones. `None` if the mesh is small.
     pub(crate) fn limit(&self, needed: usize) -> Option<NonZeroUsize> {
-        self.is_large().then(|| MAX_SPARE_LINKS.saturating_add(needed))
+        if self.is_large() { Some(MAX_SPARE_LINKS.saturating_add(needed)) } else { None }
     }
 
     /// Returns the peers whose spare links to close, because there are too many. `salt` orders equal ones.
@@ -291,16 +291,21 @@ impl Sparse {
         if !view.links.neighbours().all(|peer| link_limit::has_circle_links(peer, view.snapshot)) {
             return Vec::new();
         }
-        let is_spare = |peer| {
-            let advertised = view.peers.advertisement(peer).map(|known| known.features);
-            view.links.to(peer).is_some_and(|link| {
-                !link.is_quiet && self.is_spare(peer, advertised.unwrap_or(link.hello.features))
-            })
-        };
-        let needed = view.links.neighbours().filter(|&peer| !is_spare(peer)).count();
+
+        let needed = view.links.neighbours().filter(|&peer| !self.has_spare_link(peer, view)).count();
         let Some(limit) = self.limit(needed) else { return Vec::new() };
-        let order = |peer| is_spare(peer).then(|| tie_breaker(salt, peer));
+        let order = |peer| self.has_spare_link(peer, view).then(|| tie_breaker(salt, peer));
         link_limit::links_to_close(self.me, limit, view, order, now)
+    }
+
+    /// Returns whether there is a link to `peer`, and it is a spare one. A quiet link never is.
+    fn has_spare_link(&self, peer: PeerName, view: MeshView<'_>) -> bool {
+        let Some(link) = view.links.to(peer) else { return false };
+        let features = match view.peers.advertisement(peer) {
+            Some(advertisement) => advertisement.features,
+            None => link.hello.features,
+        };
+        !link.is_quiet && self.is_spare(peer, features)
     }
 }
 

@@ -142,7 +142,7 @@ impl Topology {
             return Some(saved.underlay?.ip());
         }
         let linked = self.links.to(peer)?.udp_addr()?;
-        (Some(linked) == self.peers.local_address(peer)).then(|| linked.ip())
+        if Some(linked) == self.peers.local_address(peer) { Some(linked.ip()) } else { None }
     }
 
     /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must not give out
@@ -192,17 +192,19 @@ impl Topology {
     ///
     /// [`LinkLists`]: crate::LinkLists
     pub fn peers_status(&self) -> Vec<PeerStatus> {
-        let status = |PeerView { advertisement, reachable }: PeerView<'_>| PeerStatus {
-            name: advertisement.name,
-            nickname: advertisement.nickname.clone(),
-            uid: advertisement.uid,
-            version: advertisement.version.0,
-            overlay: advertisement.overlay,
-            reachable,
-            links: Arc::default(),
-            method: None,
-        };
-        let mut peers: Vec<PeerStatus> = self.peers().map(status).collect();
+        let mut peers = Vec::new();
+        for PeerView { advertisement, reachable } in self.peers() {
+            peers.push(PeerStatus {
+                name: advertisement.name,
+                nickname: advertisement.nickname.clone(),
+                uid: advertisement.uid,
+                version: advertisement.version.0,
+                overlay: advertisement.overlay,
+                reachable,
+                links: Arc::default(),
+                method: None,
+            });
+        }
         peers.sort_by_key(|peer| (peer.name != self.me(), peer.name));
         peers
     }

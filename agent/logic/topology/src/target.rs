@@ -151,15 +151,17 @@ fn parse_port(text: &str, port: &str) -> Result<u16, TargetError> {
 
 /// Returns whether `host` can be a DNS name. A text of digits and dots is a mistyped address.
 fn is_name(host: &str) -> bool {
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
-    };
     let host = host.strip_suffix('.').unwrap_or(host);
     let looks_like_address = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    !looks_like_address && host.len() <= MAX_NAME && host.split('.').all(label)
+    !looks_like_address && host.len() <= MAX_NAME && host.split('.').all(is_label)
+}
+
+/// Returns whether `label` may stand between the dots of a host name.
+fn is_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+        && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
 }
 
 impl fmt::Display for Target {

@@ -21,6 +21,23 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of addresses per name. A headless Service may have hundreds, but a few peers report all others.
 const MAX_ADDRESSES: usize = 8;
 
+/// Why the host name of a target was not resolved.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LookupError {
+    /// The system's resolver has failed with this message.
+    #[error("{0}")]
+    Resolver(String),
+    /// The lookup has not started, because this many others are running.
+    #[error("the name server is too slow: {0} other lookups wait for it")]
+    TooManyLookups(usize),
+    /// The resolver has returned an empty list.
+    #[error("the name has no address")]
+    NoAddress,
+    /// No result has arrived in time.
+    #[error("the resolver has not replied")]
+    TimedOut,
+}
+
 #[derive(Debug)]
 enum Phase {
     /// The next lookup is due at this time.
@@ -115,7 +132,7 @@ impl TargetResolver {
     pub(crate) fn on_resolved(
         &mut self,
         target: &Target,
-        found: Result<Vec<SocketAddr>, String>,
+        found: Result<Vec<SocketAddr>, LookupError>,
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Output> {
@@ -123,8 +140,8 @@ impl TargetResolver {
         lookup.last_result = Some(now);
         let mut addresses = match found {
             Ok(addresses) if !addresses.is_empty() => addresses,
-            Ok(_) => return lookup.fail(target, "the name has no address".to_owned(), rng, now),
-            Err(error) => return lookup.fail(target, error, rng, now),
+            Ok(_) => return lookup.fail(target, &LookupError::NoAddress, rng, now),
+            Err(error) => return lookup.fail(target, &error, rng, now),
         };
         addresses.sort_unstable();
         addresses.dedup();
@@ -157,7 +174,7 @@ impl TargetResolver {
                     outputs.push(Output::Resolve(target.clone()));
                 }
                 Phase::Resolving(until) if until <= now => {
-                    outputs.extend(lookup.fail(target, "the resolver has not replied".to_owned(), rng, now));
+                    outputs.extend(lookup.fail(target, &LookupError::TimedOut, rng, now));
                 }
                 Phase::Waiting(_) | Phase::Resolving(_) => {}
             }
@@ -175,11 +192,18 @@ impl TargetResolver {
 }
 
 impl Lookup {
-    fn fail(&mut self, target: &Target, text: String, rng: &mut impl Rng, now: Instant) -> Option<Output> {
+    fn fail(
+        &mut self,
+        target: &Target,
+        error: &LookupError,
+        rng: &mut impl Rng,
+        now: Instant,
+    ) -> Option<Output> {
         self.phase = Phase::Waiting(now + self.backoff.next(rng));
+        let text = error.to_string();
         let is_new = self.last_error.as_ref() != Some(&text);
         self.last_error = Some(text.clone());
-        is_new.then(|| Output::Notify(Notice::Unresolved { target: target.clone(), text }))
+        if is_new { Some(Output::Notify(Notice::Unresolved { target: target.clone(), text })) } else { None }
     }
 }
 

@@ -46,7 +46,10 @@ pub(crate) struct TcpTarget {
 impl TcpTarget {
     /// Returns when to dial. `None` during an attempt, and while no link is needed.
     pub(crate) fn due(&self) -> Option<Instant> {
-        let first = self.needed_since.filter(|_| self.dial.is_none())? + FALLBACK_DELAY;
+        if self.dial.is_some() {
+            return None;
+        }
+        let first = self.needed_since? + FALLBACK_DELAY;
         Some(self.retry_at.map_or(first, |retry_at| retry_at.max(first)))
     }
 
@@ -112,7 +115,7 @@ impl TcpTargets {
             // A large mesh needs no link with a reachable peer, unless UDP has failed.
             let is_served = |peer| view.links.has(peer) || (is_reachable(&peer) && !udp.is_silent(peer));
             let is_needed = !is_own_address && !state.peer.is_some_and(is_served);
-            state.needed_since = is_needed.then(|| state.needed_since.unwrap_or(now));
+            state.needed_since = if is_needed { Some(state.needed_since.unwrap_or(now)) } else { None };
         }
     }
 
@@ -152,7 +155,7 @@ impl TcpTargets {
         state.retry_at = Some(now + delay);
         let notice = Notice::TcpDialFailed { target: target.clone(), text: reason.text.clone() };
         let is_new = state.last_error.replace(reason.clone()) != Some(reason);
-        (is_new && !state.is_own_address()).then_some(Output::Notify(notice))
+        if is_new && !state.is_own_address() { Some(Output::Notify(notice)) } else { None }
     }
 
     /// Notes that a link has ended, also one by UDP or one that the other peer never accepted.

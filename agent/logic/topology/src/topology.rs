@@ -37,6 +37,7 @@ use crate::peers::Peers;
 use crate::rejections::Rejections;
 use crate::return_links::ReturnLinks;
 use crate::sparse::ENTRY_LINKS;
+use crate::target_resolver::LookupError;
 use crate::{
     ComparisonPace, Config, DialId, LinkId, LinkUp, LocalInfo, Notice, Output, Reason, RejectedGossip,
     Target, Unroutable,
@@ -233,7 +234,12 @@ impl Topology {
     }
 
     /// Handles the addresses of a name, or the error of its lookup.
-    pub fn handle_resolved(&mut self, target: &Target, found: Result<Vec<SocketAddr>, String>, now: Instant) {
+    pub fn handle_resolved(
+        &mut self,
+        target: &Target,
+        found: Result<Vec<SocketAddr>, LookupError>,
+        now: Instant,
+    ) {
         let notice = self.connector.on_resolved(target, found, &mut self.rng, now);
         self.outputs.extend(notice);
         self.finish_update(now);

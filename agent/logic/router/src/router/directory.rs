@@ -186,7 +186,7 @@ impl<C: Replicated> DirectoryState<C> {
     /// Returns when to call [`Self::sync`].
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let summary = self.is_used().then_some(self.next_summary);
-        let news = (!self.news.is_empty()).then_some(self.next_news);
+        let news = if self.news.is_empty() { None } else { Some(self.next_news) };
         [summary, news, self.is_own_unsent.then_some(self.next_send)].into_iter().flatten().min()
     }
 
@@ -410,7 +410,11 @@ impl<C: Replicated> DirectoryState<C> {
         if is_listable && let Some(wanted) = self.wanted.get(&peer) {
             mesh.send::<C>(wanted.announced_on, DirectoryMessage::Request(vec![peer]));
         }
-        let Some(listed) = self.listings.get(&peer).filter(|_| peer != self.me) else { return };
+        if peer == self.me {
+            return;
+        }
+
+        let Some(listed) = self.listings.get(&peer) else { return };
         let unreachable_since = self.unreachable_since(mesh, peer, now);
         if !is_listable {
             self.set_listed(mesh, peer, None);
@@ -421,8 +425,11 @@ impl<C: Replicated> DirectoryState<C> {
     }
 
     fn unreachable_since(&self, mesh: &Mesh<'_>, peer: PeerName, now: Instant) -> Option<Instant> {
+        if mesh.topology.is_reachable(peer) {
+            return None;
+        }
         let known = self.listings.get(&peer).and_then(|listed| listed.unreachable_since);
-        (!mesh.topology.is_reachable(peer)).then(|| known.unwrap_or(now))
+        Some(known.unwrap_or(now))
     }
 
     /// Returns whether the name belongs to another peer that is known.

@@ -150,11 +150,14 @@ impl Router {
 
     /// Returns the first names with their host names. `None` if there are no names.
     pub(super) fn describe(&self, names: &BTreeSet<PeerName>) -> Option<String> {
-        let describe = |&name: &PeerName| match self.nickname(name) {
+        if names.is_empty() {
+            return None;
+        }
+        let described = names.iter().map(|&name| match self.nickname(name) {
             Some(nickname) => format!("{name}({nickname})"),
             None => name.to_string(),
-        };
-        (!names.is_empty()).then(|| abridged(names.iter().map(describe), MAX_NAMED))
+        });
+        Some(abridged(described, MAX_NAMED))
     }
 }
 

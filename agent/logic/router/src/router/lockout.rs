@@ -60,7 +60,10 @@ impl Lockout {
     }
 
     pub(super) fn next_check(&self) -> Option<Instant> {
-        (!self.saved.unconfirmed.is_empty()).then_some(self.last_check + CHECK_INTERVAL)
+        if self.saved.unconfirmed.is_empty() {
+            return None;
+        }
+        Some(self.last_check + CHECK_INTERVAL)
     }
 
     fn set_secrets(&mut self, secrets: BTreeSet<u64>, peers: impl Iterator<Item = PeerName>, now: Instant) {

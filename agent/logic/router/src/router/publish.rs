@@ -7,6 +7,7 @@
 //! * A *distant* peer has no link with this one and normally needs none, because the mesh is large.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Instant;
 
 use weave_paths::PeerInfo;
@@ -46,6 +47,7 @@ impl Router {
         if has_ranges {
             self.update_ranges(&mut peers);
         }
+
         let has_peers = !peers.is_empty();
         let changed = has_other || has_ranges || has_peers;
         if changed {
@@ -53,6 +55,7 @@ impl Router {
             self.send_terms();
             self.send_ipv6_range();
         }
+
         peers.extend(self.overlay.take_changed_sessions());
         self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
@@ -63,6 +66,7 @@ impl Router {
         if table_changed || changed || has_listings {
             self.publish_snapshot(table_changed);
         }
+
         if self.overlay.needed_links() != self.topology.needed_links() {
             self.topology.set_needed_links(self.overlay.needed_links().clone(), now);
             self.run_until_idle(now);
@@ -94,8 +98,10 @@ impl Router {
 
     /// Returns what is known about another peer. `None` if it must have no path.
     fn peer_info(&self, name: PeerName) -> Option<PeerInfo> {
-        let peer =
-            self.topology.known_peer(name).filter(|_| name != self.me && !self.lockout.contains(name))?;
+        if name == self.me || self.lockout.contains(name) {
+            return None;
+        }
+        let peer = self.topology.known_peer(name)?;
         Some(PeerInfo {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),
@@ -169,7 +175,9 @@ impl Router {
         for &name in changed {
             let unlinked = self.unlinked_peer(name);
             has_changed |= self.published.unlinked.remove(&name) != unlinked;
-            self.published.unlinked.extend(unlinked.map(|peer| (name, peer)));
+            if let Some(peer) = unlinked {
+                self.published.unlinked.insert(name, peer);
+            }
         }
         if has_changed {
             self.outputs
@@ -179,8 +187,11 @@ impl Router {
 
     /// Returns a reachable peer without a link, if both have tunnels in user space and may need them.
     fn unlinked_peer(&self, name: PeerName) -> Option<UnlinkedPeer> {
-        let has_tunnels = |features: Features| features.has(Features::SLEEVE) || features.has(Features::QUIC);
-        let peer = self.topology.known_peer(name).filter(|_| name != self.me)?;
+        if name == self.me {
+            return None;
+        }
+        let peer = self.topology.known_peer(name)?;
+
         let is_distant = self.topology.is_distant(peer);
         // A distant peer of a large mesh gets keys only on demand.
         let needs_keys =
@@ -188,37 +199,44 @@ impl Router {
         let is_unlinked = self.topology.link_to(name).is_none() && self.topology.is_reachable(name);
         let both_have_tunnels =
             has_tunnels(self.topology.own_advertisement().features) && has_tunnels(peer.features);
-        (is_unlinked && both_have_tunnels && needs_keys).then(|| UnlinkedPeer {
+        if !is_unlinked || !both_have_tunnels || !needs_keys {
+            return None;
+        }
+
+        let distant = if is_distant { self.topology.peer(name) } else { None };
+        Some(UnlinkedPeer {
             name,
             key: peer.key,
             underlay: peer.underlay.map(|addr| addr.ip()),
             awaits_introduction: self.topology.awaits_introduction(name),
             relays: self.topology.relays(name),
-            distant_uid: self.topology.peer(name).filter(|_| is_distant).map(|peer| peer.advertisement.uid),
+            distant_uid: distant.map(|peer| peer.advertisement.uid),
         })
     }
 
     /// Outputs a snapshot, unless it equals the last one.
     fn publish_snapshot(&mut self, table_changed: bool) {
-        let reserved = self.ipam.allocations().filter(|allocation| allocation.key.is_reserved());
-        let extra = reserved.filter(|allocation| allocation.key == AttachmentKey::extra(allocation.address));
-        let mut extra_addresses: Vec<_> = extra.map(|allocation| allocation.address).collect();
-        extra_addresses.sort_unstable();
+        let extra_addresses = self.extra_addresses();
         let address = self.own_addresses.exposed();
         let own_ranges = self.ranges_of(self.me);
         let ipv6 = self.ipv6_range();
         let tcp_listeners = self.tcp_listeners();
         let other_ipv6 = self.other_ipv6_ranges();
-        let table = table_changed.then(|| self.overlay.table());
+        let table = if table_changed { Some(self.overlay.table()) } else { None };
+
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
-        let is_same = |old: &NodeSnapshot| {
-            (old.address, &old.extra_addresses, &old.own_ranges) == (address, &extra_addresses, &own_ranges)
-                && (old.ipv6, &old.other_ipv6, &old.tcp_listeners) == (ipv6, &other_ipv6, &tcp_listeners)
-                && table.as_ref().is_none_or(|table| *table == *old.table)
-        };
-        if self.published.snapshot.as_ref().is_some_and(is_same) {
+        if let Some(old) = &self.published.snapshot
+            && old.address == address
+            && old.extra_addresses == extra_addresses
+            && old.own_ranges == own_ranges
+            && old.ipv6 == ipv6
+            && old.other_ipv6 == other_ipv6
+            && old.tcp_listeners == tcp_listeners
+            && table.as_ref().is_none_or(|table| *table == *old.table)
+        {
             return;
         }
+
         let new = NodeSnapshot {
             universe: self.range,
             ipv6,
@@ -233,4 +251,21 @@ impl Router {
         self.outputs.push_back(Output::Publish(Box::new(new.clone())));
         self.published.snapshot = Some(new);
     }
+
+    /// Returns the addresses that are allocated under [`AttachmentKey::extra`], sorted.
+    fn extra_addresses(&self) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        for allocation in self.ipam.allocations() {
+            if allocation.key.is_reserved() && allocation.key == AttachmentKey::extra(allocation.address) {
+                addresses.push(allocation.address);
+            }
+        }
+        addresses.sort_unstable();
+        addresses
+    }
+}
+
+/// Returns whether a peer with these features has tunnels in user space.
+fn has_tunnels(features: Features) -> bool {
+    features.has(Features::SLEEVE) || features.has(Features::QUIC)
 }

@@ -63,8 +63,13 @@ impl Router {
                 // The Nodes of a cluster have its policies, and cannot have the folder of an outside machine.
                 let is_outside = self.topology.own_advertisement().features.has(Features::OUTSIDE);
                 let is_comparable = peer.features.has(Features::OUTSIDE) == is_outside;
-                is_comparable
-                    .then(|| hash.map_or_else(|| "none".to_owned(), |hash| format!("version {hash:x}")))
+                if !is_comparable {
+                    return None;
+                }
+                match hash {
+                    Some(hash) => Some(format!("version {hash:x}")),
+                    None => Some("none".to_owned()),
+                }
             }
         }
     }
@@ -72,7 +77,7 @@ impl Router {
     /// Returns what a peer has listed since its last start.
     pub(super) fn listed_settings(&self, peer: &Advertisement) -> Option<&ListedSettings> {
         let listing = &self.directories.settings.listings().get(&peer.name)?.listing;
-        (listing.uid == peer.uid).then_some(&listing.entries)
+        if listing.uid == peer.uid { Some(&listing.entries) } else { None }
     }
 
     /// Returns this peer, and those to which links lead.

@@ -12,7 +12,7 @@ use weave_proto::local::status::{
 };
 use weave_proto::peer::Features;
 use weave_proto::{Names, Nickname, PeerName};
-use weave_topology::{Target, Topology};
+use weave_topology::Topology;
 
 use super::Router;
 
@@ -80,7 +80,7 @@ impl Router {
         let report = self.overlay.report(peer, now)?;
         let is_fastest = report.path == Some(Path::direct(Method::FastDp));
         let mut status = method_status(report, mtu);
-        status.obstacle = self.topology.obstacle(peer).filter(|_| !is_fastest);
+        status.obstacle = if is_fastest { None } else { self.topology.obstacle(peer) };
         if let Some(obstacle) = status.obstacle {
             for sentence in
                 [self.me, peer].into_iter().filter_map(|end| self.describe_obstacle(end, obstacle))
@@ -97,15 +97,15 @@ impl Router {
         match obstacle {
             Obstacle::Nat | Obstacle::TwoNats => match self.topology.nat(end) {
                 Some(nat) => Some(format!("{nickname} is behind {}", nat.kind)),
-                None => self
-                    .topology
-                    .has_feature(end, Features::BEHIND_FIREWALL)
-                    .then(|| format!("{nickname} is behind a firewall")),
+                None if self.topology.has_feature(end, Features::BEHIND_FIREWALL) => {
+                    Some(format!("{nickname} is behind a firewall"))
+                }
+                None => None,
             },
-            Obstacle::Tcp | Obstacle::NoUdp => self
-                .topology
-                .has_feature(end, Features::USES_TCP)
-                .then(|| format!("{nickname} gets no answer by UDP")),
+            Obstacle::Tcp | Obstacle::NoUdp if self.topology.has_feature(end, Features::USES_TCP) => {
+                Some(format!("{nickname} gets no answer by UDP"))
+            }
+            Obstacle::Tcp | Obstacle::NoUdp => None,
         }
     }
 
@@ -116,12 +116,13 @@ impl Router {
 
     /// Returns the targets of the configuration and the operator.
     pub fn targets(&self) -> Vec<TargetStatus> {
-        let targets = self.topology.targets();
-        let status = |target: &Target| TargetStatus {
-            target: target.to_string(),
-            problem: self.topology.lookup_error(target).map(|error| format!("cannot be looked up: {error}")),
-        };
-        targets.iter().map(status).collect()
+        let mut statuses = Vec::new();
+        for target in self.topology.targets().iter() {
+            let problem =
+                self.topology.lookup_error(target).map(|error| format!("cannot be looked up: {error}"));
+            statuses.push(TargetStatus { target: target.to_string(), problem });
+        }
+        statuses
     }
 
     pub const fn ipam(&self) -> &Ipam {
@@ -144,16 +145,17 @@ impl Router {
 
     /// Returns the host name of a known peer.
     pub(crate) fn nickname(&self, peer: PeerName) -> Option<Nickname> {
-        match self.topology.peer(peer) {
-            Some(view) => Some(view.advertisement.nickname.clone()),
-            None => {
-                let saved = self.topology.known_peer(peer).map(|saved| saved.nickname.clone());
-                let revoked = || {
-                    self.members().list.as_ref()?.revoked.iter().find(|it| it.name == peer)?.nickname.clone()
-                };
-                saved.or_else(|| self.outside.nickname(peer)).or_else(revoked)
-            }
+        if let Some(view) = self.topology.peer(peer) {
+            return Some(view.advertisement.nickname.clone());
         }
+        if let Some(saved) = self.topology.known_peer(peer) {
+            return Some(saved.nickname.clone());
+        }
+        if let Some(nickname) = self.outside.nickname(peer) {
+            return Some(nickname);
+        }
+        let list = self.members().list.as_ref()?;
+        list.revoked.iter().find(|revoked| revoked.name == peer)?.nickname.clone()
     }
 
     /// Returns what is wrong with the list of founders, with the ring, and with the keys of other agents.

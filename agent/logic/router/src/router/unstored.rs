@@ -60,7 +60,10 @@ impl Unstored {
 
     fn take_all(&mut self) -> Option<Output> {
         let Self { ops, .. } = std::mem::take(self);
-        (!ops.is_empty()).then_some(Output::Persist(ops))
+        if ops.is_empty() {
+            return None;
+        }
+        Some(Output::Persist(ops))
     }
 }
 

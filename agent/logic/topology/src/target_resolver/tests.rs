@@ -31,7 +31,7 @@ fn failed_lookup_keeps_the_addresses_and_is_reported_once() {
     let (mut resolver, mut rng, start, target) = resolver_with_one_name();
     resolver.on_resolved(&target, Ok(vec![addr(1)]), &mut rng, start);
     let failed = |resolver: &mut TargetResolver, rng: &mut StdRng| {
-        resolver.on_resolved(&target, Err("no such host".to_owned()), rng, start)
+        resolver.on_resolved(&target, Err(LookupError::Resolver("no such host".to_owned())), rng, start)
     };
     assert!(failed(&mut resolver, &mut rng).is_some());
     assert!(failed(&mut resolver, &mut rng).is_none());

@@ -90,8 +90,10 @@ impl Topology {
             // A public peer has nothing to open, and its punches could reach a nested NAT before the other peer's do.
             let has_router = self.has_router_in_any_family();
             let unseen = self.connector.families.unseen(peer, addresses);
-            for &addr in addresses.iter().chain(&unseen).filter(|_| has_router) {
-                self.outputs.extend(self.hole_puncher.punches(step, addr).map(Output::Punch));
+            if has_router {
+                for &addr in addresses.iter().chain(&unseen) {
+                    self.outputs.extend(self.hole_puncher.punches(step, addr).map(Output::Punch));
+                }
             }
             self.connector.addresses.on_introduction_step(peer, now);
         } else {

@@ -148,7 +148,7 @@ impl Topology {
     /// Returns the key to which the name is bound, if that is not `claimed`.
     pub(super) fn other_key(&self, name: PeerName, claimed: PeerKey) -> Option<PeerKey> {
         if let Some(proved) = self.proved_key(name) {
-            return (proved != claimed).then_some(proved);
+            return if proved != claimed { Some(proved) } else { None };
         }
         self.keys.other_listed_key(name, claimed)
     }

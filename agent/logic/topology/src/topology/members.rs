@@ -79,7 +79,7 @@ impl Members {
         let is_opening = matches!(&message, Message::Topology(advertisements) if advertisements.len() == 1)
             || matches!(&message, Message::Digest(digest) if digest.advertisements.len() <= MAX_REPORTED)
             || matches!(&message, Message::Offer(_) | Message::VxlanSource(_));
-        if let Some(held) = self.held.get_mut(&link).filter(|_| is_opening) {
+        if is_opening && let Some(held) = self.held.get_mut(&link) {
             held.received.insert(Kind::of(&message), message);
         }
     }

@@ -59,8 +59,10 @@ impl Topology {
             Some(defect)
         } else if self.keys.name_of(&received.key) != received.name {
             Some("has a name that does not follow from its key")
+        } else if self.is_forged(received) {
+            Some("has a wrong signature")
         } else {
-            self.is_forged(received).then_some("has a wrong signature")
+            None
         }
     }
 

@@ -134,7 +134,10 @@ impl Topology {
     /// Returns whether the neighbour on a link sees this peer at its own address. `None` if that is unknown, or the link uses TCP.
     fn is_seen_at_own_address(&self, link: &Link) -> Option<bool> {
         let seen = link_to(self.peers.advertisement(link.peer())?, self.me())?.udp_addr()?;
-        let local = link.local.filter(|_| !link.is_tcp())?;
+        if link.is_tcp() {
+            return None;
+        }
+        let local = link.local?;
         // The scope of an IPv6 address is not on the wire.
         Some((seen.ip(), seen.port()) == (local.ip(), local.port()))
     }

@@ -68,7 +68,8 @@ impl Topology {
                 .push_back(Output::Watch(link, if is_quiet { Watch::Quietly } else { Watch::Closely }));
         }
         let has_quiet = self.links.in_use().any(|link| link.is_quiet);
-        self.maybe_cut_off_until = self.links.in_use().map(|link| link.since).min().filter(|_| has_quiet);
+        self.maybe_cut_off_until =
+            if has_quiet { self.links.in_use().map(|link| link.since).min() } else { None };
     }
 
     fn is_public(&self, peer: PeerName) -> bool {

@@ -540,7 +540,8 @@ fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
         }
         Event::DialFailed { dial, code } => topology.handle_dial_failed(DialId(dial), refused(code), *now),
         Event::Resolved { works } => {
-            let found = if works { Ok(vec![addr(6)]) } else { Err("no such host".to_owned()) };
+            let found =
+                if works { Ok(vec![addr(6)]) } else { Err(LookupError::Resolver("no such host".to_owned())) };
             topology.handle_resolved(&"node".parse().unwrap(), found, *now);
         }
         Event::Connect { target: to, replace } => topology.connect(vec![target(to)], replace, *now),

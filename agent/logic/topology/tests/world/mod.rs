@@ -14,7 +14,8 @@ use weave_proto::peer::{
 use weave_proto::{Nickname, PeerKey, PeerName, PeerUid};
 use weave_simnet::{Conditions, Due, Named, Network, Stream};
 use weave_topology::{
-    Config, DialId, Direction, LinkId, LinkUp, Notice, Output, Reason, SavedPeer, Target, Topology,
+    Config, DialId, Direction, LinkId, LinkUp, LookupError, Notice, Output, Reason, SavedPeer, Target,
+    Topology,
 };
 
 const RELIABLE: Conditions = Conditions::reliable(Duration::from_micros(200), Duration::from_millis(5));
@@ -325,7 +326,9 @@ impl World {
                     let number =
                         target.name().and_then(|name| name.strip_prefix("node")?.parse::<usize>().ok());
                     let found = number.and_then(|number| self.names.get(number)).copied();
-                    let found = found.map(|addr| vec![addr]).ok_or_else(|| "no such host".to_owned());
+                    let found = found
+                        .map(|addr| vec![addr])
+                        .ok_or_else(|| LookupError::Resolver("no such host".to_owned()));
                     resolved.push((target, found));
                 }
                 Output::PersistTargets(_)
