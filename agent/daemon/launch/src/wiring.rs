@@ -124,10 +124,10 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
     let tcp_error = prepared.tcp_listener.as_ref().err();
-    let static_status =
-        derived::static_status(settings, &secrets, &trust, tcp_error, tunnels.opened.as_ref().err());
+    let tunnel_error = tunnels.opened.as_ref().err().map(ToString::to_string);
+    let static_status = derived::static_status(settings, &secrets, &trust, tcp_error, tunnel_error.as_ref());
     let has_tun = tunnels.opened.is_ok();
-    rules.tunnel_error = tunnels.opened.as_ref().err().cloned();
+    rules.tunnel_error = tunnel_error;
     let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
     let router = derived::router(settings, &trust, loaded, founding, has_tun)?;

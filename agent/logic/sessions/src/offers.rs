@@ -205,7 +205,7 @@ impl LinkOffers {
         let theirs = offer.index;
         link.peer_offer = Some(offer);
         let own = link.own?.index;
-        (link.open_indices == Some((own, theirs))).then_some(own)
+        if link.open_indices == Some((own, theirs)) { Some(own) } else { None }
     }
 
     /// Derives the session from both offers of a link. Returns `None` if it is already open or an offer is missing.
@@ -227,10 +227,11 @@ impl LinkOffers {
             Ok(Some(negotiated)) => negotiated,
             // TLS exports no secret if the link has just gone down.
             Ok(None) => return None,
-            Err(reason) => {
-                if link.last_error.as_deref() != Some(reason) {
+            Err(error) => {
+                let reason = error.to_string();
+                if link.last_error.as_ref() != Some(&reason) {
                     tracing::warn!(peer = %link.peer, reason, "cannot agree on a session");
-                    link.last_error = Some(reason.to_owned());
+                    link.last_error = Some(reason);
                 }
                 return None;
             }
@@ -243,6 +244,18 @@ impl LinkOffers {
         }
         Some(negotiated)
     }
+}
+
+/// Why two offers lead to no session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum NegotiationError {
+    #[error("the two ends have no cipher in common: upgrade the older one")]
+    NoCommonCipher,
+    #[error("this node has no queue")]
+    NoOwnQueue,
+    #[error("the peer offers no queue")]
+    NoPeerQueue,
 }
 
 /// The two peers of a session, as seen by this one.
@@ -266,18 +279,19 @@ impl SessionEnds {
         &self,
         offer: &SessionOffer,
         inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
-    ) -> Result<Option<NegotiatedSession>, &'static str> {
+    ) -> Result<Option<NegotiatedSession>, NegotiationError> {
         let SessionInputs { params, record_len, export } = inputs;
         let peer_suites: Vec<Suite> = offer.suites.iter().copied().filter_map(Suite::from_number).collect();
-        let suite = Suite::agreed(params.suites, &peer_suites)
-            .ok_or("the two ends have no cipher in common: upgrade the older one")?;
-        let send_queues = NonZeroU8::new(params.queues).ok_or("this node has no queue")?;
-        let receive_queues = NonZeroU8::new(offer.queues).ok_or("the peer offers no queue")?;
+        let suite = Suite::agreed(params.suites, &peer_suites).ok_or(NegotiationError::NoCommonCipher)?;
+        let send_queues = NonZeroU8::new(params.queues).ok_or(NegotiationError::NoOwnQueue)?;
+        let receive_queues = NonZeroU8::new(offer.queues).ok_or(NegotiationError::NoPeerQueue)?;
+
         let role = if self.dialled { Role::Initiator } else { Role::Responder };
         // The dialer's index comes first. New indices on the same link lead to new keys.
         let (first, second) = if self.dialled { (self.own, offer.index) } else { (offer.index, self.own) };
         let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
         let Some(secret) = export(&context) else { return Ok(None) };
+
         let config =
             SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index, record_len };
         let settings = SessionSettings { index: self.own, peer: self.peer, remote: self.remote, config };

@@ -296,7 +296,7 @@ impl<C> PeerConnections<C> {
             return None;
         }
         let link = self.links.values().rev().find(|link| link.dialled)?;
-        (immediate || now >= link.since.max(since) + DIAL_DELAY).then_some(*link)
+        if immediate || now >= link.since.max(since) + DIAL_DELAY { Some(*link) } else { None }
     }
 
     fn fail(&mut self, reason: String, now: Instant) {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Result, anyhow, bail};
 use tokio::sync::{mpsc, watch};
 use weave_dataplane::driver::{
-    Driver, DriverCommand, DriverEvent, DriverSettings, PeerServices, QuicDialer, Tunnel,
+    Driver, DriverCommand, DriverEvent, DriverSettings, PeerServices, QuicDialer, Tunnel, TunnelError,
 };
 use weave_dataplane::sleeve;
 use weave_event_loop::{Input, MembersReceiver};
@@ -42,7 +42,7 @@ pub(super) struct MeshChannels {
 /// The tunnels in user space, before their driver runs.
 pub(super) struct Tunnels {
     /// The device and the sockets, or the reason why there are none.
-    pub(super) opened: Result<Tunnel, String>,
+    pub(super) opened: Result<Tunnel, TunnelError>,
     driver_settings: DriverSettings,
     uses_quic: bool,
 }
@@ -51,10 +51,11 @@ impl Tunnels {
     /// Opens the device and the sockets. If that fails, the agent runs without them.
     pub(super) fn open(settings: &TunnelSettings, driver_settings: DriverSettings) -> Self {
         let opened = if settings.allows_user_space() {
-            Tunnel::start(&driver_settings)
-                .inspect_err(|reason| tracing::warn!(reason, "encrypted tunnels are not available"))
+            Tunnel::start(&driver_settings).inspect_err(|error| {
+                tracing::warn!(reason = error.to_string(), "encrypted tunnels are not available")
+            })
         } else {
-            Err("not among --methods".to_owned())
+            Err(TunnelError::Disabled)
         };
         Self { uses_quic: opened.is_ok() && settings.allows(Method::Quic), opened, driver_settings }
     }

@@ -105,8 +105,8 @@ impl Driver {
             Ok(Some(session)) => session,
             // TLS has exported no secret.
             Ok(None) => return,
-            Err(reason) => {
-                tracing::warn!(%peer, reason, "cannot agree on a session");
+            Err(error) => {
+                tracing::warn!(%peer, reason = error.to_string(), "cannot agree on a session");
                 return;
             }
         };

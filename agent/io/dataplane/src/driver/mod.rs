@@ -68,7 +68,7 @@ pub use self::stats::DataplaneStats;
 use self::stats::StatsReporter;
 pub use self::stats::tunnel_status;
 use self::traffic::{ActivePeers, Traffic};
-pub use self::tunnel::Tunnel;
+pub use self::tunnel::{Tunnel, TunnelError};
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
 use self::underlay_mtu::UnderlayMtu;
 use self::vxlan_prober::{ReceivedProbe, VxlanProber};
@@ -190,7 +190,7 @@ pub enum DriverEvent {
 pub struct Driver {
     settings: DriverSettings,
     /// The error says why encrypted tunnels are disabled.
-    tunnel: Result<Tunnel, String>,
+    tunnel: Result<Tunnel, TunnelError>,
     link_address: SocketAddr,
     keys: LinkKeys,
     commands: mpsc::UnboundedReceiver<DriverCommand>,
@@ -237,14 +237,15 @@ impl Driver {
     /// methods.
     pub fn new(
         settings: DriverSettings,
-        tunnel: Result<Tunnel, String>,
+        tunnel: Result<Tunnel, TunnelError>,
         services: PeerServices,
         commands: mpsc::UnboundedReceiver<DriverCommand>,
         events: mpsc::UnboundedSender<DriverEvent>,
     ) -> Self {
         let PeerServices { link_address, keys, trust, quic } = services;
         let tunnel = tunnel.and_then(|tunnel| tunnel.with_link_port(&settings, link_address));
-        let probers = [names::VXLAN, names::VXLAN6].map(|device| VxlanProber::new(device, settings.name));
+        let probers =
+            [VxlanProber::new(names::VXLAN, settings.name), VxlanProber::new(names::VXLAN6, settings.name)];
         let mesh_handshakes = MeshHandshakes::new(settings.name, trust);
         Self {
             underlay: UnderlayMtu::new(settings.vxlan_port),
@@ -519,11 +520,11 @@ impl Driver {
         self.mesh_handshakes.reset(Instant::now());
         let steering = self.tunnel.as_mut().ok().and_then(|tunnel| tunnel.steering.take());
         // Drop the old engine first, because it uses the UDP port.
-        self.tunnel = Err("the device weave-tun was removed".to_owned());
+        self.tunnel = Err(TunnelError::DeviceRemoved);
         self.tunnel = Tunnel::start_with(&self.settings, steering)
             .and_then(|tunnel| tunnel.with_link_port(&self.settings, self.link_address));
-        if let Err(reason) = &self.tunnel {
-            tracing::error!(reason, "encrypted tunnels are disabled");
+        if let Err(error) = &self.tunnel {
+            tracing::error!(reason = error.to_string(), "encrypted tunnels are disabled");
         }
         let now = Instant::now();
         for link in self.links.ids() {
@@ -540,13 +541,15 @@ impl Driver {
         if !self.stats_reporter.is_due(now) {
             return;
         }
-        let status_of = |peer| {
-            let (session, _) = self.sessions.session_for(peer)?;
-            let SessionCounts { sealed_records, opened_records, sending_epoch, .. } =
-                engine.session_counts(session)?;
-            Some((peer, SessionStatus { sealed_records, opened_records, rekeys: sending_epoch }))
-        };
-        let sessions = self.sessions.peers().into_iter().filter_map(status_of).collect();
+
+        let mut sessions = BTreeMap::new();
+        for peer in self.sessions.peers() {
+            let Some((session, _)) = self.sessions.session_for(peer) else { continue };
+            let Some(counts) = engine.session_counts(session) else { continue };
+            let SessionCounts { sealed_records, opened_records, sending_epoch, .. } = counts;
+            sessions.insert(peer, SessionStatus { sealed_records, opened_records, rekeys: sending_epoch });
+        }
+
         let tunnels = tunnel_status(&engine.counters(), &engine.peer_counters());
         let counted = DataplaneStats { tunnels, sessions };
         if let Some(report) = self.stats_reporter.next_report(counted, now) {

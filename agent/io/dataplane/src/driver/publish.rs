@@ -20,6 +20,26 @@ use crate::sleeve::{Egress, NextHop, PeerConfig, SendVia};
 
 const FASTDP: Transport = Transport::Direct(Method::FastDp);
 
+/// Why a transport cannot carry packets to a peer. `weave status` shows the text.
+#[derive(Debug, thiserror::Error)]
+enum TransportDown {
+    #[error("no session with this peer")]
+    PeerGone,
+    /// With the reason from [`Driver::no_session_reason`].
+    #[error("{0}")]
+    NoSession(String),
+    #[error("the address of the peer is unknown, because there is no link with it by UDP")]
+    NoAddress,
+    /// With the reason from the QUIC connector.
+    #[error("{0}")]
+    NoQuicConnection(String),
+    #[error("the peer accepts no QUIC datagrams")]
+    NoQuicDatagrams,
+    /// With the prober's error.
+    #[error("cannot send VXLAN probes: {0}")]
+    NoVxlanProbes(String),
+}
+
 /// The last reports about `fastdp`, and their inputs. A report takes time, so it is made again only if its inputs have changed.
 #[derive(Default)]
 pub(super) struct ReportedVxlan {
@@ -66,7 +86,7 @@ impl Driver {
         // Peers that are gone are reported once more, and then forgotten.
         let gone = self.reported_transports.extract_if(.., |(peer, _), _| !with_session.contains(peer));
         for ((peer, transport), last) in gone.collect::<Vec<_>>() {
-            let event = transport_event(peer, transport, Err("no session with this peer".to_owned()));
+            let event = transport_event(peer, transport, Err(TransportDown::PeerGone));
             if event != last {
                 self.emit(DriverEvent::Transport(event));
             }
@@ -92,7 +112,7 @@ impl Driver {
                 DeviceState::Unknown => continue,
                 // `max_packet` is the limit for a record, and VXLAN has less overhead.
                 DeviceState::Ready => Ok(self.underlay.max_packet(underlay) + SLEEVE_EXTRA_OVERHEAD),
-                DeviceState::Failed(reason) => Err(reason.clone()),
+                DeviceState::Failed(error) => Err(TransportDown::NoVxlanProbes(error.clone())),
             };
             let event = transport_event(peer, FASTDP, max_packet);
             if last.events.get(&peer) != Some(&event) {
@@ -130,7 +150,7 @@ impl Driver {
             // Without `send_with`, the packets to an on-demand peer wait in the engine until it has a live session.
             let has_keys = !is_on_demand || session.is_live(now);
             let has_path = route.is_none_or(|route| !route.awaits_path);
-            (can_receive && has_keys && has_path).then_some(SendVia { session: index, egress })
+            if can_receive && has_keys && has_path { Some(SendVia { session: index, egress }) } else { None }
         });
         let ranges = route.map(|route| Arc::clone(&route.ranges)).unwrap_or_default();
         let hop = relay_path.and_then(|path| self.next_hop(peer, path));
@@ -151,7 +171,10 @@ impl Driver {
     fn max_direct_packet(&mut self, peer: PeerName) -> Option<u32> {
         let (_, session) = self.sessions.session_for(peer)?;
         let address = session.remote.ip();
-        (!address.is_unspecified()).then(|| self.underlay.max_packet(address))
+        if address.is_unspecified() {
+            return None;
+        }
+        Some(self.underlay.max_packet(address))
     }
 
     /// Returns the peers that have a session or can get one.
@@ -163,8 +186,8 @@ impl Driver {
     }
 
     fn no_session_reason(&self, peer: PeerName) -> String {
-        if let Err(reason) = &self.tunnel {
-            return reason.clone();
+        if let Err(error) = &self.tunnel {
+            return error.to_string();
         }
         let last_error = self.mesh_handshakes.last_error(peer).or_else(|| self.links.last_error(peer));
         let reason = match last_error {
@@ -183,16 +206,20 @@ impl Driver {
             self.report_transport(peer, Transport::Direct(Method::Quic), self.max_quic_packet(peer));
         }
         if self.sessions.session_for(peer).is_none() {
-            self.report_transport(peer, Transport::Direct(Method::Sleeve), Err(self.no_session_reason(peer)));
-            self.report_transport(peer, Transport::Relay, Err(self.no_session_reason(peer)));
+            for transport in [Transport::Direct(Method::Sleeve), Transport::Relay] {
+                let down = TransportDown::NoSession(self.no_session_reason(peer));
+                self.report_transport(peer, transport, Err(down));
+            }
             return;
         }
+
         let max_direct = self.max_direct_packet(peer);
         let max_relayed = self.max_relayed_packet(peer, max_direct);
         let has_port = self.sessions.session_for(peer).is_some_and(|(_, session)| session.remote.port() != 0);
-        let no_address =
-            || "the address of the peer is unknown, because there is no link with it by UDP".to_owned();
-        let max_sleeve = max_direct.filter(|_| has_port).ok_or_else(no_address);
+        let max_sleeve = match max_direct {
+            Some(max_packet) if has_port => Ok(max_packet),
+            _ => Err(TransportDown::NoAddress),
+        };
         self.report_transport(peer, Transport::Direct(Method::Sleeve), max_sleeve);
         self.report_transport(peer, Transport::Relay, Ok(max_relayed));
     }
@@ -204,22 +231,31 @@ impl Driver {
         match prober(&mut self.probers, underlay).try_open(self.table.is_large, Instant::now()) {
             None => DeviceState::Unknown,
             Some(Ok(())) => DeviceState::Ready,
-            Some(Err(error)) => DeviceState::Failed(format!("cannot send VXLAN probes: {error}")),
+            Some(Err(error)) => DeviceState::Failed(error.to_string()),
         }
     }
 
     /// Returns the largest packet that the QUIC connection with a peer carries, or why it carries none.
-    fn max_quic_packet(&self, peer: PeerName) -> Result<u32, String> {
-        let quic = self.quic_connection(peer).ok_or_else(|| self.quic_connector.unavailable_reason(peer))?;
+    fn max_quic_packet(&self, peer: PeerName) -> Result<u32, TransportDown> {
+        let Some(quic) = self.quic_connection(peer) else {
+            return Err(TransportDown::NoQuicConnection(self.quic_connector.unavailable_reason(peer)));
+        };
         let largest = quic.max_datagram().saturating_sub(OVERHEAD);
         if largest == 0 {
-            return Err("the peer accepts no QUIC datagrams".to_owned());
+            return Err(TransportDown::NoQuicDatagrams);
         }
-        self.sessions.session_for(peer).ok_or_else(|| self.no_session_reason(peer))?;
+        if self.sessions.session_for(peer).is_none() {
+            return Err(TransportDown::NoSession(self.no_session_reason(peer)));
+        }
         Ok(u32::try_from(largest).unwrap_or(u32::MAX))
     }
 
-    fn report_transport(&mut self, peer: PeerName, transport: Transport, max_packet: Result<u32, String>) {
+    fn report_transport(
+        &mut self,
+        peer: PeerName,
+        transport: Transport,
+        max_packet: Result<u32, TransportDown>,
+    ) {
         let event = transport_event(peer, transport, max_packet);
         if self.reported_transports.get(&(peer, transport)) != Some(&event) {
             self.reported_transports.insert((peer, transport), event.clone());
@@ -234,10 +270,14 @@ impl Driver {
 }
 
 /// Makes an event from the largest packet that a transport carries, or from the reason why it is down.
-fn transport_event(peer: PeerName, transport: Transport, max_packet: Result<u32, String>) -> TransportEvent {
+fn transport_event(
+    peer: PeerName,
+    transport: Transport,
+    max_packet: Result<u32, TransportDown>,
+) -> TransportEvent {
     match max_packet {
         Ok(max_packet) => TransportEvent::Up { peer, transport, max_packet },
-        Err(reason) => TransportEvent::Down { peer, transport, reason },
+        Err(down) => TransportEvent::Down { peer, transport, reason: down.to_string() },
     }
 }
 

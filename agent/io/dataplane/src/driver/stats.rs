@@ -46,10 +46,11 @@ impl StatsReporter {
             Some((_, last)) if last.tunnels.drops != counted.tunnels.drops => true,
             Some((at, last)) => now >= *at + REPORT_INTERVAL && *last != counted,
         };
-        is_due.then(|| {
-            self.last_report = Some((now, counted.clone()));
-            counted
-        })
+        if !is_due {
+            return None;
+        }
+        self.last_report = Some((now, counted.clone()));
+        Some(counted)
     }
 }
 

@@ -3,18 +3,51 @@
 //! The device `weave-tun` has up to four queues for streams. An additional *express queue* keeps small packets from waiting
 //! behind those streams.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::sync::mpsc;
 use weave_kernel::names;
-use weave_kernel::tun::{Steering, Tun};
+use weave_kernel::tun::{Steering, Tun, TunError};
 use weave_proto::ports::SLEEVE_PORT;
 
 use super::DriverSettings;
-use crate::sleeve::{Engine, Event};
+use crate::sleeve::{Engine, EngineError, Event};
 
 /// Maximum number of received probes in the queue. Others are dropped; their senders repeat them.
 const MAX_QUEUED_PROBES: usize = 1024;
+
+/// Why a node has no encrypted tunnels.
+#[derive(Debug, thiserror::Error)]
+pub enum TunnelError {
+    /// The operator has enabled no transport that needs them.
+    #[error("not among --methods")]
+    Disabled,
+    /// The device could not be opened.
+    #[error(transparent)]
+    Device(#[from] TunError),
+    /// Another process has deleted the device.
+    #[error("the device weave-tun was removed")]
+    DeviceRemoved,
+    /// Another socket is bound to the tunnels' own port.
+    #[error("{0}: is another agent running, or does something else use UDP {SLEEVE_PORT}?")]
+    PortInUse(EngineError),
+    /// The engine failed for any other reason.
+    #[error(transparent)]
+    Engine(EngineError),
+}
+
+impl TunnelError {
+    /// Classifies an error of [`Engine::start`].
+    fn from_engine_start(error: EngineError) -> Self {
+        match &error {
+            EngineError::Bind { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
+                Self::PortInUse(error)
+            }
+            EngineError::Bind { .. } | EngineError::Start(_) => Self::Engine(error),
+        }
+    }
+}
 
 /// The running engine of the encrypted tunnels.
 pub struct Tunnel {
@@ -31,20 +64,29 @@ impl Tunnel {
     /// Opens the device `weave-tun` and starts the engine's threads.
     ///
     /// # Errors
-    /// Returns an error if the device cannot be opened or UDP 6785 is in use.
-    pub fn start(settings: &DriverSettings) -> Result<Self, String> {
+    /// Returns an error if the device cannot be opened, UDP 6785 cannot be bound, or a thread cannot start.
+    pub fn start(settings: &DriverSettings) -> Result<Self, TunnelError> {
         Self::start_with(settings, None)
     }
 
     /// Like [`Self::start`]. `steering` is that of a deleted device, whose program the new one takes over.
-    pub(super) fn start_with(settings: &DriverSettings, steering: Option<Steering>) -> Result<Self, String> {
-        let tun = Tun::open(names::TUN, stream_queues() + u8::from(settings.has_express_queue))
-            .map_err(|error| error.to_string())?;
-        if let Some(Err(error)) = steering.as_ref().map(|steering| steering.move_to(&tun)) {
+    pub(super) fn start_with(
+        settings: &DriverSettings,
+        steering: Option<Steering>,
+    ) -> Result<Self, TunnelError> {
+        let tun = Tun::open(names::TUN, stream_queues() + u8::from(settings.has_express_queue))?;
+        let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
+
+        if let Some(steering) = &steering
+            && let Err(error) = steering.move_to(&tun)
+        {
             tracing::warn!(%error, "requests in encrypted tunnels wait behind streams");
         }
-        let steering = steering.or_else(|| tun.steering()).filter(|_| settings.has_express_queue);
-        let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
+        let mut steering = steering.or_else(|| tun.steering());
+        if !settings.has_express_queue {
+            steering = None;
+        }
+
         let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);
         let (to_changes, changes) = mpsc::unbounded_channel();
         let sink = Box::new(move |event| {
@@ -54,13 +96,14 @@ impl Tunnel {
                 let _driver_ended = to_changes.send(event);
             }
         });
+
         let listen = SocketAddr::new(settings.host.unwrap_or_else(any_address), SLEEVE_PORT);
-        let engine = Engine::start(settings.name, tun, listen, sink).map_err(|error| {
-            format!("{error}: is another agent running, or does something else use UDP {SLEEVE_PORT}?")
-        })?;
+        let engine =
+            Engine::start(settings.name, tun, listen, sink).map_err(TunnelError::from_engine_start)?;
         if let Some(range) = settings.old_range {
             engine.accept_sources(range);
         }
+
         tracing::info!("Listening for encrypted packets of pods on UDP {listen}");
         Ok(Self { engine, probes, changes, queues, steering })
     }
@@ -70,9 +113,9 @@ impl Tunnel {
         self,
         settings: &DriverSettings,
         listen: SocketAddr,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, TunnelError> {
         if settings.accepts_udp {
-            self.engine.share_link_port(listen).map_err(|error| error.to_string())?;
+            self.engine.share_link_port(listen).map_err(TunnelError::Engine)?;
         }
         Ok(self)
     }
@@ -87,15 +130,43 @@ impl Tunnel {
     }
 }
 
-/// Returns the number of queues for streams: half of the processors, because pods need the others. More than four are not faster.
+/// Returns the number of queues for streams: half of the CPUs, because pods need the others.
+/// More than four are not faster.
 fn stream_queues() -> u8 {
     const MAX_QUEUES: usize = 4;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     u8::try_from((processors / 2).clamp(1, MAX_QUEUES)).unwrap_or(1)
 }
 
-/// Returns the address that stands for all of this node: those of both families, if the kernel has IPv6.
+/// Returns the wildcard address: that of both families if the kernel has IPv6, or else that of IPv4.
 fn any_address() -> IpAddr {
     let has_ipv6 = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
     if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bind_error(kind: io::ErrorKind) -> EngineError {
+        let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, SLEEVE_PORT));
+        EngineError::Bind { listen, source: io::Error::new(kind, "refused") }
+    }
+
+    #[test]
+    fn port_in_use_suggests_another_agent() {
+        assert_eq!(
+            TunnelError::from_engine_start(bind_error(io::ErrorKind::AddrInUse)).to_string(),
+            "bind UDP 0.0.0.0:6785: refused: is another agent running, or does something else use UDP 6785?"
+        );
+    }
+
+    #[test]
+    fn other_engine_errors_do_not_blame_the_port() {
+        let no_thread = EngineError::Start(io::ErrorKind::OutOfMemory.into());
+        for error in [bind_error(io::ErrorKind::AddrNotAvailable), no_thread] {
+            let text = error.to_string();
+            assert_eq!(TunnelError::from_engine_start(error).to_string(), text);
+        }
+    }
 }

@@ -268,7 +268,11 @@ impl EngineState {
 
     /// Returns a new table if anything has changed since the last call.
     pub(super) fn take_table(&mut self) -> Option<Table> {
-        std::mem::take(&mut self.changed).then(|| self.build_table())
+        if !self.changed {
+            return None;
+        }
+        self.changed = false;
+        Some(self.build_table())
     }
 
     fn build_table(&mut self) -> Table {

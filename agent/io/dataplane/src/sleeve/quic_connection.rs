@@ -110,7 +110,8 @@ impl QuicConnection {
     /// Updates the maximum length of a datagram. Returns it if it has changed.
     pub(super) fn update_max_datagram(&self) -> Option<usize> {
         let new = self.0.connection.max_datagram_size().unwrap_or(0);
-        (self.0.max_datagram.swap(new, Ordering::Relaxed) != new).then_some(new)
+        let old = self.0.max_datagram.swap(new, Ordering::Relaxed);
+        if new == old { None } else { Some(new) }
     }
 }
 

@@ -107,8 +107,10 @@ fn sleep(worker: &Worker, inbound: &mut Inbound) -> Option<Ready> {
     }
     let [tun, sleeve, link, _] = files.map(|file| file.revents());
     inbound.on_poll(PerPort([!sleeve.is_empty(), !link.is_empty()]));
-    (!tun.contains(PollFlags::ERR))
-        .then_some(Ready { tun: !tun.is_empty(), socket: !(sleeve | link).is_empty() })
+    if tun.contains(PollFlags::ERR) {
+        return None;
+    }
+    Some(Ready { tun: !tun.is_empty(), socket: !(sleeve | link).is_empty() })
 }
 
 /// Detects one-way traffic.
