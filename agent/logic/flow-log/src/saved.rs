@@ -52,7 +52,8 @@ impl SavedLog {
     }
 
     fn shift(&mut self, shift: ClockShift) -> ClockShift {
-        (self.started, self.written) = (shift.apply(self.started), shift.apply(self.written));
+        self.started = shift.apply(self.started);
+        self.written = shift.apply(self.written);
         self.flows.values_mut().for_each(|history| history.shift(shift));
         if let Some(coverage) = &mut self.coverage {
             coverage.shift(shift);

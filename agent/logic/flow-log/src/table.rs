@@ -1,9 +1,12 @@
-//! Writes many flows with each end only once, for the file and for answers. The labels of an end are longer than a flow.
+//! Writes many flows with each end only once, for the file and for responses. The labels of an end are longer
+//! than a flow.
+//!
+//! A row is written as an array of its fields, because their names would take most of the space.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::end::End;
 use crate::flow::{FlowKey, Protocol};
@@ -18,70 +21,136 @@ pub(crate) struct FlowTable<T> {
     folded: BTreeMap<usize, FoldedRow>,
 }
 
-/// What replaces parts of a [`Row`]: source and destination if they are [`End::Hosts`], protocol, port, and the denying policy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct FoldedRow(Option<Arc<End>>, Option<Arc<End>>, Protocol, u16, Option<String>);
+/// A [`FlowKey`] and its value. The order of the fields is part of the stored format.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct Row<T> {
+    /// A position in [`FlowTable::ends`], as is `destination`.
+    source: usize,
+    destination: usize,
+    protocol: Protocol,
+    port: u16,
+    denied_by: Option<String>,
+    value: T,
+}
+
+// The derived `Deserialize` reads a struct from an array, too.
+impl<T: Serialize> Serialize for Row<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { source, destination, protocol, port, denied_by, value } = self;
+        (source, destination, protocol, port, denied_by, value).serialize(serializer)
+    }
+}
+
+/// The values that replace those of a [`Row`]. The order of the fields is part of the stored format.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct FoldedRow {
+    /// `None` unless the end is [`End::Hosts`], as for `destination`.
+    source: Option<Arc<End>>,
+    destination: Option<Arc<End>>,
+    protocol: Protocol,
+    port: u16,
+    denied_by: Option<String>,
+}
+
+impl Serialize for FoldedRow {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { source, destination, protocol, port, denied_by } = self;
+        (source, destination, protocol, port, denied_by).serialize(serializer)
+    }
+}
 
 impl FoldedRow {
     /// Turns a key into that of a plain remainder. Returns what it has lost.
     fn take_from(key: &mut FlowKey) -> Self {
         let FlowKey { mut source, mut destination, protocol, port, denied_by } = key.clone();
-        let [source_hosts, destination_hosts] = [&mut source, &mut destination].map(|end| {
-            matches!(**end, End::Hosts { .. }).then(|| std::mem::replace(end, Arc::new(End::Many)))
-        });
+        let source_hosts = take_hosts(&mut source);
+        let destination_hosts = take_hosts(&mut destination);
+
         *key = FlowKey::between(source, destination, denied_by.is_some());
-        Self(source_hosts, destination_hosts, protocol, port, denied_by)
+        Self { source: source_hosts, destination: destination_hosts, protocol, port, denied_by }
     }
 
-    fn restore(self, key: FlowKey) -> FlowKey {
-        let Self(source, destination, protocol, port, denied_by) = self;
-        let (source, destination) = (source.unwrap_or(key.source), destination.unwrap_or(key.destination));
-        FlowKey { source, destination, protocol, port, denied_by }
+    /// Returns the key from which [`Self::take_from`] has made this remainder.
+    fn restore(self, remainder: FlowKey) -> FlowKey {
+        FlowKey {
+            source: self.source.unwrap_or(remainder.source),
+            destination: self.destination.unwrap_or(remainder.destination),
+            protocol: self.protocol,
+            port: self.port,
+            denied_by: self.denied_by,
+        }
     }
 }
 
-/// The positions of source and destination in the list of ends, the other fields of a [`FlowKey`], and the value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Row<T>(usize, usize, Protocol, u16, Option<String>, T);
+/// Replaces [`End::Hosts`] by [`End::Many`], and returns it. Leaves other ends unchanged.
+fn take_hosts(end: &mut Arc<End>) -> Option<Arc<End>> {
+    if !matches!(**end, End::Hosts { .. }) {
+        return None;
+    }
+    Some(std::mem::replace(end, Arc::new(End::Many)))
+}
+
+/// Lists distinct ends in the order of their first use.
+#[derive(Default)]
+struct EndList {
+    ends: Vec<Arc<End>>,
+    positions: BTreeMap<Arc<End>, usize>,
+}
+
+impl EndList {
+    /// Returns the position of an end. Appends the end if it is new.
+    fn insert(&mut self, end: Arc<End>) -> usize {
+        *self.positions.entry(Arc::clone(&end)).or_insert_with(|| {
+            self.ends.push(end);
+            self.ends.len() - 1
+        })
+    }
+}
 
 impl<T> FromIterator<(FlowKey, T)> for FlowTable<T> {
     fn from_iter<I: IntoIterator<Item = (FlowKey, T)>>(flows: I) -> Self {
-        let (mut ends, mut rows, mut folded) = (Vec::new(), Vec::new(), BTreeMap::new());
-        let mut positions = BTreeMap::new();
-        let mut position = |end: Arc<End>| {
-            *positions.entry(Arc::clone(&end)).or_insert_with(|| {
-                ends.push(end);
-                ends.len() - 1
-            })
-        };
+        let mut list = EndList::default();
+        let mut rows = Vec::new();
+        let mut folded = BTreeMap::new();
+
         for (mut key, value) in flows {
             if key.is_folded() {
                 folded.insert(rows.len(), FoldedRow::take_from(&mut key));
             }
-            let FlowKey { source, destination, protocol, port, denied_by } = key;
-            rows.push(Row(position(source), position(destination), protocol, port, denied_by, value));
+            rows.push(Row {
+                source: list.insert(key.source),
+                destination: list.insert(key.destination),
+                protocol: key.protocol,
+                port: key.port,
+                denied_by: key.denied_by,
+                value,
+            });
         }
-        Self { ends, rows, folded }
+        Self { ends: list.ends, rows, folded }
     }
 }
 
 impl<T> FlowTable<T> {
     /// Returns the flows. `None` if a row refers to an end that the table lacks.
     pub(crate) fn into_flows(mut self) -> Option<Vec<(FlowKey, T)>> {
-        let end = |position: usize| self.ends.get(position).cloned();
         let mut flows = Vec::with_capacity(self.rows.len());
-        for Row(source, destination, protocol, port, denied_by, value) in self.rows {
-            let mut key =
-                FlowKey { source: end(source)?, destination: end(destination)?, protocol, port, denied_by };
-            if let Some(folded) = self.folded.remove(&flows.len()) {
+        for (position, row) in self.rows.into_iter().enumerate() {
+            let mut key = FlowKey {
+                source: Arc::clone(self.ends.get(row.source)?),
+                destination: Arc::clone(self.ends.get(row.destination)?),
+                protocol: row.protocol,
+                port: row.port,
+                denied_by: row.denied_by,
+            };
+            if let Some(folded) = self.folded.remove(&position) {
                 key = folded.restore(key);
             }
-            flows.push((key, value));
+            flows.push((key, row.value));
         }
         Some(flows)
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.rows.iter_mut().map(|Row(.., value)| value)
+        self.rows.iter_mut().map(|row| &mut row.value)
     }
 }
