@@ -66,7 +66,7 @@ pub fn split_name(name: &str) -> (&str, &str) {
     name.split_once('/').unwrap_or(("default", name))
 }
 
-/// Returns the name in `NAME[KIND]`, as policies print a workload.
+/// Returns the name in `NAME[KIND]`. The operator may type a workload as policies print it.
 pub fn without_kind(workload: &str) -> &str {
     workload.split_once('[').map_or(workload, |(name, _)| name)
 }
@@ -88,13 +88,14 @@ pub fn match_names(text: &str, namespace: &str, names: &[&str]) -> Option<Match>
 
 /// Rates a text for a pod as network policies know it.
 pub fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
-    let (controller, kind) = weave_flow_log::controller(pod);
-    let names = [&*pod.name, &*pod.workload, without_kind(&pod.workload), &*controller];
+    let controller = weave_flow_log::controller(pod);
+    let names = [&*pod.name, pod.workload.as_str(), pod.workload.name(), &*controller.name];
     let (namespace, name) = split_name(text);
     if namespace == &*pod.namespace && names.contains(&name) {
         return Some(Match::Exact);
     }
-    let has_own_kind = text.split_once('[').is_some_and(|(_, rest)| rest.strip_suffix(']') == Some(kind));
+    let has_own_kind =
+        text.split_once('[').is_some_and(|(_, rest)| rest.strip_suffix(']') == Some(controller.kind));
     match_names(if has_own_kind { without_kind(text) } else { text }, &pod.namespace, &names)
 }
 
@@ -103,7 +104,9 @@ pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
     let stem = split_name(text).1.split(['.', '[']).next().unwrap_or_default();
     let has_stem =
         move |name: &str| name.get(..stem.len()).is_some_and(|start| start.eq_ignore_ascii_case(stem));
-    move |pod: &Pod| (has_stem(&pod.name) || has_stem(&pod.workload)) && match_pod(pod, text).is_some()
+    move |pod: &Pod| {
+        (has_stem(&pod.name) || has_stem(pod.workload.as_str())) && match_pod(pod, text).is_some()
+    }
 }
 
 /// Rates a text for an attached container or pod.

@@ -222,7 +222,7 @@ fn add_attached_pods(status: &Status, name: Option<&ObjectName>, cluster: &mut C
     };
     for full_name in full_names {
         let (namespace, name) = split_name(&full_name);
-        let workload = format!("{name}[Pod]").into();
+        let workload = weave_policy::WorkloadRef::new(name, "Pod");
         let pod = Pod { namespace: namespace.into(), name: name.into(), workload, ..Pod::default() };
         cluster.pods.entry(pod.object_name()).or_insert_with(|| pod.into());
     }

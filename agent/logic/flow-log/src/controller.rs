@@ -1,7 +1,7 @@
 //! Decides to which workload a pod belongs. All revisions and all runs of one controller are one workload.
 //!
-//! A pod names only its direct owner, and agents may not read that object. So the controller is recognised by the names that it
-//! gives to its ReplicaSets, Jobs or other runs.
+//! A pod names only its direct owner, and agents may not read that object. So the controller is recognised by
+//! the names that it gives to its ReplicaSets, Jobs or other runs.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -34,6 +34,7 @@ const PIPELINE_RUN_LABELS: [&str; 3] =
     [PIPELINE_RUN, "tekton.dev/taskRun", "triggers.tekton.dev/triggers-eventid"];
 /// Airflow's pods have no owner. Their names end in eight random characters, and their label `run_id` names the run.
 const AIRFLOW_KIND: &str = "AirflowTask";
+const AIRFLOW_SUFFIX_LEN: usize = 8;
 /// A CronJob appends the minutes since 1970 to the names of its Jobs. These are the years 2019 to 2046. A date such as
 /// 20261231 is a smaller number.
 const CRON_MINUTES: Range<u32> = 26_000_000..40_000_000;
@@ -41,47 +42,109 @@ const CRON_MINUTES: Range<u32> = 26_000_000..40_000_000;
 const RANDOM_CHARACTERS: &str = "bcdfghjklmnpqrstvwxz2456789";
 const MIN_SUFFIX_LEN: usize = 5;
 
-/// Returns the name and kind of the object that the operator has created.
-pub fn controller(pod: &Pod) -> (Cow<'_, str>, &str) {
-    let (name, kind) = controller_by_owner(pod);
-    (pipeline_task(pod).map_or(Cow::Borrowed(name), Cow::Owned), kind)
+/// The object that the operator has created, such as a Deployment or a CronJob.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Controller<'a> {
+    /// The name, without the part that changes with each revision or run.
+    pub name: Cow<'a, str>,
+    /// The kind of the object, or `Pod` for a pod without a controller.
+    pub kind: &'a str,
 }
 
-/// Returns `PIPELINE-TASK` for a pod of a Tekton pipeline. Its owner's name has a random part in the middle, and may be hashed.
-fn pipeline_task(pod: &Pod) -> Option<String> {
-    let run = pod.labels.get(PIPELINE_RUN).filter(|_| direct_owner(pod).1 == "TaskRun")?;
-    // A pipeline that is written into its run has the name of that run.
-    let pipeline = pod.labels.get("tekton.dev/pipeline").filter(|pipeline| *pipeline != run);
-    let stem = split_run(run).map_or(run, |(stem, _)| stem);
-    Some(format!("{}-{}", pipeline.unwrap_or(stem), pod.labels.get("tekton.dev/pipelineTask")?))
+/// Returns the controller of a pod.
+pub fn controller(pod: &Pod) -> Controller<'_> {
+    let owner = Owner::direct(pod).without_generated_suffix(pod);
+    let name = match PipelineTask::of(pod) {
+        Some(task) => Cow::Owned(task.name()),
+        None => Cow::Borrowed(owner.name),
+    };
+    Controller { name, kind: owner.kind }
 }
 
-/// Splits the name of a PipelineRun before its generated suffix.
-fn split_run(run: &str) -> Option<(&str, &str)> {
-    run.rsplit_once('-').filter(|(_, suffix)| is_generated(suffix) || may_be_random(suffix))
+/// An object that owns a pod, directly or through another object.
+#[derive(Clone, Copy)]
+struct Owner<'a> {
+    name: &'a str,
+    kind: &'a str,
 }
 
-fn controller_by_owner(pod: &Pod) -> (&str, &str) {
-    let (owner, kind) = direct_owner(pod);
-    let (stem, suffix) = owner.rsplit_once('-').unwrap_or((owner, ""));
-    match kind {
-        "ReplicaSet" => {
-            let hash = TEMPLATE_HASHES.iter().find(|(key, _)| pod.labels.get(key) == Some(suffix));
-            hash.map_or((owner, kind), |&(_, kind)| (stem, kind))
+impl<'a> Owner<'a> {
+    /// Returns the object that has created the pod, or else the pod itself.
+    fn direct(pod: &'a Pod) -> Self {
+        match pod.workload.kind() {
+            Some(kind) => Self { name: pod.workload.name(), kind },
+            None => Self { name: &pod.name, kind: "Pod" },
         }
-        "Job" if suffix.parse::<u32>().is_ok_and(|minutes| CRON_MINUTES.contains(&minutes)) => {
-            (stem, "CronJob")
+    }
+
+    /// Returns the controller that has generated this owner's name, or else the owner itself.
+    fn without_generated_suffix(self, pod: &'a Pod) -> Self {
+        let (stem, suffix) = self.name.rsplit_once('-').unwrap_or((self.name, ""));
+        match self.kind {
+            "ReplicaSet" => {
+                for (label, kind) in TEMPLATE_HASHES {
+                    if pod.labels.get(label) == Some(suffix) {
+                        return Self { name: stem, kind };
+                    }
+                }
+                self
+            }
+            "Job" if is_cron_time(suffix) => Self { name: stem, kind: "CronJob" },
+            "Pod" if suffix.len() == AIRFLOW_SUFFIX_LEN && pod.labels.get("dag_id").is_some() => {
+                Self { name: stem, kind: AIRFLOW_KIND }
+            }
+            // The owner of a static pod is its Node.
+            "Node" => Self { name: &pod.name, kind: "Pod" },
+            kind if RUN_KINDS.contains(&kind) && is_generated(suffix) => Self { name: stem, kind },
+            _ => self,
         }
-        "Pod" if suffix.len() == 8 && pod.labels.get("dag_id").is_some() => (stem, AIRFLOW_KIND),
-        // The owner of a static pod is its Node.
-        "Node" => (&pod.name, "Pod"),
-        _ if RUN_KINDS.contains(&kind) && is_generated(suffix) => (stem, kind),
-        _ => (owner, kind),
     }
 }
 
-fn direct_owner(pod: &Pod) -> (&str, &str) {
-    pod.workload.trim_end_matches(']').rsplit_once('[').unwrap_or((&pod.name, "Pod"))
+/// A task of a Tekton pipeline. The name of its TaskRun has a random part in the middle, and may be hashed.
+struct PipelineTask<'a> {
+    /// The name of the PipelineRun.
+    run: &'a str,
+    pipeline: &'a str,
+    task: &'a str,
+}
+
+impl<'a> PipelineTask<'a> {
+    /// Returns the task that a pod runs. `None` if the pod belongs to no pipeline.
+    fn of(pod: &'a Pod) -> Option<Self> {
+        if pod.workload.kind() != Some("TaskRun") {
+            return None;
+        }
+
+        let run = pod.labels.get(PIPELINE_RUN)?;
+        let task = pod.labels.get("tekton.dev/pipelineTask")?;
+        let pipeline = match pod.labels.get("tekton.dev/pipeline") {
+            Some(pipeline) if pipeline != run => pipeline,
+            // A pipeline that is written into its run has the name of that run.
+            _ => run_stem(run).unwrap_or(run),
+        };
+        Some(Self { run, pipeline, task })
+    }
+
+    fn name(&self) -> String {
+        format!("{}-{}", self.pipeline, self.task)
+    }
+
+    /// Returns whether a label differs in each run of the pipeline.
+    fn is_run_label(&self, key: &str, value: &str) -> bool {
+        let is_generated_run_name = value == self.run && run_stem(self.run).is_some();
+        PIPELINE_RUN_LABELS.contains(&key) || is_uid_label(key) || is_generated_run_name
+    }
+}
+
+/// Returns the name of a PipelineRun without its generated suffix. `None` if it has no such suffix.
+fn run_stem(run: &str) -> Option<&str> {
+    let (stem, suffix) = run.rsplit_once('-')?;
+    if is_generated(suffix) || may_be_random(suffix) { Some(stem) } else { None }
+}
+
+fn is_cron_time(suffix: &str) -> bool {
+    suffix.parse::<u32>().is_ok_and(|minutes| CRON_MINUTES.contains(&minutes))
 }
 
 /// Returns whether a part of a name is a time, a hash or a random suffix. It must have a digit, because `pgsql` is a word.
@@ -97,26 +160,46 @@ pub fn may_be_random(part: &str) -> bool {
 
 /// Returns the labels of a pod without those that tell its revision or run from the next one.
 pub(crate) fn lasting_labels(pod: &Pod) -> Labels {
-    let (name, kind) = controller_by_owner(pod);
-    let suffix = direct_owner(pod).0.strip_prefix(name).and_then(|rest| rest.strip_prefix('-'));
-    let run = suffix.filter(|_| RUN_KINDS.contains(&kind));
-    let pipeline_run = pipeline_task(pod).and_then(|_| pod.labels.get(PIPELINE_RUN));
-    let is_dropped = |key: &str| {
-        VOLATILE_ENDINGS.iter().any(|ending| key.ends_with(ending))
-            || (kind == "CronJob" && JOB_NAME_LABELS.contains(&key))
-            // It repeats the workload's name.
-            || (kind == "Container" && key == CONTAINER_NAME_LABEL)
-    };
-    let kept = pod.labels.iter().filter(|(key, _)| !is_dropped(key));
-    kept.map(|(key, value)| {
-        let is_uid = || key.to_ascii_lowercase().ends_with("uid");
-        let names_pipeline_run = pipeline_run.is_some_and(|run| {
-            PIPELINE_RUN_LABELS.contains(&key) || is_uid() || (value == run && split_run(run).is_some())
-        });
-        let names_run = names_pipeline_run
-            || run.is_some_and(|run| value.contains(run) || is_uid())
-            || (kind == AIRFLOW_KIND && key == "run_id");
-        (key, if names_run { VARYING_VALUE } else { value })
-    })
-    .collect()
+    let direct = Owner::direct(pod);
+    let controller = direct.without_generated_suffix(pod);
+    let run_suffix = run_suffix(direct, controller);
+    let task = PipelineTask::of(pod);
+
+    let mut labels = Vec::new();
+    for (key, value) in pod.labels.iter() {
+        if is_dropped_label(key, controller.kind) {
+            continue;
+        }
+
+        let names_run = task.as_ref().is_some_and(|task| task.is_run_label(key, value))
+            || run_suffix.is_some_and(|suffix| value.contains(suffix) || is_uid_label(key))
+            || (controller.kind == AIRFLOW_KIND && key == "run_id");
+        labels.push((key, if names_run { VARYING_VALUE } else { value }));
+    }
+    labels.into_iter().collect()
+}
+
+/// Returns the suffix that tells one run of a controller from the next. `None` if the owner is no such run.
+fn run_suffix<'a>(direct: Owner<'a>, controller: Owner<'_>) -> Option<&'a str> {
+    if !RUN_KINDS.contains(&controller.kind) {
+        return None;
+    }
+    direct.name.strip_prefix(controller.name)?.strip_prefix('-')
+}
+
+/// Returns whether the log omits a label for controllers of this kind.
+fn is_dropped_label(key: &str, kind: &str) -> bool {
+    if VOLATILE_ENDINGS.iter().any(|ending| key.ends_with(ending)) {
+        return true;
+    }
+    match kind {
+        "CronJob" => JOB_NAME_LABELS.contains(&key),
+        // This label repeats the workload's name.
+        "Container" => key == CONTAINER_NAME_LABEL,
+        _ => false,
+    }
+}
+
+fn is_uid_label(key: &str) -> bool {
+    key.to_ascii_lowercase().ends_with("uid")
 }

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_policy::{Labels, NamedPort, Pod};
+use weave_policy::{Labels, NamedPort, Pod, WorkloadRef};
 
-use crate::controller::{CONTAINER_NAME_LABEL, controller, lasting_labels};
+use crate::controller::{CONTAINER_NAME_LABEL, Controller, controller, lasting_labels};
 
 /// Limits the labels and named ports of a workload, in bytes. Kubernetes allows more than a megabyte.
 const MAX_DETAIL_BYTES: usize = 4096;
@@ -95,7 +95,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl From<&Pod> for Workload {
     fn from(pod: &Pod) -> Self {
-        let (name, kind) = controller(pod);
+        let Controller { name, kind } = controller(pod);
         let workload = Self {
             namespace: pod.namespace.to_string(),
             name: name.into_owned(),
@@ -121,7 +121,7 @@ impl Workload {
         Pod {
             namespace: self.namespace.as_str().into(),
             name: self.name.as_str().into(),
-            workload: format!("{}[{}]", self.name, self.kind).into(),
+            workload: WorkloadRef::new(&self.name, &self.kind),
             labels,
             ports: Arc::new(self.ports.clone()),
             ..Pod::default()

@@ -33,7 +33,9 @@ mod tests;
 mod totals;
 
 pub use clock::{ClockShift, Clocks, Uptime, period};
-pub use controller::{CONTAINER_NAME_LABEL, VARYING_VALUE, controller, is_generated, may_be_random};
+pub use controller::{
+    CONTAINER_NAME_LABEL, Controller, VARYING_VALUE, controller, is_generated, may_be_random,
+};
 pub use coverage::{Loss, RETENTION};
 pub use end::{End, Workload};
 pub use filter::is_called;

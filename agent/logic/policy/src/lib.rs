@@ -46,7 +46,7 @@ pub use evaluate::{Connection, Decision, RuleId, Verdict, allowing_domains, eval
 pub use labels::Labels;
 pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
-    PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Snapshot, Tier, Update,
+    PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Snapshot, Tier, Update, WorkloadRef,
 };
 pub use node_peers::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, PEER_LABEL};
 pub use objects::OVERLAY_ANNOTATION;

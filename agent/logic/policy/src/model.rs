@@ -20,11 +20,13 @@ mod pool;
 mod saved_rule;
 mod snapshot;
 mod uid;
+mod workload;
 
 pub use pool::PodPool;
 use saved_rule::SavedRule;
 pub use snapshot::Snapshot;
 pub use uid::PodUid;
+pub use workload::WorkloadRef;
 
 /// Pods by name. A copy of the map shares the pods.
 pub type Pods = BTreeMap<ObjectName, Arc<Pod>>;
@@ -107,8 +109,8 @@ pub struct Pod {
     pub namespace: ArcStr,
     /// Its name.
     pub name: ArcStr,
-    /// The object that created the pod, as `name[Kind]`. For a single pod, the pod itself.
-    pub workload: ArcStr,
+    /// The object that created the pod. For a single pod, the pod itself.
+    pub workload: WorkloadRef,
     /// Its labels.
     pub labels: Labels,
     /// Its addresses. Empty if they are not known yet.

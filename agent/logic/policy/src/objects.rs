@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use crate::annotation::{DOMAINS_ANNOTATION, annotation_error, egress_rules};
 use crate::model::{
     Action, IpBlock, NAMESPACE_NAME, NamedPort, Node, Peer, Pod, PodSelector, Policy, PortMatch, Rule, Tier,
+    WorkloadRef,
 };
 use crate::ports::Protocol;
 use crate::problem::{FieldError, InField, Problem};
@@ -29,9 +30,9 @@ impl From<&v1::Pod> for Pod {
         let name = metadata.name.clone().unwrap_or_default();
         let owner = metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
         let workload = match owner {
-            Some(owner) if owner.kind.is_empty() => format!("{}[Pod]", owner.name),
-            Some(owner) => format!("{}[{}]", owner.name, owner.kind),
-            None => format!("{name}[Pod]"),
+            Some(owner) if owner.kind.is_empty() => WorkloadRef::new(&owner.name, "Pod"),
+            Some(owner) => WorkloadRef::new(&owner.name, &owner.kind),
+            None => WorkloadRef::new(&name, "Pod"),
         };
         let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
         let listed = status.and_then(|status| status.pod_ips.as_ref()).into_iter().flatten();
@@ -43,7 +44,7 @@ impl From<&v1::Pod> for Pod {
         Self {
             namespace: metadata.namespace.as_deref().unwrap_or("default").into(),
             name: name.into(),
-            workload: workload.into(),
+            workload,
             labels: metadata.labels.iter().flatten().collect(),
             addresses: addresses.into(),
             ports: spec.map(named_ports).unwrap_or_default().into(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_flow_log::CONTAINER_NAME_LABEL;
-use weave_policy::{Pod, ipv4};
+use weave_policy::{Pod, WorkloadRef, ipv4};
 use weave_proto::identity::{COMPOSE_SERVICE, DEFAULT_NAMESPACE, NOMAD_NAMESPACE};
 use weave_proto::peer::directory::MAX_NAME_LEN;
 use weave_proto::peer::labels::{
@@ -178,7 +178,7 @@ pub(crate) fn to_pod(container: &LabelledContainer) -> Pod {
     Pod {
         namespace: container.namespace.as_str().into(),
         name: container.name.as_str().into(),
-        workload: format!("{workload}[{kind}]").into(),
+        workload: WorkloadRef::new(&workload, kind),
         labels: labels.chain(name_label).collect(),
         ..Pod::default()
     }

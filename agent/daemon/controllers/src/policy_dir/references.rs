@@ -206,8 +206,13 @@ mod tests {
             for word in step.split_whitespace() {
                 let (name, byte) = word.split_once('@').unwrap();
                 let ObjectName { namespace, name } = name.to_owned().into();
-                let mut pod =
-                    Pod { namespace, workload: name.clone(), name, node: "own".into(), ..Pod::default() };
+                let mut pod = Pod {
+                    namespace,
+                    workload: name.as_str().into(),
+                    name,
+                    node: "own".into(),
+                    ..Pod::default()
+                };
                 pod.addresses.push([10, 32, 0, byte.parse().unwrap()].into());
                 cluster.pods.insert(pod.object_name(), pod.into());
             }

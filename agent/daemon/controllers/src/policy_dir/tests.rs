@@ -21,7 +21,7 @@ fn containers_with_one_name_keep_their_own_labels() {
     for (number, name, role) in [(1, "web", "own"), (2, "web@10.32.0.2", "other")] {
         let pod = objects.cluster.endpoint([10, 32, 0, number].into()).pod.unwrap();
         assert_eq!(
-            (&*pod.name, &*pod.workload, pod.labels.get("role")),
+            (&*pod.name, pod.workload.as_str(), pod.labels.get("role")),
             (name, "web[Container]", Some(role))
         );
     }

@@ -12,13 +12,14 @@ use serde::Deserializer;
 use serde::de::{MapAccess, Visitor};
 use smallvec::SmallVec;
 
-use super::{NamedPort, ObjectName, Pod, Pods};
+use super::{NamedPort, ObjectName, Pod, Pods, WorkloadRef};
 use crate::labels::Labels;
 
 /// One copy of each part that pods have in common.
 #[derive(Debug, Default)]
 pub struct PodPool {
     texts: Interner<ArcStr>,
+    workloads: Interner<WorkloadRef>,
     labels: Interner<ArcStr>,
     ports: Interner<Arc<Vec<NamedPort>>>,
 }
@@ -39,7 +40,7 @@ impl PodPool {
         Arc::new(Pod {
             namespace: self.texts.intern(&pod.namespace),
             name,
-            workload: self.texts.intern(&pod.workload),
+            workload: self.workloads.intern(&pod.workload),
             labels: Labels(self.labels.intern(&pod.labels.0)),
             // Unlike the original, the copy has no spare capacity.
             addresses: SmallVec::from_slice(&pod.addresses),
@@ -59,6 +60,12 @@ trait Shared: Clone + Ord {
 impl Shared for ArcStr {
     fn has_copies(&self) -> bool {
         Self::strong_count(self) > Some(1)
+    }
+}
+
+impl Shared for WorkloadRef {
+    fn has_copies(&self) -> bool {
+        self.is_shared()
     }
 }
 

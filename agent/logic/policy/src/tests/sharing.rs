@@ -13,7 +13,7 @@ fn replica(name: &str) -> Pod {
 
 fn shares_parts(a: &Pod, b: &Pod) -> bool {
     ArcStr::ptr_eq(&a.namespace, &b.namespace)
-        && ArcStr::ptr_eq(&a.workload, &b.workload)
+        && std::ptr::eq(a.workload.as_str(), b.workload.as_str())
         && ArcStr::ptr_eq(&a.labels.0, &b.labels.0)
         && Arc::ptr_eq(&a.ports, &b.ports)
         && ArcStr::ptr_eq(&a.node, &b.node)
