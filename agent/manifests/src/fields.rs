@@ -9,6 +9,8 @@ use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
 use serde_json::{Error, Map, Value};
 
+use super::error::ObjectError;
+
 /// The fields of pods, Services and Nodes on which an answer depends.
 const USED_FIELDS: [&str; 20] = [
     "addresses",
@@ -48,30 +50,40 @@ pub(super) enum Refuse {
 }
 
 /// Converts the value at `path` in an object to `T`. An error begins with the path of the field.
-pub(super) fn typed<T: DeserializeOwned>(object: &Value, path: &[&str], refuse: Refuse) -> Result<T, String> {
+pub(super) fn typed<T: DeserializeOwned>(
+    object: &Value,
+    path: &[&str],
+    refuse: Refuse,
+) -> Result<T, ObjectError> {
     let value = path.iter().fold(object, |part, field| &part[field]);
     let error_path = RefCell::default();
     T::deserialize(Field { name: "", index: None, value, refuse, error_path: &error_path }).map_err(|error| {
         let field = format!("{}{}", path.join("."), error_path.borrow());
-        format!("{}: {error}", field.trim_matches('.')).trim_start_matches(": ").to_owned()
+        let reason = error.to_string();
+        match field.trim_matches('.') {
+            "" => ObjectError::Invalid { reason },
+            path => ObjectError::InvalidField { path: path.to_owned(), reason },
+        }
     })
 }
 
 /// Returns an error if the object at `path` has other fields than `known`.
-pub(super) fn refuse_other_fields(object: &Value, path: &[&str], known: &[&str]) -> Result<(), String> {
+pub(super) fn refuse_other_fields(object: &Value, path: &[&str], known: &[&str]) -> Result<(), ObjectError> {
     let fields = path.iter().fold(object, |part, field| &part[field]).as_object();
     match fields.into_iter().flat_map(|fields| fields.keys()).find(|name| !known.contains(&name.as_str())) {
-        Some(name) => Err(format!("{}: unknown field", [path, &[name.as_str()]].concat().join("."))),
+        Some(name) => Err(ObjectError::UnknownField { path: [path, &[name.as_str()]].concat().join(".") }),
         None => Ok(()),
     }
 }
 
 /// Returns an error if the object has this field with another value than `expected`.
-pub(super) fn refuse_other_value(object: &Value, field: &str, expected: &str) -> Result<(), String> {
+pub(super) fn refuse_other_value(object: &Value, field: &str, expected: &str) -> Result<(), ObjectError> {
     match object.get(field) {
-        Some(value) if value != expected => {
-            Err(format!("{field}: invalid value: {value}, expected {expected}"))
-        }
+        Some(value) if value != expected => Err(ObjectError::UnexpectedValue {
+            field: field.to_owned(),
+            value: value.clone(),
+            expected: expected.to_owned(),
+        }),
         Some(_) | None => Ok(()),
     }
 }

@@ -23,10 +23,44 @@ const MAX_ALIAS_VALUES: usize = 250_000;
 /// The endings that people, editors and package managers give to copies of a file.
 const BACKUP_EXTENSIONS: [&str; 8] = ["backup", "bak", "dpkg-old", "old", "orig", "rpmsave", "save", "tmp"];
 
+/// Why a text is not read as YAML or JSON.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParseError {
+    #[error("{0}; put a value that begins with * in quotes, such as \"*.example.com\"")]
+    UnknownAnchor(Box<serde_saphyr::Error>),
+    #[error(
+        "it exceeds a limit: {MAX_VALUES} values and {MAX_DEPTH} levels; aliases may add {MAX_ALIAS_VALUES} values \
+         and {MAX_ALIAS_MIB} MiB"
+    )]
+    TooLarge,
+    #[error("{0}")]
+    Malformed(Box<serde_saphyr::Error>),
+}
+
+impl From<serde_saphyr::Error> for ParseError {
+    fn from(error: serde_saphyr::Error) -> Self {
+        use serde_saphyr::Error;
+
+        // The parser wraps an error in others if an alias causes it.
+        let mut cause = &error;
+        while let Error::AliasError { error: inner, .. } | Error::WithSnippet { error: inner, .. } = cause {
+            cause = inner;
+        }
+
+        if matches!(cause, Error::UnknownAnchor { .. }) {
+            Self::UnknownAnchor(Box::new(error))
+        } else if matches!(cause, Error::Budget { .. }) {
+            Self::TooLarge
+        } else {
+            Self::Malformed(Box::new(error))
+        }
+    }
+}
+
 /// A file that was given, or found in a folder.
 pub(super) enum FoundFile {
     /// The documents of a file in YAML or JSON, or the parser's error, and the first line that suggests a mistake.
-    Text(Result<Vec<Value>, String>, Option<Mistake>),
+    Text(Result<Vec<Value>, ParseError>, Option<Mistake>),
     /// A file in which the operator has commented out everything.
     Comments,
     /// The text of a backup or a hidden file. It does not count, and its errors do not matter.
@@ -130,10 +164,9 @@ fn new_entries(folder: &Path, visited: &mut BTreeSet<PathBuf>) -> io::Result<BTr
 
 /// Returns whether a text has a line such as `kind: NetworkPolicy`.
 fn mentions_policy(text: &str) -> bool {
-    let is_kind = |line: &str| {
+    text.lines().any(|line| {
         line.contains("kind") && trim(line).trim_end_matches([',', '"']).ends_with("NetworkPolicy")
-    };
-    text.lines().any(is_kind)
+    })
 }
 
 /// Parses the result of reading a file.
@@ -156,7 +189,7 @@ pub fn first_document(text: &str) -> Option<Value> {
     parse(text).ok()?.into_iter().next()
 }
 
-fn parse(text: &str) -> Result<Vec<Value>, String> {
+fn parse(text: &str) -> Result<Vec<Value>, ParseError> {
     // The parser's limits include what YAML aliases repeat. Without aliases, a file has fewer values than bytes. So the file's
     // length plus an allowance limits what the aliases add.
     let options = serde_saphyr::options! {
@@ -173,18 +206,21 @@ fn parse(text: &str) -> Result<Vec<Value>, String> {
         },
         with_snippet: false,
     };
-    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
-        let error = error.to_string();
-        if error.contains("unknown anchor") {
-            return format!("{error}; put a value that begins with * in quotes, such as \"*.example.com\"");
-        }
-        // The parser wraps this error in others if an alias causes it.
-        if !error.contains("budget breached") {
-            return error;
-        }
-        format!(
-            "it exceeds a limit: {MAX_VALUES} values and {MAX_DEPTH} levels; aliases may add {MAX_ALIAS_VALUES} values \
-             and {MAX_ALIAS_MIB} MiB"
-        )
-    })
+    Ok(serde_saphyr::from_multiple_with_options(text, options)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parser_errors_are_told_apart_by_their_cause() {
+        assert!(matches!(parse("a: *.example.com"), Err(ParseError::UnknownAnchor(_))));
+        assert!(matches!(parse("a: ["), Err(ParseError::Malformed(_))));
+
+        let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
+        assert!(matches!(parse(&deep), Err(ParseError::TooLarge)));
+        let repeated = format!("a: &a {}\nb: [{}]\n", "x".repeat(100_000), "*a,".repeat(1000));
+        assert!(matches!(parse(&repeated), Err(ParseError::TooLarge)));
+    }
 }

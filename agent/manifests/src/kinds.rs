@@ -5,6 +5,7 @@
 
 use serde_json::Value;
 
+use super::error::ObjectError;
 use super::fields::resembles;
 use super::files::KUSTOMIZATION;
 
@@ -53,14 +54,14 @@ const JSON_PATCH: Handling =
 const FOREIGN_POLICY: Handling = Handling::Note("a policy that weave does not enforce");
 
 /// Returns what to do with an object. `kind` and `version` are empty if it has none.
-pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Handling, String> {
+pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Handling, ObjectError> {
     let group = group_of(version);
     if group == "kustomize.config.k8s.io" || (kind == "Kustomization" && version.is_empty()) {
         return Ok(Handling::Note(KUSTOMIZATION));
     }
     if kind.is_empty() {
         return if resembles_object(object) {
-            Err("an object has no kind".to_owned())
+            Err(ObjectError::NoKind)
         } else if object[0]["op"].is_string() && object[0]["path"].is_string() {
             Ok(JSON_PATCH)
         } else {
@@ -79,7 +80,8 @@ pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Hand
     let similar = KINDS.iter().find(|(known, ..)| resembles(kind, known) || resembles(item_kind, known));
     let Some(&(known_kind, known_version, handling)) = similar else {
         if is_kubernetes && !item_kind.ends_with("AdminNetworkPolicy") && resembles_policy(object, kind) {
-            return Err(format!("unknown kind {kind:?}: write NetworkPolicy or ClusterNetworkPolicy"));
+            let expected = "NetworkPolicy or ClusterNetworkPolicy";
+            return Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected });
         }
         return Ok(skipped(object, kind, version));
     };
@@ -96,11 +98,11 @@ pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Hand
     if !is_kubernetes {
         Ok(skipped(object, kind, version))
     } else if kind == known_kind {
-        Err(format!("unknown apiVersion {version:?}: write {known_version}"))
+        Err(ObjectError::UnknownVersion { version: version.to_owned(), expected: known_version })
     } else if item_kind == known_kind {
         Ok(Handling::List)
     } else {
-        Err(format!("unknown kind {kind:?}: write {known_kind}"))
+        Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected: known_kind })
     }
 }
 

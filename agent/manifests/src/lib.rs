@@ -6,6 +6,7 @@
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
 mod annotations;
+mod error;
 mod fields;
 mod files;
 mod kinds;
@@ -17,13 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use weave_policy::v1::{Namespace, Node, ObjectMeta, OwnerReference, Pod, Service};
-use weave_policy::{ClusterState, ObjectName, Policy, Problem};
+use weave_policy::{ClusterState, ObjectName, Policy, Problem, WorkloadRef};
 
 pub use self::annotations::ignored_annotations;
+use self::error::ObjectError;
 use self::fields::{Refuse, refuse_other_fields, refuse_other_value, typed};
-use self::files::FoundFile;
+use self::files::{FoundFile, ParseError};
 pub use self::files::{first_document, has_manifest_extension, is_hidden};
 use self::kinds::Handling;
 use self::mistakes::Mistake;
@@ -69,7 +72,7 @@ pub enum Gap {
 enum Object {
     Pod(weave_policy::Pod),
     /// A workload that has this controller, such as a ReplicaSet with its Deployment. The controller's pod stands for both.
-    Controlled(String),
+    Controlled(WorkloadRef),
     Namespace(weave_policy::Labels),
     Node(weave_policy::Node),
     Service(Box<Service>),
@@ -79,7 +82,8 @@ enum Object {
 impl Manifests {
     /// Reads files, and all manifests below folders.
     pub fn read_objects(paths: &[PathBuf]) -> Self {
-        let (mut manifests, mut folders) = (Self::default(), BTreeSet::new());
+        let mut manifests = Self::default();
+        let mut folders = BTreeSet::new();
         for path in paths {
             files::walk(path, &mut folders, &mut |file, found| manifests.add_found(file, found));
         }
@@ -92,7 +96,8 @@ impl Manifests {
         folder: &Path,
         being_written: &BTreeSet<PathBuf>,
     ) -> (Self, BTreeMap<PathBuf, Gap>) {
-        let (mut manifests, mut gaps) = (Self::default(), BTreeMap::new());
+        let mut manifests = Self::default();
+        let mut gaps = BTreeMap::new();
         files::walk(folder, &mut BTreeSet::new(), &mut |file, found| {
             let gap = match &found {
                 _ if being_written.contains(file) => Some(Gap::BeingWritten),
@@ -106,7 +111,9 @@ impl Manifests {
             if matches!(gap, None | Some(Gap::NoManifest)) {
                 manifests.add_found(file, found);
             }
-            gaps.extend(gap.map(|gap| (file.to_owned(), gap)));
+            if let Some(gap) = gap {
+                gaps.insert(file.to_owned(), gap);
+            }
         });
         manifests.build_cluster();
         (manifests, gaps)
@@ -165,7 +172,7 @@ impl Manifests {
     }
 
     /// Adds the documents of a file. `mistake` is the probable cause of the file's errors, so it is listed before them.
-    fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, String>, mistake: Option<Mistake>) {
+    fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, ParseError>, mistake: Option<Mistake>) {
         let first_error = self.errors.len();
         match documents {
             Ok(documents) => documents.into_iter().for_each(|object| self.add(file, object, "", "")),
@@ -209,13 +216,22 @@ impl Manifests {
             let Some((name, object)) = convert(object, &kind, handling)? else { return Ok(()) };
             self.insert(file, (kind.clone(), name), object)
         });
-        self.errors.extend(result.err().map(|error| format!("{place}: {error}")));
+        if let Err(error) = result {
+            self.errors.push(format!("{place}: {error}"));
+        }
     }
 
-    fn add_list(&mut self, file: &Path, mut list: Value, kind: &str, version: &str) -> Result<(), String> {
+    fn add_list(
+        &mut self,
+        file: &Path,
+        mut list: Value,
+        kind: &str,
+        version: &str,
+    ) -> Result<(), ObjectError> {
         refuse_other_fields(&list, &[], &["apiVersion", "kind", "metadata", "items"])?;
-        let items: Option<Vec<Value>> =
-            serde_json::from_value(list["items"].take()).map_err(|error| format!("items: {error}"))?;
+        let items: Option<Vec<Value>> = serde_json::from_value(list["items"].take()).map_err(|error| {
+            ObjectError::InvalidField { path: "items".to_owned(), reason: error.to_string() }
+        })?;
         let kind = kind.trim_end_matches("List");
         let version = if kind.is_empty() { "" } else { version };
         items.into_iter().flatten().for_each(|item| self.add(file, item, kind, version));
@@ -223,15 +239,14 @@ impl Manifests {
     }
 
     /// Adds an object. Returns an error if it contradicts an earlier one, because the order of the files would decide.
-    fn insert(&mut self, file: &Path, key: (String, ObjectName), object: Object) -> Result<(), String> {
+    fn insert(&mut self, file: &Path, key: (String, ObjectName), object: Object) -> Result<(), ObjectError> {
         if let Object::Policy(_, problems) = &object {
             self.errors.extend(problems.iter().map(|problem| format!("{}: {problem}", file.display())));
         }
         match self.objects.get(&key) {
-            Some((earlier, other)) if *earlier != object => Err(format!(
-                "{} defines it differently: give only one of them, or the output of `kubectl kustomize` if one is a patch",
-                other.display()
-            )),
+            Some((earlier, other)) if *earlier != object => {
+                Err(ObjectError::Conflict { other_file: other.clone() })
+            }
             Some(_) => Ok(()),
             None => {
                 self.objects.insert(key, (object, file.to_owned()));
@@ -253,7 +268,7 @@ impl Manifests {
                     cluster.pods.insert(key, pod.into());
                 }
                 Object::Controlled(owner) => {
-                    controllers.insert((namespace.to_string(), format!("{name}[{kind}]")), owner);
+                    controllers.insert((namespace.to_string(), WorkloadRef::new(&name, &kind)), owner);
                 }
                 Object::Namespace(labels) => {
                     self.namespace_files.insert(name.to_string(), file);
@@ -267,19 +282,23 @@ impl Manifests {
                 }
             }
         }
-        for (name, file) in
-            self.spare_policies.iter().filter(|(name, _)| !cluster.policies.contains_key(name))
-        {
-            let (file, name) = (file.display(), &name.name);
+
+        for (name, file) in &self.spare_policies {
+            if cluster.policies.contains_key(name) {
+                continue;
+            }
+            let file = file.display();
+            let name = &name.name;
             self.notes.push(format!(
                 "{file}: skipped a backup or hidden file, although only it has the policy {name}"
             ));
         }
+
         for pod in cluster.pods.values_mut().map(Arc::make_mut) {
             for _ in 0..MAX_CONTROLLERS {
-                let key = (pod.namespace.to_string(), pod.workload.to_string());
+                let key = (pod.namespace.to_string(), pod.workload.clone());
                 let Some(owner) = controllers.get(&key) else { break };
-                pod.workload = owner.as_str().into();
+                pod.workload = owner.clone();
             }
         }
     }
@@ -297,7 +316,7 @@ fn convert(
     mut object: Value,
     kind: &str,
     handling: Handling,
-) -> Result<Option<(ObjectName, Object)>, String> {
+) -> Result<Option<(ObjectName, Object)>, ObjectError> {
     if matches!(handling, Handling::List | Handling::Note(_) | Handling::Ignore) {
         return Ok(None);
     }
@@ -310,8 +329,7 @@ fn convert(
         refuse_other_value(&object, "apiVersion", "v1")?;
         refuse_other_value(&object, "kind", kind)?;
     }
-    let policy = || json!({ "metadata": object["metadata"], "spec": object["spec"] });
-    let to_policy = |(policy, problems)| Object::Policy(policy, problems);
+
     let converted = match handling {
         Handling::Pod => Object::Pod((&typed::<Pod>(&object, &[], Refuse::Misspelt)?).into()),
         Handling::Node => Object::Node((&typed::<Node>(&object, &[], Refuse::Misspelt)?).into()),
@@ -322,10 +340,12 @@ fn convert(
             Object::Service(Box::new(typed::<Service>(&object, &[], Refuse::Misspelt)?.trimmed()))
         }
         Handling::NetworkPolicy => {
-            to_policy(Policy::from_network_policy(&typed(&policy(), &[], Refuse::All)?))
+            let (policy, problems) = Policy::from_network_policy(&typed_policy(&object)?);
+            Object::Policy(policy, problems)
         }
         Handling::ClusterNetworkPolicy => {
-            to_policy(Policy::from_cluster_network_policy(&typed(&policy(), &[], Refuse::All)?))
+            let (policy, problems) = Policy::from_cluster_network_policy(&typed_policy(&object)?);
+            Object::Policy(policy, problems)
         }
         Handling::Workload(template) => workload(&object, kind, template)?,
         Handling::List | Handling::Note(_) | Handling::Ignore => return Ok(None),
@@ -333,17 +353,21 @@ fn convert(
     Ok(Some((name, converted)))
 }
 
+/// Converts the metadata and the spec of a policy. Every unknown field in them is an error.
+fn typed_policy<T: DeserializeOwned>(object: &Value) -> Result<T, ObjectError> {
+    let parts = json!({ "metadata": object["metadata"], "spec": object["spec"] });
+    typed(&parts, &[], Refuse::All)
+}
+
 /// Checks the metadata, and fills in the name and the namespace as `kubectl` and the API server do.
-fn complete_name(object: &mut Value) -> Result<ObjectName, String> {
+fn complete_name(object: &mut Value) -> Result<ObjectName, ObjectError> {
     let part = json!({ "metadata": object["metadata"] });
     let metadata = typed::<Namespace>(&part, &[], Refuse::All)?.metadata;
     let name = metadata.name.or(metadata.generate_name).filter(|name| !name.is_empty());
-    let name = name.ok_or("metadata.name is missing")?;
+    let name = name.ok_or(ObjectError::NoName)?;
     let namespace = namespace(object).unwrap_or("default").to_owned();
     if !namespace.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
-        return Err(format!(
-            "metadata.namespace: {namespace:?} may have only small letters, digits and hyphens"
-        ));
+        return Err(ObjectError::InvalidNamespace(namespace));
     }
     object["metadata"]["name"] = name.as_str().into();
     object["metadata"]["namespace"] = namespace.as_str().into();
@@ -351,11 +375,11 @@ fn complete_name(object: &mut Value) -> Result<ObjectName, String> {
 }
 
 /// Returns a pod of a workload, or the object that controls the workload.
-fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, String> {
+fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, ObjectError> {
     let metadata: ObjectMeta = typed(object, &["metadata"], Refuse::Nothing)?;
     let mut controllers = metadata.owner_references.into_iter().flatten();
     if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
-        return Ok(Object::Controlled(format!("{}[{}]", owner.name, owner.kind)));
+        return Ok(Object::Controlled(WorkloadRef::new(&owner.name, &owner.kind)));
     }
     refuse_other_fields(object, template, &["metadata", "spec"])?;
     let template: Pod = typed(object, template, Refuse::Misspelt)?;

@@ -44,7 +44,8 @@ pub(super) fn find(text: &str) -> Option<Mistake> {
 /// Returns whether a line has a no-break space where YAML expects a blank, and not between the words of a text.
 fn has_misplaced_space(line: &str) -> bool {
     line.match_indices(NO_BREAK_SPACES).any(|(at, space)| {
-        let (before, after) = (line[..at].trim_end(), line[at + space.len()..].trim_start());
+        let before = line[..at].trim_end();
+        let after = line[at + space.len()..].trim_start();
         before.is_empty()
             || before.ends_with([':', '-', ',', '[', '{'])
             || after.is_empty()
