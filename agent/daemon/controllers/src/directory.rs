@@ -101,7 +101,8 @@ impl DirectoryAdapter {
                 status.unchanged = !names.remove(&selection).map_err(|error| invalid(&error))?
             }
         }
-        names.save().await.map(|()| status).map_err(|error| Failure::new(FailureCode::Internal, error))
+        names.save().await.map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
+        Ok(status)
     }
 
     pub async fn groups(&self, addresses: &AllocatorAdapter) -> Result<Vec<GroupStatus>, Failure> {

@@ -40,6 +40,18 @@ struct Registration {
     container: Option<String>,
 }
 
+impl Registration {
+    fn to_entry(&self) -> NameEntry {
+        let id = match (&self.container, &self.attachment) {
+            (Some(id), _) => id.as_str(),
+            (None, Some(key)) => key.container.as_str(),
+            (None, None) => "",
+        };
+        let container = id.chars().filter(char::is_ascii_graphic).take(CONTAINER_LEN).collect();
+        NameEntry { name: self.name.clone(), address: self.address, container }
+    }
+}
+
 /// The names of this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct NameRegistry {
@@ -85,14 +97,16 @@ impl NameRegistry {
         }
         let mut new = BTreeSet::new();
         for name in names {
-            let registration = |&address| Registration {
-                name: name.clone(),
-                address,
-                attachment: selection.attachment.clone(),
-                container: container.map(ToOwned::to_owned),
-            };
-            new.extend(selection.addresses.iter().map(registration));
+            for &address in &selection.addresses {
+                new.insert(Registration {
+                    name: name.clone(),
+                    address,
+                    attachment: selection.attachment.clone(),
+                    container: container.map(ToOwned::to_owned),
+                });
+            }
         }
+
         let mut fits = true;
         self.names.send_if_modified(|all| {
             new.retain(|registration| !all.contains(registration));
@@ -143,7 +157,8 @@ impl NameRegistry {
     /// # Errors
     /// Returns an error if a name is invalid.
     pub fn remove(&self, selection: &NameSelection) -> Result<bool, NameError> {
-        let (names, addresses) = (self.relative(&selection.names)?, &selection.addresses);
+        let names = self.relative(&selection.names)?;
+        let addresses = &selection.addresses;
         Ok(self.remove_if(|one| {
             one.attachment == selection.attachment
                 && (names.is_empty() || names.contains(&one.name))
@@ -216,13 +231,8 @@ impl NameRegistry {
 
     /// Returns the names for this peer's listing.
     pub fn entries(&self) -> Vec<NameEntry> {
-        let entry = |Registration { name, address, attachment, container }: &Registration| {
-            let id = container.as_ref().or_else(|| attachment.as_ref().map(|key| &key.container));
-            let printable = id.map_or("", String::as_str).chars().filter(char::is_ascii_graphic);
-            let container = printable.take(CONTAINER_LEN).collect();
-            NameEntry { name: name.clone(), address: *address, container }
-        };
-        self.names.borrow().iter().map(entry).collect::<BTreeSet<_>>().into_iter().collect()
+        let entries: BTreeSet<_> = self.names.borrow().iter().map(Registration::to_entry).collect();
+        entries.into_iter().collect()
     }
 
     /// Returns a receiver that reports each later change.
@@ -234,15 +244,16 @@ impl NameRegistry {
     ///
     /// # Errors
     /// Returns an error if the file cannot be written. The status shows it, too.
-    pub async fn save(&self) -> Result<(), String> {
-        let (names, file) = (self.names.clone(), Arc::clone(&self.file));
-        let write = move || {
+    pub async fn save(&self) -> io::Result<()> {
+        let names = self.names.clone();
+        let file = Arc::clone(&self.file);
+        let write = tokio::task::spawn_blocking(move || {
             let file = lock(&file);
             // With a copy, no change of the names waits for the disk.
             let names = names.borrow().clone();
-            file.write_json(&names).map(drop).map_err(|error| error.to_string())
-        };
-        tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.to_string()))
+            file.write_json(&names).map(drop)
+        });
+        write.await?
     }
 
     /// Returns a task that saves the names after each later change, and ends when `shutdown` is true.

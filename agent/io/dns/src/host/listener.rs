@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use weave_os::task::TaskGroup;
 use weave_reporting::notes::Notes;
 
+use super::error::HostDnsError;
 use super::resolv_conf::RESOLV_CONF;
 use crate::PORT;
 use crate::client::{HOST_ADDRESS, Transport, exchange, query, read_message, write_message};
@@ -45,11 +46,9 @@ pub(super) struct Listener {
 }
 
 /// Opens the listener's sockets.
-pub(super) async fn bind() -> Result<(UdpSocket, TcpListener), String> {
+pub(super) async fn bind() -> Result<(UdpSocket, TcpListener), HostDnsError> {
     let address = (HOST_ADDRESS, PORT);
-    tokio::try_join!(UdpSocket::bind(address), TcpListener::bind(address)).map_err(|error| {
-        format!("cannot listen on {HOST_ADDRESS} port {PORT}: {error}; `ss -tulpn sport = 53` shows who uses the port")
-    })
+    tokio::try_join!(UdpSocket::bind(address), TcpListener::bind(address)).map_err(HostDnsError::Listen)
 }
 
 /// Returns whether a resolver on this node finds the domain's DNS record of type SOA.
@@ -82,8 +81,8 @@ impl Listener {
     }
 
     async fn serve_udp(self: &Arc<Self>, socket: Arc<UdpSocket>) {
-        let (mut waiting, mut buffer) =
-            (TaskGroup::new("DNS query of the host"), [0; MAX_UDP_ANSWER as usize]);
+        let mut waiting = TaskGroup::new("DNS query of the host");
+        let mut buffer = [0; MAX_UDP_ANSWER as usize];
         loop {
             let received = tokio::select! {
                 biased;
@@ -96,7 +95,10 @@ impl Listener {
             };
             let bytes = buffer[..length].to_vec();
             // With the sysctl `route_localnet`, other hosts can send to the loopback device.
-            let Some(request) = parse(&bytes).filter(|_| client.ip().is_loopback()) else { continue };
+            if !client.ip().is_loopback() {
+                continue;
+            }
+            let Some(request) = parse(&bytes) else { continue };
             if waiting.len() >= MAX_WAITING {
                 let _ = socket.send_to(&failure(&request, ResponseCode::ServFail), client).await;
                 continue;

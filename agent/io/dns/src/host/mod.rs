@@ -10,6 +10,7 @@
 //!
 //! Entries in `/etc/hosts` would need no listener. But podman copies that file, so its containers would keep outdated addresses.
 
+mod error;
 mod listener;
 mod program;
 mod resolv_conf;
@@ -24,11 +25,11 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_reporting::notes::{Notes, ProblemKind};
 
+use self::error::HostDnsError;
 use self::listener::Listener;
 pub use self::resolv_conf::{RESOLV_CONF, set_resolv_conf_entry};
 pub use self::resolved::ROUTING_MARKER;
 use self::resolved::RoutingDomain;
-use crate::client::HOST_ADDRESS;
 use crate::domain::Domain;
 use crate::server::Server;
 
@@ -72,7 +73,7 @@ impl HostDns {
         let (listener, sockets) = loop {
             let failure = match &self.server {
                 _ if !self.is_enabled => None,
-                None => Some("--host-dns has no effect with --no-dns or in Kubernetes; remove it".to_owned()),
+                None => Some(HostDnsError::NoServer),
                 Some(server) => match listener::bind().await {
                     Ok(sockets) => break (Listener::new(Arc::clone(server), self.domain.clone()), sockets),
                     Err(reason) => Some(reason),
@@ -100,7 +101,7 @@ impl HostDns {
                 let routed = routing.apply(&self.domain, server).await;
                 let failure = routed.and(self.configure_file(listener, &mut routing).await).err();
                 // A single failure is normal while another program restarts.
-                let lasting = failure.as_ref().filter(|_| has_failed);
+                let lasting = if has_failed { failure.as_ref() } else { None };
                 self.notes.set(ProblemKind::HostDns, lasting.map(|reason| self.warning(reason)));
                 has_failed = failure.is_some();
             }
@@ -109,35 +110,32 @@ impl HostDns {
     }
 
     /// Adds the listener to `/etc/resolv.conf`, unless that file names a resolver on this node.
-    async fn configure_file(&self, listener: &Listener, routing: &mut RoutingDomain) -> Result<(), String> {
-        let text = resolv_conf::read().map_err(|error| format!("cannot read {RESOLV_CONF}: {error}"))?;
+    async fn configure_file(
+        &self,
+        listener: &Listener,
+        routing: &mut RoutingDomain,
+    ) -> Result<(), HostDnsError> {
+        let text = resolv_conf::read().map_err(HostDnsError::ReadFile)?;
         let servers = resolv_conf::other_servers(&text);
         // Such a resolver may take its own servers from the file. The two would then pass queries to each other.
         let local = servers.iter().copied().find(|&server| resolv_conf::is_on_this_node(server));
         listener.set_forwarding(local.is_none());
         resolv_conf::apply(local.is_none()).await?;
+
         match local {
-            Some(local) if servers.first() != Some(&local) => Err(format!(
-                "{RESOLV_CONF} names another server before the node's own resolver {local}; put {local} first"
-            )),
-            Some(resolved::STUB_ADDRESS) if !resolved::is_running() => {
-                Err(format!("{RESOLV_CONF} names systemd-resolved, which does not run; start it"))
+            Some(local) if servers.first() != Some(&local) => {
+                Err(HostDnsError::LocalResolverNotFirst { local })
             }
+            Some(resolved::STUB_ADDRESS) if !resolved::is_running() => Err(HostDnsError::ResolvedNotRunning),
             Some(resolved::STUB_ADDRESS) if !routing.confirm(&self.domain).await => {
-                Err("systemd-resolved gets no answer from the agent; see `journalctl -u systemd-resolved`"
-                    .to_owned())
+                Err(HostDnsError::ResolvedGetsNoAnswer)
             }
             Some(local)
                 if local != resolved::STUB_ADDRESS && !listener::knows_domain(local, &self.domain).await =>
             {
-                Err(format!(
-                    "the node's own resolver {local} does not know them; let it forward that domain to {HOST_ADDRESS}, with dnsmasq by the line `server=/{}/{HOST_ADDRESS}`",
-                    self.domain
-                ))
+                Err(HostDnsError::DomainNotForwarded { local, domain: self.domain.clone() })
             }
-            None if resolv_conf::rotates(&text) => Err(format!(
-                "`options rotate` in {RESOLV_CONF} sends some queries to other servers; remove that option"
-            )),
+            None if resolv_conf::rotates(&text) => Err(HostDnsError::Rotates),
             Some(_) | None => Ok(()),
         }
     }
@@ -156,7 +154,7 @@ impl HostDns {
         self.server.as_ref()?.address()
     }
 
-    fn warning(&self, reason: &str) -> String {
+    fn warning(&self, reason: &HostDnsError) -> String {
         format!("programs of this node may not find the names in {}: {reason}", self.domain)
     }
 }

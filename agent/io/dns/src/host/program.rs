@@ -4,16 +4,18 @@ use std::io;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use super::error::ProgramError;
+
 /// How long a program may take. It waits for a service that may hang.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the program is checked for its end.
 const EXIT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs a program. Returns the command and its message if it fails.
-pub(super) async fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
+pub(super) async fn run(program: &str, arguments: &[&str]) -> Result<(), ProgramError> {
     try_run(program, arguments)
         .await
-        .map_err(|error| format!("`{program} {}` failed: {error}", arguments.join(" ")))
+        .map_err(|error| ProgramError { command: format!("{program} {}", arguments.join(" ")), error })
 }
 
 async fn try_run(program: &str, arguments: &[&str]) -> io::Result<()> {

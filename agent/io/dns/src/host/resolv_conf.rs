@@ -8,6 +8,7 @@ use std::path::Path;
 
 use resolv_conf::Config;
 
+use super::error::HostDnsError;
 use super::program;
 use crate::PORT;
 use crate::client::HOST_ADDRESS;
@@ -34,24 +35,28 @@ pub(super) fn rotates(text: &[u8]) -> bool {
 
 /// Returns whether the node has this address. The kernel then chooses it as the source address, too. No packet is sent.
 pub(super) fn is_on_this_node(server: IpAddr) -> bool {
-    let source = || {
-        let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-        socket.connect((server, PORT))?;
-        socket.local_addr()
-    };
-    server.is_loopback() || server.is_unspecified() || source().is_ok_and(|source| source.ip() == server)
+    server.is_loopback()
+        || server.is_unspecified()
+        || source_address(server).is_ok_and(|source| source == server)
+}
+
+fn source_address(server: IpAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect((server, PORT))?;
+    Ok(socket.local_addr()?.ip())
 }
 
 /// Adds or removes the entry. The sandbox of the agent's unit has a read-only `/etc`, so there a second unit does it.
-pub(super) async fn apply(has_entry: bool) -> Result<(), String> {
+pub(super) async fn apply(has_entry: bool) -> Result<(), HostDnsError> {
     let Err(error) = set_resolv_conf_entry(has_entry) else { return Ok(()) };
-    let failure = format!("cannot change {RESOLV_CONF}: {error}");
     // systemd sets this variable for the processes of a unit.
     if std::env::var_os("INVOCATION_ID").is_none() {
-        return Err(failure);
+        return Err(HostDnsError::ChangeFile(error));
     }
     let unit = if has_entry { "weave-resolv-conf@add.service" } else { "weave-resolv-conf@remove.service" };
-    program::run("systemctl", &["start", unit]).await.map_err(|reason| format!("{failure}, and {reason}"))
+    program::run("systemctl", &["start", unit])
+        .await
+        .map_err(|by_unit| HostDnsError::ChangeFileByUnit { direct: error, by_unit })
 }
 
 /// Adds the agent's entry to `/etc/resolv.conf`, or removes it. Returns whether the file has changed.
@@ -69,7 +74,8 @@ fn edit(path: &Path, has_entry: bool) -> io::Result<bool> {
         return Ok(false);
     }
     // Read it again, because another program may have replaced it meanwhile.
-    let (mut file, mut old) = (File::options().read(true).write(true).open(path)?, Vec::new());
+    let mut file = File::options().read(true).write(true).open(path)?;
+    let mut old = Vec::new();
     file.read_to_end(&mut old)?;
     let mut new = edited(&old, has_entry);
     let length = new.len();

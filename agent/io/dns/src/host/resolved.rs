@@ -15,6 +15,7 @@ use weave_kernel::sys::device_index;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::HOW_TO_SET;
 
+use super::error::HostDnsError;
 use super::{listener, program, resolv_conf};
 use crate::domain::Domain;
 
@@ -28,10 +29,26 @@ const DIRECTORY: &str = "/run/systemd/resolve";
 /// The agent's settings in systemd-resolved.
 pub(super) struct RoutingDomain {
     marker: PathBuf,
-    /// The device's index, the server, and when systemd-resolved saved the agent's last change.
-    applied: Option<(u32, IpAddr, SystemTime)>,
+    applied: Option<Applied>,
     /// Whether a lookup has succeeded since that change.
     is_confirmed: bool,
+}
+
+/// Identifies the agent's last change of the settings.
+#[derive(PartialEq, Eq)]
+struct Applied {
+    device_index: u32,
+    server: IpAddr,
+    /// When systemd-resolved saved the change.
+    saved_at: SystemTime,
+}
+
+impl Applied {
+    fn read(device_index: u32, server: IpAddr) -> Option<Self> {
+        // Each change replaces a file in this directory, which only systemd-resolved may read.
+        let saved_at = fs::metadata(format!("{DIRECTORY}/netif")).ok()?.modified().ok()?;
+        Some(Self { device_index, server, saved_at })
+    }
 }
 
 impl RoutingDomain {
@@ -40,21 +57,17 @@ impl RoutingDomain {
     }
 
     /// Sets the routing domain if systemd-resolved runs, and the device or its settings have changed.
-    pub(super) async fn apply(&mut self, domain: &Domain, server: IpAddr) -> Result<(), String> {
+    pub(super) async fn apply(&mut self, domain: &Domain, server: IpAddr) -> Result<(), HostDnsError> {
         if !is_running() {
             self.applied = None;
             return Ok(());
         }
-        let index =
-            device_index(VXLAN).map_err(|error| format!("cannot find the device {VXLAN}: {error}"))?;
-        // Each change replaces a file in this directory, which only systemd-resolved may read.
-        let saved =
-            || Some((index, server, fs::metadata(format!("{DIRECTORY}/netif")).ok()?.modified().ok()?));
-        if self.applied.is_some() && self.applied == saved() {
+        let index = device_index(VXLAN).map_err(HostDnsError::NoDevice)?;
+        if self.applied.is_some() && self.applied == Applied::read(index, server) {
             return Ok(());
         }
         fs::write(&self.marker, "")
-            .map_err(|error| format!("cannot write {}: {error}", self.marker.display()))?;
+            .map_err(|error| HostDnsError::WriteMarker { path: self.marker.clone(), error })?;
         // The server comes last, because a device with a server and no routing domain gets queries for all names.
         let domain = format!("~{domain}");
         let address = server.to_string();
@@ -68,7 +81,7 @@ impl RoutingDomain {
         for (setting, value) in settings {
             program::run("resolvectl", &[setting, VXLAN, value]).await?;
         }
-        self.applied = saved();
+        self.applied = Applied::read(index, server);
         self.is_confirmed = false;
         Ok(())
     }
@@ -80,7 +93,7 @@ impl RoutingDomain {
     }
 
     /// Removes the settings that an agent has made since the node's start.
-    pub(super) async fn remove(&mut self) -> Result<(), String> {
+    pub(super) async fn remove(&mut self) -> Result<(), HostDnsError> {
         self.applied = None;
         if !self.marker.exists() || !is_running() {
             return Ok(());
@@ -89,7 +102,7 @@ impl RoutingDomain {
             program::run("resolvectl", &["revert", VXLAN]).await?;
         }
         fs::remove_file(&self.marker)
-            .map_err(|error| format!("cannot remove {}: {error}", self.marker.display()))
+            .map_err(|error| HostDnsError::RemoveMarker { path: self.marker.clone(), error })
     }
 }
 
@@ -105,9 +118,12 @@ pub(super) fn loop_warning(server_resolv_conf: &Path, own: IpAddr) -> Option<Str
     // This file has only the servers that get queries for all names.
     let servers = resolv_conf::other_servers(&fs::read(format!("{DIRECTORY}/resolv.conf")).ok()?);
     let agent = servers.into_iter().find(|&server| server == own || server == DNS_ADDRESS)?;
-    resolv_conf::other_servers(&fs::read(server_resolv_conf).ok()?).contains(&STUB_ADDRESS).then(|| {
-        format!(
-            "outside names are slow or fail, because systemd-resolved and the agent pass queries to each other in a loop; remove the server {agent} from systemd-resolved, for example with `resolvectl revert weave`, and set --host-dns {HOW_TO_SET}"
-        )
-    })
+    let upstreams = resolv_conf::other_servers(&fs::read(server_resolv_conf).ok()?);
+    if !upstreams.contains(&STUB_ADDRESS) {
+        return None;
+    }
+
+    Some(format!(
+        "outside names are slow or fail, because systemd-resolved and the agent pass queries to each other in a loop; remove the server {agent} from systemd-resolved, for example with `resolvectl revert weave`, and set --host-dns {HOW_TO_SET}"
+    ))
 }
