@@ -160,18 +160,23 @@ pub(super) fn open(path: &Path) -> Result<io::Result<Database>, StoreError> {
 
 /// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes of a node.
 fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError> {
-    let damaged = |error: &dyn std::fmt::Display| StoreError::damaged(path, error);
     let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
     // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content was lost.
     if bytes.is_empty() {
-        return Err(damaged(&"it is empty"));
+        return Err(StoreError::damaged(path, "it is empty"));
     }
     if let Some(version) = later_format(&bytes) {
-        let (found, supported) = (version.into(), REDB_VERSION.into());
-        return Err(StoreError::TooNew { path: path.to_owned(), layer: "file format", found, supported });
+        return Err(StoreError::TooNew {
+            path: path.to_owned(),
+            layer: "file format",
+            found: version.into(),
+            supported: REDB_VERSION.into(),
+        });
     }
     let copy = InMemoryBackend::new();
-    copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, &bytes)).map_err(|error| damaged(&error))?;
+    copy.set_len(bytes.len() as u64)
+        .and_then(|()| copy.write(0, &bytes))
+        .map_err(|error| StoreError::damaged(path, error))?;
     drop(bytes);
 
     // redb calls the repair callback if the file was not closed properly. In that case it verifies the checksums itself.
@@ -180,24 +185,25 @@ fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError
     let mut database = builder()
         .set_repair_callback(move |_| repaired.store(true, Ordering::Relaxed))
         .create_with_backend(copy)
-        .map_err(|error| damaged(&error))?;
+        .map_err(|error| StoreError::damaged(path, error))?;
     if crashed.load(Ordering::Relaxed) {
         on_unclosed();
         return Ok(database);
     }
     match database.check_integrity() {
         Ok(true) => Ok(database),
-        Ok(false) => Err(damaged(&"a checksum is wrong")),
-        Err(error) => Err(damaged(&error)),
+        Ok(false) => Err(StoreError::damaged(path, "a checksum is wrong")),
+        Err(error) => Err(StoreError::damaged(path, error)),
     }
 }
 
 /// Returns the file format if it is later than [`REDB_VERSION`]. redb itself reports such a file as damaged. But damage would not
 /// raise the version in both commit slots alike.
 fn later_format(bytes: &[u8]) -> Option<u8> {
-    let [first, second] = REDB_VERSION_OFFSETS.map(|at| bytes.get(at).copied());
-    let version = first?;
-    (bytes.starts_with(b"redb") && second == Some(version) && version > REDB_VERSION).then_some(version)
+    let version = *bytes.get(REDB_VERSION_OFFSETS[0])?;
+    let second = *bytes.get(REDB_VERSION_OFFSETS[1])?;
+    let is_later = bytes.starts_with(b"redb") && second == version && version > REDB_VERSION;
+    if is_later { Some(version) } else { None }
 }
 
 /// Renames the store's file, with `suffix` in the new name. Returns the new path.

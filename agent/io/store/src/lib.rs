@@ -49,7 +49,7 @@ mod table;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 pub use error::StoreError;
@@ -84,10 +84,32 @@ struct Writer {
     /// `None` after a failed write. A copy in memory if the file could not be written at the start.
     database: Option<Database>,
     unsaved: Changes,
-    /// When the last write failed, and why.
-    failure: Option<(Instant, String)>,
+    /// `None` if the last write has succeeded.
+    failure: Option<WriteFailure>,
     /// Whether the mesh is locked, which decides the schema.
     is_locked: bool,
+}
+
+/// A failed write. Until the next attempt, each commit returns its error.
+struct WriteFailure {
+    time: Instant,
+    error: Arc<WriteError>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    #[error(transparent)]
+    ReadOnly(std::io::Error),
+    #[error(transparent)]
+    Open(#[from] redb::DatabaseError),
+    #[error(transparent)]
+    Transaction(#[from] redb::Error),
+}
+
+impl WriteFailure {
+    fn new(error: WriteError) -> Self {
+        Self { time: Instant::now(), error: Arc::new(error) }
+    }
 }
 
 impl Store {
@@ -160,7 +182,8 @@ impl Store {
         let found = Self::peek(data_dir)?;
         let name = found.identity?.name().ok()?;
         let has_ring = found.ipam.state.as_ref()?.founded().is_some();
-        (has_ring && !found.peers.is_empty() && found.ipam.heir_of(name).is_none()).then_some(name)
+        let is_member = has_ring && !found.peers.is_empty() && found.ipam.heir_of(name).is_none();
+        if is_member { Some(name) } else { None }
     }
 
     /// Returns the number of members in the stored list. `None` if the store has no list, or is missing or unreadable.
@@ -183,7 +206,7 @@ impl Store {
         migrations::check_schema(&copy, &path)?;
         let (database, failure) = match file::open(&path)? {
             Ok(database) => (database, None),
-            Err(read_only) => (copy, Some((Instant::now(), read_only.to_string()))),
+            Err(read_only) => (copy, Some(WriteFailure::new(WriteError::ReadOnly(read_only)))),
         };
         let writer = Writer { database: Some(database), unsaved: Changes::new(), failure, is_locked: false };
         Ok(Self { presence: Presence::new(&path)?, writer: Mutex::new(writer), lock })
@@ -282,32 +305,37 @@ impl Writer {
             return Some(if self.is_locked { migrations::SCHEMA } else { migrations::UNLOCKED_SCHEMA });
         }
         let StoreOp::Ipam(weave_ipam::StoreOp::PutState(state)) = op else { return None };
-        (matches!(state.phase, IpamPhase::Checkpointed(_)) && !self.is_locked)
-            .then_some(migrations::UNLOCKED_SCHEMA)
+        if matches!(state.phase, IpamPhase::Checkpointed(_)) && !self.is_locked {
+            return Some(migrations::UNLOCKED_SCHEMA);
+        }
+        None
     }
 
     /// Writes all unsaved changes, or returns the reason why this failed.
-    fn write(&mut self, path: &Path) -> Result<(), String> {
-        if let Some((failed, reason)) = &self.failure {
-            if failed.elapsed() < RETRY_INTERVAL {
-                return Err(reason.clone());
+    fn write(&mut self, path: &Path) -> Result<(), Arc<WriteError>> {
+        if let Some(failure) = &self.failure {
+            if failure.time.elapsed() < RETRY_INTERVAL {
+                return Err(Arc::clone(&failure.error));
             }
             // The database may be the copy in memory. The changes must go to the file.
             self.database = None;
         }
-        let result = self.try_write(path);
-        self.failure = result.clone().err().map(|reason| (Instant::now(), reason));
-        result
+
+        self.failure = self.try_write(path).err().map(WriteFailure::new);
+        match &self.failure {
+            None => Ok(()),
+            Some(failure) => Err(Arc::clone(&failure.error)),
+        }
     }
 
     /// Opens the file if it is closed, and writes. After an error it stays closed.
-    fn try_write(&mut self, path: &Path) -> Result<(), String> {
+    fn try_write(&mut self, path: &Path) -> Result<(), WriteError> {
         let database = match self.database.take() {
             Some(database) => database,
-            None => file::builder().open(path).map_err(|error| error.to_string())?,
+            None => file::builder().open(path)?,
         };
-        rows::keep_previous_policies(&database, &mut self.unsaved).map_err(|error| error.to_string())?;
-        table::write(&database, &self.unsaved).map_err(|error| error.to_string())?;
+        rows::keep_previous_policies(&database, &mut self.unsaved)?;
+        table::write(&database, &self.unsaved)?;
         self.unsaved.clear();
         self.database = Some(database);
         Ok(())
