@@ -7,6 +7,7 @@
 //! The request comes from the *shim*, the CNI plugin `weave-net`. Its field `given` is set if another IPAM plugin has already
 //! assigned the pod's address.
 
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -67,6 +68,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.run_pending_del(&add.key).await?;
         let plan = self.plan_add(add).await?;
         self.refuse_attached(&add.key).await?;
+
         let mut created = CreatedObjects::default();
         let attached = match self.attach(&plan, pod, &mut created, shim).await {
             Ok(attached) => attached,
@@ -76,6 +78,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         };
         self.forget_failures();
+
         // A pod with the address of another IPAM plugin gets no DNS names, because other nodes cannot reach it.
         if add.given.is_none()
             && let Some(names) = &self.names
@@ -90,22 +93,26 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     async fn plan_add<'a>(&self, add: &'a Add) -> Result<AddPlan<'a>, CniError> {
-        let not_ready = |reason| {
-            self.not_ready(reason).with_details("the agent is starting, or `weave status` shows the reason")
-        };
-        let bridge = self.ports.wait_for_bridge().await.map_err(not_ready)?;
+        let bridge = self.ports.wait_for_bridge().await.map_err(|error| self.not_ready_to_add(error))?;
         plan::check_settings(&add.settings, &bridge)?;
-        let gateway = plan::gateway(add.given.as_ref(), &bridge)
-            .ok_or_else(|| not_ready(format!("the bridge {} has no address yet", bridge.name)))?;
+
+        let Some(gateway) = plan::gateway(add.given.as_ref(), &bridge) else {
+            return Err(self.not_ready_to_add(format!("the bridge {} has no address yet", bridge.name)));
+        };
         let routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
         let mtu = plan::mtu(&add.settings, &bridge);
         let ipv6_routes = plan::ipv6_routes(&add.settings, add.given.as_ref(), &bridge)?;
+
         // The option applies only to the pods of Kubernetes, whose addresses the agent assigns.
         let is_ipv6_only = bridge.is_ipv6_only && add.pod.is_some() && add.given.is_none();
         if is_ipv6_only && ipv6_routes.is_none() {
-            return Err(not_ready(NO_IPV6.to_owned()));
+            return Err(self.not_ready_to_add(NO_IPV6));
         }
         Ok(AddPlan { add, bridge, gateway, routes, ipv6_routes, is_ipv6_only, mtu })
+    }
+
+    fn not_ready_to_add(&self, reason: impl fmt::Display) -> CniError {
+        self.not_ready(reason).with_details("the agent is starting, or `weave status` shows the reason")
     }
 
     /// Returns an error if the pod is already attached. If it is stored but its veth pair is gone, removes the
@@ -121,7 +128,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             );
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
-        self.ports.detach(port).await.map_err(|reason| CniError::new(ErrorCode::Kernel, reason))
+        self.ports.detach(port).await.map_err(|reason| CniError::new(ErrorCode::Kernel, reason.to_string()))
     }
 
     /// Performs the steps of an ADD, and notes in `created` what must be undone if one fails.
@@ -134,12 +141,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     ) -> Result<AddResult, CniError> {
         let port = self.create_veth_and_address(plan, pod, created).await?;
         created.port = Some(port.clone());
+
         self.ports.attach(port.clone(), plan.add.pod_uid.clone()).await.map_err(|reason| {
-            let (name, key) = (&port.host_interface, &plan.add.key);
+            let name = &port.host_interface;
+            let key = &plan.add.key;
             CniError::new(ErrorCode::Kernel, format!("cannot set up the port {name} of {key}: {reason}"))
         })?;
         let result = self.configure_pod(plan, pod, &port).await?;
-        let (bridge, name) = (plan.bridge.name.clone(), port.host_interface);
+
+        let bridge = plan.bridge.name.clone();
+        let name = port.host_interface;
         if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
             tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
         }
@@ -161,11 +172,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut result = answer(plan, port, &primary);
         let netns = Arc::clone(pod);
         result.routes = self.blocking(move || configure(&netns, &primary)).await?;
+
         let may_ask_agent = plan.bridge.has_dns && plan.add.given.is_none() && !plan.is_ipv6_only;
         if may_ask_agent && result.routes.iter().all(|route| route.dst.prefix() > 0) {
-            let (pod, interface, gateway) = (Arc::clone(pod), plan.add.key.interface.clone(), plan.gateway);
+            let pod = Arc::clone(pod);
+            let interface = plan.add.key.interface.clone();
+            let gateway = plan.gateway;
             self.blocking(move || add_dns_route(&pod, &interface, gateway)).await?;
         }
+
         if let Some(ipv6) = additional_ipv6 {
             let address = Address {
                 address: ipv6.address,
@@ -179,8 +194,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
         plan::check_result(&plan.add.settings, &result.addresses)?;
+
         if plan.bridge.has_multicast {
-            let (pod, interface) = (Arc::clone(pod), plan.add.key.interface.clone());
+            let pod = Arc::clone(pod);
+            let interface = plan.add.key.interface.clone();
             let addresses: Vec<_> = result.addresses.iter().map(|it| it.address).collect();
             self.blocking(move || add_multicast_routes(&pod, &interface, &addresses)).await?;
         }
@@ -235,6 +252,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Err(CreateError::Kernel(error)) => return Err(error.into()),
             }
         }
+
         let last = key.host_interface(self.paths.names, MAX_NAME_ATTEMPTS - 1);
         let msg =
             format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken, the last is {last}");
@@ -254,6 +272,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             created.has_file = true;
             self.store_description(key, description).await?;
         }
+
         let Some(given) = &plan.add.given else {
             let allocation = self
                 .allocate_for(Some(&key.container), key, plan.add.settings.address, Some(port.clone()))
@@ -261,11 +280,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             created.generation = Some(allocation.generation);
             return Ok(port.at(allocation.address));
         };
+
         let port = port.at(given.address);
-        let (network, begun) = (plan.add.network.clone(), plan.add.begun.clone());
         created.has_file = true;
         let description = self.files.get(key).and_then(|attachment| attachment.description);
-        let attachment = Attachment::new(key.clone(), network, begun, Some(port.clone()));
+        let attachment = Attachment::new(
+            key.clone(),
+            plan.add.network.clone(),
+            plan.add.begun.clone(),
+            Some(port.clone()),
+        );
         self.write_attachment(Attachment { description, ..attachment }).await?;
         Ok(port)
     }
@@ -282,32 +306,42 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut failures = Vec::new();
         // A pod with several networks has a routing rule for the address. It is not removed with the veth pair.
         if let Some(address) = created.port.as_ref().map(|port| port.address) {
-            let (pod, ipv6) = (Arc::clone(pod), self.ipv6());
+            let pod = Arc::clone(pod);
+            let ipv6 = self.ipv6();
             self.blocking(move || routes::remove_rules(pod.netlink(), address, ipv6)).await;
         }
+
         let mut veth_removed = Ok(());
         if let Some(name) = created.device {
             let key = key.clone();
             veth_removed = self.with_netlink(move |host| remove_host_end(host, &name, &key)).await;
         }
-        if let Some(port) = created.port {
-            failures.extend(self.ports.detach(port).await.err());
+        if let Some(port) = created.port
+            && let Err(error) = self.ports.detach(port).await
+        {
+            failures.push(error.to_string());
         }
+
         match veth_removed {
             // The container may still use the address, so that stays too.
             Err(error) => failures.push(error.to_string()),
             Ok(()) => {
-                if created.has_file {
-                    let removed = self.remove_attachment_file(key).await;
-                    failures.extend(removed.err().map(|error| error.to_string()));
+                if created.has_file
+                    && let Err(error) = self.remove_attachment_file(key).await
+                {
+                    failures.push(error.to_string());
                 }
-                if let Some(generation) = created.generation {
-                    let freed = self.addresses.free(key.clone(), Some(generation)).await;
-                    failures.extend(freed.err().map(|error| error.to_string()));
+                if let Some(generation) = created.generation
+                    && let Err(error) = self.addresses.free(key.clone(), Some(generation)).await
+                {
+                    failures.push(error.to_string());
                 }
             }
         }
-        failures.extend(self.ports.update_containers().await.err());
+        if let Err(error) = self.ports.update_containers().await {
+            failures.push(error.to_string());
+        }
+
         tracing::warn!(container = %key, %error, undone = failures.is_empty(), "cannot attach the pod");
         if failures.is_empty() {
             return error;
@@ -357,13 +391,15 @@ fn ipv6_plan(plan: &AddPlan<'_>, port: &PodPort) -> Option<PodPlan> {
 fn answer(plan: &AddPlan<'_>, port: &PodPort, first: &PodPlan) -> AddResult {
     let AddPlan { add, bridge, mtu, .. } = plan;
     let prefix = add.given.as_ref().map_or_else(|| family_bits(first.address), |given| given.prefix);
+    // The server answers only IPv4 addresses of the node's share.
+    let may_use_dns = add.given.is_none() && !plan.is_ipv6_only;
+
     AddResult {
         bridge: Device { name: bridge.name.clone(), mac: bridge.mac, mtu: None },
         host: Device { name: port.host_interface.clone(), mac: add.key.host_mac(), mtu: Some(*mtu) },
         pod: Device { name: add.key.interface.clone(), mac: port.mac, mtu: Some(*mtu) },
         addresses: vec![Address { address: first.address, prefix, gateway: Some(first.gateway) }],
         routes: Vec::new(),
-        // The server answers only IPv4 addresses of the node's share.
-        dns_domain: bridge.dns_domain.clone().filter(|_| add.given.is_none() && !plan.is_ipv6_only),
+        dns_domain: if may_use_dns { bridge.dns_domain.clone() } else { None },
     }
 }

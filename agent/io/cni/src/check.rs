@@ -44,7 +44,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub(super) async fn check(&self, check: &Check, pod: Arc<PodNetns>) -> Result<(), CniError> {
         let key = &check.key;
         let _lock = self.locks.lock(key).await;
-        let bridge = self.ports.bridge().map_err(|reason| CniError::new(ErrorCode::TryAgain, reason))?;
+        let bridge =
+            self.ports.bridge().map_err(|reason| CniError::new(ErrorCode::TryAgain, reason.to_string()))?;
         let Some(port) = self.stored_port(key).await? else {
             return Err(difference(&format!("{key} is not attached: it was never added, or was deleted")));
         };
@@ -69,7 +70,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             check_gateway(&pod_end, &check.expected.routes, gateway)?;
         }
         self.check_ipv6(check, pod, &port, &bridge).await?;
-        self.ports.check(port).await.map_err(|reason| difference(&reason))
+        self.ports.check(port).await.map_err(|reason| difference(&reason.to_string()))
     }
 
     /// Checks the IPv6 address that ADD has reported. Pods from before `--ipv6-prefix` have none.

@@ -101,7 +101,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Err(CniError::new(ErrorCode::UnknownContainer, format!("{key} is not attached")));
         }
         self.store_description(key, description).await?;
-        self.ports.update_containers().await.map_err(|reason| CniError::new(ErrorCode::Internal, reason))
+        self.ports
+            .update_containers()
+            .await
+            .map_err(|reason| CniError::new(ErrorCode::Internal, reason.to_string()))
     }
 
     /// Returns the description that an ADD must store. `None` if there is nothing to store.

@@ -44,8 +44,13 @@ impl DeviceAlias {
     /// Parses an alias. Returns `None` if another program wrote it.
     fn parse(alias: &str) -> Option<Self> {
         let mut words = alias.strip_prefix("weave ")?.split(' ');
-        let (network, label, begun) = (words.next()?, words.next()?, words.next()?.parse().ok()?);
-        words.next().is_none().then(|| Self { network: network.to_owned(), label: label.to_owned(), begun })
+        let network = words.next()?.to_owned();
+        let label = words.next()?.to_owned();
+        let begun = words.next()?.parse().ok()?;
+        if words.next().is_some() {
+            return None;
+        }
+        Some(Self { network, label, begun })
     }
 
     /// Returns the attachment. `None` if its names are too long for an alias.
@@ -195,7 +200,12 @@ pub(super) fn permanent_neighbours(netlink: &Netlink) -> Result<Vec<Neighbour>, 
 
 fn permanent_neighbour(message: &RouteNetlinkMessage) -> Option<Neighbour> {
     let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
-    let (mut address, mut mac) = (None, None);
+    if message.header.state != NeighbourState::Permanent {
+        return None;
+    }
+
+    let mut address = None;
+    let mut mac = None;
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => address = Some(IpAddr::from(*v4)),
@@ -204,6 +214,5 @@ fn permanent_neighbour(message: &RouteNetlinkMessage) -> Option<Neighbour> {
             _ => {}
         }
     }
-    let is_permanent = message.header.state == NeighbourState::Permanent;
-    is_permanent.then_some(Neighbour { device: message.header.ifindex, address: address?, mac: mac? })
+    Some(Neighbour { device: message.header.ifindex, address: address?, mac: mac? })
 }

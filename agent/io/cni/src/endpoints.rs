@@ -45,8 +45,8 @@ fn temporary_name(names: &Names, host_interface: &str) -> String {
     host_interface.replacen(names.host_interface_prefix, TEMPORARY_PREFIX, 1)
 }
 
-fn failed(message: String) -> CniError {
-    CniError::new(ErrorCode::Internal, message)
+fn failed(reason: impl std::fmt::Display) -> CniError {
+    CniError::new(ErrorCode::Internal, reason.to_string())
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
@@ -106,7 +106,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let key = key_of(mac);
         let _lock = self.locks.lock(&key).await;
         let Some(allocation) = self.addresses.lookup(key.clone()).await? else {
-            return Err(failed("the container has no IPv4 address of weave, which it needs".to_owned()));
+            return Err(failed("the container has no IPv4 address of weave, which it needs"));
         };
         self.write_attachment(Attachment { has_ipv6: true, ..self.endpoint_attachment(&key) }).await?;
         Ok(allocation.address)
@@ -180,7 +180,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let allocation = self.addresses.allocate(key.clone(), None, Some(port.clone())).await?;
             tracing::info!(container = %key, address = %allocation.address, "attached a container of Docker");
             let attached = self.ports.attach(port.at(allocation.address), None).await;
-            return attached.map_err(|reason| CniError::new(ErrorCode::Kernel, reason));
+            return attached.map_err(|reason| CniError::new(ErrorCode::Kernel, reason.to_string()));
         }
         Err(failed(format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken")))
     }
@@ -198,8 +198,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let first = self.files.list().into_iter().find(is_first);
         if first.as_ref().is_some_and(|first| first.has_ipv6 != has_ipv6) {
             return Err(failed(
-                "a container's networks of weave share one interface: give IPv6 to all of them, or to none"
-                    .to_owned(),
+                "a container's networks of weave share one interface: give IPv6 to all of them, or to none",
             ));
         }
         let joined =

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
-use weave_ipam::Allocation;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
 use weave_reporting::notes::ProblemKind;
 
@@ -40,7 +39,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub(super) async fn gc(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         // Both sets come from one list of the veth pairs, because a veth pair can disappear at any time.
-        let (mut stale, mut without_veth) = (BTreeSet::new(), BTreeSet::new());
+        let mut stale = BTreeSet::new();
+        let mut without_veth = BTreeSet::new();
         for (key, device) in self.stored_pods(|key| !valid.contains(key)).await? {
             let Some(device) = device else {
                 without_veth.insert(key);
@@ -75,8 +75,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 return;
             }
         };
-        let is_before_reboot = |it: &Attachment| it.port.is_none() && it.begun.boot != self.boot;
-        stale.extend(self.files.list().into_iter().filter(is_before_reboot).map(|it| it.key));
+        for attachment in self.files.list() {
+            if attachment.port.is_none() && attachment.begun.boot != self.boot {
+                stale.insert(attachment.key);
+            }
+        }
         if stale.is_empty() {
             return;
         }
@@ -118,11 +121,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Frees the containers of `weave attach` and of Docker that are gone. Returns whether there were any of `weave attach`.
     async fn free_ended_containers(&self) -> bool {
-        let is_watched = |key: &AttachmentKey| is_attached_interface(&key.interface) || is_endpoint(key);
         // This fails while the agent stops. Its next start frees the addresses.
-        let Ok(containers) = self.stored_pods(is_watched).await else { return false };
+        let Ok(containers) = self.stored_pods(ends_without_del).await else { return false };
         let has_attached = containers.iter().any(|(key, _)| is_attached_interface(&key.interface));
-        let (mut ended, mut back_on_node) = (Vec::new(), Vec::new());
+
+        let mut ended = Vec::new();
+        let mut back_on_node = Vec::new();
         for (key, device) in containers {
             match device {
                 None => ended.push(key),
@@ -140,8 +144,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
         let freed_ended = self.detach_without_veth(ended).await;
         let freed = freed_ended.and(self.detach_all(back_on_node, &created_before).await);
-        let warning = |error| format!("cannot free the address of a container that has ended: {error}");
-        self.notes.set(ProblemKind::EndedContainers, freed.err().map(warning));
+        let warning = freed
+            .err()
+            .map(|error| format!("cannot free the address of a container that has ended: {error}"));
+        self.notes.set(ProblemKind::EndedContainers, warning);
         has_attached
     }
 
@@ -151,24 +157,30 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         is_wanted: impl Fn(&AttachmentKey) -> bool,
     ) -> Result<Vec<(AttachmentKey, Option<FoundDevice>)>, CniError> {
         // The veth pairs are listed after the attachments. So a pod that is being added now is not taken for one without a veth pair.
-        let allocations = self.addresses.list().await?;
-        let has_port = |allocation: &Allocation| allocation.port.is_some() && !allocation.key.is_reserved();
-        let allocated = allocations.into_iter().filter(has_port).map(|allocation| allocation.key);
-        // An old file of a Docker endpoint counts as a pod, too: Docker may never have requested its interface, or its address is lost.
+        let mut keys = BTreeSet::new();
+        for allocation in self.addresses.list().await? {
+            if allocation.port.is_some() && !allocation.key.is_reserved() {
+                keys.insert(allocation.key);
+            }
+        }
         let now = self.now();
-        let is_old = |it: &BootTime| {
-            it.boot != now.boot || now.nanoseconds.saturating_sub(it.nanoseconds) > DOCKER_START_NANOSECONDS
-        };
-        let is_pod = |it: &Attachment| it.port.is_some() || (is_endpoint(&it.key) && is_old(&it.begun));
-        let in_files = self.files.list().into_iter().filter(is_pod).map(|it| it.key);
-        let keys: BTreeSet<_> = allocated.chain(in_files).filter(is_wanted).collect();
+        for attachment in self.files.list() {
+            if attachment.port.is_some() || is_old_endpoint(&attachment, &now) {
+                keys.insert(attachment.key);
+            }
+        }
+        keys.retain(is_wanted);
         if keys.is_empty() {
             return Ok(Vec::new());
         }
+
         let devices = self.with_netlink(devices_with_alias).await?;
-        let host_end_of =
-            |key: &AttachmentKey| devices.iter().find(|device| device.is_host_end_of(key)).cloned();
-        Ok(keys.into_iter().map(|key| (key.clone(), host_end_of(&key))).collect())
+        let mut pods = Vec::new();
+        for key in keys {
+            let host_end = devices.iter().find(|device| device.is_host_end_of(&key)).cloned();
+            pods.push((key, host_end));
+        }
+        Ok(pods)
     }
 
     /// Returns the network's veth pairs that are not in the list, also those without a stored attachment: a crash may have
@@ -213,4 +225,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
     }
+}
+
+/// Returns whether a container may end without a DEL: it belongs to `weave attach` or to Docker.
+fn ends_without_del(key: &AttachmentKey) -> bool {
+    is_attached_interface(&key.interface) || is_endpoint(key)
+}
+
+/// Returns whether this is the file of a Docker endpoint that should have its interface by now. Docker may
+/// never have requested the interface, or the address is lost.
+fn is_old_endpoint(attachment: &Attachment, now: &BootTime) -> bool {
+    let begun = &attachment.begun;
+    let age = now.nanoseconds.saturating_sub(begun.nanoseconds);
+    is_endpoint(&attachment.key) && (begun.boot != now.boot || age > DOCKER_START_NANOSECONDS)
 }

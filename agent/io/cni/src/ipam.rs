@@ -26,24 +26,29 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let _lock = self.locks.lock(key).await;
         shim.check_connected()?;
         self.run_pending_del(key).await?;
+
         let bridge = self.ports.wait_for_bridge().await;
-        let bridge = bridge.map_err(|reason| CniError::new(ErrorCode::TryAgain, reason))?;
+        let bridge = bridge.map_err(|reason| CniError::new(ErrorCode::TryAgain, reason.to_string()))?;
         plan::check_settings(&allocate.settings, &bridge)?;
         if let Some(port) = self.stored_port(key).await? {
             let msg = format!("{key} is a pod of weave-net, with address {}", port.address);
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
+
         let existing = self.addresses.lookup(key.clone()).await?;
         let earlier_file = self.files.get(key);
-        let (network, begun) = (allocate.network.clone(), allocate.begun.clone());
-        self.write_attachment(Attachment::new(key.clone(), network, begun, None)).await?;
+        let attachment = Attachment::new(key.clone(), allocate.network.clone(), allocate.begun.clone(), None);
+        self.write_attachment(attachment).await?;
+
         let allocation = match self.addresses.allocate(key.clone(), allocate.settings.address, None).await {
             Ok(allocation) => shim.check_connected().map(|()| allocation),
             Err(error) => Err(error.into()),
         };
         match allocation {
             Ok(allocation) => {
-                let (address, pod, netns) = (allocation.address, allocate.pod.as_deref(), &allocate.netns);
+                let address = allocation.address;
+                let pod = allocate.pod.as_deref();
+                let netns = &allocate.netns;
                 tracing::info!(container = %key, %address, pod, netns, "ipalloc: assigned an address for another CNI plugin");
                 Ok(Allocated { addresses: with_gateways(address, &bridge) })
             }

@@ -24,6 +24,7 @@
 
 pub use routes::IPV4_GROUPS;
 
+use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -106,37 +107,40 @@ pub trait AddressAllocator: Send + Sync + 'static {
     fn list(&self) -> impl Future<Output = Result<Vec<Allocation>, AddressError>> + Send;
 
     /// Returns an error that says what the allocator waits for, if it cannot assign addresses now.
-    fn ready(&self) -> Result<(), String>;
+    fn ready(&self) -> Result<(), AddressError>;
 }
 
 /// Writes the kernel state of pods' ports: firewall rules, route, neighbour entry, FDB entry and port flags.
 pub trait PortManager: Send + Sync + 'static {
+    /// Why an operation has failed. The text becomes part of the error that the runtime gets.
+    type Error: fmt::Display + Send;
+
     /// Returns the bridge, or why there is none yet.
-    fn bridge(&self) -> Result<BridgeInfo, String>;
+    fn bridge(&self) -> Result<BridgeInfo, Self::Error>;
 
     /// Returns [`Self::bridge`], but leaves out its IPv6 range while new pods must get no address from it.
-    fn bridge_for_new_pods(&self) -> Result<BridgeInfo, String> {
+    fn bridge_for_new_pods(&self) -> Result<BridgeInfo, Self::Error> {
         self.bridge()
     }
 
     /// Waits a limited time until the bridge has an address. Returns [`Self::bridge_for_new_pods`].
-    fn wait_for_bridge(&self) -> impl Future<Output = Result<BridgeInfo, String>> + Send;
+    fn wait_for_bridge(&self) -> impl Future<Output = Result<BridgeInfo, Self::Error>> + Send;
 
     /// Writes the port's state. It is active when the method returns. Network policies know the pod by `pod_uid`.
     fn attach(
         &self,
         port: PodPort,
         pod_uid: Option<String>,
-    ) -> impl Future<Output = Result<(), String>> + Send;
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Removes what exists of the port's state. The veth pair itself may be gone.
-    fn detach(&self, port: PodPort) -> impl Future<Output = Result<(), String>> + Send;
+    fn detach(&self, port: PodPort) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Returns an error that says what is missing, if the port's state is incomplete.
-    fn check(&self, port: PodPort) -> impl Future<Output = Result<(), String>> + Send;
+    fn check(&self, port: PodPort) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Returns when the identities of containers and the network policies use the present result of [`Cni::containers`].
-    fn update_containers(&self) -> impl Future<Output = Result<(), String>> + Send {
+    fn update_containers(&self) -> impl Future<Output = Result<(), Self::Error>> + Send {
         std::future::ready(Ok(()))
     }
 }
@@ -281,8 +285,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Returns the error for a bridge that is not ready. If the allocator waits for something, that is the real cause.
-    fn not_ready(&self, reason: String) -> CniError {
-        CniError::new(ErrorCode::TryAgain, self.addresses.ready().err().unwrap_or(reason))
+    fn not_ready(&self, reason: impl fmt::Display) -> CniError {
+        let message = match self.addresses.ready() {
+            Ok(()) => reason.to_string(),
+            Err(cause) => cause.to_string(),
+        };
+        CniError::new(ErrorCode::TryAgain, message)
     }
 
     /// Returns the port that is stored for an attachment: with its address, or in its file.
@@ -307,7 +315,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Removes the file of an attachment, if there is one. Other tasks continue while the disk works.
     async fn remove_attachment_file(&self, key: &AttachmentKey) -> Result<(), FileError> {
-        let (files, key) = (self.files.clone(), key.clone());
+        let files = self.files.clone();
+        let key = key.clone();
         self.blocking(move || files.remove(&key)).await
     }
 

@@ -157,8 +157,12 @@ fn set_device(
 fn no_ipv6_addresses(mtu: u32) -> Option<LinkAttribute> {
     // The file exists if the kernel supports IPv6.
     let has_ipv6 = mtu >= IPV6_MIN_MTU && std::path::Path::new("/proc/net/if_inet6").exists();
+    if !has_ipv6 {
+        return None;
+    }
+
     let none = vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)];
-    has_ipv6.then(|| LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(none)]))
+    Some(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(none)]))
 }
 
 /// Returns the setting `arp_notify`: the interface sends ARP when its MAC address changes. The agent learns the new
@@ -172,7 +176,9 @@ fn arp_notify() -> LinkAttribute {
 /// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the routes in the
 /// main table. These are fewer than planned if the pod has other networks. After an error the caller removes the veth pair.
 pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, KernelError> {
-    let (name, index) = (&plan.interface, interface_index(pod, &plan.interface)?);
+    let name = &plan.interface;
+    let index = interface_index(pod, name)?;
+
     let mut changes = Vec::new();
     if let Some(setting) = no_ipv6_addresses(plan.mtu) {
         let message = set_device(name, Some(setting), LinkFlags::empty());
@@ -211,10 +217,9 @@ pub(super) fn add_multicast_routes(
     let index = interface_index(pod, interface)?;
     for groups in addresses.iter().flat_map(|&address| routes::groups(address)) {
         let any_source = default_destination(groups.first()).first();
-        let is_other_interface = |output: u32| output != index;
         if is_attached_interface(interface)
             && routes::output_interface(&pod.netlink, any_source, groups.last())?
-                .is_some_and(is_other_interface)
+                .is_some_and(|output| output != index)
         {
             continue;
         }
@@ -228,9 +233,12 @@ pub(super) fn add_multicast_routes(
 }
 
 fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {
-    let missing =
-        || KernelError::Step { step: format!("find {name} in the pod"), error: Errno::NODEV.into() };
-    Ok(pod.netlink.device(name)?.ok_or_else(missing)?.header.index)
+    match pod.netlink.device(name)? {
+        Some(device) => Ok(device.header.index),
+        None => {
+            Err(KernelError::Step { step: format!("find {name} in the pod"), error: Errno::NODEV.into() })
+        }
+    }
 }
 
 /// Routes the agent's DNS address through an interface that does not have the default route.
@@ -257,7 +265,8 @@ fn add_gateway(
 }
 
 fn add_address(index: u32, plan: &PodPlan) -> ChangeRequest {
-    let (address, mut message) = (plan.address, AddressMessage::default());
+    let address = plan.address;
+    let mut message = AddressMessage::default();
     message.header.family = family_of(address);
     message.header.prefix_len = family_bits(address);
     message.header.index = index;

@@ -86,23 +86,22 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
 
 /// Plans the routes of a pod that already has other networks, with the routes `others`.
 fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> RoutePlan {
-    let (name, gateway) = (&plan.interface, plan.gateway);
-    let needs_standby = |other: &&Route| other.gw == Some(gateway) && is_attached_interface(name);
-    let standby: BTreeSet<Cidr> = others.iter().filter(needs_standby).map(|other| other.dst).collect();
+    let name = &plan.interface;
+    let gateway = plan.gateway;
+    let mut standby = BTreeSet::new();
+    if is_attached_interface(name) {
+        standby.extend(others.iter().filter(|other| other.gw == Some(gateway)).map(|other| other.dst));
+    }
+
     let main_table = if standby.is_empty() {
         additional_routes(&plan.routes, plan.subnet, gateway, others)
     } else {
         Vec::new()
     };
-    // No route leads to the gateway itself. With this flag the kernel accepts it nevertheless.
-    let on_link = |route: &Route| {
-        let mut message = message(index, route);
-        message.header.flags = RouteFlags::Onlink;
-        message
-    };
-    let mut changes: Vec<_> = main_table.iter().map(|route| create(plan, route, on_link(route))).collect();
+    let mut changes: Vec<_> =
+        main_table.iter().map(|route| create(plan, route, on_link(index, route))).collect();
     for route in standby.into_iter().map(|dst| Route { dst, gw: Some(gateway) }) {
-        let mut message = on_link(&route);
+        let mut message = on_link(index, &route);
         // A later interface has a higher index, so the routes of earlier ones take precedence.
         let metric = if gateway.is_ipv6() { IPV6_METRIC + index } else { index };
         message.attributes.push(RouteAttribute::Priority(metric));
@@ -111,7 +110,7 @@ fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> RoutePla
 
     // Packets from the interface's address use its own table.
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
-    let mut in_own_table = on_link(&default);
+    let mut in_own_table = on_link(index, &default);
     in_own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
     in_own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
     changes.push(create(plan, &default, in_own_table));
@@ -130,21 +129,25 @@ fn create(plan: &PodPlan, route: &Route, message: RouteMessage) -> ChangeRequest
 
 /// Returns the unicast routes of the main table that belong to other interfaces, in the family of `gateway`.
 fn of_other_networks(existing: Vec<FoundRoute>, index: u32, gateway: IpAddr) -> Vec<Route> {
-    let others = existing.into_iter().filter(|found| found.is_in_main_table && found.interface != index);
-    let leads_to_hosts = |route: &Route| {
-        let first = route.dst.first();
+    let mut others = Vec::new();
+    for found in existing {
+        if !found.is_in_main_table || found.interface == index {
+            continue;
+        }
+        let first = found.route.dst.first();
         // Some kernels list ::1 in the main table.
         let is_special = first == Ipv6Addr::LOCALHOST || first.is_multicast() || first == Ipv4Addr::BROADCAST;
-        first.is_ipv4() == gateway.is_ipv4() && !is_special
-    };
-    others.map(|found| found.route).filter(leads_to_hosts).collect()
+        if first.is_ipv4() == gateway.is_ipv4() && !is_special {
+            others.push(found.route);
+        }
+    }
+    others
 }
 
 /// Returns the change that routes the agent's DNS address through the interface with this index. Each interface has its own
 /// metric, so a route remains if another interface is removed.
 pub(super) fn dns(index: u32, gateway: IpAddr) -> ChangeRequest {
-    let mut route = message(index, &Route { dst: Cidr::host(DNS_ADDRESS.into()), gw: Some(gateway) });
-    route.header.flags = RouteFlags::Onlink;
+    let mut route = on_link(index, &Route { dst: Cidr::host(DNS_ADDRESS.into()), gw: Some(gateway) });
     route.attributes.push(RouteAttribute::Priority(index));
     ChangeRequest::create(format!("add a route to {DNS_ADDRESS}"), RouteNetlinkMessage::NewRoute(route))
 }
@@ -178,7 +181,8 @@ pub(super) fn multicast(index: u32, dst: Cidr) -> ChangeRequest {
 /// as unicast, and would drop packets with that flag if they exceed the path's MTU.
 pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> ChangeRequest {
     let mut route = message(index, &Route { dst: Cidr::host(address.into()), gw: None });
-    (route.header.table, route.header.kind) = (LOCAL_TABLE, RouteType::Broadcast);
+    route.header.table = LOCAL_TABLE;
+    route.header.kind = RouteType::Broadcast;
     route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Lock(LOCK_MTU)]));
     ChangeRequest::append(format!("add a route to {address}"), RouteNetlinkMessage::NewRoute(route))
 }
@@ -211,6 +215,13 @@ fn rule_from(address: IpAddr) -> RuleMessage {
     rule
 }
 
+/// Returns the message for a route whose gateway has no route itself. The kernel accepts it with `RTNH_F_ONLINK`.
+fn on_link(index: u32, route: &Route) -> RouteMessage {
+    let mut message = message(index, route);
+    message.header.flags = RouteFlags::Onlink;
+    message
+}
+
 fn message(index: u32, route: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = family_of(route.dst.first());
@@ -229,7 +240,12 @@ fn message(index: u32, route: &Route) -> RouteMessage {
 
 fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {
     let RouteNetlinkMessage::NewRoute(route) = message else { return None };
-    let (mut destination, mut gateway) = (None, None);
+    if route.header.kind != RouteType::Unicast {
+        return None;
+    }
+
+    let mut destination = None;
+    let mut gateway = None;
     for attribute in &route.attributes {
         if let RouteAttribute::Destination(address) = attribute {
             destination = ip_of(address);
@@ -237,10 +253,11 @@ fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {
             gateway = ip_of(address);
         }
     }
+
     let is_ipv6 = route.header.address_family == AddressFamily::Inet6;
     let any = if is_ipv6 { IpAddr::from([0_u8; 16]) } else { IpAddr::from([0_u8; 4]) };
     let dst = Cidr::new(destination.unwrap_or(any), route.header.destination_prefix_length).ok()?;
-    (route.header.kind == RouteType::Unicast).then_some(FoundRoute {
+    Some(FoundRoute {
         route: Route { dst, gw: gateway },
         interface: output_index_of(route)?,
         is_in_main_table: route.header.table == RouteHeader::RT_TABLE_MAIN,

@@ -87,8 +87,8 @@ impl AddressAllocator for FakeAllocator {
         Ok(self.allocations())
     }
 
-    fn ready(&self) -> Result<(), String> {
-        self.state().error.clone().map_or(Ok(()), Err)
+    fn ready(&self) -> Result<(), AddressError> {
+        self.state().error.clone().map(AddressError::Later).map_or(Ok(()), Err)
     }
 }
 
@@ -147,6 +147,8 @@ impl FakePorts {
 }
 
 impl PortManager for FakePorts {
+    type Error = String;
+
     fn bridge(&self) -> Result<BridgeInfo, String> {
         self.state().bridge.clone()
     }

@@ -3,6 +3,7 @@
 //! That server (`weave_cni_server`) knows neither part. It calls the traits `AddressAllocator` and `PortManager`, which this file
 //! implements. The *allocator* is `weave_ipam`, which gives out this peer's addresses.
 
+use std::error::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use weave_status::applied::AppliedHandle;
 
 use crate::attachment::standing::Membership;
 use crate::flow_log::FlowLogHandle;
-use crate::identity::ContainerUpdates;
+use crate::identity::{ContainerUpdates, UpdateError};
 
 /// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
 const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +54,23 @@ pub struct NodeAdapter {
     pub dns_domain: Option<String>,
     pub is_hidden: watch::Receiver<bool>,
     pub notes: Notes,
+}
+
+/// Why the node cannot attach, detach or check a pod's port.
+#[derive(Debug, thiserror::Error)]
+pub enum PortError {
+    #[error("the bridge is not up yet")]
+    NoBridge,
+    /// The agent holds back new pods.
+    #[error("{0}")]
+    Held(Box<dyn Error + Send + Sync>),
+    /// The network policies for the pod are not in force.
+    #[error("{0}")]
+    Policies(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    Network(#[from] net::NetError),
+    #[error(transparent)]
+    Update(#[from] UpdateError),
 }
 
 impl AllocatorAdapter {
@@ -111,17 +129,19 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
         self.event_loop.allocations().await.map_err(|error| AddressError::Later(error.to_string()))
     }
 
-    fn ready(&self) -> Result<(), String> {
+    fn ready(&self) -> Result<(), AddressError> {
         let status = self.status.borrow();
         // Only a further pod can end that reason, so the runtime must go on trying.
         let accepts_pods = status.found.blocking().all(|problem| problem.kind == ProblemKind::FailingPods);
-        if accepts_pods { Ok(()) } else { Err(status.waiting_for.join("; ")) }
+        if accepts_pods { Ok(()) } else { Err(AddressError::Later(status.waiting_for.join("; "))) }
     }
 }
 
 impl weave_cni_server::PortManager for NodeAdapter {
-    fn bridge(&self) -> Result<BridgeInfo, String> {
-        let bridge = self.node.bridge().ok_or("the bridge is not up yet")?;
+    type Error = PortError;
+
+    fn bridge(&self) -> Result<BridgeInfo, PortError> {
+        let bridge = self.node.bridge().ok_or(PortError::NoBridge)?;
         let is_dns_open = !*self.is_hidden.borrow() && !self.notes.has(ProblemKind::DnsSockets);
         Ok(BridgeInfo {
             name: self.names.bridge.to_owned(),
@@ -134,12 +154,13 @@ impl weave_cni_server::PortManager for NodeAdapter {
             is_ipv6_only: self.is_ipv6_only,
             has_multicast: self.has_multicast,
             has_dns: self.dns_domain.is_some(),
-            dns_domain: self.dns_domain.clone().filter(|_| is_dns_open),
+            dns_domain: if is_dns_open { self.dns_domain.clone() } else { None },
         })
     }
 
-    async fn wait_for_bridge(&self) -> Result<BridgeInfo, String> {
-        self.applied.wait_for_release().await?;
+    async fn wait_for_bridge(&self) -> Result<BridgeInfo, PortError> {
+        self.applied.wait_for_release().await.map_err(|error| PortError::Held(error.into()))?;
+
         let mut bridge = self.node.watch_bridge();
         let has_address =
             |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|it| it.address.is_some());
@@ -148,7 +169,7 @@ impl weave_cni_server::PortManager for NodeAdapter {
         self.bridge_for_new_pods()
     }
 
-    fn bridge_for_new_pods(&self) -> Result<BridgeInfo, String> {
+    fn bridge_for_new_pods(&self) -> Result<BridgeInfo, PortError> {
         let mut bridge = self.bridge()?;
         // New pods get no IPv6 address while the status warns that their range contains Services.
         if self.notes.has(ProblemKind::Ipv6Services) {
@@ -157,33 +178,40 @@ impl weave_cni_server::PortManager for NodeAdapter {
         Ok(bridge)
     }
 
-    async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), String> {
+    async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), PortError> {
         self.flow_log.before_attach(port.address).await;
         // The guard drops the pod's packets until the port is attached, so the pod is isolated from its first packet on.
         if self.policy_updates.is_some() {
             self.update_containers().await?;
-            self.policies.attach_container(port.clone(), None).await?;
-            return self.node.attach(port).await.map_err(|error| error.to_string());
+            self.policies
+                .attach_container(port.clone(), None)
+                .await
+                .map_err(|error| PortError::Policies(error.into()))?;
+            return self.node.attach(port).await.map_err(PortError::Network);
         }
-        self.policies.attach(port.clone(), pod_uid).await?;
+
+        self.policies
+            .attach(port.clone(), pod_uid)
+            .await
+            .map_err(|error| PortError::Policies(error.into()))?;
         // No rule depends on the container's identity here, so the port need not wait for it.
         let (updated, attached) = tokio::join!(self.update_containers(), self.node.attach(port));
         updated?;
-        attached.map_err(|error| error.to_string())
+        attached.map_err(PortError::Network)
     }
 
-    async fn detach(&self, port: PodPort) -> Result<(), String> {
+    async fn detach(&self, port: PodPort) -> Result<(), PortError> {
         let detached = self.node.detach(port.host_interface.clone()).await;
         self.flow_log.before_detach(port.address).await;
         self.policies.detach(port.host_interface).await;
-        detached.map_err(|error| error.to_string())
+        detached.map_err(PortError::Network)
     }
 
-    async fn check(&self, port: PodPort) -> Result<(), String> {
-        self.node.check(port).await.map_err(|error| error.to_string())
+    async fn check(&self, port: PodPort) -> Result<(), PortError> {
+        self.node.check(port).await.map_err(PortError::Network)
     }
 
-    async fn update_containers(&self) -> Result<(), String> {
+    async fn update_containers(&self) -> Result<(), PortError> {
         for task in self.identity_updates.iter().chain(&self.policy_updates) {
             task.update().await?;
         }

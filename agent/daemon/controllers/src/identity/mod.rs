@@ -30,4 +30,4 @@ pub use registry::{Identities, OwnPods};
 pub(crate) use rules::{LocalContainer, to_pod};
 pub use saved::keep_listings;
 pub use tracker::IdentityTracker;
-pub use updates::{ContainerUpdates, UpdateRequests};
+pub use updates::{ContainerUpdates, UpdateError, UpdateRequests};

@@ -67,7 +67,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
                 replace_if_changed(&self.identities.local, local);
             }
             self.publish_table().await?;
-            self.requests.answer(&Ok(()));
+            self.requests.confirm();
 
             // In a busy mesh, the last two are always ready. A waiting container comes first. Each round reads the peers' labels.
             has_local_change = tokio::select! {

@@ -1,5 +1,6 @@
 //! Lets the change of a container wait until a task has applied it.
 
+use std::fmt;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
@@ -7,8 +8,20 @@ use tokio::sync::{mpsc, oneshot};
 /// How long the change of a container waits for a task. A pod of Kubernetes waits as long for its rules.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Why a task has not applied the change of a container.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum UpdateError {
+    #[error("the agent is stopping")]
+    Stopping,
+    #[error("{0}: `weave status` shows the reason")]
+    TimedOut(&'static str),
+    /// The task has reported this error.
+    #[error("{0}")]
+    Failed(String),
+}
+
 /// The channel for the result of an update.
-type Reply = oneshot::Sender<Result<(), String>>;
+type Reply = oneshot::Sender<Result<(), UpdateError>>;
 
 /// Reports changes of this node's containers to a task. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -25,14 +38,14 @@ impl ContainerUpdates {
     }
 
     /// Returns when the task has applied the containers as they are now.
-    pub async fn update(&self) -> Result<(), String> {
+    pub async fn update(&self) -> Result<(), UpdateError> {
         let (reply, result) = oneshot::channel();
         // If the task has ended, the reply is dropped, which gives the error below.
         let _ = self.queue.send(reply);
         match tokio::time::timeout(UPDATE_TIMEOUT, result).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err("the agent is stopping".to_owned()),
-            Err(_) => Err(format!("{}: `weave status` shows the reason", self.timeout_error)),
+            Ok(Err(_)) => Err(UpdateError::Stopping),
+            Err(_) => Err(UpdateError::TimedOut(self.timeout_error)),
         }
     }
 }
@@ -46,11 +59,27 @@ pub struct UpdateRequests {
 impl UpdateRequests {
     /// Waits for a request, and accepts all that have queued up. `None` if all senders are gone. May be cancelled.
     pub async fn accept(&mut self) -> Option<()> {
-        (self.queue.recv_many(&mut self.accepted, usize::MAX).await > 0).then_some(())
+        let count = self.queue.recv_many(&mut self.accepted, usize::MAX).await;
+        if count > 0 { Some(()) } else { None }
     }
 
-    /// Answers the accepted requests.
-    pub fn answer(&mut self, result: &Result<(), String>) {
-        self.accepted.drain(..).for_each(|reply| drop(reply.send(result.clone())));
+    /// Reports success to the accepted requests.
+    pub fn confirm(&mut self) {
+        self.reply(&Ok(()));
+    }
+
+    /// Reports the task's result to the accepted requests.
+    pub fn answer(&mut self, result: &Result<(), impl fmt::Display>) {
+        match result {
+            Ok(()) => self.confirm(),
+            Err(error) => self.reply(&Err(UpdateError::Failed(error.to_string()))),
+        }
+    }
+
+    fn reply(&mut self, result: &Result<(), UpdateError>) {
+        for reply in self.accepted.drain(..) {
+            // The caller may have timed out.
+            let _ = reply.send(result.clone());
+        }
     }
 }
