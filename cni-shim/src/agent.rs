@@ -3,13 +3,15 @@
 //! The socket of an agent that is stopped or hangs still exists. So each step can block: the connect if the queue of
 //! connections is full, the write, and the read. The kernel's socket timeouts limit all of them.
 
-use std::io::{IoSlice, Read, Write};
+use std::fmt;
+use std::io::{self, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
     AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags,
@@ -36,9 +38,41 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(900);
 #[derive(Debug)]
 pub struct AgentUnavailable {
     socket: PathBuf,
-    reason: String,
+    reason: ExchangeError,
     /// The CNI error code to report. It depends on the verb that failed.
     code: ErrorCode,
+}
+
+/// The step of a request that has failed.
+#[derive(Debug)]
+enum ExchangeError {
+    Socket(io::Error),
+    QueueFull,
+    TimedOut,
+    Encode(serde_json::Error),
+    TooManyDescriptors(usize),
+    Send(io::Error),
+    Receive(io::Error),
+    Closed,
+    TooLong,
+    Decode(serde_json::Error),
+}
+
+impl fmt::Display for ExchangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Socket(error) => write!(f, "{error}"),
+            Self::QueueFull => f.write_str("timed out: its queue of connections is full"),
+            Self::TimedOut => f.write_str("timed out"),
+            Self::Encode(error) => write!(f, "cannot encode the request: {error}"),
+            Self::TooManyDescriptors(count) => write!(f, "cannot pass {count} descriptors"),
+            Self::Send(error) => write!(f, "cannot send the request: {error}"),
+            Self::Receive(error) => write!(f, "cannot read the answer: {error}"),
+            Self::Closed => f.write_str("it closed the connection without an answer"),
+            Self::TooLong => write!(f, "its answer is longer than {MAX_LINE} bytes"),
+            Self::Decode(error) => write!(f, "invalid answer: {error}"),
+        }
+    }
 }
 
 impl From<AgentUnavailable> for CniError {
@@ -111,27 +145,27 @@ fn exchange(
     call: Call,
     descriptors: &[BorrowedFd<'_>],
     deadline: Deadline,
-) -> Result<Answer, String> {
+) -> Result<Answer, ExchangeError> {
     let mut stream = dial(socket, deadline)?;
-    let mut line = serde_json::to_vec(&Request { protocol: PROTOCOL, call })
-        .map_err(|error| format!("cannot encode the request: {error}"))?;
+    let mut line =
+        serde_json::to_vec(&Request { protocol: PROTOCOL, call }).map_err(ExchangeError::Encode)?;
     line.push(b'\n');
     send(&mut stream, &line, descriptors, deadline)?;
     let answer = receive(&mut stream, deadline)?;
-    serde_json::from_slice(&answer).map_err(|error| format!("invalid answer: {error}"))
+    serde_json::from_slice(&answer).map_err(ExchangeError::Decode)
 }
 
-fn dial(socket: &Path, deadline: Deadline) -> Result<UnixStream, String> {
-    let text = |error: rustix::io::Errno| match error {
-        rustix::io::Errno::AGAIN => "timed out: its queue of connections is full".to_owned(),
-        other => other.to_string(),
-    };
-    let address = SocketAddrUnix::new(socket).map_err(text)?;
-    let fd =
-        socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None).map_err(text)?;
-    set_socket_timeout(&fd, Timeout::Send, Some(deadline.remaining()?)).map_err(text)?;
-    connect(&fd, &address).map_err(text)?;
+fn dial(socket: &Path, deadline: Deadline) -> Result<UnixStream, ExchangeError> {
+    let address = SocketAddrUnix::new(socket).map_err(dial_error)?;
+    let fd = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)
+        .map_err(dial_error)?;
+    set_socket_timeout(&fd, Timeout::Send, Some(deadline.remaining()?)).map_err(dial_error)?;
+    connect(&fd, &address).map_err(dial_error)?;
     Ok(fd.into())
+}
+
+fn dial_error(error: Errno) -> ExchangeError {
+    if error == Errno::AGAIN { ExchangeError::QueueFull } else { ExchangeError::Socket(error.into()) }
 }
 
 fn send(
@@ -139,39 +173,39 @@ fn send(
     line: &[u8],
     descriptors: &[BorrowedFd<'_>],
     deadline: Deadline,
-) -> Result<(), String> {
+) -> Result<(), ExchangeError> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-        return Err(format!("cannot pass {} descriptors", descriptors.len()));
+        return Err(ExchangeError::TooManyDescriptors(descriptors.len()));
     }
     let sent = sendmsg(stream.as_fd(), &[IoSlice::new(line)], &mut control, SendFlags::NOSIGNAL)
-        .map_err(|error| format!("cannot send the request: {error}"))?;
+        .map_err(|error| ExchangeError::Send(error.into()))?;
     // The kernel passes the descriptors with the first byte. A long line may need more writes.
-    stream.set_write_timeout(Some(deadline.remaining()?)).map_err(|error| error.to_string())?;
-    stream.write_all(&line[sent..]).map_err(|error| format!("cannot send the request: {error}"))
+    stream.set_write_timeout(Some(deadline.remaining()?)).map_err(ExchangeError::Socket)?;
+    stream.write_all(&line[sent..]).map_err(ExchangeError::Send)
 }
 
-fn receive(stream: &mut UnixStream, deadline: Deadline) -> Result<Vec<u8>, String> {
+fn receive(stream: &mut UnixStream, deadline: Deadline) -> Result<Vec<u8>, ExchangeError> {
     let mut answer = Vec::new();
     let mut buffer = [0; 4096];
     loop {
-        stream.set_read_timeout(Some(deadline.remaining()?)).map_err(|error| error.to_string())?;
+        stream.set_read_timeout(Some(deadline.remaining()?)).map_err(ExchangeError::Socket)?;
         let length = match stream.read(&mut buffer) {
-            Ok(0) => return Err("it closed the connection without an answer".to_owned()),
+            Ok(0) => return Err(ExchangeError::Closed),
             Ok(length) => length,
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                return Err("timed out".to_owned());
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return Err(ExchangeError::TimedOut);
             }
-            Err(error) => return Err(format!("cannot read the answer: {error}")),
+            Err(error) => return Err(ExchangeError::Receive(error)),
         };
         answer.extend_from_slice(&buffer[..length]);
         if answer.ends_with(b"\n") {
             return Ok(answer);
         }
         if answer.len() > MAX_LINE {
-            return Err(format!("its answer is longer than {MAX_LINE} bytes"));
+            return Err(ExchangeError::TooLong);
         }
     }
 }
@@ -181,10 +215,10 @@ struct Deadline(Instant);
 
 impl Deadline {
     /// Returns the time until the deadline, or an error if it has passed.
-    fn remaining(self) -> Result<Duration, String> {
+    fn remaining(self) -> Result<Duration, ExchangeError> {
         let remaining = self.0.saturating_duration_since(Instant::now());
         // For the kernel, a timeout of zero means no timeout.
-        if remaining < Duration::from_millis(1) { Err("timed out".to_owned()) } else { Ok(remaining) }
+        if remaining < Duration::from_millis(1) { Err(ExchangeError::TimedOut) } else { Ok(remaining) }
     }
 }
 
