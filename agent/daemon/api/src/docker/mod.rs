@@ -11,6 +11,7 @@
 //! A *pool* is the subnet from which a network gets its addresses.
 
 mod requester;
+mod response;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +23,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::extract::State;
 use http::{StatusCode, Uri, header};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
 use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
@@ -33,16 +34,14 @@ use weave_proto::ports::DNS_ADDRESS;
 use weave_settings::DOCKER_SOCKET;
 use weave_settings::table::{IPV6_PREFIX, MULTICAST};
 
+use self::response::{EndpointInfo, InterfaceName, Joined, PoolData, Response, StaticRoute};
+
 /// The name of both drivers, and of their address space.
 const NAME: &str = "weave";
 /// The ID of the pool with IPv6 addresses. The IPv4 pool has the ID [`NAME`].
 const IPV6_POOL: &str = "weave-ipv6";
-const GATEWAY: &str = "com.docker.network.gateway";
 /// The option of Weave Net's plugin for multicast. It needs `--multicast`, and has no other effect.
 const MULTICAST_OPTION: &str = "works.weave.multicast";
-/// The values of `RouteType` in the answer to `Join`.
-const NEXT_HOP: u8 = 0;
-const CONNECTED: u8 = 1;
 
 pub struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
@@ -87,7 +86,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let request = serde_json::from_slice(&body).unwrap_or(Value::Null);
         let answer = match call.split_once('.') {
             Some(("Plugin", "Activate")) => {
-                Ok(Some(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })))
+                Ok(Some(Response::Activated { implements: ["NetworkDriver", "IpamDriver"] }))
             }
             Some(("IpamDriver", method)) => plugin.ipam_call(method, &request).await,
             Some(("NetworkDriver", method)) => plugin.network_call(method, &request).await,
@@ -95,32 +94,39 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         };
         let (status, answer) = match answer {
             Ok(Some(answer)) => (StatusCode::OK, answer),
-            Ok(None) => (StatusCode::NOT_FOUND, json!({ "Err": format!("weave has no call {call}") })),
+            Ok(None) => (StatusCode::NOT_FOUND, Response::Error { err: format!("weave has no call {call}") }),
             Err(error) => {
                 tracing::warn!(call, %error, "refusing a call of Docker");
-                (StatusCode::INTERNAL_SERVER_ERROR, json!({ "Err": format!("{error:#}") }))
+                (StatusCode::INTERNAL_SERVER_ERROR, Response::Error { err: format!("{error:#}") })
             }
         };
-        (status, [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")], answer.to_string())
+        // A response has only strings as keys, so encoding cannot fail.
+        let body = serde_json::to_string(&answer).unwrap_or_default();
+        (status, [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")], body)
     }
 
     /// Performs a call of the IPAM driver. `None` if it is unknown.
-    async fn ipam_call(&self, method: &str, request: &Value) -> Result<Option<Value>> {
+    async fn ipam_call(&self, method: &str, request: &Value) -> Result<Option<Response>> {
         Ok(Some(match method {
-            "GetCapabilities" => json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false }),
-            "GetDefaultAddressSpaces" => {
-                json!({ "LocalDefaultAddressSpace": NAME, "GlobalDefaultAddressSpace": NAME })
+            "GetCapabilities" => {
+                Response::IpamCapabilities { requires_mac_address: true, requires_request_replay: false }
             }
+            "GetDefaultAddressSpaces" => Response::AddressSpaces {
+                global_default_address_space: NAME,
+                local_default_address_space: NAME,
+            },
             "RequestPool" => {
                 let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
                 pool(request, &bridge, gateway)?
             }
-            "RequestAddress" => json!({ "Address": self.request_address(request).await?.to_string() }),
+            "RequestAddress" => {
+                Response::Address { address: self.request_address(request).await?.to_string() }
+            }
             "ReleaseAddress" => {
                 self.cni.release_address(address(&request["Address"])?).await.map_err(refusal)?;
-                json!({})
+                Response::Empty {}
             }
-            "ReleasePool" => json!({}),
+            "ReleasePool" => Response::Empty {},
             _ => return Ok(None),
         }))
     }
@@ -153,23 +159,36 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     }
 
     /// Answers `Join` with the interface that Docker moves into the container, and with the container's routes.
-    async fn join(&self, request: &Value) -> Result<Value> {
+    async fn join(&self, request: &Value) -> Result<Response> {
         let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
         let id = endpoint_id(request)?;
         let sandbox = request["SandboxKey"].as_str().unwrap_or_default();
         let interface = self.cni.join_endpoint(id, sandbox).await.map_err(refusal)?;
         self.endpoints.lock().await.insert(id.to_owned());
         self.joined.notify_one();
-        let Some((interface, has_ipv6)) = interface else { return Ok(json!({})) };
-        let publishes_ports = !is_unset(&request["Options"]["com.docker.network.portmap"]);
-        let mut answer = routes(&bridge, gateway, has_ipv6, publishes_ports)?;
-        answer["InterfaceName"] = json!({ "SrcName": interface, "DstPrefix": "eth" });
-        Ok(answer)
+        let Some((interface, has_ipv6)) = interface else { return Ok(Response::Empty {}) };
+
+        let ipv6_gateway =
+            if has_ipv6 && bridge.ipv6.is_some() { Some(ipv6_twin(&bridge, gateway)?) } else { None };
+        let mut joined = Joined {
+            gateway: None,
+            gateway_ipv6: None,
+            interface_name: InterfaceName { dst_prefix: "eth", src_name: interface },
+            static_routes: routes(&bridge, gateway, ipv6_gateway),
+        };
+        // A container that publishes ports gets no gateway. Docker then also connects it to Docker's own
+        // bridge, and publishes the ports there.
+        if is_unset(&request["Options"]["com.docker.network.portmap"]) {
+            joined.gateway = Some(gateway);
+            joined.gateway_ipv6 = ipv6_gateway;
+        }
+        Ok(Response::Joined(joined))
     }
 
     async fn leave(&self, id: &str) {
         let has_joined = self.endpoints.lock().await.remove(id);
-        if let Some(engine) = self.engine.as_ref().filter(|_| has_joined)
+        if has_joined
+            && let Some(engine) = &self.engine
             && let Err(error) = describe_leaving(&self.cni, engine, id).await
         {
             // If the container has flows, the flow log reports that they lack labels.
@@ -178,11 +197,16 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     }
 
     /// Performs a call of the network driver. `None` if it is unknown.
-    async fn network_call(&self, method: &str, request: &Value) -> Result<Option<Value>> {
+    async fn network_call(&self, method: &str, request: &Value) -> Result<Option<Response>> {
         let id = || endpoint_id(request);
         match method {
-            "GetCapabilities" => return Ok(Some(json!({ "Scope": "local", "ConnectivityScope": "global" }))),
-            "EndpointOperInfo" => return Ok(Some(json!({ "Value": {} }))),
+            "GetCapabilities" => {
+                return Ok(Some(Response::NetworkCapabilities {
+                    connectivity_scope: "global",
+                    scope: "local",
+                }));
+            }
+            "EndpointOperInfo" => return Ok(Some(Response::EndpointInfo { value: EndpointInfo {} })),
             "Join" => return self.join(request).await.map(Some),
             "CreateNetwork" => {
                 let (bridge, _gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
@@ -204,11 +228,11 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             "ProgramExternalConnectivity" | "RevokeExternalConnectivity" => {}
             _ => return Ok(None),
         }
-        Ok(Some(json!({})))
+        Ok(Some(Response::Empty {}))
     }
 }
 
-fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Value> {
+fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Response> {
     ensure!(
         is_unset(&request["SubPool"]),
         "weave does not support --ip-range: each node has its own share of the range"
@@ -229,7 +253,7 @@ fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Value> 
         // It skips that check for 0.0.0.0/0.
         None => "0.0.0.0/0".to_owned(),
     };
-    Ok(json!({ "PoolID": id, "Pool": pool, "Data": { GATEWAY: Cidr::host(gateway).to_string() } }))
+    Ok(Response::Pool { data: PoolData { gateway: Cidr::host(gateway).to_string() }, pool, pool_id: id })
 }
 
 /// Refuses a network whose addresses or options the driver cannot honour.
@@ -256,31 +280,26 @@ fn check_network(request: &Value, bridge: &BridgeInfo) -> Result<()> {
     Ok(())
 }
 
-/// Returns the gateways and routes for `Join`. A container that publishes ports gets no gateway. Docker then also connects it
-/// to Docker's own bridge, and publishes the ports there.
-fn routes(bridge: &BridgeInfo, gateway: IpAddr, has_ipv6: bool, publishes_ports: bool) -> Result<Value> {
-    let mut families = vec![("Gateway", bridge.range, gateway)];
-    if has_ipv6 && let Some(range) = bridge.ipv6 {
-        families.push(("GatewayIPv6", range.cidr(), ipv6_twin(bridge, gateway)?));
-    }
-    let (mut answer, mut routes) = (json!({}), Vec::new());
-    for (field, range, gateway) in families {
-        routes.push(json!({ "Destination": Cidr::host(gateway).to_string(), "RouteType": CONNECTED }));
-        routes.push(json!({ "Destination": range.to_string(), "RouteType": NEXT_HOP, "NextHop": gateway }));
-        if !publishes_ports {
-            answer[field] = json!(gateway);
-        }
+/// Returns the routes for `Join`.
+fn routes(bridge: &BridgeInfo, gateway: IpAddr, ipv6_gateway: Option<IpAddr>) -> Vec<StaticRoute> {
+    let mut routes = vec![
+        StaticRoute::connected(Cidr::host(gateway).to_string()),
+        StaticRoute::via(bridge.range.to_string(), gateway),
+    ];
+    if let (Some(range), Some(gateway)) = (bridge.ipv6, ipv6_gateway) {
+        routes.push(StaticRoute::connected(Cidr::host(gateway).to_string()));
+        routes.push(StaticRoute::via(range.cidr().to_string(), gateway));
     }
     if bridge.has_dns {
         // Another network of the container may have the default route.
-        let server = Cidr::host(DNS_ADDRESS.into()).to_string();
-        routes.push(json!({ "Destination": server, "RouteType": NEXT_HOP, "NextHop": gateway }));
+        routes.push(StaticRoute::via(Cidr::host(DNS_ADDRESS.into()).to_string(), gateway));
     }
     if bridge.has_multicast {
-        routes.extend(IPV4_GROUPS.map(|groups| json!({ "Destination": groups, "RouteType": CONNECTED })));
+        for groups in IPV4_GROUPS {
+            routes.push(StaticRoute::connected(groups.to_owned()));
+        }
     }
-    answer["StaticRoutes"] = routes.into();
-    Ok(answer)
+    routes
 }
 
 fn endpoint_id(request: &Value) -> Result<&str> {
@@ -307,7 +326,13 @@ fn address(value: &Value) -> Result<IpAddr> {
 }
 
 fn is_unset(value: &Value) -> bool {
-    [Value::Null, json!(false), json!(""), json!([])].contains(value)
+    match value {
+        Value::Null => true,
+        Value::Bool(is_set) => !is_set,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Number(_) | Value::Object(_) => false,
+    }
 }
 
 fn refusal(error: CniError) -> anyhow::Error {

@@ -118,6 +118,14 @@ struct ContainersReport {
     has_key: bool,
 }
 
+/// The body of `/ui/health`.
+#[derive(Serialize)]
+struct HealthDocument {
+    /// The reason for each node whose absence is normal.
+    excused: BTreeMap<PeerName, &'static str>,
+    nodes: BTreeMap<PeerName, NodeHealth>,
+}
+
 /// Returns the problems of the other nodes, and the nodes whose absence is normal.
 pub(super) async fn health(
     State((source, status)): State<(MapSource, StatusReceiver)>,
@@ -146,8 +154,10 @@ pub(super) async fn health(
             );
         }
     }
-    let answer = serde_json::json!({ "nodes": nodes, "excused": absence::excused(&status.borrow()) });
-    json_response(StatusCode::OK, Ok(answer.to_string()))
+
+    let document = HealthDocument { excused: absence::excused(&status.borrow()), nodes };
+    // A `Value` sorts the keys at every level.
+    json_response(StatusCode::OK, serde_json::to_value(document).map(|value| value.to_string()))
 }
 
 /// Returns the value of the header `Authorization: Bearer VALUE`.

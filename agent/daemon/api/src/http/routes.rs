@@ -10,8 +10,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use weave_proto::local::status::Status;
 use weave_status::containers::is_called;
 use weave_status::render::{self, View};
@@ -158,18 +157,27 @@ async fn report(State(receiver): State<StatusReceiver>, Query(query): Query<Repo
     }
 }
 
+/// The addresses of this node's containers, with the field names of Weave Net.
+#[derive(Serialize)]
+struct OwnedAddresses<'a> {
+    owned: Vec<ContainerAddresses<'a>>,
+}
+
+#[derive(Serialize)]
+struct ContainerAddresses<'a> {
+    addrs: Vec<String>,
+    containerid: &'a str,
+}
+
 /// Returns all addresses in Weave Net's format: `{"owned":[{"containerid":…,"addrs":[…]}]}`.
 async fn addresses(State(receiver): State<StatusReceiver>) -> Response {
     let status = complete_status(&receiver).await;
-    let owned: Vec<_> = render::containers(&status, &[])
-        .into_iter()
-        .map(|(container, allocations)| {
-            let addresses: Vec<_> =
-                allocations.iter().map(|it| render::with_prefix(&status, it.address)).collect();
-            json!({ "containerid": container, "addrs": addresses })
-        })
-        .collect();
-    json_response(StatusCode::OK, serde_json::to_string(&json!({ "owned": owned })).map(|text| text + "\n"))
+    let mut owned = Vec::new();
+    for (container, allocations) in render::containers(&status, &[]) {
+        let addrs = allocations.iter().map(|it| render::with_prefix(&status, it.address)).collect();
+        owned.push(ContainerAddresses { addrs, containerid: container });
+    }
+    json_response(StatusCode::OK, serde_json::to_string(&OwnedAddresses { owned }).map(|text| text + "\n"))
 }
 
 async fn addresses_of(State(receiver): State<StatusReceiver>, Path(container): Path<String>) -> Response {
