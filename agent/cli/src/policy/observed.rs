@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use weave_flow_log::{Flow, FlowReport};
 use weave_os::time::unix_time;
 use weave_policy::ClusterState;
@@ -41,7 +41,7 @@ pub(super) fn check(
     trial.try_older_flows(&whole_log, &cluster, manifests);
     terminal.print_notes(&trial.notes);
     let text = if args.output.json {
-        format!("{:#}", to_json(&trial, &report))
+        serde_json::to_string_pretty(&TrialDocument::new(&trial, &report)).map_err(std::io::Error::from)?
     } else {
         to_text(&trial, &report, "These manifests")
     };
@@ -110,7 +110,7 @@ impl Observations {
         let selection = PodSelection::Workloads(namespaces.into_iter().map(str::to_owned).collect());
         let objects = agent.policies(selection)?;
         let status = agent.status()?;
-        let ipv4_range = status.ipam.map(|ipam| ipam.range).filter(|_| !status.node.ipv6_only);
+        let ipv4_range = if status.node.ipv6_only { None } else { status.ipam.map(|ipam| ipam.range) };
         let ipv6_range = status.node.ipv6_range.and_then(|range| range.try_into().ok());
         Ok(Self {
             report,
@@ -174,27 +174,59 @@ pub(super) fn to_text(trial: &Trial, report: &FlowReport, subject: &str) -> Stri
     text + &coverage(report, now) + " A job that runs less often may be missing."
 }
 
-fn to_json(trial: &Trial, report: &FlowReport) -> Value {
-    let documents = |denials: &BTreeMap<FlowName, Denial>| -> Vec<Value> {
-        let document = |(name, denial): (&FlowName, &Denial)| {
-            json!({
-                "src": name.source, "dst": name.destination, "conn": name.port_text(),
-                "connections": denial.connections, "last": denial.last, "denied_by": denial.denied_by,
-            })
-        };
-        denials.iter().map(document).collect()
-    };
-    json!({
-        "denied": documents(&trial.replay.denied),
-        "uncertain": documents(&trial.replay.uncertain),
-        "opened": documents(&trial.replay.opened),
-        "flows": trial.replay.flows,
-        "oldest_start": report.oldest_start,
-        "newest_start": report.newest_start,
-        "complete": trial.is_complete,
-        "safe": trial.outcome() == Outcome::Safe,
-        "notes": trial.notes,
-    })
+/// The output with `--json`. Its fields are printed in alphabetical order.
+#[derive(Serialize)]
+struct TrialDocument<'a> {
+    complete: bool,
+    denied: Vec<DenialDocument<'a>>,
+    flows: usize,
+    newest_start: Option<u64>,
+    notes: &'a [String],
+    oldest_start: Option<u64>,
+    opened: Vec<DenialDocument<'a>>,
+    safe: bool,
+    uncertain: Vec<DenialDocument<'a>>,
+}
+
+impl<'a> TrialDocument<'a> {
+    fn new(trial: &'a Trial, report: &FlowReport) -> Self {
+        let replay = &trial.replay;
+        Self {
+            complete: trial.is_complete,
+            denied: replay.denied.iter().map(DenialDocument::from).collect(),
+            flows: replay.flows,
+            newest_start: report.newest_start,
+            notes: &trial.notes,
+            oldest_start: report.oldest_start,
+            opened: replay.opened.iter().map(DenialDocument::from).collect(),
+            safe: trial.outcome() == Outcome::Safe,
+            uncertain: replay.uncertain.iter().map(DenialDocument::from).collect(),
+        }
+    }
+}
+
+/// A flow in a [`TrialDocument`].
+#[derive(Serialize)]
+struct DenialDocument<'a> {
+    conn: String,
+    connections: u64,
+    denied_by: &'a BTreeSet<String>,
+    dst: &'a str,
+    last: u64,
+    src: &'a str,
+}
+
+impl<'a> From<(&'a FlowName, &'a Denial)> for DenialDocument<'a> {
+    fn from((name, denial): (&'a FlowName, &'a Denial)) -> Self {
+        Self {
+            conn: name.port_text(),
+            connections: denial.connections,
+            denied_by: &denial.denied_by,
+            dst: &name.destination,
+            last: denial.last,
+            src: &name.source,
+        }
+    }
 }
 
 fn table(denials: &BTreeMap<FlowName, Denial>, last_column: &str, now: u64) -> Table {
