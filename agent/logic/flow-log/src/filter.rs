@@ -12,15 +12,18 @@ use crate::flow::FlowKey;
 
 /// Returns whether a flow meets all conditions of the filter, apart from its period.
 pub(crate) fn selects(filter: &FlowFilter, key: &FlowKey) -> bool {
-    let is_in = |namespace: &str| {
-        let has = |end: &End| *end == End::Many || end.namespace() == Some(namespace);
-        has(&key.source) || has(&key.destination)
-    };
-    filter.namespace.as_deref().is_none_or(is_in)
+    filter
+        .namespace
+        .as_deref()
+        .is_none_or(|namespace| may_be_in(&key.source, namespace) || may_be_in(&key.destination, namespace))
         && filter.from.as_deref().is_none_or(|text| may_be(&key.source, text))
         && filter.to.as_deref().is_none_or(|text| may_be(&key.destination, text))
         && filter.port.is_none_or(|port| port == key.port || key.is_plain_remainder())
         && (!filter.denied || key.denied_by.is_some())
+}
+
+fn may_be_in(end: &End, namespace: &str) -> bool {
+    *end == End::Many || end.namespace() == Some(namespace)
 }
 
 /// Returns whether an end of the flow is a pod or container whose namespace is unknown.

@@ -173,7 +173,7 @@ impl Holders {
             let Tenancy { since_ms, until_ms, .. } = *tenancy;
             holders.push(Holder { end: Arc::clone(&tenancy.occupant.end), since_ms, until_ms });
         }
-        self.is_started.then_some(holders)
+        if self.is_started { Some(holders) } else { None }
     }
 
     /// Returns the addresses that have a holder now.

@@ -97,7 +97,8 @@ impl ShareId {
 
     /// Returns the key of the share's remainder for connections with the same verdict as `key`.
     fn remainder(&self, key: &FlowKey) -> FlowKey {
-        let (many, is_denied) = (Arc::new(End::Many), key.denied_by.is_some());
+        let many = Arc::new(End::Many);
+        let is_denied = key.denied_by.is_some();
         match self {
             Self::From(end) => FlowKey::between(Arc::clone(end), many, is_denied),
             Self::To(end) => FlowKey::between(many, Arc::clone(end), is_denied),
@@ -194,7 +195,8 @@ impl FlowLog {
             let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None });
             return self.add(&FlowKey { source, ..key.clone() }, observation, now);
         }
-        let (id, is_new_flow) = (ShareId::of(key), !self.has(key));
+        let id = ShareId::of(key);
+        let is_new_flow = !self.has(key);
         if key.is_plain_remainder() {
             self.count(key, observation, now);
         } else if is_new_flow
@@ -258,7 +260,12 @@ impl FlowLog {
             if history.late_reply >= Some(since) {
                 late_replies.insert(flows.len());
             }
-            flows.push((key, Sum(history.connections_since(since), history.first, history.last())));
+            let sum = Sum {
+                connections: history.connections_since(since),
+                first: history.first,
+                last: history.last(),
+            };
+            flows.push((key, sum));
         }
 
         let mut losses = self.coverage.losses(since, filter.namespace.as_deref(), now);
@@ -322,7 +329,8 @@ impl FlowLog {
 
     /// Returns a flow. If it is new, creates it with `first` as its beginning.
     fn flow(&mut self, key: &FlowKey, first: u64) -> &mut LoggedFlow {
-        let (source, destination) = (self.ends.share(&key.source), self.ends.share(&key.destination));
+        let source = self.ends.share(&key.source);
+        let destination = self.ends.share(&key.destination);
         let key = FlowKey { source, destination, ..key.clone() };
         let share = self.shares.entry(ShareId::of(&key)).or_default();
         let position = share.position(&key).unwrap_or(share.flows.len());
@@ -348,13 +356,15 @@ impl FlowLog {
 
     /// Computes the memory again, and forgets the ends that no flow has any more.
     fn recount(&mut self) {
-        let (mut ends, mut bytes) = (EndPool::default(), 0);
+        let mut ends = EndPool::default();
+        let mut bytes = 0;
         for LoggedFlow { key, .. } in self.flows() {
             ends.share(&key.source);
             ends.share(&key.destination);
             bytes += flow_bytes(key);
         }
-        (self.ends, self.flow_bytes) = (ends, bytes);
+        self.ends = ends;
+        self.flow_bytes = bytes;
     }
 }
 

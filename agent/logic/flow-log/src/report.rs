@@ -44,7 +44,7 @@ impl NodeFlows {
     pub fn on_clock(mut self, now: u64) -> Self {
         let Some(then) = self.now.filter(|then| then.abs_diff(now) > MAX_ANSWER_AGE) else { return self };
         let shift = ClockShift::between(then, now);
-        let of_flows = self.flows.values_mut().flat_map(|Sum(_, first, last)| [first, last]);
+        let of_flows = self.flows.values_mut().flat_map(|Sum { first, last, .. }| [first, last]);
         let of_losses = self.losses.iter_mut().map(|record| &mut record.until);
         for time in of_flows.chain(of_losses).chain([&mut self.started]) {
             *time = shift.apply(*time);
@@ -54,8 +54,27 @@ impl NodeFlows {
 }
 
 /// The number of a flow's connections in the period, and its first and last time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sum(pub(crate) u64, pub(crate) u64, pub(crate) u64);
+/// It is sent as an array, so the order of the fields is part of the format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub(crate) struct Sum {
+    pub(crate) connections: u64,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+}
+
+impl Sum {
+    fn merge(&mut self, other: Self) {
+        self.connections = self.connections.saturating_add(other.connections);
+        self.first = self.first.min(other.first);
+        self.last = self.last.max(other.last);
+    }
+}
+
+impl Serialize for Sum {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.connections, self.first, self.last).serialize(serializer)
+    }
+}
 
 /// The flows of the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -151,7 +170,8 @@ impl FlowReport {
     /// Replaces each container by its workload, and sums the flows that are equal then.
     #[must_use]
     pub fn by_workload(self) -> Self {
-        let (mut ends, mut merged) = (EndPool::default(), BTreeMap::<FlowKey, Flow>::new());
+        let mut ends = EndPool::default();
+        let mut merged = BTreeMap::<FlowKey, Flow>::new();
         for mut flow in self.flows {
             for end in [&mut flow.key.source, &mut flow.key.destination] {
                 if let End::Container { workload: Some(workload), .. } = &**end {
@@ -160,7 +180,8 @@ impl FlowReport {
             }
             if let Some(other) = merged.remove(&flow.key) {
                 flow.connections = flow.connections.saturating_add(other.connections);
-                (flow.first, flow.last) = (flow.first.min(other.first), flow.last.max(other.last));
+                flow.first = flow.first.min(other.first);
+                flow.last = flow.last.max(other.last);
                 flow.has_late_replies |= other.has_late_replies;
                 flow.nodes = flow.nodes.union(&other.nodes).take(MAX_NAMED_NODES).cloned().collect();
             }
@@ -175,16 +196,21 @@ impl FlowReport {
         for Gap { node, kind, message } in &self.gaps {
             groups.entry((*kind, message)).or_default().extend(node.as_deref());
         }
-        let gaps = groups.into_iter().map(|((kind, message), nodes)| {
-            let node = (!nodes.is_empty()).then(|| abridged(&nodes, MAX_NAMED_NODES));
-            Gap { node, kind, message: message.clone() }.to_string()
-        });
+
+        let mut warnings = Vec::new();
+        for ((kind, message), nodes) in groups {
+            let node = if nodes.is_empty() { None } else { Some(abridged(&nodes, MAX_NAMED_NODES)) };
+            warnings.push(Gap { node, kind, message: message.clone() }.to_string());
+        }
+
         let remainders = self.flows.iter().filter(|flow| flow.key.is_remainder());
         let unlisted = remainders.fold(0_u64, |sum, flow| sum.saturating_add(flow.connections));
-        let remainder = (unlisted > 0).then(|| {
-            format!("{unlisted} connections did not fit into the log, and are summed in the flows with the end (many)")
-        });
-        gaps.chain(remainder).collect()
+        if unlisted > 0 {
+            warnings.push(format!(
+                "{unlisted} connections did not fit into the log, and are summed in the flows with the end (many)"
+            ));
+        }
+        warnings
     }
 }
 
@@ -213,11 +239,10 @@ struct MergedFlow {
 impl ReportBuilder {
     /// Begins a report that takes at most about `max_bytes` of memory.
     pub fn new(max_bytes: usize) -> Self {
-        let (report, ends) = (FlowReport::default(), EndPool::default());
         Self {
-            report,
+            report: FlowReport::default(),
             flows: BTreeMap::new(),
-            ends,
+            ends: EndPool::default(),
             flow_bytes: 0,
             max_bytes,
             left_out: 0,
@@ -276,15 +301,15 @@ impl ReportBuilder {
 
     fn add_flow(&mut self, node: &str, key: FlowKey, sum: Sum, has_late_replies: bool) {
         if let Some(flow) = self.flows.get_mut(&key) {
-            let (Sum(connections, first, last), Sum(added, other_first, other_last)) = (flow.sum, sum);
-            flow.sum = Sum(connections.saturating_add(added), first.min(other_first), last.max(other_last));
+            flow.sum.merge(sum);
             flow.has_late_replies |= has_late_replies;
             if flow.nodes.len() < MAX_NAMED_NODES && !flow.nodes.iter().any(|named| named == node) {
                 flow.nodes.push(node.to_owned());
             }
         } else if self.flow_bytes + self.ends.bytes() < self.max_bytes {
             self.flow_bytes += FLOW_BYTES + key.denied_by.as_ref().map_or(0, String::len);
-            let (source, destination) = (self.ends.share(&key.source), self.ends.share(&key.destination));
+            let source = self.ends.share(&key.source);
+            let destination = self.ends.share(&key.destination);
             self.flows.insert(
                 FlowKey { source, destination, ..key },
                 MergedFlow { sum, nodes: vec![node.to_owned()], has_late_replies },
@@ -313,7 +338,7 @@ impl ReportBuilder {
             report.gaps.push(Gap { node: None, kind: GapKind::Incomplete, message });
         }
         let flows = self.flows.into_iter().map(|(key, merged)| {
-            let MergedFlow { sum: Sum(connections, first, last), nodes, has_late_replies } = merged;
+            let MergedFlow { sum: Sum { connections, first, last }, nodes, has_late_replies } = merged;
             Flow { key, connections, first, last, nodes: BTreeSet::from_iter(nodes), has_late_replies }
         });
         FlowReport { flows: flows.collect(), ..report }

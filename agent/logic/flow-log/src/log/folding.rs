@@ -49,7 +49,8 @@ impl FlowLog {
 
     /// Joins the hosts of a share that lacks room.
     fn join_large_groups(&mut self, id: &ShareId, now: u64) {
-        let (mut sizes, mut joined) = (BTreeMap::<_, usize>::new(), BTreeSet::new());
+        let mut sizes = BTreeMap::<_, usize>::new();
+        let mut joined = BTreeSet::new();
         for LoggedFlow { key, .. } in &self.share(id).flows {
             if let Some(group) = host_group(key) {
                 *sizes.entry(group).or_default() += 1;
@@ -77,8 +78,8 @@ impl FlowLog {
             !share.flows.is_empty()
         });
         for flow in flows {
-            let [source, destination] =
-                [&flow.key.source, &flow.key.destination].map(|end| Arc::clone(jobs.get(end).unwrap_or(end)));
+            let source = Arc::clone(jobs.get(&flow.key.source).unwrap_or(&flow.key.source));
+            let destination = Arc::clone(jobs.get(&flow.key.destination).unwrap_or(&flow.key.destination));
             let key = FlowKey { source, destination, ..flow.key.clone() };
             self.join(flow, &key, now);
             let id = ShareId::of(&key);
@@ -138,14 +139,14 @@ impl FlowLog {
             return;
         }
         self.recount();
-        let lacks_room = |log: &Self| log.bytes() > MAX_BYTES - MAX_BYTES / FREED_PART;
-        if lacks_room(self)
+        let target_bytes = MAX_BYTES - MAX_BYTES / FREED_PART;
+        if self.bytes() > target_bytes
             && let Some(crowded) = self.share_to_shrink()
         {
             self.join_namespace(crowded.end().namespace(), now);
             self.recount();
         }
-        while lacks_room(self) {
+        while self.bytes() > target_bytes {
             let wanted = self.flow_count() - self.flow_count().div_ceil(FREED_PART);
             while self.flow_count() > wanted {
                 let Some(id) = self.share_to_shrink() else { return };
