@@ -135,18 +135,23 @@ const OWN_KEYS: [&str; 7] = ["bridge", "mtu", "hairpinMode", "isGateway", "ipMas
 /// Returns a warning for each unknown key that resembles one of [`OWN_KEYS`], such as `MTU` or `hairpin`.
 pub(crate) fn warnings(input: &[u8]) -> Vec<String> {
     let Ok(object) = serde_json::from_slice::<Map<String, Value>>(input) else { return Vec::new() };
-    let unknown = object.keys().filter(|key| !OWN_KEYS.contains(&key.as_str()));
-    let warning = |key: &String| {
-        let own = OWN_KEYS.into_iter().find(|own| resembles(key, own))?;
-        Some(format!("the key {key:?} of the configuration is ignored: did you mean {own:?}?"))
-    };
-    unknown.filter_map(warning).collect()
+
+    let mut warnings = Vec::new();
+    for key in object.keys() {
+        if !OWN_KEYS.contains(&key.as_str())
+            && let Some(own) = OWN_KEYS.into_iter().find(|own| resembles(key, own))
+        {
+            warnings.push(format!("the key {key:?} of the configuration is ignored: did you mean {own:?}?"));
+        }
+    }
+    warnings
 }
 
 /// Returns true if two keys differ only in case, `_` and `-`, or if one contains the other.
 fn resembles(key: &str, own: &str) -> bool {
     let normalized = |key: &str| key.to_lowercase().replace(['_', '-'], "");
-    let (key, own) = (normalized(key), normalized(own));
+    let key = normalized(key);
+    let own = normalized(own);
     // A short key may be a part of others by chance.
     key == own || (key.len() > 4 && (key.contains(&own) || own.contains(&key)))
 }
@@ -305,7 +310,7 @@ fn runtime_dns(value: &Value) -> Option<Dns> {
         search: list("searches"),
         options: list("options"),
     };
-    (!dns.is_empty()).then_some(dns)
+    if dns.is_empty() { None } else { Some(dns) }
 }
 
 fn routes(raw: Vec<RawRoute>) -> Result<Vec<Route>, CniError> {

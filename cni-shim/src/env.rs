@@ -45,7 +45,10 @@ impl Environment {
     pub(crate) fn read() -> Option<Result<Self, crate::Failure>> {
         let variables: Vec<_> = std::env::vars_os().collect();
         let has_command = variables.iter().any(|(name, value)| name == "CNI_COMMAND" && !value.is_empty());
-        has_command.then(|| Self::parse(&variables).map_err(Into::into))
+        if !has_command {
+            return None;
+        }
+        Some(Self::parse(&variables).map_err(Into::into))
     }
 
     pub(crate) fn parse(variables: &[(OsString, OsString)]) -> Result<Self, CniError> {
@@ -120,12 +123,15 @@ impl Environment {
 
     /// Returns the job and the group of an allocation of Nomad, shortened to the length of a label.
     fn nomad_job_and_group(&self) -> Option<(&str, &str)> {
-        let (mut job, group) = (self.arg("NOMAD_JOB_ID")?, self.arg("NOMAD_GROUP_NAME")?);
+        let mut job = self.arg("NOMAD_JOB_ID")?;
+        let group = self.arg("NOMAD_GROUP_NAME")?;
         // Each run of a periodic or parameterized job has its own ID, which begins with that of the job.
         for suffix in ["/periodic-", "/dispatch-"] {
             job = job.split_once(suffix).map_or(job, |(parent, _)| parent);
         }
-        Some([job, group].map(|text| text.split_at(text.floor_char_boundary(MAX_VALUE_LEN)).0).into())
+        let job = &job[..job.floor_char_boundary(MAX_VALUE_LEN)];
+        let group = &group[..group.floor_char_boundary(MAX_VALUE_LEN)];
+        Some((job, group))
     }
 
     fn nomad_labels(&self) -> impl Iterator<Item = (String, String)> {

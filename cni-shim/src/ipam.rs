@@ -58,7 +58,8 @@ fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniE
 }
 
 fn del(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
-    let (key, begun) = (environment.key.clone(), now());
+    let key = environment.key.clone();
+    let begun = now();
     let release = Release { key: key.clone(), begun: begun.clone() };
     match request(&conf.run_dir, Call::Release(release), &[]) {
         Ok(answer) => expect_done(answer),

@@ -31,7 +31,8 @@ use std::ffi::OsStr;
 use std::io::Write;
 use std::process::ExitCode;
 
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value;
 use weave_cni::{agent, netns};
 use weave_proto::local::cni::CniError;
 
@@ -39,7 +40,7 @@ use crate::conf::{VERSIONS, Version};
 use crate::env::{Environment, Verb};
 
 /// The JSON document that the shim prints on standard output. `None` for verbs without output.
-type ShimOutput = Option<serde_json::Value>;
+type ShimOutput = Option<Value>;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os();
@@ -51,7 +52,7 @@ fn main() -> ExitCode {
     }
     let first = arguments.next().unwrap_or_default();
     if first == "--version" || first == "-V" {
-        return print(&json!(format!("weave-net {}", env!("CARGO_PKG_VERSION"))));
+        return print_line(concat!("weave-net ", env!("CARGO_PKG_VERSION")));
     }
     let netns = arguments.next().unwrap_or_default();
     if let Some(exit) = netavark::run(&first.to_string_lossy(), netns.to_string_lossy().into_owned()) {
@@ -72,7 +73,8 @@ fn main() -> ExitCode {
 fn run(environment: &Environment, name: &str) -> Result<ShimOutput, Failure> {
     // The reference library does not read standard input for this verb either.
     if environment.verb == Verb::Version {
-        return Ok(Some(json!({ "cniVersion": Version::NEWEST.text(), "supportedVersions": VERSIONS })));
+        let document = VersionDocument { cni_version: Version::NEWEST.text(), supported_versions: &VERSIONS };
+        return Ok(serde_json::to_value(document).ok());
     }
     let input = conf::read_input()?;
     let conf = conf::parse(&input)?;
@@ -102,19 +104,40 @@ impl From<CniError> for Failure {
 }
 
 impl Failure {
-    fn document(&self) -> serde_json::Value {
+    fn document(&self) -> ErrorDocument<'_> {
         let CniError { code, msg, details } = &self.error;
-        let mut document = json!({ "cniVersion": self.version, "code": u32::from(*code), "msg": msg });
-        if !details.is_empty() {
-            document["details"] = json!(details);
-        }
-        document
+        ErrorDocument { cni_version: self.version, code: u32::from(*code), details, msg }
     }
 }
 
-/// Prints a JSON document. A string is printed without quotes.
-fn print(document: &serde_json::Value) -> ExitCode {
-    let text = document.as_str().map_or_else(|| document.to_string(), str::to_owned);
+/// The output of the verb VERSION.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct VersionDocument {
+    cni_version: &'static str,
+    supported_versions: &'static [&'static str],
+}
+
+/// The output of a verb that has failed.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ErrorDocument<'a> {
+    cni_version: &'static str,
+    code: u32,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    details: &'a str,
+    msg: &'a str,
+}
+
+/// Prints a JSON document on one line.
+fn print(document: &impl Serialize) -> ExitCode {
+    match serde_json::to_string(document) {
+        Ok(text) => print_line(&text),
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
+fn print_line(text: &str) -> ExitCode {
     let written = writeln!(std::io::stdout().lock(), "{text}");
     if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

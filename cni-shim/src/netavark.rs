@@ -13,7 +13,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
@@ -71,10 +71,23 @@ struct PortMapping {
     range: u16,
 }
 
+/// The output of `info`.
+#[derive(Debug, Serialize)]
+struct Info {
+    api_version: &'static str,
+    version: &'static str,
+}
+
+/// The output of a subcommand that has failed.
+#[derive(Debug, Serialize)]
+struct ErrorDocument {
+    error: String,
+}
+
 /// Performs a subcommand. Returns `None` if it is none of netavark's.
 pub(crate) fn run(subcommand: &str, netns: String) -> Option<ExitCode> {
     let result = match subcommand {
-        "info" => Ok(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": API_VERSION })),
+        "info" => return Some(print(&Info { api_version: API_VERSION, version: env!("CARGO_PKG_VERSION") })),
         "create" => read_input().and_then(create),
         "setup" => read_input().and_then(|container| setup(&container, netns)),
         "teardown" => read_input().and_then(|container| teardown(&container, netns)),
@@ -84,7 +97,7 @@ pub(crate) fn run(subcommand: &str, netns: String) -> Option<ExitCode> {
         Ok(Value::Null) => ExitCode::SUCCESS,
         Ok(document) => print(&document),
         Err(error) => {
-            print(&json!({ "error": error.to_string() }));
+            print(&ErrorDocument { error: error.to_string() });
             ExitCode::FAILURE
         }
     })
@@ -150,7 +163,10 @@ fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
         addresses.map(|it| json!({ "ipnet": it["address"], "gateway": it["gateway"] })).collect();
     // podman prefers a network's server even to `podman run --dns`. So a network with `--disable-dns` names none.
     let has_dns = container.network.get("ipam_options").is_some_and(|options| options[AGENT_DNS] == "true");
-    let dns_list = |key: &str| result["dns"][key].as_array().filter(|_| has_dns).cloned().unwrap_or_default();
+    let dns_list = |key: &str| match result["dns"][key].as_array() {
+        Some(list) if has_dns => list.clone(),
+        Some(_) | None => Vec::new(),
+    };
     let mut search = dns_list("search");
     // podman drops the host's search domains if a network has its own.
     if !search.is_empty() {

@@ -180,7 +180,8 @@ fn exchange(socket: &OwnedFd, request: &[u8]) -> std::io::Result<Vec<u8>> {
 fn device_mac(reply: &[u8]) -> Option<[u8; 6]> {
     let mut offset = HEADERS;
     loop {
-        let (length, kind) = (usize::from(read_u16(reply, offset)?), read_u16(reply, offset + 2)?);
+        let length = usize::from(read_u16(reply, offset)?);
+        let kind = read_u16(reply, offset + 2)?;
         if length < ATTRIBUTE_HEADER {
             return None;
         }

@@ -50,7 +50,8 @@ pub(crate) fn check_version(verb: Verb, version: Version) -> Result<(), CniError
     if version >= since {
         return Ok(());
     }
-    let (verb, since) = (format!("{verb:?}").to_uppercase(), since.text());
+    let verb = format!("{verb:?}").to_uppercase();
+    let since = since.text();
     let msg =
         format!("config version {:?} does not allow {verb}, which exists since {since}", version.text());
     Err(CniError::new(ErrorCode::IncompatibleVersion, msg))
