@@ -33,14 +33,16 @@ pub(super) fn run(
 ) -> CommandResult {
     let node = args.node.as_deref();
     let first_period = filter.since_seconds.replace(PERIOD).unwrap_or(FIRST_PERIOD);
-    let (mut asked, mut listed_at) = (nodes(agent, node)?, Instant::now());
+    let mut asked = nodes(agent, node)?;
+    let mut listed_at = Instant::now();
     // The flows between the two periods are not wanted, and must not pass for new ones in the second query.
     let mut known = KnownFlows::default();
     known.update(&ask(agent, &asked, &filter, |_| {})?.flows);
     let mut report =
         ask(agent, &asked, &FlowFilter { since_seconds: Some(first_period), ..filter.clone() }, |_| {})?;
     known.forget(&report.flows);
-    let (mut columns, mut warned) = (FollowColumns::default(), BTreeSet::new());
+    let mut columns = FollowColumns::default();
+    let mut warned = BTreeSet::new();
     loop {
         let mut new = known.update(&report.flows);
         new.retain(|flow| args.has_protocol_of(flow));
@@ -59,7 +61,8 @@ pub(super) fn run(
         }
         std::thread::sleep(POLL_INTERVAL);
         if listed_at.elapsed() > NODES_INTERVAL {
-            (asked, listed_at) = (nodes(agent, node)?, Instant::now());
+            asked = nodes(agent, node)?;
+            listed_at = Instant::now();
         }
         report = ask(agent, &asked, &filter, |_| {})?;
     }

@@ -75,7 +75,8 @@ pub(super) fn ask(
         timeout: NODE_TIMEOUT,
         parallel: MAX_PARALLEL,
     };
-    let (mut collector, mut done) = (FlowCollector::new(nodes.clone(), MAX_REPORT_BYTES), 0);
+    let mut collector = FlowCollector::new(nodes.clone(), MAX_REPORT_BYTES);
+    let mut done = 0;
     agent.ask(query, |PeerAnswer { peer, result }| {
         collector.add(peer, result.map(serde_json::from_value));
         done += 1;

@@ -118,7 +118,8 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
     let mut unknown_names = Vec::new();
     // The whole log is requested only if the names select nothing as they are written.
     if has_names && report.answered > 0 && report.flows.iter().all(|flow| flow.key.is_folded()) {
-        let (all, written) = (gather(agent, &FlowFilter::default(), node, terminal)?, filter.clone());
+        let all = gather(agent, &FlowFilter::default(), node, terminal)?;
+        let written = filter.clone();
         unknown_names = names::translate(&Resolver { agent, status: &agent.status()? }, &all, &mut filter);
         terminal.print_notes(&unknown_names);
         if filter != written && !args.follow {

@@ -70,10 +70,13 @@ fn name_in_log(resolver: &Resolver<'_>, ends: &BTreeSet<&End>, text: &str) -> Co
     let found = resolver.replicas(text)?;
     // The node's own addresses are in the log as addresses.
     if let Some(container) = found.iter().find(|it| !it.allocation.container.starts_with("weave:")) {
+        if let Some(workload) = container.workload() {
+            return Ok(workload);
+        }
         // Without an identity, a container is in the log without a namespace.
-        let full_name = container.workload().unwrap_or_else(|| container.name());
-        let short_name = full_name.rsplit('/').next().filter(|_| container.workload().is_none());
-        return Ok(short_name.map(str::to_owned).filter(is_logged).unwrap_or(full_name));
+        let full_name = container.name();
+        let short_name = full_name.rsplit('/').next().map(str::to_owned);
+        return Ok(short_name.filter(is_logged).unwrap_or(full_name));
     }
     if name.parse() == Ok(DNS_ADDRESS) {
         return Err(CommandError::usage(format!(

@@ -32,8 +32,8 @@ pub(super) fn table(report: &FlowReport, now: u64) -> String {
 
 /// Returns a sentence on how far the logs reach back.
 pub(crate) fn coverage(report: &FlowReport, now: u64) -> String {
-    let [longest, shortest] =
-        [report.oldest_start, report.newest_start].map(|start| now.saturating_sub(start.unwrap_or(now)));
+    let longest = now.saturating_sub(report.oldest_start.unwrap_or(now));
+    let shortest = now.saturating_sub(report.newest_start.unwrap_or(now));
     let length =
         if longest.saturating_sub(shortest) <= MAX_START_SPREAD || period(shortest) == period(longest) {
             period(shortest)

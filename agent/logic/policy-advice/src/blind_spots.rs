@@ -26,13 +26,15 @@ pub(crate) fn silent_namespaces(flows: &[Flow], manifests: &ClusterState) -> Opt
         );
     }
     silent.retain(|namespace| !seen.contains(namespace));
-    (!silent.is_empty()).then(|| {
-        format!(
-            "the log has no allowed flow of these namespaces in this period, so their policies are untried: {}. \
-             Check the names, and use the application first",
-            abridged(silent, MAX_NAMES)
-        )
-    })
+    if silent.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "the log has no allowed flow of these namespaces in this period, so their policies are untried: {}. \
+         Check the names, and use the application first",
+        abridged(silent, MAX_NAMES)
+    ))
 }
 
 /// Names the policies that select no pod of the cluster, the manifests or the log.
@@ -50,21 +52,27 @@ pub(crate) fn policies_without_pods(
         active.iter().any(|namespace| policy.namespace.is_empty() || policy.namespace == *namespace)
             && !pods().any(|pod| matches_labels(&policy.subject, pod, &after.state))
     }));
-    (!unused.is_empty()).then(|| {
-        format!(
-            "these policies select no known pod, so they are untried: {}. Check their selectors",
-            abridged(unused, MAX_NAMES)
-        )
-    })
+    if unused.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "these policies select no known pod, so they are untried: {}. Check their selectors",
+        abridged(unused, MAX_NAMES)
+    ))
 }
 
 /// Warns if multicast is on. Policies apply to it, but the log does not record it.
 pub(crate) fn multicast(cluster: &Cluster, manifests: &ClusterState) -> Option<String> {
-    (cluster.has_multicast && !manifests.policies.is_empty()).then(|| {
+    if !cluster.has_multicast || manifests.policies.is_empty() {
+        return None;
+    }
+
+    Some(
         "the log lacks multicast and broadcast, but policies apply to them. If the application uses them, they need \
          rules of their own"
             .to_owned()
-    })
+    )
 }
 
 /// Names the flows that need policies which the manifests lack. In a folder of policies, a new file can replace theirs.
@@ -82,15 +90,17 @@ pub(crate) fn replaced_policies(flows: &[Flow], after: &Cluster, manifests: &Clu
     let mut replaced = after.clone();
     replaced.state.policies.retain(|_, policy| !may_vanish(policy));
     let denied = replay(flows, after, &replaced).denied;
-    (!denied.is_empty()).then(|| {
-        let policies = Vec::from_iter(after.policies().filter(|policy| may_vanish(policy)));
-        format!(
-            "the manifests lack {}. If they replace the files of these policies, they cut {}. Check them together \
-             with the files that stay",
-            abridged(policies, MAX_NAMES),
-            examples(denied.keys())
-        )
-    })
+    if denied.is_empty() {
+        return None;
+    }
+
+    let policies = Vec::from_iter(after.policies().filter(|policy| may_vanish(policy)));
+    Some(format!(
+        "the manifests lack {}. If they replace the files of these policies, they cut {}. Check them together \
+         with the files that stay",
+        abridged(policies, MAX_NAMES),
+        examples(denied.keys())
+    ))
 }
 
 /// Returns the namespaces that have an allowed flow.

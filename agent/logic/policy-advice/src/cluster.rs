@@ -133,7 +133,10 @@ impl Cluster {
     /// Returns a node's address as policies see it. In the pods' range, the log has that of IPv4 even if pods have only IPv6.
     fn node_address(&self, logged: IpAddr) -> IpAddr {
         let twin = self.ipv6_range.and_then(|range| range.address(logged));
-        twin.filter(|_| self.ipv4_range.is_none()).map_or(logged, IpAddr::from)
+        match twin {
+            Some(twin) if self.ipv4_range.is_none() => twin.into(),
+            Some(_) | None => logged,
+        }
     }
 
     pub(crate) fn is_in_pod_range(&self, logged: IpAddr) -> bool {

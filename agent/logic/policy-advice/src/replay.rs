@@ -75,7 +75,8 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
     let changes = [Direction::Egress, Direction::Ingress]
         .map(|direction| (direction, after.changed_policies(before, direction)));
     for flow in allowed.into_iter().filter(|flow| is_subject_to_policies(flow)) {
-        let (old, new) = (before.decide(flow), after.decide(flow));
+        let old = before.decide(flow);
+        let new = after.decide(flow);
         if new.is_allowed() || new == old {
             // The verdicts lack the policies of an unknown end itself.
             let suspects = suspects(flow, &changes, before);
@@ -114,7 +115,8 @@ fn has_blocks(verdict: &Verdict<'_>) -> bool {
 
 /// Returns the changed policies that may apply to an unknown end of the flow.
 fn suspects(flow: &Flow, changes: &[(Direction, Vec<&Policy>)], cluster: &Cluster) -> Vec<String> {
-    let (source, destination) = (&*flow.key.source, &*flow.key.destination);
+    let source = &*flow.key.source;
+    let destination = &*flow.key.destination;
     // The remainder of a destination has only connections from outside the overlay.
     let is_from_outside = *source == End::Many && *destination != End::Many;
     let mut suspects = Vec::new();

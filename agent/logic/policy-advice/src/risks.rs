@@ -55,23 +55,25 @@ pub(crate) fn doubts_about_flows(flows: &[Flow], before: &Cluster, after: &Clust
 
 /// Returns a sentence if the change would deny UDP replies that come after the kernel has forgotten their request.
 pub(crate) fn doubt_about_late_replies(flows: &[Flow], before: &Cluster, after: &Cluster) -> Option<String> {
-    let loses_reply = |flow: &&Flow| {
-        let mut reply = Flow::clone(flow);
-        std::mem::swap(&mut reply.key.source, &mut reply.key.destination);
-        reply.key.port = FIRST_EPHEMERAL_PORT;
-        is_subject_to_policies(&reply)
-            && before.decide(&reply).is_allowed()
-            && !after.decide(&reply).is_allowed()
-    };
     let late = flows.iter().filter(|flow| flow.has_late_replies);
-    let cut: BTreeSet<_> = late.filter(loses_reply).map(FlowName::from).collect();
-    (!cut.is_empty()).then(|| {
-        format!(
-            "late replies of these flows count as new connections, and would be denied: {}. Let the server reach the \
-             client's UDP ports from {FIRST_EPHEMERAL_PORT} to 65535",
-            examples(cut.iter())
-        )
-    })
+    let cut: BTreeSet<_> = late.filter(|flow| loses_reply(flow, before, after)).map(FlowName::from).collect();
+    if cut.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "late replies of these flows count as new connections, and would be denied: {}. Let the server reach the \
+         client's UDP ports from {FIRST_EPHEMERAL_PORT} to 65535",
+        examples(cut.iter())
+    ))
+}
+
+/// Returns whether a reply that counts as a new connection is allowed before, and denied after.
+fn loses_reply(flow: &Flow, before: &Cluster, after: &Cluster) -> bool {
+    let mut reply = flow.clone();
+    std::mem::swap(&mut reply.key.source, &mut reply.key.destination);
+    reply.key.port = FIRST_EPHEMERAL_PORT;
+    is_subject_to_policies(&reply) && before.decide(&reply).is_allowed() && !after.decide(&reply).is_allowed()
 }
 
 /// Returns the first few flows as a part of a sentence.
@@ -81,7 +83,8 @@ pub(crate) fn examples<'a>(flows: impl Iterator<Item = &'a FlowName>) -> String 
 
 /// Returns the connections that a flow may need tomorrow, each with its condition.
 fn variations(flow: &Flow, cluster: &Cluster, lookups: &Lookups<'_>) -> Vec<(&'static str, FlowKey)> {
-    let (source, destination) = (&*flow.key.source, &*flow.key.destination);
+    let source = &*flow.key.source;
+    let destination = &*flow.key.destination;
     let from = |end| FlowKey { source: Arc::new(end), ..flow.key.clone() };
     let to = |end| FlowKey { destination: Arc::new(end), ..flow.key.clone() };
     let mut variations = Vec::new();

@@ -49,7 +49,8 @@ pub(crate) const fn bare_address(end: &End) -> Option<IpAddr> {
 
 /// Returns a pod that stands for the DNS server of most clusters.
 pub(crate) fn usual_dns_server() -> End {
-    let (namespace, labels) = (DNS_NAMESPACE.to_owned(), [USUAL_DNS_LABEL].into());
+    let namespace = DNS_NAMESPACE.to_owned();
+    let labels = [USUAL_DNS_LABEL].into();
     End::Workload(Workload { namespace, name: USUAL_DNS_LABEL.1.to_owned(), labels, ..Workload::default() })
 }
 
@@ -67,7 +68,7 @@ pub(crate) enum NodeRole {
 /// Returns the role of a flow's source. `None` unless that is a node.
 pub(crate) fn node_role(flow: &Flow, cluster: &Cluster) -> Option<NodeRole> {
     if !is_from_own_node(flow) {
-        return cluster.is_node(&flow.key.source).then_some(NodeRole::Client);
+        return if cluster.is_node(&flow.key.source) { Some(NodeRole::Client) } else { None };
     }
     // Containers declare no probes, and no scheduler separates them from the programs of their host.
     if !cluster.is_kubernetes() || flow.key.port == 0 {
@@ -78,7 +79,10 @@ pub(crate) fn node_role(flow: &Flow, cluster: &Cluster) -> Option<NodeRole> {
     else {
         return Some(NodeRole::PossibleProber);
     };
-    let Some(per_hour) = ports.get(&flow.key.port).filter(|_| flow.key.protocol == Protocol::Tcp) else {
+    if flow.key.protocol != Protocol::Tcp {
+        return Some(NodeRole::Client);
+    }
+    let Some(per_hour) = ports.get(&flow.key.port) else {
         return Some(NodeRole::Client);
     };
     let expected = per_hour.saturating_mul(flow.last.saturating_sub(flow.first)) / 3600;
@@ -105,9 +109,8 @@ impl<'a> Lookups<'a> {
     pub(crate) fn new(flows: &[&'a Flow], cluster: &'a Cluster) -> Self {
         let mut lookups = Self { cluster, clients: BTreeSet::new(), default_servers: BTreeSet::new() };
         for &flow in flows.iter().filter(|flow| is_lookup(flow)) {
-            let (Some(client), server) = (flow.key.source.workload(), &*flow.key.destination) else {
-                continue;
-            };
+            let Some(client) = flow.key.source.workload() else { continue };
+            let server = &*flow.key.destination;
             lookups.clients.insert(client.into());
             let is_trusted =
                 bare_address(server).is_some_and(|address| cluster.resolvers().contains(&address));

@@ -48,10 +48,12 @@ pub(super) struct Applications<'a> {
 
 impl<'a> Applications<'a> {
     pub(super) fn new(variants: &'a Variants, allowed: &[&Flow], cluster: &Cluster) -> Self {
-        let (mut applications, mut by_labels) = (Self::default(), BTreeMap::new());
+        let mut applications = Self::default();
+        let mut by_labels = BTreeMap::new();
         for (name, own) in variants {
             let Some(first) = own.first() else { continue };
-            let (namespace, is_running) = (name.namespace.as_str(), cluster.running.contains_key(name));
+            let namespace = name.namespace.as_str();
+            let is_running = cluster.running.contains_key(name);
             let mut labels = naming_labels(first, is_running);
             labels
                 .retain(|label| own.iter().all(|variant| naming_labels(variant, is_running).contains(label)));

@@ -121,7 +121,8 @@ pub(super) fn collect(
     let presumed = collector.lookups.presumed_servers(namespace);
     for flow in clients.into_values() {
         for server in &presumed.servers {
-            let (destination, protocol) = (Arc::new(server.clone()), weave_flow_log::Protocol::Udp);
+            let destination = Arc::new(server.clone());
+            let protocol = weave_flow_log::Protocol::Udp;
             let key = FlowKey { destination, protocol, port: DNS_PORT, ..flow.key.clone() };
             collector.add(
                 &Flow { key, has_late_replies: false, ..flow.clone() },

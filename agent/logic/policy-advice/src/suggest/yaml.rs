@@ -55,7 +55,8 @@ impl<'a> PolicyWriter<'a> {
     /// Returns the document of the policy that allows this traffic of an application.
     pub(super) fn policy(&mut self, subject: ApplicationId, traffic: &Traffic) -> String {
         let application = &self.applications.all[subject];
-        (self.name, self.namespace) = (self.choose_name(application), application.namespace);
+        self.name = self.choose_name(application);
+        self.namespace = application.namespace;
         self.lines = vec!["apiVersion: networking.k8s.io/v1".to_owned(), "kind: NetworkPolicy".to_owned()];
         self.write_metadata(traffic);
         self.lines.push("spec:".to_owned());
@@ -92,7 +93,8 @@ impl<'a> PolicyWriter<'a> {
 
     /// Writes the field `metadata`. Its annotation allows the domain names, one per line.
     fn write_metadata(&mut self, traffic: &Traffic) {
-        let (name, namespace) = (scalar(&self.name), scalar(self.namespace));
+        let name = scalar(&self.name);
+        let namespace = scalar(self.namespace);
         if traffic.domains.is_empty() {
             return self.lines.push(format!("metadata: {{name: {name}, namespace: {namespace}}}"));
         }
@@ -119,7 +121,8 @@ impl<'a> PolicyWriter<'a> {
         if has_namesake {
             stem = format!("{stem}.{}", object_name(application.kind()));
         }
-        let (mut name, mut number) = (format!("{stem}-observed"), 1);
+        let mut name = format!("{stem}-observed");
+        let mut number = 1;
         while !self.used_names.insert(name.clone()) {
             number += 1;
             name = format!("{stem}-observed-{number}");
@@ -209,7 +212,7 @@ fn fold_addresses(peers: &mut Vec<Peer>) -> usize {
     for is_ipv4 in [true, false] {
         let in_family = |peer: &Peer| {
             let Peer::Address(address) = *peer else { return None };
-            (address.is_ipv4() == is_ipv4 && address != DNS_ADDRESS).then_some(address)
+            if address.is_ipv4() == is_ipv4 && address != DNS_ADDRESS { Some(address) } else { None }
         };
         let addresses: Vec<_> = peers.iter().filter_map(in_family).collect();
         if addresses.len() > MAX_OUTSIDE_ADDRESSES {
@@ -267,7 +270,8 @@ fn in_namespace(namespace: &str, pod_selector: &str) -> String {
 }
 
 fn selector(conditions: &[Condition<'_>]) -> String {
-    let (mut labels, mut expressions) = (Vec::new(), Vec::new());
+    let mut labels = Vec::new();
+    let mut expressions = Vec::new();
     for condition in conditions {
         match condition {
             Condition::Has { key, value } => labels.push(format!("{}: {}", scalar(key), scalar(value))),
@@ -295,17 +299,27 @@ fn selector(conditions: &[Condition<'_>]) -> String {
 
 /// Returns a text as a YAML scalar. Other agents have sent the text, so it may contain anything.
 fn scalar(text: &str) -> String {
-    let is_simple = |letter: char| letter.is_ascii_alphanumeric() || "._/-".contains(letter);
     let is_plain = text.starts_with(|letter: char| letter.is_ascii_alphabetic())
         && text.chars().all(is_simple)
         && !RESERVED_WORDS.iter().any(|word| word.eq_ignore_ascii_case(text));
     if is_plain {
         return text.to_owned();
     }
-    let escape = |letter: char| {
-        if is_simple(letter) { letter.to_string() } else { format!("\\U{:08x}", u32::from(letter)) }
-    };
-    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+
+    let mut escaped = String::new();
+    for letter in text.chars() {
+        if is_simple(letter) {
+            escaped.push(letter);
+        } else {
+            escaped += &format!("\\U{:08x}", u32::from(letter));
+        }
+    }
+    format!("\"{escaped}\"")
+}
+
+/// Returns whether a character needs no escape in YAML.
+fn is_simple(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || "._/-".contains(letter)
 }
 
 /// Returns a comment for the end of a line. No character of the text can end it.
