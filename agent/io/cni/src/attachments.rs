@@ -109,18 +109,23 @@ impl AttachmentFiles {
     /// Writes an attachment. It is on the disk when the method returns, unless it is only a description: no container survives a
     /// power failure.
     pub fn put(&self, attachment: &Attachment) -> Result<(), FileError> {
-        let write = || {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-            let mut document = serde_json::to_vec(attachment)?;
-            document.push(b'\n');
-            let path = self.path(&attachment.key);
-            if attachment.is_only_description() {
-                weave_files::replace_without_sync(&path, &document, 0o600)
-            } else {
-                weave_files::replace(&path, &document, 0o600)
-            }
-        };
-        write().map_err(|error| FileError { action: "write", key: attachment.key.clone(), error })
+        self.write(attachment).map_err(|error| FileError {
+            action: "write",
+            key: attachment.key.clone(),
+            error,
+        })
+    }
+
+    fn write(&self, attachment: &Attachment) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        let mut document = serde_json::to_vec(attachment)?;
+        document.push(b'\n');
+        let path = self.path(&attachment.key);
+        if attachment.is_only_description() {
+            weave_files::replace_without_sync(&path, &document, 0o600)
+        } else {
+            weave_files::replace(&path, &document, 0o600)
+        }
     }
 
     /// Returns an attachment. `None` if its file is missing or invalid: DEL then searches for the veth pair.

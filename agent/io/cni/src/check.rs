@@ -147,7 +147,8 @@ fn check_prev_result(
 }
 
 fn check_ends(host_end: &FoundDevice, pod_end: &FoundDevice) -> Result<(), CniError> {
-    let (host, pod) = (&host_end.name, format!("{} in the pod", pod_end.name));
+    let host = &host_end.name;
+    let pod = format!("{} in the pod", pod_end.name);
     expect_equal(&format!("{host} is up"), host_end.is_up, true)?;
     expect_equal(&format!("the other end of {host}"), host_end.peer.unwrap_or(0), pod_end.index)?;
     expect_equal(&format!("the other end of {pod}"), pod_end.peer.unwrap_or(0), host_end.index)?;
@@ -166,7 +167,8 @@ fn check_address(pod_end: &PodInterface, address: IpAddr) -> Result<(), CniError
         return Ok(());
     }
     let found: Vec<_> = pod_end.addresses.iter().map(ToString::to_string).collect();
-    let (name, prefix) = (&pod_end.device.name, family_bits(address));
+    let name = &pod_end.device.name;
+    let prefix = family_bits(address);
     Err(difference(&format!("{name} in the pod lacks {address}/{prefix}, it has {found:?}")))
 }
 

@@ -132,10 +132,12 @@ const DEBIAN_PLUGIN_DIR: &str = "/usr/lib/cni";
 impl MissingPlugin {
     /// Returns `None` if the plugin is installed.
     fn find(bin_dir: &Path, plugin: &'static str, consequence: &'static str) -> Option<Self> {
-        (!is_installed(bin_dir, plugin)).then(|| {
-            let is_in_debian_dir = Path::new(DEBIAN_PLUGIN_DIR).join(plugin).is_file();
-            Self { plugin, dir: bin_dir.to_owned(), consequence, is_in_debian_dir }
-        })
+        if is_installed(bin_dir, plugin) {
+            return None;
+        }
+
+        let is_in_debian_dir = Path::new(DEBIAN_PLUGIN_DIR).join(plugin).is_file();
+        Some(Self { plugin, dir: bin_dir.to_owned(), consequence, is_in_debian_dir })
     }
 
     fn hint(&self) -> String {
@@ -172,10 +174,13 @@ fn installed_plugins(bin_dir: &Path) -> impl Iterator<Item = StandardPlugin> {
 
 /// Returns the standard plugins that the configuration must leave out.
 pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPlugin)> {
-    let missing = |plugin: StandardPlugin| {
-        Some((plugin, MissingPlugin::find(bin_dir, plugin.name(), plugin.consequence())?))
-    };
-    StandardPlugin::ALL.into_iter().filter_map(missing).collect()
+    let mut all = Vec::new();
+    for plugin in StandardPlugin::ALL {
+        if let Some(missing) = MissingPlugin::find(bin_dir, plugin.name(), plugin.consequence()) {
+            all.push((plugin, missing));
+        }
+    }
+    all
 }
 
 /// Returns the standard plugins that the configuration at `path` does not run. Returns none if the file is missing, because no pod
@@ -350,7 +355,8 @@ pub struct Hidden(PathBuf, PathBuf);
 /// Returns the configuration that the container runtime uses instead of weave's. `None` if it uses weave's, or if
 /// `conf_dir` does not have weave's.
 pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
-    let (files, ours) = (networks(conf_dir), path(names, conf_dir));
+    let files = networks(conf_dir);
+    let ours = path(names, conf_dir);
     let preferred = files.first()?.clone();
     if preferred == ours || !files.contains(&ours) {
         return None;
@@ -358,7 +364,7 @@ pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
     let network = read(&preferred).unwrap_or_default();
     let reaches_shim = has_shim(names, &network)
         || plugins_of(&network).any(|plugin| delegates_to_shim(names, plugin, &files));
-    (!reaches_shim).then_some(Hidden(preferred, ours))
+    if reaches_shim { None } else { Some(Hidden(preferred, ours)) }
 }
 
 /// Returns true if the plugin is Multus, and gives each pod a network with the shim. Multus either has a copy of that network, or
@@ -403,9 +409,10 @@ fn plugins_of(network: &Value) -> impl Iterator<Item = &Value> {
 
 /// Returns the plugin `loopback` in `bin_dir` if it is a copy of the installed shim.
 pub fn own_loopback(names: &Names, bin_dir: &Path) -> Option<PathBuf> {
-    let (loopback, shim) = (bin_dir.join(LOOPBACK), bin_dir.join(names.plugin));
+    let loopback = bin_dir.join(LOOPBACK);
+    let shim = bin_dir.join(names.plugin);
     let is_copy = !loopback.is_symlink() && std::fs::read(&loopback).ok()? == std::fs::read(shim).ok()?;
-    is_copy.then_some(loopback)
+    if is_copy { Some(loopback) } else { None }
 }
 
 /// Copies the program `shim` into `bin_dir`, under both names of the shim, and as `loopback` unless another program has that

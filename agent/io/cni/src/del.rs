@@ -122,7 +122,7 @@ fn holder(Allocation { key, port, .. }: &Allocation) -> Option<&str> {
     if is_endpoint(key) {
         return container_name(port);
     }
-    is_of_podman(key, port.pod.as_deref()).then_some(key.container.as_str())
+    if is_of_podman(key, port.pod.as_deref()) { Some(&key.container) } else { None }
 }
 
 /// What is known about the veth pair to remove.

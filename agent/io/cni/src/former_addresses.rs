@@ -50,7 +50,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         wanted: Option<IpAddr>,
         port: Option<PortPlan>,
     ) -> Result<Allocation, AddressError> {
-        let former = holder.filter(|_| wanted.is_none()).and_then(|it| lock(&self.former_addresses).take(it));
+        let former = match holder {
+            Some(holder) if wanted.is_none() => lock(&self.former_addresses).take(holder),
+            Some(_) | None => None,
+        };
         if former.is_some()
             && let Ok(allocation) = self.addresses.allocate(key.clone(), former, port.clone()).await
         {

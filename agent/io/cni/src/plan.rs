@@ -128,7 +128,7 @@ pub(super) fn subnet(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> O
 /// Returns the broadcast address of a pod's interface. The allocator gives the range's last address to no pod.
 pub(super) fn broadcast(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<Ipv4Addr> {
     let IpAddr::V4(last) = bridge.range.last() else { return None };
-    (bridge.has_multicast && given.is_none()).then_some(last)
+    if bridge.has_multicast && given.is_none() { Some(last) } else { None }
 }
 
 /// Returns the routes for the main table of a pod that already has other networks with the routes `others`. As with the

@@ -21,11 +21,13 @@ pub fn running_pods() -> Result<Vec<Attachment>, KernelError> {
     let neighbours = permanent_neighbours(&host)?.into_iter();
     let addresses: BTreeMap<u32, IpAddr> = neighbours.map(|one| (one.device, one.address)).collect();
     let attachment = |device: FoundDevice| {
-        let (alias, address) = (device.alias?, *addresses.get(&device.index)?);
+        let alias = device.alias?;
+        let address = *addresses.get(&device.index)?;
         let key = alias.key()?;
         let mac = key.pod_mac();
         let port = PodPort { host_interface: device.name, mac, address, netns: String::new(), pod: None };
-        let (network, begun) = (alias.network().to_owned(), BootTime { boot: String::new(), nanoseconds: 0 });
+        let network = alias.network().to_owned();
+        let begun = BootTime { boot: String::new(), nanoseconds: 0 };
         Some(Attachment::new(key, network, begun, Some(port)))
     };
     Ok(devices_with_alias(&host)?.into_iter().filter_map(attachment).collect())

@@ -50,7 +50,9 @@ impl Forwarder {
         own_address: watch::Receiver<Option<IpAddr>>,
         notes: Notes,
     ) -> Self {
-        let (down, failures, needs_probe) = (watch::Sender::default(), AtomicUsize::new(0), Notify::new());
+        let down = watch::Sender::default();
+        let failures = AtomicUsize::new(0);
+        let needs_probe = Notify::new();
         Self { resolv_conf, own_address, notes, down, failures, needs_probe }
     }
 
@@ -98,7 +100,8 @@ impl Forwarder {
 
     /// Probes the resolvers until one answers. Returns the last error if none does.
     async fn probe(&self) -> io::Result<()> {
-        let (resolvers, request) = (self.resolvers()?, query(Name::root(), RecordType::NS)?);
+        let resolvers = self.resolvers()?;
+        let request = query(Name::root(), RecordType::NS)?;
         self.down.send_modify(|down| down.retain(|resolver| resolvers.contains(resolver)));
         let mut error = "it names only this server".to_owned();
         for resolver in resolvers {

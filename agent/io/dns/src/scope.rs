@@ -141,8 +141,11 @@ impl Scope<'_> {
     /// Returns the addresses of a name of two labels that was asked for without the domain. `None` if it is an outside name.
     fn short_qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
         let (_, last) = name.rsplit_once('.').filter(|(first, _)| !first.contains('.'))?;
-        self.qualified(name)
-            .filter(|_| !COMMON_DOMAINS.contains(&last) || self.client_namespace().as_deref() == Some(last))
+        let addresses = self.qualified(name)?;
+        if COMMON_DOMAINS.contains(&last) && self.client_namespace().as_deref() != Some(last) {
+            return None;
+        }
+        Some(addresses)
     }
 
     /// Returns the addresses of `NAME.NAMESPACE` or `HOST.node`. `None` for other names.

@@ -105,7 +105,8 @@ pub struct Server {
 impl Server {
     /// Creates a server that forwards queries to the resolvers in the file `resolv_conf`.
     pub fn new(zone: Zone, resolv_conf: PathBuf, inputs: ServerInputs, notes: Notes) -> Self {
-        let (address, excess) = (watch::Sender::default(), Excess::default());
+        let address = watch::Sender::default();
+        let excess = Excess::default();
         Self {
             zone,
             forwarder: Forwarder::new(resolv_conf, address.subscribe(), notes.clone()),
@@ -159,7 +160,8 @@ impl Server {
 
     /// Serves at the node's address until it changes, and then at the next one.
     async fn follow_address(self: &Arc<Self>) {
-        let (mut network, mut address) = (self.inputs.network.clone(), None);
+        let mut network = self.inputs.network.clone();
+        let mut address = None;
         loop {
             let serve = async {
                 match address {
@@ -195,7 +197,8 @@ impl Server {
 
     /// Serves the socket that all clients share.
     async fn serve_udp(self: &Arc<Self>, mut queue: UdpQueue) {
-        let (mut tasks, mut busy) = (TaskGroup::new("busy DNS client"), BTreeSet::new());
+        let mut tasks = TaskGroup::new("busy DNS client");
+        let mut busy = BTreeSet::new();
         loop {
             let (bytes, client) = tokio::select! {
                 Some(client) = tasks.next() => {
@@ -243,7 +246,8 @@ impl Server {
                 send(&queue.socket, &encode(&answer, &request, Transport::Udp), client).await
             }
             Decision::Later(slot) => {
-                let (server, socket) = (Arc::clone(self), Arc::clone(&queue.socket));
+                let server = Arc::clone(self);
+                let socket = Arc::clone(&queue.socket);
                 queue.forwarded.spawn(async move {
                     let answer = server.answer_later(&request, &bytes, client.ip(), Transport::Udp).await;
                     drop(slot);
@@ -466,7 +470,8 @@ fn open(address: SocketAddr, kind: SocketType, reuses_address: bool) -> io::Resu
 
 fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     // With UDP, reuse would take the queries of a program that listens at all addresses.
-    let (udp, tcp) = (open(address, SocketType::DGRAM, false)?, open(address, SocketType::STREAM, true)?);
+    let udp = open(address, SocketType::DGRAM, false)?;
+    let tcp = open(address, SocketType::STREAM, true)?;
     rustix::net::listen(&tcp, MAX_CONNECTIONS.into())?;
     Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
 }

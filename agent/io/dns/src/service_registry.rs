@@ -100,7 +100,8 @@ impl ServiceRegistry {
             let started = Instant::now();
             {
                 // The server takes the three locks in the same order.
-                let (directory, identities) = (directory.borrow_and_update(), identities.borrow_and_update());
+                let directory = directory.borrow_and_update();
+                let identities = identities.borrow_and_update();
                 let listings: Vec<_> = directory.values().map(|peer| peer.listing.as_ref()).collect();
                 self.services.send_if_modified(|services| services.learn(&listings, &identities, today()));
             }

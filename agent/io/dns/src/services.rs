@@ -45,7 +45,10 @@ pub(crate) fn announcement_name(name: &str, namespace: &str) -> String {
 
 /// Returns the name and the namespace that an entry announces.
 fn announced_service(entry: &NameEntry) -> Option<(&str, &str)> {
-    entry.name.strip_suffix(ANNOUNCEMENT_SUFFIX).filter(|_| entry.address.is_unspecified())?.rsplit_once('.')
+    if !entry.address.is_unspecified() {
+        return None;
+    }
+    entry.name.strip_suffix(ANNOUNCEMENT_SUFFIX)?.rsplit_once('.')
 }
 
 impl Services {

@@ -203,9 +203,11 @@ impl Backup {
             }
         }
         let mut changes = Changes::new();
-        for table in TABLES.into_iter().filter(|_| !keeps_store) {
-            for (key, value) in self.state.tables.get(table.name()).into_iter().flatten() {
-                changes.insert((table, key.clone()), Some(value.clone().into_bytes()));
+        if !keeps_store {
+            for table in TABLES {
+                for (key, value) in self.state.tables.get(table.name()).into_iter().flatten() {
+                    changes.insert((table, key.clone()), Some(value.clone().into_bytes()));
+                }
             }
         }
         store.apply(changes).and_then(|()| adopt(&store, machine)).map_err(Error::other)?;

@@ -166,7 +166,10 @@ pub(super) fn save_start(
     let mut members = found.members;
     store.writer().is_locked = members.is_locked();
     // This transaction deletes the old key, so it is the last chance to name a successor.
-    if let Some(old) = old.filter(|_| !is_known && members.lists.admin_key.is_some()) {
+    if let Some(old) = old
+        && !is_known
+        && members.lists.admin_key.is_some()
+    {
         let request = members.successor_request(&old, &identity);
         put_request(&mut changes, members.request.insert(request))?;
     }

@@ -103,7 +103,8 @@ impl Listener {
                 let _ = socket.send_to(&failure(&request, ResponseCode::ServFail), client).await;
                 continue;
             }
-            let (listener, socket) = (Arc::clone(self), Arc::clone(&socket));
+            let listener = Arc::clone(self);
+            let socket = Arc::clone(&socket);
             waiting.spawn(async move {
                 let answer = listener.answer(&request, &bytes, Transport::Udp).await;
                 let _ = socket.send_to(&answer, client).await;
