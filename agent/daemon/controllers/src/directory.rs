@@ -4,6 +4,7 @@
 //! `ping_lost_nodes` finds nodes that still run while their agent is unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use weave_dns::{
 use weave_event_loop::{EventLoopHandle, Input};
 use weave_node::multicast::{Members, Remote, Remotes};
 use weave_os::task::TaskGroup;
+use weave_proto::PeerName;
+use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::directory::{
     DnsRequest, DnsStatus, GroupStatus, MemberNode, NameSelection, NameStatus,
@@ -144,7 +147,7 @@ fn all_names(server: &Server) -> Vec<NameStatus> {
     for ListedPeer { listing, .. } in server.live_peers() {
         let names = listing.entries.names.iter().filter(|entry| !is_announcement(entry));
         for NameEntry { name, address, container } in names.cloned() {
-            let container = (!container.is_empty()).then_some(container);
+            let container = if container.is_empty() { None } else { Some(container) };
             all.push(NameStatus { name, address, container, peer: listing.owner });
         }
     }
@@ -162,14 +165,6 @@ pub async fn ping_lost_nodes(
 ) {
     let is_lost =
         |peer: &ListedPeer| peer.unreachable_since.is_some() && !peer.listing.entries.names.is_empty();
-    // Returns no pinger for a node that no ping can reach.
-    let pinger = |peer| {
-        let snapshot = snapshots.borrow();
-        let NodeSnapshot { address, table, .. } = snapshot.as_ref()?;
-        // An encrypted path needs the agent.
-        let route = table.route(peer).filter(|route| !route.path.is_encrypted())?;
-        Pinger::open((*address)?, route.overlay).ok()
-    };
     loop {
         let lost: Vec<_> =
             server.live_peers().into_iter().filter(is_lost).map(|it| it.listing.owner).collect();
@@ -181,7 +176,7 @@ pub async fn ping_lost_nodes(
             if pings.len() >= MAX_PINGS {
                 pings.next().await;
             }
-            let Some(pinger) = pinger(peer) else { continue };
+            let Some(pinger) = open_pinger(&snapshots, peer) else { continue };
             let server = Arc::clone(&server);
             pings.spawn(async move {
                 if pinger.ping(&TestPacket::random(), 0, SMALL).await {
@@ -194,6 +189,15 @@ pub async fn ping_lost_nodes(
     }
 }
 
+/// Returns a pinger for a peer's node. `None` if no ping can reach it.
+fn open_pinger(snapshots: &watch::Receiver<Option<NodeSnapshot>>, peer: PeerName) -> Option<Pinger> {
+    let snapshot = snapshots.borrow();
+    let NodeSnapshot { address, table, .. } = snapshot.as_ref()?;
+    // An encrypted path needs the agent.
+    let route = table.route(peer).filter(|route| !route.path.is_encrypted())?;
+    Pinger::open((*address)?, route.overlay).ok()
+}
+
 /// Adds DNS names. If the selection has a container but no addresses, the names resolve to the container's own addresses.
 async fn add_names(
     names: &NameRegistry,
@@ -203,12 +207,7 @@ async fn add_names(
     let Some(key) = selection.attachment.clone() else {
         return names.add(&selection).map_err(|error| invalid(&error));
     };
-    let own_address = async || match addresses.lookup(key.clone()).await {
-        Ok(Some(allocation)) => Ok(allocation.address),
-        Ok(None) => Err(Failure::new(FailureCode::NotFound, "the container has no address of this node")),
-        Err(error) => Err(Failure::new(FailureCode::Internal, error.to_string())),
-    };
-    let address = own_address().await?;
+    let address = own_address(addresses, &key).await?;
     if selection.addresses.is_empty() {
         selection.addresses.push(address);
         // The allocation does not say whether the container has IPv6. It has if one of its names already has that address.
@@ -221,7 +220,16 @@ async fn add_names(
     }
     names.add(&selection).map_err(|error| invalid(&error))?;
     // The container may have ended meanwhile.
-    own_address().await.map(drop).inspect_err(|_| names.remove_container(&key))
+    own_address(addresses, &key).await.map(drop).inspect_err(|_| names.remove_container(&key))
+}
+
+/// Returns the address that this node has allocated to a container's interface.
+async fn own_address(addresses: &AllocatorAdapter, key: &AttachmentKey) -> Result<IpAddr, Failure> {
+    match addresses.lookup(key.clone()).await {
+        Ok(Some(allocation)) => Ok(allocation.address),
+        Ok(None) => Err(Failure::new(FailureCode::NotFound, "the container has no address of this node")),
+        Err(error) => Err(Failure::new(FailureCode::Internal, error.to_string())),
+    }
 }
 
 fn invalid(error: &NameError) -> Failure {

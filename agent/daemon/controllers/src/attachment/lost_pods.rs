@@ -43,7 +43,8 @@ pub fn find(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) ->
     let mut lost = Vec::new();
     for attachment in found {
         let Some(port) = attachment.port.clone() else { continue };
-        let (key, address) = (attachment.key.clone(), port.address);
+        let key = attachment.key.clone();
+        let address = port.address;
         tracing::warn!(container = %key, %address, "running pod is missing in the agent's state; was the data directory deleted?");
         if range.contains(address) {
             // No ADD has this generation. It marks containers that get their address back if this peer comes to own it.

@@ -40,7 +40,8 @@ impl LogAccess {
         query: &Query,
         timeout: Duration,
     ) -> QueryResult {
-        let Some(peer_key) = self.key_of_other_member(peer).filter(|_| shows_connections(query)) else {
+        let peer_key = if shows_connections(query) { self.key_of_other_member(peer) } else { None };
+        let Some(peer_key) = peer_key else {
             return event_loop.ask(peer, query, timeout).await;
         };
         let key = AnswerKey::generate().ok_or_else(|| internal("cannot create a key for the answer"))?;

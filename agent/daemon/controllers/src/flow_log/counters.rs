@@ -52,7 +52,8 @@ struct InheritedTable {
 
 impl InheritedTable {
     fn read(table: &'static str) -> Result<Self, KernelError> {
-        let (netfilter, mut counters) = (Netlink::open_netfilter()?, Vec::new());
+        let netfilter = Netlink::open_netfilter()?;
+        let mut counters = Vec::new();
         for set in CounterSet::ALL {
             for family in [IpFamily::V4, IpFamily::V6] {
                 for_each_counter(&netfilter, table, set, family, |counter| counters.push(counter))?;

@@ -64,8 +64,8 @@ impl LocalEnds {
 
     /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Ends with the event loop.
     pub async fn follow(self) {
-        let (mut allocations, mut own_pods) =
-            (self.allocations.clone(), self.identities.own_pods().subscribe());
+        let mut allocations = self.allocations.clone();
+        let mut own_pods = self.identities.own_pods().subscribe();
         let mut containers = self.identities.local();
         let mut departed = self.identities.departed();
         let mut names = self.dns_names.as_ref().map(NameRegistry::subscribe);
@@ -153,7 +153,8 @@ impl LocalEnds {
         }
         let Known { holders, unnamed, .. } = &mut *known;
         let held: BTreeSet<_> = holders.addresses().collect();
-        let (mut occupants, mut departed) = (BTreeMap::new(), std::mem::take(unnamed));
+        let mut occupants = BTreeMap::new();
+        let mut departed = std::mem::take(unnamed);
         for allocation in allocations {
             let occupant = self.occupant(&allocation, held.contains(&allocation.address));
             let key = (allocation.address, occupant.id.clone());
@@ -178,7 +179,8 @@ impl LocalEnds {
             return Occupant { id, end, is_provisional: false };
         }
         let is_in_kubernetes = self.dns_names.is_none();
-        let Some(pod) = allocation.pod.as_ref().filter(|_| is_in_kubernetes) else {
+        let pod = if is_in_kubernetes { allocation.pod.as_ref() } else { None };
+        let Some(pod) = pod else {
             let (end, is_provisional) = self.container_end(allocation, was_held);
             return Occupant { id, end: Arc::new(end), is_provisional };
         };
@@ -186,7 +188,9 @@ impl LocalEnds {
             return Occupant { id, end: Arc::clone(workload), is_provisional: false };
         }
         let (namespace, name) = pod.split_once('/').unwrap_or(("", pod));
-        let (namespace, name, kind) = (namespace.to_owned(), name.to_owned(), "Pod".to_owned());
+        let namespace = namespace.to_owned();
+        let name = name.to_owned();
+        let kind = "Pod".to_owned();
         let unreported = Workload { namespace, name, kind, is_partial: true, ..Workload::default() };
         Occupant { id, end: Arc::new(End::Workload(unreported)), is_provisional: true }
     }

@@ -178,7 +178,8 @@ impl Namer {
         if self.pending.is_empty() {
             return;
         }
-        let (network, now_ms) = (self.network(snapshot), clock::now_ms());
+        let network = self.network(snapshot);
+        let now_ms = clock::now_ms();
         for batch in std::mem::take(&mut self.pending).chunks(BATCH) {
             let mut named = Vec::new();
             for pending in batch {
@@ -305,10 +306,14 @@ fn is_between_nodes(key: &FlowKey) -> bool {
 
 /// Returns what has denied a flow. `None` for an allowed one, and if an address is not known.
 fn explain_denial(compiler: &Compiler, key: SightingKey, flow: &FlowKey) -> Option<String> {
-    let (source, destination) = key.source.zip(key.destination).filter(|_| key.is_denied)?;
-    let (source, destination) = (compiler.endpoint(source), compiler.endpoint(destination));
-    let (sender, receiver) =
-        (departed_pod(&flow.source, source), departed_pod(&flow.destination, destination));
+    if !key.is_denied {
+        return None;
+    }
+
+    let source = compiler.endpoint(key.source?);
+    let destination = compiler.endpoint(key.destination?);
+    let sender = departed_pod(&flow.source, source);
+    let receiver = departed_pod(&flow.destination, destination);
     let connection = Connection {
         source: Endpoint { pod: sender.as_ref().or(source.pod), ..source },
         destination: Endpoint { pod: receiver.as_ref().or(destination.pod), ..destination },
@@ -321,5 +326,8 @@ fn explain_denial(compiler: &Compiler, key: SightingKey, flow: &FlowKey) -> Opti
 /// Returns a pod that stands for an end, if the policies have no pod or another one at its address now.
 fn departed_pod(end: &End, present: Endpoint<'_>) -> Option<Pod> {
     let workload = end.workload().filter(|workload| !workload.is_partial)?;
-    present.pod.is_none_or(|pod| Workload::from(pod) != *workload).then(|| workload.to_pod())
+    if present.pod.is_some_and(|pod| Workload::from(pod) == *workload) {
+        return None;
+    }
+    Some(workload.to_pod())
 }

@@ -43,7 +43,9 @@ impl OpenLister {
     pub(super) fn list(&mut self, own: &OwnAddresses<'_>, max_idle: Duration) -> io::Result<OpenConnections> {
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
         let requests = read_requests(&netfilter)?;
-        let (mut open, mut keys, now_ms) = (OpenConnections::default(), BTreeMap::new(), now_ms());
+        let mut open = OpenConnections::default();
+        let mut keys = BTreeMap::new();
+        let now_ms = now_ms();
         conntrack::for_each_open(&netfilter, weave_policy::nftables::FORBIDDEN, |tracked| {
             let Some(connection) = self.with_true_client(tracked, &requests) else { return };
             let Some(origin) = own.origin(&connection) else { return };
@@ -98,7 +100,8 @@ impl OwnAddresses<'_> {
     /// Returns where a connection comes from. `None` if this node does not count it.
     fn origin(&self, OpenConnection { original, replies, .. }: &OpenConnection) -> Option<Origin> {
         // Replies come from the translated destination, and go to the translated source.
-        let (source, destination) = (original.source, replies.source);
+        let source = original.source;
+        let destination = replies.source;
         let is_masqueraded = replies.destination != source;
         let is_gateway = self.is_in_range(destination)
             && is_masqueraded

@@ -39,7 +39,8 @@ struct ReportedAddresses {
 impl NodeAddresses {
     /// Returns the peers that should be asked now.
     pub(super) fn take_due(&mut self, snapshot: &NodeSnapshot, now_ms: u64) -> Vec<PeerName> {
-        let (mut earlier, mut due) = (std::mem::take(&mut self.0), Vec::new());
+        let mut earlier = std::mem::take(&mut self.0);
+        let mut due = Vec::new();
         for route in &snapshot.table.routes {
             let mut reported = earlier.remove(&route.peer).unwrap_or_default();
             if reported.due_ms <= now_ms && due.len() < MAX_PARALLEL_QUERIES {

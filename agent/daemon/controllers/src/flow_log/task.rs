@@ -229,7 +229,8 @@ impl FlowLogger {
             own::all_addresses(snapshot.ipv6.is_some()).map_err(std::io::Error::other).and_then(|own| {
                 self.namer.own_addresses = own;
                 let max_idle = self.last_open.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL);
-                let (in_overlay, of_devices) = (self.namer.local.addresses(), &self.namer.own_addresses);
+                let in_overlay = self.namer.local.addresses();
+                let of_devices = &self.namer.own_addresses;
                 self.open.list(&OwnAddresses { snapshot, in_overlay, of_devices }, max_idle)
             });
         self.open_due = begun + OPEN_INTERVAL.max(begun.elapsed() * OPEN_COST_FACTOR);
@@ -244,7 +245,9 @@ impl FlowLogger {
     }
 
     async fn add_named(&mut self, snapshot: &NodeSnapshot) {
-        let (log, totals, now) = (&mut self.log, &mut self.totals, clock::now());
+        let log = &mut self.log;
+        let totals = &mut self.totals;
+        let now = clock::now();
         let naming = self.namer.name_pending(snapshot, |key, mut observation| {
             // The time of its last packet names the ends of an open connection. But it is in use until it is closed.
             if !observation.is_new && key.protocol != Protocol::Udp {
@@ -281,7 +284,8 @@ impl FlowLogger {
     }
 
     fn publish(&self) {
-        let (flows, unlisted) = (self.log.flow_count(), self.log.unlisted());
+        let flows = self.log.flow_count();
+        let unlisted = self.log.unlisted();
         self.status.send_replace(FlowLogStatus { flows, unlisted, connections: self.totals.list() });
     }
 
@@ -294,8 +298,8 @@ impl FlowLogger {
         }
         // The baseline includes the readings since the last round, so the file must have their sightings.
         let mut counters = self.counters.blocking_lock();
-        let (baseline, findings) =
-            (counters.baseline.clone().unwrap_or_default(), std::mem::take(&mut counters.findings));
+        let baseline = counters.baseline.clone().unwrap_or_default();
+        let findings = std::mem::take(&mut counters.findings);
         drop(counters);
         self.handle_findings(findings);
         let pending: Vec<_> = self.namer.pending().collect();

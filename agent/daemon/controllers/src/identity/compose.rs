@@ -15,7 +15,7 @@ const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 /// Returns the services of its own namespace on which a container depends. A container that has left the namespace of its project
 /// has none, because their namespace is unknown.
 pub(super) fn dependencies(labels: &ContainerLabels) -> impl Iterator<Item = &str> {
-    let list = labels.get(DEPENDS_ON).filter(|_| !labels.contains_key(NAMESPACE_LABEL));
+    let list = if labels.contains_key(NAMESPACE_LABEL) { None } else { labels.get(DEPENDS_ON) };
     list.into_iter().flat_map(|list| list.split_terminator(',')).filter_map(|item| item.split(':').next())
 }
 

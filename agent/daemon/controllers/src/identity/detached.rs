@@ -35,7 +35,8 @@ pub async fn watch(
         // A connection to the socket of a stopped Docker would make systemd start it.
         let may_ask_docker =
             Path::new("/run/docker.pid").exists() || !Path::new("/run/systemd/system").exists();
-        for socket in [docker.as_ref().filter(|_| may_ask_docker), podman.as_ref()] {
+        let docker_socket = if may_ask_docker { docker.as_ref() } else { None };
+        for socket in [docker_socket, podman.as_ref()] {
             if let Some(socket) = socket
                 && let Ok(names) = find_detached(socket, &attached).await
             {

@@ -76,7 +76,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         };
         // This cannot fail, because `self` has the sender.
         drop(self.identities.table().wait_for(|table| !table.is_starting).await);
-        let (mut interval, mut events) = (MIN_INTERVAL, None);
+        let mut interval = MIN_INTERVAL;
+        let mut events = None;
         let mut observed = ObservedContainers::default();
         let mut policies = self.identities.policy_namespaces.subscribe();
         let mut attached = self.identities.local();
@@ -235,8 +236,10 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 };
                 observed.dns_warnings.insert(id.to_owned(), networks.dns_warning.clone());
             }
-            let address = weave_addresses(listed).next().filter(|_| self.dns_services.is_some());
-            if let Some(address) = address {
+
+            if self.dns_services.is_some()
+                && let Some(address) = weave_addresses(listed).next()
+            {
                 let options = match earlier.options.remove(id) {
                     Some(options) => options,
                     None => ResolverOptions::new(&get(engine, &path).await.unwrap_or_default()),
@@ -366,23 +369,39 @@ fn endpoints(container: &Value) -> impl Iterator<Item = (&str, &Value)> {
 /// Returns the container's name, the aliases of the endpoint, and the host name. The host name also follows with its
 /// domain and a final dot, which counts only in the agent's domain.
 fn names(container: &Value, endpoint: &Value) -> Vec<String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (id, config) = (text(&container["Id"]), &container["Config"]);
-    let aliases = endpoint["Aliases"].as_array().into_iter().flatten().map(text);
-    // The short ID is the default host name, and in some versions an alias. DNS finds it without an entry.
-    let is_chosen = |name: &String| !name.is_empty() && id.get(..12) != Some(name.as_str());
-    let host_name = Some(text(&config["Hostname"]).trim_end_matches('.').to_owned()).filter(is_chosen);
-    let aliases = aliases.filter(is_chosen).chain(host_name.map(|it| format!("{it}{HOST_NAME_SUFFIX}")));
-    let host = format!("{}.{}", text(&config["Hostname"]), text(&config["Domainname"]));
-    let name = text(&container["Name"]).trim_start_matches('/').to_owned();
-    [name].into_iter().chain(aliases).chain([format!("{}.", host.trim_end_matches('.'))]).collect()
+    let id = container["Id"].as_str().unwrap_or_default();
+    let name = container["Name"].as_str().unwrap_or_default();
+    let host_name = container["Config"]["Hostname"].as_str().unwrap_or_default();
+    let domain = container["Config"]["Domainname"].as_str().unwrap_or_default();
+
+    let mut names = vec![name.trim_start_matches('/').to_owned()];
+    for alias in endpoint["Aliases"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        if is_chosen_name(alias, id) {
+            names.push(alias.to_owned());
+        }
+    }
+
+    let plain_host_name = host_name.trim_end_matches('.');
+    if is_chosen_name(plain_host_name, id) {
+        names.push(format!("{plain_host_name}{HOST_NAME_SUFFIX}"));
+    }
+
+    let full_name = format!("{host_name}.{domain}");
+    names.push(format!("{}.", full_name.trim_end_matches('.')));
+    names
+}
+
+/// Returns whether the user has chosen a name. The short ID is the default host name, and in some versions an
+/// alias. DNS finds it without an entry.
+fn is_chosen_name(name: &str, container_id: &str) -> bool {
+    !name.is_empty() && container_id.get(..12) != Some(name)
 }
 
 /// Subscribes to Docker's events. Returns `None` if that fails: then only renamed containers keep their old names.
 async fn open_events(engine: &Path) -> Option<Events> {
     let request = async { weave_http_client::get(UnixStream::connect(engine).await?, EVENTS).await };
     let (status, body) = timeout(API_TIMEOUT, request).await.ok()?.ok()?;
-    (status == StatusCode::OK).then(|| body.lines())
+    if status == StatusCode::OK { Some(body.lines()) } else { None }
 }
 
 /// Returns the JSON at a path of the API. `Null` if the object is gone.

@@ -143,8 +143,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
             let is_attached =
                 |it: &LocalContainer| self.identities.local.borrow().contains_key(&it.attached.key);
-            let error =
-                waiting.iter().zip(results).find_map(|(it, result)| result.err().filter(|_| is_attached(it)));
+            let error = waiting.iter().zip(results).find_map(|(it, result)| match result {
+                Err(error) if is_attached(it) => Some(error),
+                Ok(_) | Err(_) => None,
+            });
             self.identities.set_failing(Runtime::Podman, error.is_some());
             let interval =
                 if self.has_policies() && error.is_some() { RETRY_INTERVAL } else { IDLE_INTERVAL };
@@ -235,7 +237,9 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     /// Looks for containers that have joined the network of another, regularly and after each change of the attached ones.
     async fn watch_sharers(&self) {
-        let (mut cache, mut checked, mut due) = (SharerCache::new(), Vec::new(), Instant::now());
+        let mut cache = SharerCache::new();
+        let mut checked = Vec::new();
+        let mut due = Instant::now();
         let mut has_failed = false;
         loop {
             sleep(POD_INTERVAL).await;
@@ -262,7 +266,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let mut list = if owners.is_empty() { Vec::new() } else { self.list().await? };
         list.retain(|listed| listed["State"] != "exited");
         let sharers = self.sharers(&list, cache).await?;
-        let (mut has_pods, mut warning) = (false, None);
+        let mut has_pods = false;
+        let mut warning = None;
         for LocalContainer { attached, identity, .. } in owners {
             let id = attached.key.container.as_str();
             let is_pod = list.iter().any(|listed| listed["Id"] == id && listed["IsInfra"] == true);
@@ -326,8 +331,11 @@ fn ignored_dns_warning(details: &Value) -> Option<String> {
 
 /// Gives a pod without a namespace that of a member. Returns whether it has got one.
 fn adopt_namespace(pod: &mut ContainerDescription, infra: &AttachmentKey, sharers: &[NetworkSharer]) -> bool {
-    let member = sharers.iter().find(|sharer| sharer.owner == infra.container);
-    let Some(member) = member.filter(|_| named_namespace(&pod.labels).is_none()) else { return false };
+    if named_namespace(&pod.labels).is_some() {
+        return false;
+    }
+
+    let Some(member) = sharers.iter().find(|sharer| sharer.owner == infra.container) else { return false };
     pod.labels.insert(NAMESPACE_LABEL.to_owned(), member.namespace.clone());
     true
 }

@@ -88,7 +88,8 @@ impl Identities {
 
     /// Returns the container that has an allocation of this node.
     pub(crate) fn container_of(&self, allocation: &AllocationStatus) -> Option<LocalContainer> {
-        let (container, interface) = (allocation.container.clone(), allocation.interface.clone());
+        let container = allocation.container.clone();
+        let interface = allocation.interface.clone();
         self.local.borrow().get(&AttachmentKey { container, interface }).cloned()
     }
 

@@ -103,7 +103,10 @@ pub(super) const fn is_recovered(container: &AttachedContainer) -> bool {
 
 /// Returns the namespace and the name that a runtime has passed as those of a pod.
 fn pod(container: &AttachedContainer) -> Option<(&str, &str)> {
-    container.port.pod.as_deref().filter(|_| container.runtime() == Runtime::Other)?.split_once('/')
+    if container.runtime() != Runtime::Other {
+        return None;
+    }
+    container.port.pod.as_deref()?.split_once('/')
 }
 
 /// Returns the container's name, or else the beginning of its ID.
@@ -140,7 +143,11 @@ pub(super) fn merged_projects_warning<'a>(
 ) -> Option<String> {
     let mut first_projects = BTreeMap::new();
     containers.find_map(|LabelledContainer { namespace, labels, .. }| {
-        let project = labels.get(COMPOSE_PROJECT).filter(|_| project_namespace(labels).as_ref() == Some(namespace))?;
+        let project = labels.get(COMPOSE_PROJECT)?;
+        if project_namespace(labels).as_ref() != Some(namespace) {
+            return None;
+        }
+
         let other = *first_projects.entry(namespace).or_insert(project);
         (other != project).then(|| {
             format!(
@@ -174,7 +181,7 @@ pub(crate) fn to_pod(container: &LabelledContainer) -> Pod {
         .iter()
         .map(|(key, value)| (key.as_str(), value))
         .filter(|(key, _)| *key != CONTAINER_NAME_LABEL);
-    let name_label = (kind == "Container").then_some((CONTAINER_NAME_LABEL, &container.name));
+    let name_label = if kind == "Container" { Some((CONTAINER_NAME_LABEL, &container.name)) } else { None };
     Pod {
         namespace: container.namespace.as_str().into(),
         name: container.name.as_str().into(),

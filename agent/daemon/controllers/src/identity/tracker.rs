@@ -51,8 +51,11 @@ pub struct IdentityTracker<A, P> {
 impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
     /// Runs until the agent stops.
     pub async fn run(mut self) -> Result<()> {
-        let (mut deadlines, mut failing) = (Deadlines::new(), self.identities.failing.subscribe());
-        let (mut has_local_change, mut next_deadline, mut listed) = (true, None, None);
+        let mut deadlines = Deadlines::new();
+        let mut failing = self.identities.failing.subscribe();
+        let mut has_local_change = true;
+        let mut next_deadline = None;
+        let mut listed = None;
         loop {
             if has_local_change {
                 let mut local = self.read_containers().await?;
@@ -141,7 +144,8 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
 
     /// Marks the containers whose descriptions are still expected. Returns when the first of them stops being pending.
     fn mark_pending(&self, local: &mut LocalContainers, deadlines: &mut Deadlines) -> Option<Instant> {
-        let (now, failing) = (Instant::now(), self.identities.failing.borrow());
+        let now = Instant::now();
+        let failing = self.identities.failing.borrow();
         let earlier = std::mem::take(deadlines);
         for (key, container) in local {
             if container.identity == Err(Unidentified::Unreported) {

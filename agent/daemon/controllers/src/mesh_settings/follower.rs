@@ -154,7 +154,7 @@ impl ListFollower {
 
         // The engine has its own warnings.
         let engine_error = match &self.engine {
-            Some(engine) if has_policies => engine.update().await.err(),
+            Some(engine) if has_policies => engine.update().await.err().map(|error| error.to_string()),
             Some(_) | None => None,
         };
         errors.extend(engine_error.clone());

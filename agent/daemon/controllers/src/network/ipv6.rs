@@ -77,7 +77,8 @@ impl Ipv6Gate {
         // A refused range gets an `unreachable` route. Otherwise the node's own packets to pods would take its default route,
         // unencrypted. The range must have passed the check for overlaps, or that route would block another network.
         let blocks_range = self.is_refused && self.free_range == wanted && self.accepts_routes();
-        spec.options.unreachable_ipv6 = wanted.filter(|_| blocks_range).map(Cidr::from).into_iter().collect();
+        let blocked = if blocks_range { wanted } else { None };
+        spec.options.unreachable_ipv6 = blocked.map(Cidr::from).into_iter().collect();
         let warning = refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}"));
         self.notes.set(ProblemKind::NoIpv6, warning);
         self.notes.show(ProblemKind::Ipv6Mtu, narrow_paths(spec));

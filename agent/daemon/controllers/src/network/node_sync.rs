@@ -198,7 +198,8 @@ impl NodeSync {
     async fn apply(&mut self) {
         self.options.is_hidden = *self.hidden.borrow_and_update();
         let Some(snapshot) = self.snapshots.borrow_and_update().clone() else { return };
-        let (wanted_ipv6, other_ipv6) = (snapshot.ipv6, snapshot.other_ipv6.clone());
+        let wanted_ipv6 = snapshot.ipv6;
+        let other_ipv6 = snapshot.other_ipv6.clone();
         let mut spec = self.spec(snapshot);
         self.ipv6.admit(&mut spec, wanted_ipv6, &self.policies).await;
         self.ipv6.block_other_ranges(&mut spec, wanted_ipv6, other_ipv6);
