@@ -201,7 +201,6 @@ async fn perform<A: AddressAllocator, P: PortManager>(
 /// Checks the descriptors of a request. Returns `None` if the shim passed none.
 fn pod_netns(descriptors: Vec<OwnedFd>) -> Result<Option<Arc<PodNetns>>, CniError> {
     let Ok([namespace, netlink]) = <[OwnedFd; DESCRIPTORS]>::try_from(descriptors) else { return Ok(None) };
-    let invalid_netns = |msg: String| CniError::new(ErrorCode::InvalidNetns, msg);
     let passed = rustix::fs::fstat(&namespace)
         .map_err(|error| invalid_netns(format!("cannot read the passed namespace: {error}")))?;
     let own = rustix::fs::stat("/proc/thread-self/ns/net")
@@ -215,6 +214,10 @@ fn pod_netns(descriptors: Vec<OwnedFd>) -> Result<Option<Arc<PodNetns>>, CniErro
     }
     let pod = PodNetns::new(namespace, netlink).map_err(|error| invalid_netns(error.to_string()))?;
     Ok(Some(Arc::new(pod)))
+}
+
+fn invalid_netns(msg: String) -> CniError {
+    CniError::new(ErrorCode::InvalidNetns, msg)
 }
 
 async fn read_request(stream: &UnixStream) -> Result<(Request, Vec<OwnedFd>), CniError> {

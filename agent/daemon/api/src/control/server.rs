@@ -79,21 +79,17 @@ impl ControlSocket {
     /// Creates the socket in `run_dir`, and the directory if needed. Replaces the socket of an agent that no longer runs.
     pub fn bind(run_dir: &Path) -> Result<Self, BindError> {
         let path = run_dir.join(SOCKET);
-        let failed = |action| {
-            let path = path.clone();
-            move |source| BindError::Io { path, action, source }
-        };
-        fs::create_dir_all(run_dir).map_err(failed("creating its directory"))?;
+        if let Err(source) = fs::create_dir_all(run_dir) {
+            return Err(BindError::Io { path, action: "creating its directory", source });
+        }
         if StdStream::connect(&path).is_ok() {
             return Err(BindError::InUse(path));
         }
-        let listen = || {
-            let listener = weave_files::listen(&path)?;
-            listener.set_nonblocking(true)?;
-            Ok((UnixListener::from_std(listener)?, fs::metadata(&path)?.ino()))
-        };
-        let (listener, inode) = listen().map_err(failed("listening"))?;
-        Ok(Self { listener, path, inode, timeouts: Timeouts::DEFAULT })
+
+        match listen(&path) {
+            Ok((listener, inode)) => Ok(Self { listener, path, inode, timeouts: Timeouts::DEFAULT }),
+            Err(source) => Err(BindError::Io { path, action: "listening", source }),
+        }
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -161,7 +157,6 @@ async fn serve_connection<C: Control>(
 
 /// Reads the client's request. Returns `None` if the client closed the connection without one.
 async fn read_request(stream: &mut UnixStream, limit: Duration) -> Result<Option<Request>, Failure> {
-    let invalid = |message: String| Failure::new(FailureCode::Invalid, message);
     if !is_trusted(stream) {
         return Err(Failure::new(FailureCode::Denied, "only root may send requests to the agent"));
     }
@@ -184,6 +179,21 @@ async fn read_request(stream: &mut UnixStream, limit: Duration) -> Result<Option
         Ok(request) => Ok(Some(request)),
         Err(error) => Err(invalid(format!("the request is invalid: {error}"))),
     }
+}
+
+fn invalid(message: String) -> Failure {
+    Failure::new(FailureCode::Invalid, message)
+}
+
+fn internal(error: impl std::fmt::Display) -> Failure {
+    Failure::new(FailureCode::Internal, error.to_string())
+}
+
+/// Opens the socket. Returns it with the inode of its file.
+fn listen(path: &Path) -> io::Result<(UnixListener, u64)> {
+    let listener = weave_files::listen(path)?;
+    listener.set_nonblocking(true)?;
+    Ok((UnixListener::from_std(listener)?, fs::metadata(path)?.ino()))
 }
 
 /// Reads what the client still sends, up to a limit, and closes the connection. If a socket is closed with unread bytes,
@@ -265,9 +275,8 @@ async fn policies<C: Control>(
         }),
         None => serde_json::to_value(cluster),
     });
-    let internal = |error: String| Failure::new(FailureCode::Internal, error);
-    let encoded = encode.await.map_err(|error| internal(error.to_string()))?;
-    encoded.map(Answer::Policies).map_err(|error| internal(error.to_string()))
+    let encoded = encode.await.map_err(internal)?;
+    encoded.map(Answer::Policies).map_err(internal)
 }
 
 /// Asks peers, and writes each answer as a line. Stops if the client closes the connection.
@@ -283,17 +292,16 @@ async fn ask_peers<C: Control>(
     let count = peers.len();
     let mut answers = std::pin::pin!(stream::iter(peers).map(ask).buffer_unordered(parallel));
     let (mut reader, mut writer) = stream.split();
-    let gone = |error: io::Error| Failure::new(FailureCode::Internal, error.to_string());
     loop {
         let answer = tokio::select! {
             answer = answers.next() => answer,
             // The client sends nothing while it waits, so this read ends when it closes the connection.
-            _ = reader.read_u8() => return Err(gone(io::ErrorKind::BrokenPipe.into())),
+            _ = reader.read_u8() => return Err(internal(io::Error::from(io::ErrorKind::BrokenPipe))),
         };
         let Some(answer) = answer else { return Ok(format!("asked {count} peers")) };
-        let mut line = serde_json::to_vec(&Answer::Peer(answer)).map_err(|error| gone(error.into()))?;
+        let mut line = serde_json::to_vec(&Answer::Peer(answer)).map_err(internal)?;
         line.push(b'\n');
-        writer.write_all(&line).await.map_err(gone)?;
+        writer.write_all(&line).await.map_err(internal)?;
     }
 }
 
