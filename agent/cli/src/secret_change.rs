@@ -31,7 +31,7 @@ pub(crate) struct SecretChange {
 
 impl SecretChange {
     pub(crate) fn new(object: Secret) -> Result<Self> {
-        let text = mesh_secret::read(&object).map_err(anyhow::Error::msg)?.with_context(|| {
+        let text = mesh_secret::read(&object)?.with_context(|| {
             format!("the Secret {NAME} is empty: if the agents have a --secret-file, follow {OWN_STEPS}")
         })?;
         let secrets = Secrets::from_lines(&text, NAME)?;

@@ -3,17 +3,26 @@
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
 use weave_os::text;
-use weave_peer::Secrets;
+use weave_peer::{SecretError, Secrets};
 
 pub const NAME: &str = "weave-net-secret";
 pub const KEY: &str = "secrets";
 
+/// Why the Secret's value cannot be used. The text never contains that value.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error("cannot read the key {KEY} of the Secret {NAME}: {0}")]
+    Encoding(std::io::Error),
+    #[error("{0}")]
+    Malformed(SecretError),
+}
+
 /// Returns the secrets in the object, in the form of the file. `None` if the object is empty.
-pub fn read(object: &Secret) -> Result<Option<String>, String> {
+pub fn read(object: &Secret) -> Result<Option<String>, ReadError> {
     let origin = format!("the key {KEY} of the Secret {NAME}");
     let Some(value) = object.data.as_ref().and_then(|data| data.get(KEY)) else { return Ok(None) };
-    let text = text::decode(value.0.clone()).map_err(|error| format!("cannot read {origin}: {error}"))?;
-    Secrets::from_lines(&text, &origin).map_err(|error| error.to_string())?;
+    let text = text::decode(value.0.clone()).map_err(ReadError::Encoding)?;
+    Secrets::from_lines(&text, &origin).map_err(ReadError::Malformed)?;
     Ok(Some(text))
 }
 
@@ -33,11 +42,11 @@ mod tests {
 
     #[test]
     fn error_for_a_malformed_secret_does_not_contain_it() {
-        assert_eq!(read(&with(None)), Ok(None));
-        assert!(read(&with(Some("# nothing\n"))).unwrap_err().contains(NAME));
+        assert_eq!(read(&with(None)).unwrap(), None);
+        assert!(read(&with(Some("# nothing\n"))).unwrap_err().to_string().contains(NAME));
         let long = "hunter2".repeat(1000);
-        assert!(!read(&with(Some(&long))).unwrap_err().contains("hunter2"));
-        assert_eq!(read(&with(Some("old\nnew\n"))), Ok(Some("old\nnew\n".to_owned())));
+        assert!(!read(&with(Some(&long))).unwrap_err().to_string().contains("hunter2"));
+        assert_eq!(read(&with(Some("old\nnew\n"))).unwrap(), Some("old\nnew\n".to_owned()));
     }
 
     #[test]

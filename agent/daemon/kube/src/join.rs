@@ -306,7 +306,7 @@ impl Joiner<'_> {
         let api: Api<Secret> = self.cluster.objects();
         let found = api::request("read the Secret", api.get_opt(mesh_secret::NAME)).await?;
         let found = found.ok_or_else(|| JoinError::Wait(missing(mesh_secret::NAME)))?;
-        let text = match mesh_secret::read(&found).map_err(JoinError::Wait)? {
+        let text = match mesh_secret::read(&found).map_err(|error| JoinError::Wait(error.to_string()))? {
             Some(text) => text,
             None => {
                 let text = self.secret_for_empty_object(nodes, copy)?;

@@ -42,7 +42,7 @@ impl Cluster {
     pub(super) async fn sync_secret(&self, context: &AgentContext) {
         let Some(copy) = &self.secret_copy else { return };
         let react = |found: &Secret| match mesh_secret::read(found) {
-            Err(error) => Reaction::Warn(error),
+            Err(error) => Reaction::Warn(error.to_string()),
             Ok(Some(text)) => match secret_copy::write(copy, &text) {
                 Ok(()) => Reaction::Accept,
                 Err(error) => Reaction::Warn(error.to_string()),
