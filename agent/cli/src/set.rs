@@ -6,16 +6,14 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use weave_os::text::trim;
-use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
+use weave_settings::shared::{self, SharedSettings};
 use weave_settings::sources::Source;
 use weave_settings::table::{
-    ENCRYPT, FLOW_READERS, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, OFTEN_OFF, Setting, Sharing, TABLE,
-    TRUSTED_SUBNETS, Values,
+    FLOW_READERS, GATEWAYS, OFTEN_OFF, Setting, Sharing, TABLE, TRUSTED_SUBNETS, Values,
 };
 use weave_settings::values::{did_you_mean, list_items};
-use weave_settings::{Mtu, Networks};
 use weave_status::absence::marks;
 use weave_status::peers::{is_revoked, member_names, resolve_member};
 use weave_status::render::Table;
@@ -67,6 +65,9 @@ struct Assignment {
     value: Option<String>,
 }
 
+/// New values by their keys. `None` removes the key.
+type Changes = BTreeMap<String, Option<String>>;
+
 fn shared_settings() -> impl Iterator<Item = &'static Setting> {
     TABLE.iter().filter(|setting| setting.is_shared())
 }
@@ -83,7 +84,11 @@ fn parse_assignment(text: &str) -> Result<Assignment, String> {
             did_you_mean(&key, keys.clone())
         ));
     };
-    let value = Some(trim(value)).filter(|value| !value.is_empty()).map(setting.normalise).transpose()?;
+
+    let value = match trim(value) {
+        "" => None,
+        text => Some((setting.normalise)(text).map_err(|error| error.to_string())?),
+    };
     Ok(Assignment { key: setting.name, sharing: setting.sharing, value })
 }
 
@@ -97,47 +102,85 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
 fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
     let status = admin_status(agent, IN_KUBERNETES, terminal)?;
     let before = status.membership.clone().unwrap_or_default().settings.clone();
-    let mut after = before.clone();
-    let mut changes = BTreeMap::new();
-    for Assignment { key, sharing, mut value } in args.assignments.iter().cloned() {
-        if let Sharing::Members(words) = sharing
-            && let Some(text) = value.as_mut().filter(|text| !words.contains(&text.as_str()))
-        {
-            *text = resolve_members(&status, key, text)?;
-        }
-        // An agent of 0.3.0 reports a key that it does not know.
-        value.take_if(|text| [GATEWAYS, OFTEN_OFF].iter().any(|it| key == it.name && text == it.default));
-        after.remove(key);
-        after.extend(value.clone().map(|value| (key.to_owned(), value)));
-        if changes.insert(key.to_owned(), value).is_some() {
-            return Err(CommandError::usage(format!("give {key} only once")));
-        }
-    }
-    if let Some(refusal) = refusal(&before, &after, status.node.ipv6_range.is_some()) {
-        return Err(CommandError::usage(refusal));
-    }
+    let changes = resolve_assignments(&status, &args.assignments)?;
+    let after = with_changes(&before, &changes);
+
+    // An agent of 0.4.0 does not check the change.
+    shared::check_combination(&before, &after, status.node.ipv6_range.is_some())
+        .map_err(|error| CommandError::usage(error.to_string()))?;
     if after.contains_key(OFTEN_OFF.name) && !before.contains_key(OFTEN_OFF.name) {
         refuse_old_agents(agent, &status)?;
     }
     terminal.print_notes(consequences(agent, &status, &after, Source::Mesh)?);
+
     agent.members(MembersRequest::Set { settings: changes })?;
+
     let mut changed = Vec::new();
-    for setting in shared_settings().filter(|setting| after.get(setting.name) != before.get(setting.name)) {
+    for setting in shared_settings() {
         let key = setting.name;
+        if after.get(key) == before.get(key) {
+            continue;
+        }
         changed.push(json!({ "key": key, "old": before.get(key), "new": after.get(key) }));
-        let [old, new] =
-            [&before, &after].map(|values| shown_value(&status, values, setting).unwrap_or_default());
+
+        let old = shown_value(&status, &before, setting).unwrap_or_default();
+        let new = shown_value(&status, &after, setting).unwrap_or_default();
         // A closed pipe must not end the command with success before the nodes have answered.
         let _ = writeln!(terminal.out, "Set {key}={new}. Before: {key}={old}");
         terminal.print_notes(setting.after_change);
     }
+
     terminal.print_notes(lost_marks(&status, &after));
-    let starts_encrypting = value_in(&before, &ENCRYPT) != "true" && value_in(&after, &ENCRYPT) == "true";
+    let starts_encrypting =
+        !SharedSettings::parse(&before).encrypts() && SharedSettings::parse(&after).encrypts();
     if starts_encrypting && !after.contains_key(TRUSTED_SUBNETS.name) {
         terminal.print_notes(["nodes keep their own --trusted-subnets, unless you set trusted-subnets=off"]);
     }
+
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
     Ok(Outcome::new(before != after, Some(rollout)).with("changes", changed))
+}
+
+/// Returns the changes as the member list stores them.
+fn resolve_assignments(status: &Status, assignments: &[Assignment]) -> CommandResult<Changes> {
+    let mut changes = Changes::new();
+    for assignment in assignments {
+        let key = assignment.key;
+        if changes.insert(key.to_owned(), stored_value(status, assignment)?).is_some() {
+            return Err(CommandError::usage(format!("give {key} only once")));
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns the value for the member list. `None` removes the key.
+fn stored_value(status: &Status, assignment: &Assignment) -> CommandResult<Option<String>> {
+    let Some(text) = &assignment.value else { return Ok(None) };
+    let key = assignment.key;
+    if let Sharing::Members(words) = assignment.sharing
+        && !words.contains(&text.as_str())
+    {
+        return resolve_members(status, key, text).map(Some);
+    }
+
+    // An agent of 0.3.0 reports a key that it does not know. So these keys are removed if they have their default.
+    for setting in [GATEWAYS, OFTEN_OFF] {
+        if key == setting.name && text == setting.default {
+            return Ok(None);
+        }
+    }
+    Ok(Some(text.clone()))
+}
+
+fn with_changes(before: &Values, changes: &Changes) -> Values {
+    let mut after = before.clone();
+    for (key, value) in changes {
+        match value {
+            Some(value) => after.insert(key.clone(), value.clone()),
+            None => after.remove(key),
+        };
+    }
+    after
 }
 
 /// Returns a note for each member whose mark ends with these values. The old value may have only the ID of its invitation.
@@ -158,56 +201,45 @@ fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
     notes
 }
 
-fn value_in<'a>(values: &'a Values, setting: &Setting) -> &'a str {
-    values.get(setting.name).map_or(setting.default, String::as_str)
-}
-
-/// Returns why a mesh must not change to these values. `has_ipv6` counts if they have no `ipv6-prefix`.
-fn refusal(before: &Values, after: &Values, has_ipv6: bool) -> Option<String> {
-    let mtu: u32 = value_in(after, &MTU).parse().unwrap_or(0);
-    let has_ipv6 = after.get(IPV6_PREFIX.name).map_or(has_ipv6, |prefix| prefix != IPV6_PREFIX.default);
-    Some(if mtu > Mtu::MAX_JUMBO.into() {
-        format!("mtu={mtu} is too large even for jumbo frames: set at most {}", Mtu::MAX_JUMBO)
-    } else if has_ipv6 && (1..IPV6_MIN_MTU).contains(&mtu) {
-        format!("mtu={mtu} is too small for IPv6: set at least {IPV6_MIN_MTU}, or ipv6-prefix=off")
-    } else if let Err(refusal) = value_in(after, &TRUSTED_SUBNETS).parse::<Networks>() {
-        refusal
-    } else if value_in(after, &GATEWAYS) != GATEWAYS.default && value_in(after, &NO_GATEWAY) != "true" {
-        "a mesh with gateways needs no-gateway=true: add `no-gateway=true` to open only the gateways, or `gateways=` to have none"
-            .to_owned()
-    } else if value_in(before, &ENCRYPT) == "true" && !after.contains_key(ENCRYPT.name) {
-        // `encrypt=$UNSET` in a script must not switch encryption off.
-        "encrypt= would end encryption on some nodes: if you want that, set encrypt=false first".to_owned()
-    } else {
-        return None;
-    })
-}
-
 /// Replaces host names with the names of peers, because a new node chooses its own host name.
 fn resolve_members(status: &Status, key: &str, text: &str) -> CommandResult<String> {
     let members = member_names(status);
     let mesh = status.membership.clone().unwrap_or_default();
-    let resolve = |item| match resolve_member(status, item) {
-        Ok(peer) if members.contains_key(&peer) => Ok(peer.to_string()),
-        Ok(_) => Err(CommandError::usage(format!("{item} is no member"))),
-        Err(_) if key == OFTEN_OFF.name && require_known(&mesh, item).is_ok() => Ok(item.to_owned()),
-        Err(error) => Err(CommandError::usage(format!("{item} names no member, or several: {error}"))),
-    };
-    Ok(list_items(text).map(resolve).collect::<CommandResult<Vec<_>>>()?.join(","))
+
+    let mut resolved = Vec::new();
+    for item in list_items(text) {
+        match resolve_member(status, item) {
+            Ok(peer) if members.contains_key(&peer) => resolved.push(peer.to_string()),
+            Ok(_) => return Err(CommandError::usage(format!("{item} is no member"))),
+            // `often-off` also takes the ID of an invitation.
+            Err(_) if key == OFTEN_OFF.name && require_known(&mesh, item).is_ok() => {
+                resolved.push(item.to_owned())
+            }
+            Err(error) => {
+                return Err(CommandError::usage(format!("{item} names no member, or several: {error}")));
+            }
+        }
+    }
+    Ok(resolved.join(","))
 }
 
 /// Returns a value with host names in place of peer names. The mark of a revoked node has no effect, and is left out.
 fn shown_value(status: &Status, values: &Values, setting: &Setting) -> Option<String> {
+    let value = values.get(setting.name)?;
+    if setting.has_option() {
+        return Some(value.clone());
+    }
+
     let members = member_names(status);
     let mut shown = Vec::new();
-    for item in values.get(setting.name)?.split(',') {
-        match item.parse().ok().filter(|_| !setting.has_option()) {
+    for item in value.split(',') {
+        match item.parse().ok() {
             Some(peer) if setting.name == OFTEN_OFF.name && is_revoked(status, peer) => {}
             Some(peer) => shown.push(members.get(&peer).map_or(item, String::as_str)),
             None => shown.push(item),
         }
     }
-    (!shown.is_empty()).then(|| shown.join(","))
+    if shown.is_empty() { None } else { Some(shown.join(",")) }
 }
 
 fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -216,6 +248,7 @@ fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> Comm
     if output.json {
         return terminal.print_json(&values);
     }
+
     let mut table = Table::default();
     table.row(["KEY", "VALUE"].map(str::to_owned));
     for setting in shared_settings() {

@@ -11,7 +11,7 @@ use weave_peer::ProxySettings;
 use weave_topology::Target;
 
 use super::values::{
-    list_items, parse_host_name, parse_lenient_switch, parse_peer, parse_seconds, parse_trimmed,
+    ValueError, list_items, parse_host_name, parse_lenient_switch, parse_peer, parse_seconds, parse_trimmed,
 };
 
 /// The directory of a pod's service account.
@@ -95,7 +95,7 @@ pub struct KubernetesSettings {
 pub struct TargetList(pub Vec<Target>);
 
 impl FromStr for TargetList {
-    type Err = String;
+    type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         list_items(text).map(parse_peer).collect::<Result<_, _>>().map(Self)

@@ -24,6 +24,7 @@ pub mod logging;
 mod migration;
 pub mod resolve;
 mod services;
+pub mod shared;
 pub mod sources;
 pub mod table;
 mod tcp;
@@ -46,6 +47,7 @@ use weave_peer::{JoinToken, TokenError};
 use weave_proto::names::USUAL;
 use weave_proto::ports::{DEFAULT_PORT, SLEEVE_PORT};
 use weave_proto::{Cidr, Names, Nickname};
+use zeroize::Zeroizing;
 
 pub(crate) use domains::DomainSettings;
 pub use ipalloc_init::IpallocInit;
@@ -59,6 +61,7 @@ pub use table::NetworkSettings;
 pub(crate) use tcp::TcpSettings;
 use tunnels::Password;
 pub use tunnels::TunnelSettings;
+use values::ValueError;
 use values::{List, SettingValue as _, parse_lenient_switch, parse_switch, parse_trimmed};
 pub use weave_topology::Target;
 
@@ -357,12 +360,12 @@ impl Networks {
 }
 
 impl FromStr for Networks {
-    type Err = String;
+    type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let networks = List::<Cidr>::parse_value(text)?;
         if networks.len() > Self::MAX {
-            return Err(format!("write at most {} networks", Self::MAX));
+            return Err(ValueError::TooManyNetworks);
         }
         Ok(Self(networks))
     }
@@ -484,7 +487,7 @@ impl Settings {
                 return Ok(());
             }
         };
-        identity.join = Some(text.parse()?);
+        identity.join = Some(Zeroizing::new(text).parse()?);
         Ok(())
     }
 
@@ -570,24 +573,20 @@ fn host_name() -> Nickname {
     Nickname::lossy(&rustix::system::uname().nodename().to_string_lossy())
 }
 
-fn parse_nickname(text: &str) -> Result<Nickname, String> {
+fn parse_nickname(text: &str) -> Result<Nickname, ValueError> {
     let text = trim(text);
     let nickname = Nickname::lossy(text);
-    if nickname.as_str() == text {
-        Ok(nickname)
-    } else {
-        Err(format!("a nickname has 1 to {} printable characters", Nickname::MAX_LEN))
-    }
+    if nickname.as_str() == text { Ok(nickname) } else { Err(ValueError::Nickname) }
 }
 
-fn parse_machine_id(text: &str) -> Result<String, String> {
-    if text.trim().is_empty() { Err("a machine id is not empty".to_owned()) } else { Ok(text.to_owned()) }
+fn parse_machine_id(text: &str) -> Result<String, ValueError> {
+    if text.trim().is_empty() { Err(ValueError::EmptyMachineId) } else { Ok(text.to_owned()) }
 }
 
-pub fn parse_port(text: &str) -> Result<NonZeroU16, String> {
+pub fn parse_port(text: &str) -> Result<NonZeroU16, ValueError> {
     let port = values::parse_port_of(weave_policy::Protocol::Udp, text)?;
     if [USUAL.vxlan_port, SLEEVE_PORT].contains(&port.get()) {
-        return Err(format!("packets of pods use UDP {port}: choose another port, such as {DEFAULT_PORT}"));
+        return Err(ValueError::DataPort(port));
     }
     Ok(port)
 }

@@ -13,6 +13,7 @@ use crate::table::{
     DNS_DOMAIN, ENCRYPT, GATEWAYS, LOCKED, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE,
     Values,
 };
+use crate::values::ValueError;
 
 /// The value of [`POLICY_DIR`] while the policies of the member list replace the folder.
 pub const MESH_POLICIES: &str = "the policies of `weave policy apply`";
@@ -27,15 +28,41 @@ pub struct Resolved {
     pub refusals: Vec<String>,
 }
 
+/// Why the node cannot have the settings of its sources.
+#[derive(Debug, thiserror::Error)]
+pub enum ResolveError {
+    #[error(transparent)]
+    Value(#[from] ValueError),
+    #[error("cannot use --{name} of the join token, so start with a new token: {error}")]
+    TokenValue { name: String, error: ValueError },
+    #[error("{refusal} (the join token sets {options}; an option of this node takes precedence)")]
+    TokenConflict { refusal: String, options: String },
+}
+
+/// Why the node cannot have one value of its mesh.
+#[derive(Debug, thiserror::Error)]
+enum SharedValueError {
+    #[error("this agent does not know the setting, so update it")]
+    Unknown,
+    #[error(transparent)]
+    Value(#[from] ValueError),
+    #[error("--password turns encryption on, so give the secret with --secret-file")]
+    Password,
+    /// The value contradicts another setting.
+    #[error("{0}")]
+    Conflict(String),
+}
+
 /// Returns the settings. A value of the mesh that contradicts the others is left out.
 ///
 /// # Errors
 /// Returns an error if the token has an invalid value, or one that contradicts the node's own options.
-pub fn resolve(sources: &Sources) -> Result<Resolved, String> {
+pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
     let own = &sources.own.settings;
     let mut resolved =
         Resolved { settings: own.clone(), decisions: sources.own.options.clone(), refusals: Vec::new() };
     resolved.settings.kubernetes.proxy = own.tcp.proxy();
+
     if own.tunnels.password().is_some() {
         resolved.offer(&ENCRYPT, "true", Source::Password)?;
     }
@@ -43,6 +70,7 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, String> {
         let source = resolved.chosen(&NO_POLICIES).source;
         resolved.decision(&POLICY_DIR).add(POLICY_DIR.default, source);
     }
+
     resolved.add_token(&sources.token)?;
     if sources.is_outside {
         resolved.offer(&OUTSIDE_CLUSTER, "true", Source::Cluster)?;
@@ -60,7 +88,7 @@ impl Resolved {
     }
 
     /// Adds the value of a source, and applies it unless a stronger source has one.
-    fn offer(&mut self, setting: &Setting, text: &str, source: Source) -> Result<(), String> {
+    fn offer(&mut self, setting: &Setting, text: &str, source: Source) -> Result<(), ValueError> {
         let value = (setting.normalise)(text)?;
         self.decision(setting).add(&value, source);
         if self.chosen(setting).source == source {
@@ -69,20 +97,20 @@ impl Resolved {
         Ok(())
     }
 
-    fn add_token(&mut self, token: &Values) -> Result<(), String> {
+    fn add_token(&mut self, token: &Values) -> Result<(), ResolveError> {
         for (name, value) in token {
             let Some(setting) = Setting::named(name).filter(|setting| setting.must_agree) else {
                 let note = format!("--{name} has no effect in the join token: give it to the agent itself");
                 self.settings.notes.push(note);
                 continue;
             };
-            self.offer(setting, value, Source::Token).map_err(|error| {
-                format!("cannot use --{name} of the join token, so start with a new token: {error}")
-            })?;
+            self.offer(setting, value, Source::Token)
+                .map_err(|error| ResolveError::TokenValue { name: name.clone(), error })?;
         }
+
         let Some(refusal) = self.settings.refusal() else { return Ok(()) };
         let options = crate::token_options::line(token);
-        Err(format!("{refusal} (the join token sets {options}; an option of this node takes precedence)"))
+        Err(ResolveError::TokenConflict { refusal, options })
     }
 
     fn add_mesh(&mut self, mesh: &MeshValues) {
@@ -103,20 +131,26 @@ impl Resolved {
         }
     }
 
-    fn with_shared(mut self, name: &str, value: &str, source: Source) -> Result<Self, String> {
+    fn with_shared(mut self, name: &str, value: &str, source: Source) -> Result<Self, SharedValueError> {
         let setting = Setting::named(name).filter(|setting| setting.sharing == Sharing::Restart);
-        let setting = setting.ok_or("this agent does not know the setting, so update it")?;
+        let setting = setting.ok_or(SharedValueError::Unknown)?;
         self.offer(setting, value, source)?;
+
         let chosen = self.chosen(setting);
         if chosen.source == Source::Password && chosen.value != value {
-            return Err("--password turns encryption on, so give the secret with --secret-file".to_owned());
+            return Err(SharedValueError::Password);
         }
+
         // Otherwise `--methods=fastdp` would switch encryption off.
         if self.settings.network.encrypt && !self.settings.tunnels.allows_user_space() {
             self.settings.tunnels.methods.push(vec![Method::Sleeve, Method::Quic]);
             self.decision(&Setting::plain("methods", "")).add("fastdp,sleeve,quic", Source::Mesh);
         }
-        self.settings.network_refusal().map_or(Ok(self), Err)
+
+        match self.settings.network_refusal() {
+            Some(refusal) => Err(SharedValueError::Conflict(refusal)),
+            None => Ok(self),
+        }
     }
 
     pub fn chosen(&self, setting: &Setting) -> SourcedValue {
@@ -126,11 +160,15 @@ impl Resolved {
 
     /// Returns the values that the node has from a source, whether they are overruled or not.
     pub fn values_from(&self, source: Source) -> Values {
-        let value = |setting: &Setting| {
-            let found = self.decisions.get(setting.name)?.all().find(|it| it.source == source)?;
-            Some((setting.name.to_owned(), found.value.clone()))
-        };
-        TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart).filter_map(value).collect()
+        let mut values = Values::new();
+        for setting in TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart) {
+            if let Some(decision) = self.decisions.get(setting.name)
+                && let Some(found) = decision.all().find(|value| value.source == source)
+            {
+                values.insert(setting.name.to_owned(), found.value.clone());
+            }
+        }
+        values
     }
 
     /// Returns the values for a new node.

@@ -13,7 +13,7 @@ use weave_proto::peer::settings::{AdvertisedSetting, DEFAULT_DOMAIN};
 use weave_proto::{Cidr, Ipv6Prefix, names};
 use weave_reporting::notes::ProblemKind;
 
-use crate::values::{List, OFF, OrOff, SettingValue, normalise, parse_lenient_switch};
+use crate::values::{List, OFF, OrOff, SettingValue, ValueError, normalise, parse_lenient_switch};
 use crate::{DEFAULT_RANGE, Mtu, Settings};
 
 /// Values in their usual spelling, by the names of their settings.
@@ -41,9 +41,9 @@ pub struct Setting {
     /// The problems of a node that leave the mesh's value without its effect.
     pub obstacle: Option<ProblemKind>,
     /// Checks a value, and returns its usual spelling.
-    pub normalise: fn(&str) -> Result<String, String>,
+    pub normalise: fn(&str) -> Result<String, ValueError>,
     pub(crate) read: fn(&Settings) -> String,
-    pub(crate) write: fn(&mut Settings, &str) -> Result<(), String>,
+    pub(crate) write: fn(&mut Settings, &str) -> Result<(), ValueError>,
 }
 
 /// How a locked mesh gives a value to its nodes.
@@ -324,7 +324,7 @@ pub const OFTEN_OFF: Setting =
 pub const TEMPORARY: Setting = Setting {
     default: "none",
     sharing: Sharing::Members(&[]),
-    normalise: |_| Err("use `weave invite --temporary`, or temporary= to keep all nodes".to_owned()),
+    normalise: |_| Err(ValueError::Temporary),
     ..Setting::plain("temporary", "")
 };
 

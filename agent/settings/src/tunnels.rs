@@ -7,6 +7,7 @@ use std::str::FromStr;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use weave_paths::Method;
+use zeroize::Zeroizing;
 
 use super::values::{List, ListOf, parse_lenient_switch};
 
@@ -44,15 +45,15 @@ fn method_parser() -> impl TypedValueParser<Value = Method> {
     PossibleValuesParser::new(values).try_map(move |name| parse(name).ok_or("there is no such method"))
 }
 
-/// A password. Its text is never printed.
+/// A password. Its text is never printed, and is zeroized when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Password(String);
+pub struct Password(Zeroizing<String>);
 
 impl FromStr for Password {
     type Err = Infallible;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(Self(text.to_owned()))
+        Ok(Self(Zeroizing::new(text.to_owned())))
     }
 }
 

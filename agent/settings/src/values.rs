@@ -1,6 +1,7 @@
 //! Has one parser for each kind of value in commands, options and variables. Blanks and a byte order mark around a value have no
 //! meaning.
 
+mod error;
 mod list;
 mod name;
 mod port;
@@ -17,8 +18,9 @@ use weave_node::spec::ForwardAccept;
 use weave_os::text::trim;
 use weave_peer::TOKEN_PREFIXES;
 use weave_proto::local::control::{Failure, FailureCode};
-use weave_topology::{Target, TargetError};
+use weave_topology::Target;
 
+pub use self::error::ValueError;
 pub use self::list::{List, ListOf, list_items};
 pub use self::name::{Url, did_you_mean, plain_name};
 pub use self::port::PortArg;
@@ -27,11 +29,11 @@ pub(crate) use self::setting::{SettingValue, normalise};
 pub use self::time::{Since, parse_seconds, parse_seconds_in};
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
-pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
+pub fn parse_switch(text: &str) -> Result<bool, ValueError> {
     match trim(text).to_ascii_lowercase().as_str() {
         "1" | "true" | "t" | "yes" | "y" | "on" => Ok(true),
         "0" | "false" | "f" | "no" | "n" | "off" => Ok(false),
-        _ => Err("write true or false"),
+        _ => Err(ValueError::Switch),
     }
 }
 
@@ -57,21 +59,20 @@ pub(super) fn parse_host_name(text: &str) -> Result<String, Infallible> {
 
 /// Parses a peer's address. Refuses a text that begins like a join token, because its secret would reach the log and name
 /// servers.
-pub fn parse_peer(text: &str) -> Result<Target, String> {
+pub fn parse_peer(text: &str) -> Result<Target, ValueError> {
     if TOKEN_PREFIXES.iter().any(|prefix| trim(text).to_ascii_lowercase().starts_with(prefix)) {
-        return Err("a join token is not a peer".to_owned());
+        return Err(ValueError::TokenAsPeer);
     }
+
     let address = match Url::parse(text) {
         Some(url) if url.scheme == "tcp" => trim(text),
         Some(url) if url.scheme == "udp" || url.port.is_none() => url.authority,
         Some(Url { authority, .. }) => {
-            return Err(format!(
-                "write {authority} for the peer's UDP port, or tcp://{authority} for its --tcp-port"
-            ));
+            return Err(ValueError::PeerScheme { authority: authority.to_owned() });
         }
         None => trim(text),
     };
-    address.parse().map_err(|error: TargetError| error.to_string())
+    address.parse().map_err(ValueError::Peer)
 }
 
 /// Parses a value without the blanks around it.

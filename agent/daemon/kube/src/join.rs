@@ -254,7 +254,7 @@ impl Joiner<'_> {
             && let Some(decision) = Decision::read_any(object)?
         {
             if let Err(reason) = (RANGE.normalise)(&decision.range.to_string()) {
-                return Err(DecisionError::Malformed(reason).into());
+                return Err(DecisionError::Malformed(reason.to_string()).into());
             }
             return Ok(Some(decision.range));
         }

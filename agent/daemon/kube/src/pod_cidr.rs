@@ -128,7 +128,7 @@ pub(super) fn decide(stated: &[StatedCidr], nodes: &Nodes) -> Result<Option<Cidr
     }
     match (RANGE.normalise)(&cidr.to_string()) {
         Ok(_) => Ok(Some(cidr)),
-        Err(reason) => Err(PodCidrError::Unusable { cidr, reason }),
+        Err(error) => Err(PodCidrError::Unusable { cidr, reason: error.to_string() }),
     }
 }
 

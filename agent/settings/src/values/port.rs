@@ -6,6 +6,8 @@ use std::str::FromStr;
 use weave_os::text::trim;
 use weave_policy::Protocol;
 
+use super::ValueError;
+
 /// A port, written as `53`, `53/udp`, `udp/53` or `UDP 53`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortArg {
@@ -33,8 +35,12 @@ impl FromStr for PortArg {
 }
 
 /// Parses the port of an option that is for one protocol.
-pub(crate) fn parse_port_of(protocol: Protocol, text: &str) -> Result<NonZeroU16, String> {
-    let port = text.parse::<PortArg>().ok().filter(|port| !port.has_protocol || port.protocol == protocol);
-    port.and_then(|port| NonZeroU16::new(port.number))
-        .ok_or_else(|| format!("this is a {protocol} port: write a number from 1 to 65535"))
+pub(crate) fn parse_port_of(protocol: Protocol, text: &str) -> Result<NonZeroU16, ValueError> {
+    if let Ok(port) = text.parse::<PortArg>()
+        && (!port.has_protocol || port.protocol == protocol)
+        && let Some(number) = NonZeroU16::new(port.number)
+    {
+        return Ok(number);
+    }
+    Err(ValueError::Port(protocol))
 }

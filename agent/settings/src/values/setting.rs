@@ -7,20 +7,20 @@ use std::path::PathBuf;
 use weave_dns::Domain;
 use weave_os::text::trim;
 use weave_policy::Protocol;
-use weave_proto::{Cidr, CidrError, Ipv6Prefix};
+use weave_proto::{Cidr, Ipv6Prefix};
 
-use super::{List, OFF, OrOff, list_items, or_off, parse_port_of, parse_switch, parse_trimmed};
+use super::{List, OFF, OrOff, ValueError, list_items, or_off, parse_port_of, parse_switch, parse_trimmed};
 use crate::Mtu;
 
 /// A value that options, tokens and the member list have as text.
 pub(crate) trait SettingValue: Sized {
-    fn parse_value(text: &str) -> Result<Self, String>;
+    fn parse_value(text: &str) -> Result<Self, ValueError>;
 
     /// Returns the usual spelling. Equal values have the same.
     fn text(&self) -> String;
 }
 
-pub(crate) fn normalise<T: SettingValue>(text: &str) -> Result<String, String> {
+pub(crate) fn normalise<T: SettingValue>(text: &str) -> Result<String, ValueError> {
     Ok(T::parse_value(text)?.text())
 }
 
@@ -28,9 +28,17 @@ fn text_or_off(value: Option<impl ToString>) -> String {
     value.map_or_else(|| OFF.to_owned(), |value| value.to_string())
 }
 
+fn parse_cidrs(text: &str) -> Result<List<Cidr>, ValueError> {
+    let mut cidrs = Vec::new();
+    for item in list_items(text) {
+        cidrs.push(item.parse().map_err(|error| ValueError::CidrInList { item: item.to_owned(), error })?);
+    }
+    Ok(cidrs)
+}
+
 impl SettingValue for bool {
-    fn parse_value(text: &str) -> Result<Self, String> {
-        Ok(parse_switch(text)?)
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
+        parse_switch(text)
     }
 
     fn text(&self) -> String {
@@ -39,21 +47,21 @@ impl SettingValue for bool {
 }
 
 impl SettingValue for List<Cidr> {
-    fn parse_value(text: &str) -> Result<Self, String> {
-        let parse = |text: &str| {
-            list_items(text).map(|item| item.parse().map_err(|error| format!("{item:?}: {error}"))).collect()
-        };
-        or_off(text, parse).map(Option::unwrap_or_default)
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
+        or_off(text, parse_cidrs).map(Option::unwrap_or_default)
     }
 
     fn text(&self) -> String {
-        text_or_off(self.iter().map(Cidr::to_string).reduce(|all, next| format!("{all},{next}")))
+        if self.is_empty() {
+            return OFF.to_owned();
+        }
+        Vec::from_iter(self.iter().map(Cidr::to_string)).join(",")
     }
 }
 
 /// The lists of an option that can be repeated.
 impl SettingValue for Vec<List<Cidr>> {
-    fn parse_value(text: &str) -> Result<Self, String> {
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
         Ok(vec![List::parse_value(text)?])
     }
 
@@ -63,12 +71,10 @@ impl SettingValue for Vec<List<Cidr>> {
 }
 
 impl SettingValue for Mtu {
-    fn parse_value(text: &str) -> Result<Self, String> {
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
         match trim(text).parse::<u16>() {
             Ok(mtu) if mtu == 0 || mtu >= Self::MIN => Ok(Self(NonZeroU16::new(mtu))),
-            Ok(_) | Err(_) => {
-                Err(format!("write a number from {} to {}, or 0 to derive it", Self::MIN, Self::MAX_JUMBO))
-            }
+            Ok(_) | Err(_) => Err(ValueError::Mtu),
         }
     }
 
@@ -77,23 +83,21 @@ impl SettingValue for Mtu {
     }
 }
 
-/// The range of pods. Overlaps with the node's networks are checked at the start.
+/// The pod CIDR. Overlaps with the node's networks are checked at the start.
 impl SettingValue for Cidr {
-    fn parse_value(text: &str) -> Result<Self, String> {
-        let range: Self = trim(text).parse().map_err(|error: CidrError| error.to_string())?;
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
+        let range: Self = trim(text).parse().map_err(ValueError::Cidr)?;
         let IpAddr::V4(first) = range.first() else {
-            return Err(
-                "the range has IPv4 addresses only, such as 10.32.0.0/12: --ipv6-prefix adds IPv6".to_owned()
-            );
+            return Err(ValueError::Ipv6Range);
         };
         if range.prefix() < 8 || range.prefix() > 29 {
-            return Err("the range must be between a /8 and a /29".to_owned());
+            return Err(ValueError::RangeSize);
         }
         if first.is_loopback() || first.is_multicast() || first.is_link_local() || first.octets()[0] == 0 {
-            return Err("these addresses are reserved: use private ones, such as 10.32.0.0/12".to_owned());
+            return Err(ValueError::ReservedRange);
         }
         if first.octets()[0] >= 240 {
-            return Err("hosts do not accept addresses from 240.0.0.0 on: use private ones".to_owned());
+            return Err(ValueError::ClassERange);
         }
         Ok(range)
     }
@@ -104,8 +108,8 @@ impl SettingValue for Cidr {
 }
 
 impl SettingValue for OrOff<Ipv6Prefix> {
-    fn parse_value(text: &str) -> Result<Self, String> {
-        or_off(text, parse_trimmed)
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
+        or_off(text, parse_trimmed).map_err(ValueError::ipv6_prefix)
     }
 
     fn text(&self) -> String {
@@ -114,8 +118,8 @@ impl SettingValue for OrOff<Ipv6Prefix> {
 }
 
 impl SettingValue for Domain {
-    fn parse_value(text: &str) -> Result<Self, String> {
-        parse_trimmed(text)
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
+        parse_trimmed(text).map_err(ValueError::domain)
     }
 
     fn text(&self) -> String {
@@ -125,8 +129,9 @@ impl SettingValue for Domain {
 
 /// A TCP port.
 impl SettingValue for OrOff<NonZeroU16> {
-    fn parse_value(text: &str) -> Result<Self, String> {
-        or_off(text, |text| parse_port_of(Protocol::Tcp, text)).map_err(|advice| format!("{advice}, or off"))
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
+        or_off(text, |text| parse_port_of(Protocol::Tcp, text))
+            .map_err(|_| ValueError::PortOrOff(Protocol::Tcp))
     }
 
     fn text(&self) -> String {
@@ -134,9 +139,9 @@ impl SettingValue for OrOff<NonZeroU16> {
     }
 }
 
-/// A folder. Its text is absolute, so that it means the same at the next start.
+/// A directory. Its text is absolute, so that it means the same at the next start.
 impl SettingValue for Option<PathBuf> {
-    fn parse_value(text: &str) -> Result<Self, String> {
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
         Ok(Some(trim(text).into()))
     }
 

@@ -56,7 +56,7 @@ fn url_stands_for_its_host() {
     assert_eq!(["http://[fd00::1]/", "http://[fd00::1]:80"].map(plain_name), ["fd00::1"; 2]);
     assert_eq!(parse_peer("https://hub.example/"), Ok("hub.example".parse().unwrap()));
     assert!(parse_peer("tcp://hub:443").unwrap().is_tcp());
-    assert!(parse_peer("https://hub:443").unwrap_err().contains("tcp://hub:443"));
+    assert!(parse_peer("https://hub:443").unwrap_err().to_string().contains("tcp://hub:443"));
 }
 
 #[test]

@@ -37,7 +37,10 @@ pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Depl
             decision.add(&Vec::from_iter(names).join(","), Source::Mesh);
         }
         // A setting that takes no nodes names its own command.
-        let change = (setting.normalise)("node").err().unwrap_or_else(|| setting.advice("NODE,…", true));
+        let change = match (setting.normalise)("node") {
+            Ok(_) => setting.advice("NODE,…", true),
+            Err(error) => error.to_string(),
+        };
         settings.insert(setting.name.to_owned(), SettingStatus { decision, change });
     }
     settings

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, Error, Result};
+use anyhow::{Context as _, Result};
 use weave_members::Lists;
 use weave_settings::resolve::{Resolved, resolve};
 use weave_settings::sources::{Invocation, MeshValues, Source, Sources};
@@ -35,9 +35,12 @@ impl StartSettings {
         let mesh = if founds { Some(MeshValues::founding(&own)) } else { mesh_values(&own.settings, loaded) };
         let running = mesh.as_ref().map(|mesh| mesh.values.clone()).unwrap_or_default();
         let sources = Sources { own, token, is_outside, mesh: mesh.clone() };
-        let resolved = resolve(&sources).map_err(Error::msg)?;
+        let resolved = resolve(&sources)?;
+
         let mut start = Self { resolved, sources, running, failure: None, fallback: None };
-        if let Some(mesh) = mesh.filter(|_| !loaded.members.lists.lists.is_empty()) {
+        if let Some(mesh) = mesh
+            && !loaded.members.lists.lists.is_empty()
+        {
             start.prepare_fallback(mesh, restart)?;
         }
         Ok(start)
@@ -52,6 +55,7 @@ impl StartSettings {
         });
         let source = mesh.source.min(Source::LastGood);
         let safe = self.with_mesh(MeshValues { source, values: last_good.clone(), ..mesh })?;
+
         self.failure = failure.filter(|failure| failure.values == mesh.values);
         if self.failure.is_some() {
             self.resolved = safe;
@@ -64,7 +68,7 @@ impl StartSettings {
 
     /// Returns the settings that this node would have with other values of the mesh.
     pub(super) fn with_mesh(&self, mesh: MeshValues) -> Result<Resolved> {
-        resolve(&Sources { mesh: Some(mesh), ..self.sources.clone() }).map_err(Error::msg)
+        Ok(resolve(&Sources { mesh: Some(mesh), ..self.sources.clone() })?)
     }
 }
 

@@ -1,0 +1,176 @@
+//! Parses the shared settings of a locked mesh, and checks a change of them.
+//!
+//! The member list has the settings as text, so that an agent passes on the keys and values of later versions.
+//! The admin node's agent checks each change. `weave set` makes the same check first, because an agent of 0.4.0
+//! makes none.
+
+use std::num::NonZeroU16;
+
+use weave_proto::ipv6::IPV6_MIN_MTU;
+
+use crate::table::{
+    ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, Setting, Sharing, TRUSTED_SUBNETS, Values,
+};
+use crate::values::{SettingValue, ValueError};
+use crate::{Mtu, Networks};
+
+/// Why a mesh must not have these settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SharedSettingsError {
+    #[error("{key}={value}: {error}")]
+    Value { key: &'static str, value: String, error: ValueError },
+    #[error("mtu={0} is too large even for jumbo frames: set at most {max}", max = Mtu::MAX_JUMBO)]
+    MtuTooLarge(NonZeroU16),
+    #[error("mtu={0} is too small for IPv6: set at least {IPV6_MIN_MTU}, or ipv6-prefix=off")]
+    MtuTooSmallForIpv6(NonZeroU16),
+    #[error(transparent)]
+    TrustedSubnets(ValueError),
+    #[error(
+        "a mesh with gateways needs no-gateway=true: add `no-gateway=true` to open only the gateways, or \
+         `gateways=` to have none"
+    )]
+    GatewaysInOpenMesh,
+    #[error("encrypt= would end encryption on some nodes: if you want that, set encrypt=false first")]
+    EncryptionUnset,
+}
+
+/// The shared settings that depend on each other.
+///
+/// A field is `None` if each node has its own value, or if this version cannot parse the mesh's value.
+#[derive(Debug, Clone)]
+pub struct SharedSettings {
+    encrypt: Option<bool>,
+    no_gateway: Option<bool>,
+    mtu: Option<Mtu>,
+    has_ipv6: Option<bool>,
+    has_gateways: bool,
+}
+
+impl SharedSettings {
+    /// Parses the values of a member list. Ignores unknown keys.
+    pub fn parse(values: &Values) -> Self {
+        Self {
+            encrypt: parse_value(values, &ENCRYPT),
+            no_gateway: parse_value(values, &NO_GATEWAY),
+            mtu: parse_value(values, &MTU),
+            has_ipv6: values.get(IPV6_PREFIX.name).map(|prefix| prefix != IPV6_PREFIX.default),
+            has_gateways: values.get(GATEWAYS.name).is_some_and(|members| members != GATEWAYS.default),
+        }
+    }
+
+    /// Returns whether the mesh makes all nodes encrypt.
+    pub fn encrypts(&self) -> bool {
+        self.encrypt == Some(true)
+    }
+
+    fn check_mtu(&self, node_has_ipv6: bool) -> Result<(), SharedSettingsError> {
+        let Some(Mtu(Some(mtu))) = self.mtu else { return Ok(()) };
+        if mtu.get() > Mtu::MAX_JUMBO {
+            return Err(SharedSettingsError::MtuTooLarge(mtu));
+        }
+        if self.has_ipv6.unwrap_or(node_has_ipv6) && u32::from(mtu.get()) < IPV6_MIN_MTU {
+            return Err(SharedSettingsError::MtuTooSmallForIpv6(mtu));
+        }
+        Ok(())
+    }
+}
+
+fn parse_value<T: SettingValue>(values: &Values, setting: &Setting) -> Option<T> {
+    T::parse_value(values.get(setting.name)?).ok()
+}
+
+/// Checks each new value, and then the combination that results. An empty value removes its key.
+///
+/// # Errors
+/// Returns an error if a known setting gets an invalid value, or if [`check_combination`] fails.
+pub fn check_changes(
+    before: &Values,
+    changes: &Values,
+    node_has_ipv6: bool,
+) -> Result<(), SharedSettingsError> {
+    let mut after = before.clone();
+    for (key, value) in changes {
+        if value.is_empty() {
+            after.remove(key);
+            continue;
+        }
+        if let Some(setting) = Setting::named(key)
+            && setting.sharing == Sharing::Restart
+            && let Err(error) = (setting.normalise)(value)
+        {
+            return Err(SharedSettingsError::Value { key: setting.name, value: value.clone(), error });
+        }
+        after.insert(key.clone(), value.clone());
+    }
+    check_combination(before, &after, node_has_ipv6)
+}
+
+/// Checks that a mesh may change to the values `after`. `node_has_ipv6` counts if they have no `ipv6-prefix`.
+///
+/// # Errors
+/// Returns an error if the values contradict each other, exceed a limit, or end encryption implicitly.
+pub fn check_combination(
+    before: &Values,
+    after: &Values,
+    node_has_ipv6: bool,
+) -> Result<(), SharedSettingsError> {
+    let settings = SharedSettings::parse(after);
+    settings.check_mtu(node_has_ipv6)?;
+
+    if let Some(subnets) = after.get(TRUSTED_SUBNETS.name) {
+        subnets.parse::<Networks>().map_err(SharedSettingsError::TrustedSubnets)?;
+    }
+    if settings.has_gateways && settings.no_gateway != Some(true) {
+        return Err(SharedSettingsError::GatewaysInOpenMesh);
+    }
+    // `encrypt=$UNSET` in a script must not switch encryption off.
+    if SharedSettings::parse(before).encrypts() && settings.encrypt.is_none() {
+        return Err(SharedSettingsError::EncryptionUnset);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(line: &str) -> Values {
+        let pairs = line.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+        pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
+
+    fn check(before: &str, changes: &str) -> Result<(), SharedSettingsError> {
+        check_changes(&values(before), &values(changes), false)
+    }
+
+    #[test]
+    fn keys_and_stored_values_of_later_versions_are_accepted() {
+        assert_eq!(check("colour=red mtu=auto", "shape=round multicast=true"), Ok(()));
+    }
+
+    #[test]
+    fn invalid_new_value_is_refused() {
+        assert_eq!(check("", "encrypt=maybe").unwrap_err().to_string(), "encrypt=maybe: write true or false");
+    }
+
+    #[test]
+    fn change_is_checked_together_with_the_stored_values() {
+        let small = Err(SharedSettingsError::MtuTooSmallForIpv6(NonZeroU16::new(1200).unwrap()));
+        assert_eq!(check("mtu=1200", "ipv6-prefix=auto"), small);
+        assert_eq!(check_changes(&values(""), &values("mtu=1200"), true), small);
+        assert_eq!(check_changes(&values("ipv6-prefix=off"), &values("mtu=1200"), true), Ok(()));
+        assert!(matches!(check("", "mtu=9000"), Err(SharedSettingsError::MtuTooLarge(_))));
+        assert_eq!(check("no-gateway=true", "gateways=node"), Ok(()));
+        assert_eq!(
+            check("no-gateway=true gateways=node", "no-gateway="),
+            Err(SharedSettingsError::GatewaysInOpenMesh)
+        );
+    }
+
+    #[test]
+    fn encryption_ends_only_explicitly() {
+        assert_eq!(check("encrypt=true", "encrypt="), Err(SharedSettingsError::EncryptionUnset));
+        assert_eq!(check("encrypt=true", "encrypt=false"), Ok(()));
+        assert_eq!(check("encrypt=false", "encrypt="), Ok(()));
+    }
+}
