@@ -124,7 +124,7 @@ mod tests {
             let words: Vec<_> = write.split(' ').collect();
             change = stored(json!({ "annotations": { ANNOTATION: words[1] } }), words[2]);
             assert_eq!(change.last_step(false).unwrap(), step + 1);
-            lists.push(change.secrets.to_lines());
+            lists.push(change.secrets.to_lines().to_string());
             fingerprints.push(change.fingerprint);
         }
         let new = &lists[2];

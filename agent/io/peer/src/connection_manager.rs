@@ -314,7 +314,7 @@ impl ConnectionAttempt {
         let config = endpoint::client_config(Arc::clone(&self.trust.client));
         let established = match endpoint::connect(&endpoint, config, addr) {
             Ok(connecting) => self.establish(connecting, true).await.map_err(Failure::into_reason),
-            Err(text) => Err(Reason::from(text)),
+            Err(error) => Err(Reason::from(error.to_string())),
         };
         match established.map_err(|reason| for_protocol(reason, self.protocol)) {
             Ok(link) => self.run(link, Some(dial), target).await,

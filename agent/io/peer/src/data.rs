@@ -115,7 +115,7 @@ impl DataAttempt {
         config
             .transport_config(self.transport_config())
             .initial_dst_cid_provider(Arc::new(data_connection_id));
-        let connecting = endpoint::connect(endpoint, config, addr)?;
+        let connecting = endpoint::connect(endpoint, config, addr).map_err(|error| error.to_string())?;
         handshake(connecting, self.protocol).await.map_err(|error| explain(&error, Stage::Connecting))
     }
 

@@ -101,22 +101,33 @@ pub(super) fn connect(
     endpoint: &quinn::Endpoint,
     config: quinn::ClientConfig,
     addr: SocketAddr,
-) -> Result<quinn::Connecting, String> {
-    let local = endpoint.local_addr().map_err(|error| error.to_string())?;
-    endpoint.connect_with(config, dialable(local, addr)?, SERVER_NAME).map_err(|error| error.to_string())
+) -> Result<quinn::Connecting, DialError> {
+    let local = endpoint.local_addr()?;
+    Ok(endpoint.connect_with(config, dialable(local, addr)?, SERVER_NAME)?)
+}
+
+/// Why a connection cannot begin.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialError {
+    #[error(
+        "{addr} is an IPv6 address, but this agent uses IPv4 only (it listens on {local}): start it with \
+         --host :: to use both"
+    )]
+    Ipv4Only { addr: SocketAddr, local: SocketAddr },
+    #[error(transparent)]
+    Socket(#[from] std::io::Error),
+    #[error(transparent)]
+    Quic(#[from] quinn::ConnectError),
 }
 
 /// Converts `addr` to the address family of the local socket.
 ///
 /// # Errors
 /// Returns an error if `addr` is an IPv6 address and the socket is for IPv4 only.
-pub(super) fn dialable(local: SocketAddr, addr: SocketAddr) -> Result<SocketAddr, String> {
+pub(super) fn dialable(local: SocketAddr, addr: SocketAddr) -> Result<SocketAddr, DialError> {
     match (local, addr.ip()) {
         (SocketAddr::V6(_), IpAddr::V4(v4)) => Ok(SocketAddr::new(v4.to_ipv6_mapped().into(), addr.port())),
-        (SocketAddr::V4(_), IpAddr::V6(_)) => Err(format!(
-            "{addr} is an IPv6 address, but this agent uses IPv4 only (it listens on {local}): start it with \
-             --host :: to use both"
-        )),
+        (SocketAddr::V4(_), IpAddr::V6(_)) => Err(DialError::Ipv4Only { addr, local }),
         _ => Ok(addr),
     }
 }

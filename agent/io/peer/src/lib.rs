@@ -48,7 +48,7 @@ pub use event::PeerEvent;
 #[cfg(any(test, feature = "testing"))]
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
-pub use proxy::{ProxyLogins, ProxySettings};
+pub use proxy::{ProxyError, ProxyLogins, ProxySettings, ProxyUrlError};
 pub use secret::{SecretError, Secrets, random_secret};
 use tls::Trust;
 pub use tls::{TrustError, list_fingerprint};
@@ -81,6 +81,15 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// Settings of the connections for pods' packets. `None` if this agent does not support them.
     pub data: Option<DataConfig>,
+}
+
+/// Why the secrets of a changed file cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum ReloadError {
+    #[error(transparent)]
+    File(#[from] SecretError),
+    #[error(transparent)]
+    Trust(#[from] BindError),
 }
 
 /// Why [`PeerNet::bind`] failed.
@@ -314,11 +323,11 @@ impl PeerNetHandle {
     }
 
     /// Reads the file, and replaces the secrets if it has others than `in_use`.
-    async fn apply_secret_file(&self, path: &Path, in_use: &mut Secrets) -> Result<(), String> {
-        let mut found = Secrets::from_file(path).map_err(|error| error.to_string())?;
+    async fn apply_secret_file(&self, path: &Path, in_use: &mut Secrets) -> Result<(), ReloadError> {
+        let mut found = Secrets::from_file(path)?;
         found.seed_file.clone_from(&in_use.seed_file);
         if found != *in_use {
-            self.set_secrets(found.clone()).await.map_err(|error| error.to_string())?;
+            self.set_secrets(found.clone()).await?;
             tracing::info!(secrets = ?found, "mesh secret changed");
             *in_use = found;
         }
@@ -328,13 +337,13 @@ impl PeerNetHandle {
     async fn watch_secret_file(self, path: PathBuf, mut in_use: Secrets, notes: Notes) {
         loop {
             weave_os::tick::sleep(SECRETS_INTERVAL).await;
-            let result = self.apply_secret_file(&path, &mut in_use).await;
-            let warning = |error| {
-                format!(
+            let warning = match self.apply_secret_file(&path, &mut in_use).await {
+                Ok(()) => None,
+                Err(error) => Some(format!(
                     "the agent keeps the secrets in use, but could not start again: {error}; copy the file from another node"
-                )
+                )),
             };
-            notes.set(ProblemKind::SecretFile, result.err().map(warning));
+            notes.set(ProblemKind::SecretFile, warning);
         }
     }
 }

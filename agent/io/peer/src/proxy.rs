@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use url::Url;
 use weave_proto::Cidr;
 use weave_topology::Target;
+use zeroize::Zeroizing;
 
 pub use self::logins::ProxyLogins;
 use self::logins::is_refusal;
@@ -21,6 +22,41 @@ use self::logins::is_refusal;
 /// The longest header of a proxy's response, in bytes.
 const MAX_RESPONSE: u64 = 16 * 1024;
 const MAX_HEADER_FIELDS: usize = 64;
+
+/// Why [`ProxySettings::connect`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyError {
+    /// No proxy applies, and the connection to the target failed.
+    #[error(transparent)]
+    Direct(std::io::Error),
+    /// The proxy's URL is invalid.
+    #[error(
+        "HTTPS_PROXY is unusable ({0}): write http://USER:PASSWORD@HOST:PORT, and %40 for an @ in the password"
+    )]
+    Url(ProxyUrlError),
+    /// The proxy does not answer, or refuses.
+    #[error("proxy {proxy}: {error}")]
+    Tunnel {
+        /// The proxy's host and port.
+        proxy: String,
+        /// The system's error, or the proxy's refusal.
+        error: std::io::Error,
+    },
+}
+
+/// Why a text is not the URL of a proxy. The message does not repeat the text, which may contain a password.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum ProxyUrlError {
+    #[error(transparent)]
+    Syntax(url::ParseError),
+    #[error("the agent supports only proxies with http://")]
+    Scheme,
+    #[error("it has more than a host and a port")]
+    Path,
+    #[error("it has no host")]
+    NoHost,
+}
 
 /// The values of `HTTPS_PROXY` and `NO_PROXY`. They are checked only when the agent needs the proxy, because a node may have them
 /// for other programs.
@@ -44,16 +80,15 @@ impl ProxySettings {
     /// Returns a connection that leads to the target, directly unless the proxy applies.
     ///
     /// # Errors
-    /// Returns a text for the operator if the target or the proxy does not answer, or if the proxy refuses.
-    pub async fn connect(&self, target: &Target) -> Result<TcpStream, String> {
+    /// Returns an error if the target or the proxy does not answer, or if the proxy refuses.
+    pub async fn connect(&self, target: &Target) -> Result<TcpStream, ProxyError> {
         if !self.applies_to(target) {
-            return TcpStream::connect(target.authority()).await.map_err(|error| error.to_string());
+            return TcpStream::connect(target.authority()).await.map_err(ProxyError::Direct);
         }
-        let proxy = Proxy::parse(&self.url)?;
-        proxy
-            .tunnel(target, &self.logins)
-            .await
-            .map_err(|error| format!("proxy {}: {error}", proxy.authority))
+
+        let proxy = Proxy::parse(&self.url).map_err(ProxyError::Url)?;
+        let tunnel = proxy.tunnel(target, &self.logins).await;
+        tunnel.map_err(|error| ProxyError::Tunnel { proxy: proxy.authority, error })
     }
 
     /// Returns the address of the proxy, if there is a valid one.
@@ -87,42 +122,42 @@ struct Proxy {
     /// The host and the port.
     authority: String,
     /// The user and the password, encoded for the scheme Basic (RFC 7617).
-    credentials: Option<String>,
+    credentials: Option<Zeroizing<String>>,
 }
 
 impl Proxy {
-    fn parse(text: &str) -> Result<Self, String> {
-        let invalid = |what: &dyn fmt::Display| {
-            format!(
-                "HTTPS_PROXY is unusable ({what}): write http://USER:PASSWORD@HOST:PORT, and %40 for an @ in the password"
-            )
-        };
+    fn parse(text: &str) -> Result<Self, ProxyUrlError> {
         let text = text.trim();
         let scheme = if text.contains("://") { "" } else { "http://" };
-        let url = Url::parse(&format!("{scheme}{text}")).map_err(|error| invalid(&error))?;
+        let url = Url::parse(&format!("{scheme}{text}")).map_err(ProxyUrlError::Syntax)?;
         if url.scheme() != "http" {
-            return Err(invalid(&"the agent supports only proxies with http://"));
+            return Err(ProxyUrlError::Scheme);
         }
         // A slash or a hash in the password ends the host, which would then be a part of the credentials.
         if url.path() != "/" || url.query().is_some() || url.fragment().is_some() {
-            return Err(invalid(&"it has more than a host and a port"));
+            return Err(ProxyUrlError::Path);
         }
-        let (host, port) =
-            url.host_str().zip(url.port_or_known_default()).ok_or_else(|| invalid(&"it has no host"))?;
-        let credentials = (!url.username().is_empty()).then(|| {
-            let both = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-            STANDARD.encode(percent_decode_str(&both).collect::<Vec<u8>>())
-        });
+        let host = url.host_str().ok_or(ProxyUrlError::NoHost)?;
+        let port = url.port_or_known_default().ok_or(ProxyUrlError::NoHost)?;
+
+        let mut credentials = None;
+        if !url.username().is_empty() {
+            let login = Zeroizing::new(format!("{}:{}", url.username(), url.password().unwrap_or_default()));
+            let decoded = Zeroizing::new(Vec::from_iter(percent_decode_str(&login)));
+            credentials = Some(Zeroizing::new(STANDARD.encode(&*decoded)));
+        }
         Ok(Self { authority: format!("{host}:{port}"), credentials })
     }
 
     /// Sends CONNECT, and returns the status of the response.
     async fn request(&self, to: &str) -> std::io::Result<(u16, TcpStream)> {
         let mut stream = TcpStream::connect(&self.authority).await?;
-        let authorization =
-            self.credentials.as_ref().map(|it| format!("Proxy-Authorization: Basic {it}\r\n"));
-        let request =
-            format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", authorization.unwrap_or_default());
+        let mut request = Zeroizing::new(format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n"));
+        if let Some(credentials) = &self.credentials {
+            request.extend(["Proxy-Authorization: Basic ", credentials.as_str(), "\r\n"]);
+        }
+        request.push_str("\r\n");
+
         stream.write_all(request.as_bytes()).await?;
         Ok((read_status(&mut stream).await?, stream))
     }
@@ -146,7 +181,8 @@ impl Proxy {
 
 /// Reads the header of a response, and returns its status. No byte of the tunnel is lost, because in TLS the client sends first.
 async fn read_status(stream: &mut TcpStream) -> std::io::Result<u16> {
-    let (mut reader, mut header) = (BufReader::new(stream.take(MAX_RESPONSE)), Vec::new());
+    let mut reader = BufReader::new(stream.take(MAX_RESPONSE));
+    let mut header = Vec::new();
     while reader.read_until(b'\n', &mut header).await? > 0 {
         let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
         let mut response = httparse::Response::new(&mut fields);
@@ -168,7 +204,7 @@ mod tests {
         let proxy = |authority: &str, credentials: Option<&str>| {
             Ok(Proxy {
                 authority: authority.to_owned(),
-                credentials: credentials.map(|it| STANDARD.encode(it)),
+                credentials: credentials.map(|it| Zeroizing::new(STANDARD.encode(it))),
             })
         };
         assert_eq!(Proxy::parse(" proxy.example:3128 "), proxy("proxy.example:3128", None));
@@ -187,7 +223,7 @@ mod tests {
             "http://ann:hunter2",
             "ann:12/hunter2@proxy",
         ] {
-            let error = Proxy::parse(url).unwrap_err();
+            let error = ProxyError::Url(Proxy::parse(url).unwrap_err()).to_string();
             assert!(
                 error.starts_with("HTTPS_PROXY") && !error.contains("hunter2") && !error.contains("ann"),
                 "{error}"

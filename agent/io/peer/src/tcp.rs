@@ -61,7 +61,7 @@ pub(super) async fn dial(
     trust: &Trust,
 ) -> Result<SecuredStream, Reason> {
     let dial = async {
-        let stream = proxy.connect(target).await?;
+        let stream = proxy.connect(target).await.map_err(|error| error.to_string())?;
         // Proxies and firewalls compare the server name with their lists of allowed hosts.
         let host = target.name().and_then(|host| ServerName::try_from(host.to_owned()).ok());
         let name =

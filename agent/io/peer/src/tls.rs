@@ -35,6 +35,7 @@ use rustls::{CipherSuite, RootCertStore};
 use weave_proto::PeerKey;
 use weave_proto::hash::fnv1a;
 use weave_state_files::identity::Identity;
+use zeroize::Zeroizing;
 
 use self::fixed_name::FixedNameVerifier;
 use super::secret::Secrets;
@@ -96,8 +97,9 @@ pub(super) struct Trust {
 fn derive_authorities(secrets: &Secrets) -> Result<(RootCertStore, ClusterCa), TrustError> {
     let mut roots = RootCertStore::empty();
     let mut signer = None;
-    for seed in secrets.stretch().map_err(TrustError::Stretch)? {
-        let authority = ClusterCa::from_seed(&seed)?;
+    let seeds = secrets.stretch().map_err(TrustError::Stretch)?;
+    for seed in seeds.iter() {
+        let authority = ClusterCa::from_seed(seed)?;
         roots.add(authority.certificate()?).map_err(tls_error)?;
         signer.get_or_insert(authority);
     }
@@ -297,7 +299,8 @@ fn common_name(name: &str) -> DistinguishedName {
 }
 
 fn key_pair(seed: &[u8; 32]) -> Result<KeyPair, TrustError> {
-    Ok(KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8(seed), &rcgen::PKCS_ED25519)?)
+    let der = Zeroizing::new(pkcs8(seed));
+    Ok(KeyPair::from_pkcs8_der_and_sign_algo(&der, &rcgen::PKCS_ED25519)?)
 }
 
 fn pkcs8(seed: &[u8; 32]) -> PrivatePkcs8KeyDer<'static> {

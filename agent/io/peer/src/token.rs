@@ -12,7 +12,7 @@
 //!
 //! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the range, with the token's.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -22,6 +22,7 @@ use weave_proto::PeerKey;
 use weave_proto::name::{bytes_from_hex, bytes_to_hex};
 use weave_proto::peer::UniverseId;
 use weave_topology::Target;
+use zeroize::{Zeroize as _, Zeroizing};
 
 use super::secret::Secrets;
 
@@ -42,6 +43,9 @@ const INVITATION_LINE: &str = "#invitation ";
 /// The fewest characters after [`PREFIX`] with which a text counts as a token. A shorter piece of a token has no secret in it,
 /// and a file name such as `weave-join-token.txt` stays below the limit.
 const MIN_LEN: usize = 32;
+
+/// The capacity for a token's text. A string that grows would leave copies of the secrets in freed memory.
+const USUAL_TEXT_LEN: usize = 2048;
 
 /// What a node must know to join a mesh. Its `Debug` form does not show the secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +71,12 @@ pub struct InvitationKeys {
     pub admin_key: PeerKey,
     /// The private key with which the new node signs its request to join.
     pub seed: [u8; 32],
+}
+
+impl Drop for InvitationKeys {
+    fn drop(&mut self) {
+        self.seed.zeroize();
+    }
 }
 
 impl fmt::Debug for InvitationKeys {
@@ -117,18 +127,20 @@ pub enum TokenError {
 impl JoinToken {
     /// Returns a text that identifies this token, and with which no node can join.
     pub fn fingerprint(&self) -> String {
-        URL_SAFE_NO_PAD.encode(digest(&SHA256, self.to_string().as_bytes()))
+        URL_SAFE_NO_PAD.encode(digest(&SHA256, Zeroizing::new(self.to_string()).as_bytes()))
     }
 
     /// Returns whether a text contains a token, also a damaged one. Such a text must not be printed.
     pub fn is_in(text: &str) -> bool {
-        // A token has no slash. So in a path, only the rest of the file's or folder's name counts.
-        let is_long = |rest: &str| {
-            rest.chars().take_while(|&it| it != '/').filter(|&it| is_base64url(it)).count() >= MIN_LEN
-        };
-        let text = text.to_ascii_lowercase();
-        PREFIXES.iter().flat_map(|prefix| text.split(prefix).skip(1)).any(is_long)
+        let text = Zeroizing::new(text.to_ascii_lowercase());
+        PREFIXES.iter().flat_map(|prefix| text.split(prefix).skip(1)).any(|rest| token_len(rest) >= MIN_LEN)
     }
+}
+
+/// Counts the characters after a prefix that may belong to a token.
+fn token_len(rest: &str) -> usize {
+    // A token has no slash. So in a path, only the rest of the file's or directory's name counts.
+    rest.chars().take_while(|&letter| letter != '/').filter(|&letter| is_base64url(letter)).count()
 }
 
 const fn is_base64url(letter: char) -> bool {
@@ -141,10 +153,11 @@ impl FromStr for JoinToken {
     type Err = TokenError;
 
     fn from_str(command: &str) -> Result<Self, Self::Err> {
-        let text: String = command.split_whitespace().collect();
+        let text = Zeroizing::new(String::from_iter(command.split_whitespace()));
         if weave_os::text::trim(&text).is_empty() {
             return Err(TokenError::Empty);
         }
+
         let (token, damaged) = match text.split_once(INVITATION_PREFIX) {
             Some((_, token)) => (token, TokenError::DamagedInvitation),
             None => (text.split_once(PREFIX).ok_or(TokenError::Missing)?.1, TokenError::Damaged),
@@ -153,6 +166,7 @@ impl FromStr for JoinToken {
         if let Some(other) = token.chars().find(|&letter| !is_base64url(letter)) {
             return Err(TokenError::Character(other));
         }
+
         let mut token = decode(token).ok_or(damaged)?;
         // The tokens of 0.2.0 have no options, but their commands can have some.
         let words: Vec<_> = token.options.split_whitespace().chain(options_before_token(command)).collect();
@@ -169,16 +183,20 @@ fn options_before_token(command: &str) -> impl Iterator<Item = &str> {
 }
 
 fn decode(base64: &str) -> Option<JoinToken> {
-    let bytes = URL_SAFE_NO_PAD.decode(base64).ok()?;
+    let bytes = Zeroizing::new(URL_SAFE_NO_PAD.decode(base64).ok()?);
     let (expected, content) = bytes.split_first_chunk()?;
     if *expected == checksum(content) { parse(content) } else { None }
 }
 
 fn parse(text: &[u8]) -> Option<JoinToken> {
     let mut lines = std::str::from_utf8(text).ok()?.splitn(3, '\n');
-    let (universe, udp, secrets) = (lines.next()?, lines.next()?, lines.next()?);
+    let universe = lines.next()?;
+    let udp = lines.next()?;
+    let secrets = lines.next()?;
+
     let tcp = secrets.lines().filter_map(|line| line.strip_prefix(TCP_LINE));
     let targets = [udp].into_iter().chain(tcp).flat_map(str::split_whitespace);
+
     let mut invitation = None;
     if let Some(keys) = secrets.lines().find_map(|line| line.strip_prefix(INVITATION_LINE)) {
         let (admin_key, seed) = keys.split_once(' ')?;
@@ -187,6 +205,7 @@ fn parse(text: &[u8]) -> Option<JoinToken> {
             seed: bytes_from_hex(seed)?,
         });
     }
+
     Some(JoinToken {
         invitation,
         universe: UniverseId(u64::from_str_radix(universe, 16).ok()?),
@@ -206,28 +225,35 @@ fn checksum(text: &[u8]) -> [u8; 4] {
     std::array::from_fn(|at| digest.as_ref()[at])
 }
 
+fn join_targets(targets: &[&Target]) -> String {
+    Vec::from_iter(targets.iter().map(ToString::to_string)).join(" ")
+}
+
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |is_tcp| {
-            let targets = self.peers.iter().filter(|target| target.is_tcp() == is_tcp);
-            targets.map(ToString::to_string).collect::<Vec<_>>().join(" ")
-        };
-        let mut text = format!("{:x}\n{}\n{}", self.universe.0, list(false), self.secrets.to_lines());
+        let (tcp, udp): (Vec<_>, Vec<_>) = self.peers.iter().partition(|target| target.is_tcp());
+        let mut text = Zeroizing::new(String::with_capacity(USUAL_TEXT_LEN));
+        writeln!(text, "{:x}", self.universe.0)?;
+        writeln!(text, "{}", join_targets(&udp))?;
+        text.push_str(&self.secrets.to_lines());
         if self.is_outside {
-            text += &format!("{OUTSIDE_LINE}\n");
+            writeln!(text, "{OUTSIDE_LINE}")?;
         }
         if !self.options.is_empty() {
-            text += &format!("{OPTIONS_LINE}{}\n", self.options);
+            writeln!(text, "{OPTIONS_LINE}{}", self.options)?;
         }
         if let Some(InvitationKeys { admin_key, seed }) = &self.invitation {
-            text += &format!("{INVITATION_LINE}{} {}\n", bytes_to_hex(&admin_key.0), bytes_to_hex(seed));
+            let seed = Zeroizing::new(bytes_to_hex(seed));
+            writeln!(text, "{INVITATION_LINE}{} {}", bytes_to_hex(&admin_key.0), *seed)?;
         }
-        if self.peers.iter().any(Target::is_tcp) {
-            text += &format!("{TCP_LINE}{}", list(true));
+        if !tcp.is_empty() {
+            write!(text, "{TCP_LINE}{}", join_targets(&tcp))?;
         }
-        let bytes = [&checksum(text.as_bytes())[..], text.as_bytes()].concat();
+
+        let bytes = Zeroizing::new([&checksum(text.as_bytes())[..], text.as_bytes()].concat());
+        let encoded = Zeroizing::new(URL_SAFE_NO_PAD.encode(&*bytes));
         let prefix = if self.invitation.is_some() { INVITATION_PREFIX } else { PREFIX };
-        write!(f, "{prefix}{}", URL_SAFE_NO_PAD.encode(bytes))
+        write!(f, "{prefix}{}", *encoded)
     }
 }
 
@@ -257,7 +283,7 @@ mod tests {
         for text in [written, broken] {
             let read: JoinToken = text.parse().unwrap();
             assert_eq!((read.universe, &read.peers, read.is_outside), (token.universe, &token.peers, true));
-            assert_eq!(read.secrets.to_lines(), "the first\nthe second\n");
+            assert_eq!(*read.secrets.to_lines(), "the first\nthe second\n");
         }
         assert!(!format!("{token:?}").contains("the first"));
     }

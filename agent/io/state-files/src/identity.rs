@@ -20,10 +20,11 @@ use std::path::Path;
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
+use weave_os::random::random_bytes;
+use weave_proto::name::bytes_to_hex;
 use weave_proto::peer::ipam::Signature;
 use weave_proto::{PeerKey, PeerName, PeerUid};
-
-use weave_os::random::random_bytes;
+use zeroize::{Zeroize as _, Zeroizing};
 
 /// The file with the firmware's number of this machine. Only root can read it.
 const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";
@@ -44,6 +45,12 @@ pub struct Identity {
     seed: [u8; 32],
     key: PeerKey,
     uid: PeerUid,
+}
+
+impl Drop for Identity {
+    fn drop(&mut self) {
+        self.seed.zeroize();
+    }
 }
 
 impl Identity {
@@ -107,7 +114,8 @@ impl Identity {
 impl weave_proto::peer::Signer for Identity {
     fn sign(&self, text: &[u8]) -> Signature {
         let signature = self.pair().sign(text);
-        let (mut r, mut s) = ([0; 32], [0; 32]);
+        let mut r = [0; 32];
+        let mut s = [0; 32];
         r.copy_from_slice(&signature.as_ref()[..32]);
         s.copy_from_slice(&signature.as_ref()[32..]);
         Signature { key: self.key, r, s }
@@ -161,8 +169,7 @@ impl Machine {
     }
 
     fn at(product: &Path, installation: &Path) -> Self {
-        let read = |path| std::fs::read_to_string(path).ok().and_then(|text| fingerprint(&text));
-        Self { product: read(product), installation: read(installation) }
+        Self { product: read_fingerprint(product), installation: read_fingerprint(installation) }
     }
 
     /// Returns true if both numbers are missing. Then a copy of the store cannot be detected.
@@ -172,9 +179,8 @@ impl Machine {
 
     /// Returns true if both may be the same machine: each part is equal, or is missing in one of them.
     pub fn may_be(&self, other: &Self) -> bool {
-        let same =
-            |mine: &Option<String>, its: &Option<String>| mine.is_none() || its.is_none() || mine == its;
-        same(&self.product, &other.product) && same(&self.installation, &other.installation)
+        may_be_equal(self.product.as_deref(), other.product.as_deref())
+            && may_be_equal(self.installation.as_deref(), other.installation.as_deref())
     }
 
     /// Fills missing parts from `other`.
@@ -187,6 +193,14 @@ impl Machine {
     }
 }
 
+fn may_be_equal(one: Option<&str>, other: Option<&str>) -> bool {
+    one.is_none() || other.is_none() || one == other
+}
+
+fn read_fingerprint(path: &Path) -> Option<String> {
+    fingerprint(&std::fs::read_to_string(path).ok()?)
+}
+
 /// Returns the hash of a number. `None` for a machine without one: the text is empty or `uninitialized` (machine-id(5)).
 fn fingerprint(text: &str) -> Option<String> {
     let text = text.trim();
@@ -194,12 +208,14 @@ fn fingerprint(text: &str) -> Option<String> {
         return None;
     }
     let hash = sha256(&[b"weave machine\0", text.to_ascii_lowercase().as_bytes()]);
-    Some(hash[..16].iter().map(|byte| format!("{byte:02x}")).collect())
+    Some(bytes_to_hex(&hash[..16]))
 }
 
 fn sha256(parts: &[&[u8]]) -> [u8; 32] {
+    // A part may be a private key.
+    let input = Zeroizing::new(parts.concat());
     let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, &parts.concat()).as_ref());
+    hash.copy_from_slice(digest(&SHA256, &input).as_ref());
     hash
 }
 

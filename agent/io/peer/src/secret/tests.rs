@@ -10,7 +10,7 @@ fn file_is_read_without_comments_blanks_and_duplicates() {
 
     let secrets = Secrets::from_file(&path).unwrap();
 
-    assert_eq!(secrets.texts, ["new secret", "old secret"]);
+    assert_eq!(*secrets.texts, ["new secret", "old secret"]);
     assert!(!secrets.is_public());
 }
 
@@ -21,7 +21,7 @@ fn comment_is_no_secret_in_any_encoding() {
         for bytes in encodings(&format!("{first_line}\nRr3pn1l0zH9lJv2gMrhT6w==\n")) {
             std::fs::write(&file, &bytes).unwrap();
             let secrets = Secrets::from_file(file.path()).unwrap();
-            assert_eq!(secrets.texts, ["Rr3pn1l0zH9lJv2gMrhT6w=="]);
+            assert_eq!(*secrets.texts, ["Rr3pn1l0zH9lJv2gMrhT6w=="]);
             let is_named = secrets.warnings().concat().contains("byte order mark before a comment");
             assert_eq!(is_named, bytes.starts_with("\u{feff}".as_bytes()));
         }
@@ -32,7 +32,7 @@ fn comment_is_no_secret_in_any_encoding() {
 fn mark_before_a_secret_stays_for_signing_and_in_tokens() {
     let read = |text| Secrets::from_lines(text, "a test").unwrap();
     let marked = read("\u{feff}Rr3pn1l0zH9lJv2gMrhT6w== \r\n");
-    assert_eq!(marked.to_lines(), "\u{feff}Rr3pn1l0zH9lJv2gMrhT6w==\n");
+    assert_eq!(*marked.to_lines(), "\u{feff}Rr3pn1l0zH9lJv2gMrhT6w==\n");
     assert!(marked.warnings().is_empty() && marked.overlaps(&read("Rr3pn1l0zH9lJv2gMrhT6w==")));
     assert!(read("\u{feff} Rr3pn1l0zH9lJv2gMrhT6w==").warnings()[0].contains("blanks between"));
 }

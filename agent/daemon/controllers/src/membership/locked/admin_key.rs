@@ -9,6 +9,7 @@ use weave_proto::peer::Signer;
 use weave_state_files::data_dir::{ADMIN_KEY, DataFile};
 use weave_state_files::identity::Identity;
 use weave_store::backup::{MAX_BACKUP_MIB, key_to_text, parse_key};
+use zeroize::Zeroizing;
 
 #[derive(Debug)]
 pub struct AdminKeyFile(DataFile);
@@ -24,7 +25,7 @@ impl AdminKeyFile {
 
     pub(super) fn read(&self) -> io::Result<Option<Identity>> {
         self.0.read(|reader| {
-            let text = text::decode(text::read_bytes(reader, MAX_BACKUP_MIB)?)?;
+            let text = Zeroizing::new(text::decode(text::read_bytes(reader, MAX_BACKUP_MIB)?)?);
             parse_key(&text).ok_or_else(|| io::Error::other("it is damaged"))
         })
     }
@@ -42,17 +43,28 @@ impl AdminKeyFile {
         if self.read().is_ok_and(|found| found.is_some_and(|found| found.key() == key.key())) {
             return store().map(|()| None);
         }
-        let mut names = (1..u32::MAX).map(|number| self.path().with_extension(format!("former-{number}")));
-        let former = names.find(|path| !path.exists()).filter(|_| self.0.exists());
+
+        let former = if self.0.exists() { self.unused_former_path() } else { None };
         if let Some(former) = &former {
             fs::rename(self.path(), former)?;
         }
-        if let Err(error) = self.0.write(key_to_text(key)).and_then(|()| store()) {
+
+        let text = Zeroizing::new(key_to_text(key));
+        if let Err(error) = self.0.write(text.as_bytes()).and_then(|()| store()) {
             // If this fails too, the status reports the wrong key.
-            let _ = former.map_or_else(|| self.remove(), |former| fs::rename(former, self.path()));
+            let _ = match former {
+                Some(former) => fs::rename(former, self.path()),
+                None => self.remove(),
+            };
             return Err(error);
         }
         Ok(former)
+    }
+
+    /// Returns the first path with the extension `former-N` that does not exist.
+    fn unused_former_path(&self) -> Option<PathBuf> {
+        let mut paths = (1..u32::MAX).map(|number| self.path().with_extension(format!("former-{number}")));
+        paths.find(|path| !path.exists())
     }
 }
 

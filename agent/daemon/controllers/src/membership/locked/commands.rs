@@ -19,12 +19,15 @@ use weave_proto::peer::Features;
 use weave_proto::peer::members::{Change, InvitationId, MemberAction};
 use weave_proto::{PeerKey, PeerUid};
 use weave_router::Router;
+use weave_settings::shared;
+use weave_settings::table::Values;
 use weave_settings::values::parse_targets;
 use weave_settings::{Settings, token_options};
 use weave_state_files::identity::Identity;
 use weave_status::membership;
 use weave_store::backup::{Backup, key_to_text, parse_key};
 use weave_store::{Store, StoreOp};
+use zeroize::Zeroizing;
 
 use super::admin_key::{self, AdminKeyFile};
 use crate::membership::invitation::Inviter;
@@ -77,18 +80,18 @@ impl MemberCommands {
             MembersRequest::Revoke { peers, keep_invitations } => {
                 self.change(Change::Revoke { peers, keep_invitation: keep_invitations }).await
             }
-            MembersRequest::Set { settings } => {
-                let values = settings.into_iter().map(|(key, value)| (key, value.unwrap_or_default()));
-                self.change(Change::Set(values.collect())).await
-            }
+            MembersRequest::Set { settings } => self.set(&view, settings).await,
             MembersRequest::Policies { bundle: None } => self.change(Change::Policies(None)).await,
             MembersRequest::Policies { bundle: Some(bundle) } => {
                 self.commit(MembersCommand::Policies(bundle), None).await
             }
             MembersRequest::Accept {} => {
                 self.commit(MembersCommand::Accept, None).await?;
-                let restore = view.is_restored.then(|| "the restored member list".to_owned());
-                return Ok(MembersAnswer::Accepted(view.losses.into_iter().chain(restore).collect()));
+                let mut accepted = Vec::from_iter(view.losses);
+                if view.is_restored {
+                    accepted.push("the restored member list".to_owned());
+                }
+                return Ok(MembersAnswer::Accepted(accepted));
             }
             MembersRequest::TakeOver { key } => self.take_over(&view, &key.0).await,
             MembersRequest::NewKey {} => self.change_with_key(new_key()?, Change::NewKey).await,
@@ -100,11 +103,11 @@ impl MemberCommands {
     /// Asks the admin node to drop this member from the list. Returns false if that node is connected, and has not done so in time.
     pub async fn leave(&self) -> bool {
         let view = self.members.borrow().clone();
-        let Some(list) =
-            view.list.filter(|list| list.locked.value && list.admin_node.value != self.identity.name())
-        else {
+        let Some(list) = view.list else { return true };
+        if !list.locked.value || list.admin_node.value == self.identity.name() {
             return true;
-        };
+        }
+
         let request = sign_request(MemberAction::Leave, &self.identity);
         let is_connected = self.event_loop.change(move |router, now| {
             router.leave_members(request, now);
@@ -113,6 +116,7 @@ impl MemberCommands {
         if matches!(is_connected.await, Ok(false)) {
             return true;
         }
+
         let mut members = self.members.clone();
         tokio::time::timeout(LEAVE_TIMEOUT, members.wait_for(|view| view.refusal.is_some())).await.is_ok()
     }
@@ -142,6 +146,7 @@ impl MemberCommands {
         committed.await.map_err(internal)?
     }
 
+    /// Lets the router sign the result of a command, and writes it to the store. Blocks.
     fn store_proposal(
         &self,
         command: MembersCommand,
@@ -152,11 +157,13 @@ impl MemberCommands {
         let signer = key.clone().map(admin_key::signer);
         let proposed = self.event_loop.change(|router, now| router.propose_members(command, signer, now));
         let proposal = Handle::current().block_on(proposed).map_err(unchanged)?.map_err(refused)?;
+
         let mut ops = vec![StoreOp::Members(proposal.lists.clone())];
         ops.extend(proposal.policies.clone().map(StoreOp::Policies));
         let store = self.store.upgrade().ok_or_else(|| unchanged("the agent is stopping"))?;
         let write = || store.commit_or_discard(ops).map_err(io::Error::other);
         let Some(key) = key else { return write().map(|()| proposal).map_err(unchanged) };
+
         let had_trusted_key = file.read().ok().flatten().is_some_and(|former| Some(former.key()) == trusted);
         // The operator has asked to replace this mesh's key, but no other one.
         if let Some(former) = file.replace(&key, write).map_err(unchanged)?
@@ -165,6 +172,25 @@ impl MemberCommands {
             tracing::warn!(file = %former.display(), "kept the admin key that this node had before");
         }
         Ok(proposal)
+    }
+
+    /// Changes the settings of the mesh. `None` removes a key.
+    async fn set(
+        &self,
+        view: &MembersView,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> Result<(), Failure> {
+        let changes =
+            Values::from_iter(changes.into_iter().map(|(key, value)| (key, value.unwrap_or_default())));
+
+        // On other nodes, the router refuses the change and says why.
+        if view.is_admin
+            && let Some(list) = &view.list
+        {
+            let has_ipv6 = self.inviter.status.borrow().node.ipv6_range.is_some();
+            shared::check_changes(&list.settings.value, &changes, has_ipv6).map_err(invalid)?;
+        }
+        self.change(Change::Set(changes)).await
     }
 
     async fn preview(&self) -> Result<LockPreview, Failure> {
@@ -190,11 +216,13 @@ impl MemberCommands {
             let message = "this node is not in a mesh yet: see `weave status` for the reason";
             return Err(Failure::new(FailureCode::NotReady, message));
         }
+
         let candidates = self.preview().await?.peers;
         let all_encrypt = self.settings.network.encrypt && status.router.plaintext_peers.is_none();
         let keys = BTreeSet::from_iter(keys);
         let known = candidates.into_iter().filter_map(|peer| peer.key.zip(peer.nickname));
         let peers = known.filter(|(key, _)| keys.contains(key)).collect();
+
         let shared = view.list.as_ref().map(|list| list.settings.value.clone()).unwrap_or_default();
         let settings = self.inviter.settings.borrow().changes_for_lock(shared, all_encrypt);
         let change = Change::Lock { peers, settings };
@@ -218,11 +246,13 @@ impl MemberCommands {
                  back, and then run `weave admin accept`",
             ));
         }
+
         let signer = new_key()?;
         let keys = view.admin_key.map(|admin_key| InvitationKeys { admin_key, seed: *signer.seed() });
         let command = self.inviter.command(parse_targets(addresses)?, keys);
         let command = command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))?;
         self.change(Change::Invite { key: signer.key(), lifetime_secs, uses }).await?;
+
         let id = InvitationId::from_key(&signer.key()).to_string();
         let status = membership::status(&self.members.borrow()).unwrap_or_default();
         let invitation = status.invitations.into_iter().find(|invitation| invitation.id == id);
@@ -235,18 +265,21 @@ impl MemberCommands {
         let Some(key) = key.filter(|key| Some(key.key()) == view.admin_key) else {
             return Err(refused("this node does not have the admin key: `weave admin` names the admin node"));
         };
-        let backup = block_in_place(|| Backup::read(&key_to_text(&key), &self.settings.paths.data_dir));
+
+        let key_text = Zeroizing::new(key_to_text(&key));
+        let backup = block_in_place(|| Backup::read(&key_text, &self.settings.paths.data_dir));
         let mut backup = backup.map_err(internal)?;
         let state = &mut backup.state;
-        state.secret = Some(self.inviter.present_secrets().map_err(internal)?.to_lines());
+        state.secret = Some(self.inviter.present_secrets().map_err(internal)?.to_lines().to_string());
         state.mesh_options = Some(token_options::line(&self.inviter.settings.borrow().token_values()));
         state.port_options = vec![format!("--port={}", self.inviter.port)];
-        state
-            .port_options
-            .extend(self.inviter.status.borrow().router.tcp_port.map(|port| format!("--tcp-port={port}")));
+        if let Some(port) = self.inviter.status.borrow().router.tcp_port {
+            state.port_options.push(format!("--tcp-port={port}"));
+        }
         Ok(MembersAnswer::Key(SecretText(backup.to_text().map_err(internal)?)))
     }
 
+    /// Saves a backup for the next start, and requests the restart.
     fn stage(&self, backup: &str) -> Result<(), Failure> {
         if let Some(option) = self.settings.option_against_lock() {
             return Err(refused(format!("an agent with {option} cannot be an admin node")));
@@ -281,12 +314,15 @@ fn candidates(router: &Router) -> Vec<LockCandidate> {
     let mut peers = BTreeMap::new();
     for name in router.ipam().ring_snapshot().owners {
         let saved = router.topology().known_peer(name);
-        let (nickname, key) = saved.map(|peer| (peer.nickname.clone(), peer.key)).unzip();
+        let nickname = saved.map(|peer| peer.nickname.clone());
+        let key = saved.map(|peer| peer.key);
         let supported = saved.is_some_and(|peer| peer.features.has(Features::MEMBERS));
         peers.insert(name, LockCandidate { name, nickname, key, reachable: false, supported });
     }
     for peer in router.topology().peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement) {
-        let (name, nickname, key) = (peer.name, Some(peer.nickname.clone()), Some(peer.key));
+        let name = peer.name;
+        let nickname = Some(peer.nickname.clone());
+        let key = Some(peer.key);
         let supported = peer.features.has(Features::MEMBERS);
         peers.insert(name, LockCandidate { name, nickname, key, reachable: true, supported });
     }

@@ -63,7 +63,7 @@ impl Node {
             founds: plan.founds(),
             peers: plan.targets.iter().map(ToString::to_string).collect(),
             resume: matches!(plan.action, Action::Resume),
-            secret: plan.secrets(&settings).map_err(|error| error.to_string())?.to_lines(),
+            secret: plan.secrets(&settings).map_err(|error| error.to_string())?.to_lines().to_string(),
             init: plan.init,
             notes: Vec::from_iter(plan.warning),
             joins: plan.joins,
