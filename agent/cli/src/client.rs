@@ -19,9 +19,6 @@ use weave_status::answers::policies::PolicyObjects;
 
 use crate::last_failure;
 
-/// The file in the run directory that all agents of a Node lock.
-pub(super) const PRESENCE_FILE: &str = "agents";
-
 /// Time limit for the agent's answer. A little longer than the agent's own limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
 

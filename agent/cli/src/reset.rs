@@ -17,13 +17,14 @@ use weave_settings::access_key::AccessKeyFile;
 use weave_settings::sources::HTTP_PORTS;
 use weave_settings::{DEFAULT_DATA_DIR, DEFAULT_RUN_DIR, DOCKER_SOCKET};
 use weave_state_files::data_dir::{ADMIN_KEY, LOCKED};
+use weave_state_files::presence::PRESENCE_FILE;
 use weave_state_files::run_dir::{DERIVED_KEYS, HANDOVER, NO_UDP_OFFLOAD, POD_PLUGINS};
 use weave_status::peers::locked_membership;
 use weave_status::render;
 use weave_store::Store;
 
 use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
-use super::client::{AgentClient, ClientError, PRESENCE_FILE};
+use super::client::{AgentClient, ClientError};
 use super::cni_files::{self, CniDirs};
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};

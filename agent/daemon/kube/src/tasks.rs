@@ -22,8 +22,7 @@ const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 
 /// The other peers have removed this one, or it belongs to another cluster. So the agent must join again as a new peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the other peers have removed this one from the mesh while it was away")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemovedForGood;
 
 impl Cluster {

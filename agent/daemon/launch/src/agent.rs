@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use weave_flow_cache::CacheThread;
-use weave_kube::RemovedForGood;
 use weave_os::task::TaskGroup;
 use weave_settings::PathSettings;
 
-use crate::handover::{self, Replaced};
+use crate::exit::Exit;
+use crate::handover;
 
 /// The name of the task that writes the store, and closes the links when the agent ends.
 pub(super) const EXECUTOR: &str = "the store";
@@ -22,6 +22,7 @@ pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for ending the flow cache. systemd and the kubelet allow 10 s for the whole stop.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// The signals that stop the agent.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -34,6 +35,7 @@ impl Signals {
         Ok(Self { terminate, interrupt })
     }
 
+    /// Waits for a signal, and logs it.
     pub(super) async fn any(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => tracing::info!("stopping after SIGTERM; pods keep their network"),
@@ -42,6 +44,7 @@ impl Signals {
     }
 }
 
+/// The owner of all tasks. If one of them ends, the agent ends.
 pub(super) struct Agent {
     pub(super) tasks: TaskGroup<TaskExit>,
     /// The names of the tasks that have something to do when the agent ends. [`Self::end`] waits for them.
@@ -54,9 +57,10 @@ pub(super) struct Agent {
     pub(super) shutdown: watch::Sender<bool>,
 }
 
+/// The name and the result of a task that has ended.
 pub(super) struct TaskExit {
     pub(super) task: &'static str,
-    pub(super) result: Result<()>,
+    pub(super) result: Result<Exit>,
 }
 
 impl Agent {
@@ -72,21 +76,23 @@ impl Agent {
         }
     }
 
-    /// Waits for a signal, a request to stop, or the failure of a task.
-    pub(super) async fn run(&mut self, signals: &mut Signals, paths: &PathSettings) -> Result<()> {
+    /// Waits for a signal, a request to stop, or the end of a task. Returns why the agent must end.
+    pub(super) async fn run(&mut self, signals: &mut Signals, paths: &PathSettings) -> Result<Exit> {
         tokio::select! {
-            () = signals.any() => {}
+            () = signals.any() => Ok(Exit::Stop),
             _ = self.stop.recv() => {
-                ensure!(!handover::has_successor(paths), Replaced);
+                if handover::has_successor(paths) {
+                    return Ok(Exit::StandBy);
+                }
                 tracing::info!("stopping for `weave stop` or `weave reset`");
+                Ok(Exit::Stop)
             }
-            Some(()) = self.rejoin.recv() => bail!(RemovedForGood),
-            ended = self.tasks.next() => {
-                let Some(TaskExit { task, result }) = ended else { bail!("a task failed: see the log above") };
-                return result.with_context(|| format!("{task} failed"));
-            }
+            Some(()) = self.rejoin.recv() => Ok(Exit::NewIdentity),
+            ended = self.tasks.next() => match ended {
+                Some(TaskExit { task, result }) => result.with_context(|| format!("{task} failed")),
+                None => bail!("a task failed: see the log above"),
+            },
         }
-        Ok(())
     }
 
     /// Closes the links, so that the peers need not wait for a timeout, and leaves the pods' packets to the kernel.
@@ -97,6 +103,7 @@ impl Agent {
         if let Some(thread) = self.flow_cache.take() {
             let _ = tokio::time::timeout(DETACH_TIMEOUT, thread.stop()).await;
         }
+
         self.shutdown.send_replace(true);
         let mut stored = Ok(());
         let end = async {
@@ -105,7 +112,7 @@ impl Agent {
             {
                 self.closing.remove(ended.task);
                 if ended.task == EXECUTOR {
-                    stored = ended.result.with_context(|| format!("{EXECUTOR} failed"));
+                    stored = ended.result.map(drop).with_context(|| format!("{EXECUTOR} failed"));
                 }
             }
         };

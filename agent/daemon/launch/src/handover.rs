@@ -10,9 +10,7 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -30,17 +28,18 @@ use weave_state_files::run_dir;
 use crate::plan;
 
 /// Is set in a process that has been replaced. It never replaces another agent.
-const STANDBY_VARIABLE: &str = "_WEAVE_STANDBY";
+pub(crate) const STANDBY_VARIABLE: &str = "_WEAVE_STANDBY";
 /// Time limit for an answer of the other agent, and for its end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for the end of the former agent's sockets.
 const SOCKETS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two looks at the store while the predecessor stops.
+/// Time between two checks of the store while the predecessor stops.
 const STOP_INTERVAL: Duration = Duration::from_millis(5);
-/// Time between two looks at the store while an agent stands by.
+/// Time between two checks of the store while an agent stands by.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(25);
 /// Time limit of the trial. The readiness probe of the predecessor's pod must tolerate failures for longer.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time between two requests for the status during the trial.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The right to open the store next. It ends when it is dropped.
@@ -61,6 +60,15 @@ impl Claim {
     }
 }
 
+/// An agent's permission to start. The default is that of an agent without `--handover`.
+#[derive(Default)]
+pub(crate) struct Turn {
+    /// Keeps other agents from the store until this one has opened it.
+    pub(crate) claim: Option<Claim>,
+    /// How well the agent worked that this one has stopped.
+    pub(crate) predecessor: Fitness,
+}
+
 /// How well an agent works. The default is that of an agent that does not run.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Fitness {
@@ -71,7 +79,7 @@ pub(crate) struct Fitness {
 
 impl Fitness {
     /// Reads only the needed fields, because the status may be that of a later version.
-    fn of(status: &Value) -> Self {
+    fn from_status(status: &Value) -> Self {
         let mut peers = status["router"]["peers"].as_array().into_iter().flatten();
         Self {
             is_ready: status["waiting_for"].as_array().is_some_and(Vec::is_empty),
@@ -92,15 +100,16 @@ impl Fitness {
     }
 }
 
-/// Waits until this agent may open the store. Returns how well the agent worked that it has stopped for that.
+/// Waits until this agent may open the store. Stops a running agent for that, unless this one stands by.
 ///
 /// # Errors
 /// Returns an error if this agent could not work in the place of a running one, or if that one does not stop.
-pub(crate) async fn take_over(own: &Invocation) -> Result<(Option<Claim>, Fitness)> {
+pub(crate) async fn take_over(own: &Invocation) -> Result<Turn> {
     let paths = &own.settings.paths;
     if !paths.handover {
-        return Ok((None, Fitness::default()));
+        return Ok(Turn::default());
     }
+
     let stands_by = std::env::var_os(STANDBY_VARIABLE).is_some();
     if !stands_by && weave_store::is_in_use(&paths.data_dir) {
         let checked = plan::check_successor(own.clone()).await.and_then(|()| check_http_ports(&own.settings));
@@ -109,12 +118,13 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<(Option<Claim>, Fitnes
         wait_for_sockets(&own.settings).await;
         return Ok(turn);
     }
+
     loop {
         if let Some(claim) = Claim::take(&paths.run_dir)?
             && !weave_store::is_in_use(&paths.data_dir)
         {
             wait_for_sockets(&own.settings).await;
-            return Ok((Some(claim), Fitness::default()));
+            return Ok(Turn { claim: Some(claim), predecessor: Fitness::default() });
         }
         sleep(STANDBY_INTERVAL).await;
     }
@@ -141,15 +151,20 @@ pub(crate) fn note_http_ports(settings: &Settings) {
 /// Fails if another program than the predecessor has a port for HTTP.
 fn check_http_ports(settings: &Settings) -> Result<()> {
     let noted = std::fs::read_to_string(settings.paths.run_dir.join(HTTP_PORTS)).unwrap_or_default();
+    if noted.is_empty() {
+        return Ok(());
+    }
+
     for address in http_addresses(settings) {
-        if !noted.is_empty() && noted.lines().all(|port| port.parse() != Ok(address.port())) {
+        if noted.lines().all(|port| port.parse() != Ok(address.port())) {
             TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
         }
     }
     Ok(())
 }
 
-async fn stop_predecessor(paths: &PathSettings) -> Result<(Option<Claim>, Fitness)> {
+/// Takes the claim, asks the running agent to stop, and waits until it has closed the store.
+async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
     let deadline = Instant::now() + STOP_TIMEOUT;
     let mut claim = None;
     let mut stopped = None;
@@ -166,8 +181,9 @@ async fn stop_predecessor(paths: &PathSettings) -> Result<(Option<Claim>, Fitnes
         }
         sleep(STOP_INTERVAL).await;
     }
+
     tracing::info!("taking the node over from the previous agent");
-    Ok((claim, stopped.unwrap_or_default()))
+    Ok(Turn { claim, predecessor: stopped.unwrap_or_default() })
 }
 
 /// Waits until the former agent has closed its sockets, which outlast its store. If another program has one, the start says so.
@@ -179,25 +195,40 @@ async fn wait_for_sockets(settings: &Settings) {
 }
 
 fn is_any_socket_taken(settings: &Settings) -> bool {
-    let is_in_use = |error: io::Error| error.kind() == io::ErrorKind::AddrInUse;
     let host = settings.mesh.host.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
-    let is_udp_taken = |port: u16| UdpSocket::bind((host, port)).is_err_and(is_in_use);
-    let is_taken = |address: &ListenAddress| match address {
-        ListenAddress::Tcp(address) => TcpListener::bind(address).is_err_and(is_in_use),
-        ListenAddress::Unix(path) => std::os::unix::net::UnixStream::connect(path).is_ok(),
-        ListenAddress::Off => false,
-    };
-    let mut listeners = vec![settings.watch.http_addr.clone(), settings.watch.metrics_addr.clone()];
-    listeners.extend([SOCKET, "cni.sock"].map(|name| ListenAddress::Unix(settings.paths.run_dir.join(name))));
-    is_udp_taken(settings.mesh.port.get()) || is_udp_taken(SLEEVE_PORT) || listeners.iter().any(is_taken)
+    for port in [settings.mesh.port.get(), SLEEVE_PORT] {
+        if is_in_use(UdpSocket::bind((host, port))) {
+            return true;
+        }
+    }
+
+    let run_dir = &settings.paths.run_dir;
+    has_listener(&settings.watch.http_addr)
+        || has_listener(&settings.watch.metrics_addr)
+        || has_listener(&ListenAddress::Unix(run_dir.join(SOCKET)))
+        || has_listener(&ListenAddress::Unix(run_dir.join("cni.sock")))
 }
 
+fn has_listener(address: &ListenAddress) -> bool {
+    match address {
+        ListenAddress::Tcp(address) => is_in_use(TcpListener::bind(address)),
+        ListenAddress::Unix(path) => std::os::unix::net::UnixStream::connect(path).is_ok(),
+        ListenAddress::Off => false,
+    }
+}
+
+/// Returns whether a bind has failed because another socket has the address.
+fn is_in_use<T>(bound: io::Result<T>) -> bool {
+    bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
+/// Asks the running agent to stop. Returns how well it worked.
 async fn request_stop(run_dir: &Path) -> Result<Fitness> {
     let answer = ask(run_dir, &Request::Status {}).await?;
     ensure!(answer["status"].is_object(), "the agent has sent no status");
     // An agent may end before it has answered this request. The caller sees at the store whether it stops.
     let _ = ask(run_dir, &Request::Shutdown {}).await;
-    Ok(Fitness::of(&answer["status"]))
+    Ok(Fitness::from_status(&answer["status"]))
 }
 
 /// Sends a request to the agent that has the control socket.
@@ -217,7 +248,7 @@ async fn ask(run_dir: &Path, request: &Request) -> Result<Value> {
 pub(crate) async fn pass_trial(run_dir: &Path, predecessor: Fitness) -> Result<()> {
     let deadline = Instant::now() + TRIAL_TIMEOUT;
     let mut answer = Value::Null;
-    while let Some(shortfall) = Fitness::of(&answer["status"]).shortfall(predecessor) {
+    while let Some(shortfall) = Fitness::from_status(&answer["status"]).shortfall(predecessor) {
         if Instant::now() > deadline {
             let problems = answer["status"]["problems"].as_array().into_iter().flatten();
             let summaries: Vec<_> = problems.filter_map(|problem| problem["summary"].as_str()).collect();
@@ -232,20 +263,7 @@ pub(crate) async fn pass_trial(run_dir: &Path, predecessor: Fitness) -> Result<(
     run_dir::mark_serving(run_dir).with_context(|| format!("cannot write to {}", run_dir.display()))
 }
 
-/// The error with which an agent ends for its successor.
-#[derive(Debug, thiserror::Error)]
-#[error("a new agent takes the node over; this one stands by")]
-pub(crate) struct Replaced;
-
 /// Returns whether a successor waits for the store.
 pub(crate) fn has_successor(paths: &PathSettings) -> bool {
     paths.handover && matches!(Claim::take(&paths.run_dir), Ok(None))
-}
-
-/// Executes this program again, which releases all ports and devices. Returns only an error.
-pub(crate) fn stand_by() -> Result<()> {
-    let mut words = std::env::args_os();
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(words.next().unwrap_or_default()).args(words);
-    Err(command.env(STANDBY_VARIABLE, "1").exec()).context("cannot start this program again")
 }

@@ -3,13 +3,15 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use std::ops::ControlFlow;
+
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
 use weave_api::control::{Control, ControlSocket};
 use weave_api::http::{HttpServer, MapSource};
 use weave_controllers::membership::trust;
 use weave_kernel::KernelError;
-use weave_kube::{Cluster, JoinResult, PodCidrChoice, RemovedForGood, has_pods};
+use weave_kube::{Cluster, JoinResult, PodCidrChoice, has_pods};
 use weave_os::task;
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
@@ -28,6 +30,7 @@ use weave_store::Loaded;
 use weave_topology::Target;
 
 use super::derived::first_status;
+use super::exit::Exit;
 use super::plan::StartPlan;
 
 /// The cluster that the agent has joined.
@@ -52,7 +55,7 @@ pub(super) async fn join(
     plan: &mut StartPlan,
     control: &ControlSocket,
     map_source: &MapSource,
-) -> Result<ClusterMembership> {
+) -> Result<ControlFlow<Exit, ClusterMembership>> {
     let settings = &plan.start.resolved.settings.clone();
     let choice = pod_cidr_choice(&plan.start.sources.own, loaded);
     let (served_status, status) =
@@ -80,8 +83,8 @@ pub(super) async fn join(
     let range = pod_cidr.unwrap_or(settings.network.range);
     // The store may be from a former cluster with another range. A new peer has a new store.
     let has_other_range = loaded.ipam.state.as_ref().is_some_and(|state| state.universe != range);
-    if has_other_range && is_unregistered {
-        restart_unless_pods_run(has_pods())?;
+    if has_other_range && is_unregistered && can_become_new_peer(has_pods())? {
+        return Ok(ControlFlow::Break(Exit::NewIdentity));
     }
     if loaded.ipam.state.is_none() && range != settings.network.range {
         let mut own = plan.start.sources.own.clone();
@@ -94,7 +97,14 @@ pub(super) async fn join(
         trust::targets(settings, loaded, kube_peers.iter().cloned().chain(targets).collect());
     plan.trust.secret_file = secret_file.or_else(|| plan.trust.secret_file.take());
     let founding = loaded.founding().cloned().or(founding);
-    Ok(ClusterMembership { cluster, founding, is_unregistered, given, served_status, servers })
+    Ok(ControlFlow::Continue(ClusterMembership {
+        cluster,
+        founding,
+        is_unregistered,
+        given,
+        served_status,
+        servers,
+    }))
 }
 
 fn pod_cidr_choice(own: &Invocation, loaded: &Loaded) -> PodCidrChoice {
@@ -112,12 +122,11 @@ fn pod_cidr_choice(own: &Invocation, loaded: &Loaded) -> PodCidrChoice {
     PodCidrChoice::MeshOrCluster
 }
 
-/// Returns [`RemovedForGood`], which restarts the agent as a new peer, if no pod uses an address of the former cluster.
-fn restart_unless_pods_run(has_pods: Result<bool, KernelError>) -> Result<()> {
-    if !has_pods.context("cannot find out whether pods still use the range of a former cluster")? {
-        bail!(RemovedForGood);
-    }
-    Ok(())
+/// Returns true if no pod uses an address of the former cluster.
+fn can_become_new_peer(has_pods: Result<bool, KernelError>) -> Result<bool> {
+    let has_pods =
+        has_pods.context("cannot find out whether pods still use the range of a former cluster")?;
+    Ok(!has_pods)
 }
 
 /// Answers the command line until the agent has joined.
@@ -198,10 +207,10 @@ mod tests {
 
     #[test]
     fn failed_search_for_pods_is_reported_and_keeps_the_store() {
-        assert!(restart_unless_pods_run(Ok(true)).is_ok());
-        assert!(restart_unless_pods_run(Ok(false)).unwrap_err().is::<RemovedForGood>());
+        assert!(!can_become_new_peer(Ok(true)).unwrap());
+        assert!(can_become_new_peer(Ok(false)).unwrap());
         let failure = KernelError::Socket { what: "netlink", error: std::io::ErrorKind::OutOfMemory.into() };
-        let error = restart_unless_pods_run(Err(failure)).unwrap_err();
-        assert!(!error.is::<RemovedForGood>() && format!("{error:#}").contains("netlink"), "{error:#}");
+        let error = can_become_new_peer(Err(failure)).unwrap_err();
+        assert!(format!("{error:#}").contains("netlink"), "{error:#}");
     }
 }

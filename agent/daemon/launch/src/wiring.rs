@@ -73,6 +73,7 @@ use self::mesh::{Credentials, MeshChannels, Tunnels};
 pub(super) use self::policy_dir::RuleSources;
 use super::agent::{Agent, EXECUTOR, TaskExit};
 use super::derived;
+use super::exit::Exit;
 use super::join_cluster::ClusterMembership;
 
 /// The task that passes on the desired state of the node's network. At the end, it leaves the pods' packets to the kernel.
@@ -330,6 +331,15 @@ impl Wiring {
 
     /// Starts a task whose end stops the agent.
     fn spawn(&mut self, task: &'static str, work: impl Future<Output = Result<()>> + Send + 'static) {
+        self.spawn_with_exit(task, work.map(|result| result.map(|()| Exit::Stop)));
+    }
+
+    /// Starts a task whose result says how the agent ends.
+    fn spawn_with_exit(
+        &mut self,
+        task: &'static str,
+        work: impl Future<Output = Result<Exit>> + Send + 'static,
+    ) {
         // With a box, tokio's code for a task is compiled once, and not for each future.
         self.agent.tasks.spawn(work.map(move |result| TaskExit { task, result }).boxed());
     }

@@ -2,4 +2,5 @@
 
 pub mod data_dir;
 pub mod identity;
+pub mod presence;
 pub mod run_dir;

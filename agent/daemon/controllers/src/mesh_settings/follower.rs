@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 use weave_event_loop::MembersReceiver;
@@ -14,12 +14,12 @@ use weave_os::random::random_bytes;
 use weave_proto::PeerName;
 use weave_proto::peer::members::MemberList;
 use weave_reporting::notes::{Notes, ProblemKind};
+use weave_settings::shared::SharedSettings;
 use weave_settings::sources::{Invocation, MeshValues};
-use weave_settings::table::ENCRYPT;
 use weave_status::applied::{Applied, AppliedHandle};
 
 use super::published::PublishedSettings;
-use super::restart::Restart;
+use super::restart::{self, Restart};
 use super::start::StartSettings;
 use crate::identity::ContainerUpdates;
 use crate::policy_dir::MeshPolicies;
@@ -51,27 +51,43 @@ pub struct ListFollower {
     pub notes: Notes,
 }
 
+/// The result of applying a member list.
+enum Progress {
+    Applied,
+    /// The same list must be applied again.
+    Retry,
+    /// The settings of the list need a restart, and it is this agent's turn.
+    Restart(Restart),
+}
+
 impl ListFollower {
-    /// Holds new containers at once if the mesh is locked. Returns the work, which ends with the error [`Restart`].
-    pub fn start(self) -> impl Future<Output = Result<()>> {
+    /// Holds new containers at once if the mesh is locked. Returns the work, which ends when the agent must restart.
+    pub fn start(self) -> impl Future<Output = Result<Restart>> {
         if self.start.resolved.settings.is_locked {
             self.applied.hold(Some("the agent waits for the settings of its mesh"));
         }
         self.run()
     }
 
-    async fn run(mut self) -> Result<()> {
+    async fn run(mut self) -> Result<Restart> {
         loop {
             let view = self.members.borrow_and_update().clone();
-            let is_settled = match &view.list {
+            let progress = match &view.list {
                 Some(list) => self.follow(list, &view).await?,
-                None => true,
+                None => Progress::Applied,
             };
+            let is_applied = match progress {
+                Progress::Applied => true,
+                Progress::Retry => false,
+                Progress::Restart(restart) => return Ok(restart),
+            };
+
             if !self.published.is_saved() {
                 let current = self.published.subscribe().borrow().clone();
                 block_in_place(|| self.published.publish(&current, &self.notes));
             }
-            if is_settled && self.published.is_saved() && self.policies.is_saved() {
+
+            if is_applied && self.published.is_saved() && self.policies.is_saved() {
                 self.members.changed().await?;
             } else if let Ok(changed) = timeout(RETRY_INTERVAL, self.members.changed()).await {
                 changed?;
@@ -79,22 +95,23 @@ impl ListFollower {
         }
     }
 
-    /// Applies a list, and publishes the result. Returns false if that must be repeated.
-    async fn follow(&mut self, list: &MemberList, view: &MembersView) -> Result<bool> {
+    /// Applies a list, and publishes the result.
+    async fn follow(&mut self, list: &MemberList, view: &MembersView) -> Result<Progress> {
         let mesh = MeshValues::from_list(list, self.me);
         let wanted = self.start.with_mesh(mesh.clone())?;
         let mut errors = wanted.refusals.clone();
         let mut restart_error = None;
+
         self.start.failure.take_if(|failure| failure.values != mesh.values);
         if let Some(failure) = &self.start.failure {
             errors.push(format!("the agent has failed with the new values: {}", failure.error));
         } else if self.start.resolved.needs_restart_for(&wanted) {
             let Err(error) = block_in_place(|| self.check_restart(&mesh)) else {
-                return self.restart(list).await;
+                return Ok(Progress::Restart(self.wait_for_turn(list).await?));
             };
             // The store may have a newer list by now.
             if self.members.has_changed()? {
-                return Ok(false);
+                return Ok(Progress::Retry);
             }
             restart_error =
                 Some(format!("the agent keeps its settings, because it could not start again: {error:#}"));
@@ -102,12 +119,14 @@ impl ListFollower {
             block_in_place(|| self.published.publish(&wanted, &self.notes));
             self.start.running = mesh.values;
         }
+
         errors.extend(restart_error.clone());
-        if self.start.running.get(ENCRYPT.name).is_some_and(|value| value == "true") {
+        if SharedSettings::parse(&self.start.running).encrypts() {
             errors.extend(self.tunnel_error.iter().map(|error| format!("encrypt=true: {error}")));
         }
+
         let is_enforced = self.follow_policies(list, view, wanted.settings.has_mesh_policies, errors).await;
-        Ok(is_enforced && restart_error.is_none())
+        if is_enforced && restart_error.is_none() { Ok(Progress::Applied) } else { Ok(Progress::Retry) }
     }
 
     /// Fails unless the next agent would start, and would have these values.
@@ -119,14 +138,14 @@ impl ListFollower {
         Ok(())
     }
 
-    /// Waits for this agent's turn, and returns the error [`Restart`].
-    async fn restart(&self, list: &MemberList) -> Result<bool> {
+    /// Waits for this agent's turn to restart. A random delay keeps the members from restarting together.
+    async fn wait_for_turn(&self, list: &MemberList) -> Result<Restart> {
         let restart = Restart { last_good: self.start.running.clone(), failure: None };
-        self.applied.hold(Some(&restart.to_string()));
+        self.applied.hold(Some(restart::REASON));
         let members = u32::try_from(list.members.len().min(MAX_SPREAD_MEMBERS))?;
         let share = u32::from(u8::from_ne_bytes(random_bytes()));
         sleep(MIN_RESTART_DELAY + SPREAD_PER_MEMBER * members * share / 256).await;
-        bail!(restart)
+        Ok(restart)
     }
 
     /// Passes the policies to the engine, and publishes the result with the `errors` of the settings. Returns false if the
@@ -142,7 +161,7 @@ impl ListFollower {
             self.await_policies(list);
             return false;
         }
-        let bundle = view.policies.clone().filter(|_| has_policies);
+        let bundle = if has_policies { view.policies.clone() } else { None };
         errors.extend(block_in_place(|| self.policies.set(bundle)).err());
         self.applied.hold(if has_policies && (self.engine.is_none() || self.policies.is_missing()) {
             Some("the agent cannot enforce the policies of the mesh")

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_controllers::membership::secret_history;
 use weave_diagnose::doctor;
-use weave_kube::AgentContext;
+use weave_kube::{AgentContext, RemovedForGood};
 use weave_node::policy::table::PolicyTable;
 use weave_node::policy::{self, PolicyEngine};
 use weave_peer::MeshTrust;
@@ -20,6 +20,7 @@ use weave_settings::{KubernetesSettings, Settings};
 use weave_state_files::data_dir::SECRET_HISTORY;
 
 use super::Wiring;
+use crate::exit::Exit;
 use crate::join_cluster::ClusterMembership;
 
 /// The name of the task that saves the last known policies when the agent ends.
@@ -109,7 +110,10 @@ impl Wiring {
             policies: self.policies.clone(),
             own_pods: self.flow_log.is_on().then(|| self.identities.own_pods().clone()),
         };
-        self.spawn("the Kubernetes client", async move { Err(cluster.run(context).await.into()) });
+        self.spawn_with_exit("the Kubernetes client", async move {
+            let RemovedForGood = cluster.run(context).await;
+            Ok(Exit::NewIdentity)
+        });
     }
 
     /// Starts the task that warns if the cluster's Secret has a retired mesh secret again.
@@ -131,7 +135,8 @@ impl Wiring {
 
     /// Starts the task that warns of networks which the container runtime uses instead of ours.
     pub(super) fn watch_networks(&mut self, dir: PathBuf) {
-        let (names, notes) = (self.paths.names, self.notes.clone());
+        let names = self.paths.names;
+        let notes = self.notes.clone();
         self.spawn("the watch for other networks", async move {
             loop {
                 let warning = conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string());

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::locked::{AdminKeyFile, MemberCommands, MembershipMonitor};
+use weave_controllers::mesh_settings::follower::ListFollower;
 use weave_controllers::mesh_settings::restart::Restart;
 use weave_settings::Settings;
 use weave_state_files::data_dir::LOCKED;
@@ -13,6 +14,7 @@ use weave_state_files::identity::Identity;
 use weave_store::Store;
 
 use super::Wiring;
+use crate::exit::Exit;
 
 /// The time in which the agent answers `weave admin restore`, before it restarts.
 const RESTORE_DELAY: Duration = Duration::from_millis(300);
@@ -23,6 +25,7 @@ impl Wiring {
         if commands.inviter.is_cluster {
             return;
         }
+
         let monitor = MembershipMonitor {
             event_loop: self.event_loop.clone(),
             members: self.members.clone(),
@@ -38,15 +41,22 @@ impl Wiring {
             "the revocation of temporary nodes",
             commands.clone().revoke_absent_nodes(self.notes.clone()),
         );
+
         let restore = Arc::clone(&commands.restore);
-        self.spawn("restoring a backup", async move {
+        self.spawn_with_exit("restoring a backup", async move {
             restore.notified().await;
             tokio::time::sleep(RESTORE_DELAY).await;
-            anyhow::bail!(Restart::with_protections())
+            Ok(Exit::Restart(Restart::with_protections()))
         });
     }
 
-    /// Returns what changes the member list.
+    /// Starts the task that applies the settings of the mesh, and restarts the agent if they need that.
+    pub(super) fn spawn_list_follower(&mut self, follower: ListFollower) {
+        let following = follower.start();
+        self.spawn_with_exit("the settings of the mesh", async move { following.await.map(Exit::Restart) });
+    }
+
+    /// Returns the handler of the commands that change the member list.
     pub(super) fn member_commands(
         &self,
         settings: &Settings,

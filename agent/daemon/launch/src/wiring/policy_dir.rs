@@ -94,7 +94,7 @@ impl Wiring {
             applied: self.applied.clone(),
             notes: self.notes.clone(),
         };
-        self.spawn("the settings of the mesh", follower.start());
+        self.spawn_list_follower(follower);
         published_hash
     }
 }

@@ -1,0 +1,178 @@
+//! Runs the agent from its start to its end, and acts on the way in which it ends.
+//!
+//! ```text
+//!   take over ──> start ──> serve ──> end the tasks ──> Exit::Stop: the process ends
+//!       ^                                   │
+//!       └──────────── execve(2) ────────────┘ Exit::Restart, Exit::StandBy, Exit::NewIdentity
+//! ```
+//!
+//! A process that executes itself keeps its ID, its terminal and its unit, and releases all ports, devices and
+//! locks. A variable tells the next agent why it runs.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use futures_util::FutureExt as _;
+use weave_controllers::mesh_settings::restart;
+use weave_event_loop::lookup::MAX_LOOKUPS;
+use weave_settings::PathSettings;
+use weave_settings::sources::{Invocation, RESTART_VARIABLE};
+use weave_store::Store;
+
+use crate::agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
+use crate::exit::Exit;
+use crate::handover::{self, Fitness, STANDBY_VARIABLE};
+use crate::start::start;
+use crate::systemd;
+
+/// For how long after a start the shared settings count as the cause of a failure.
+const TRIAL_PERIOD: Duration = Duration::from_secs(30);
+
+/// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits
+/// for them.
+const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKUPS + 8;
+
+/// Runs the agent until it is stopped. The caller has set up logging.
+///
+/// # Errors
+/// Returns an error if the agent cannot start, or if one of its tasks fails.
+pub fn launch(own: Invocation) -> Result<()> {
+    weave_kernel::sys::share_heap_between_threads();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
+        .thread_name("weave")
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    let data_dir = own.settings.paths.data_dir.clone();
+    // After an upgrade has replaced the file, the kernel would append " (deleted)" to this path.
+    let installed_binary = std::env::current_exe();
+
+    let mut next_agent = match runtime.block_on(run(own)) {
+        Ok(Exit::Stop) => {
+            runtime.shutdown_background();
+            return Ok(());
+        }
+        Err(error) => {
+            runtime.shutdown_background();
+            return Err(error);
+        }
+        Ok(Exit::Restart(restart)) => {
+            tracing::info!("{}", restart::REASON);
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            running_binary_with(RESTART_VARIABLE, &serde_json::to_string(&restart)?)
+        }
+        Ok(Exit::StandBy) => {
+            tracing::info!("a new agent takes the node over; this one stands by");
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            running_binary_with(STANDBY_VARIABLE, "1")
+        }
+        Ok(Exit::NewIdentity) => {
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            prepare_new_peer(installed_binary, &data_dir)?
+        }
+    };
+
+    // `exec` returns only if it fails.
+    Err(next_agent.exec()).context("cannot start this program again")
+}
+
+/// Returns this process's command with one more variable. An upgrade of the file on the disk has no effect on it.
+fn running_binary_with(variable: &str, value: &str) -> Command {
+    let mut args = std::env::args_os();
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(args.next().unwrap_or_default()).args(args).env(variable, value);
+    command
+}
+
+/// Archives the store, which must be closed. Returns the command for an ordinary first start.
+fn prepare_new_peer(binary: io::Result<PathBuf>, data_dir: &Path) -> Result<Command> {
+    let binary = binary.context("cannot find this program to start it again")?;
+    match Store::archive(data_dir)? {
+        Some(archive) => {
+            tracing::warn!(archive = %archive.display(), "restarting as a new peer; the old store is archived")
+        }
+        None => tracing::warn!("restarting as a new peer"),
+    }
+
+    let mut command = Command::new(binary);
+    command.args(std::env::args_os().skip(1)).env_remove(RESTART_VARIABLE);
+    Ok(command)
+}
+
+/// Takes the node over, starts the agent, runs it, and ends its tasks. Returns why it has ended.
+async fn run(own: Invocation) -> Result<Exit> {
+    let mut signals = Signals::new()?;
+    let paths = own.settings.paths.clone();
+    let turn = tokio::select! {
+        turn = handover::take_over(&own) => turn?,
+        () = signals.any() => return Ok(Exit::Stop),
+    };
+    let predecessor = turn.predecessor;
+
+    let began = Instant::now();
+    let mut fallback = None;
+    let started = tokio::select! {
+        started = start(own, turn, &mut fallback) => started,
+        () = signals.any() => return Ok(Exit::Stop),
+    };
+
+    let mut running = None;
+    let mut ended = match started {
+        Ok(ControlFlow::Continue(agent)) => {
+            serve(running.insert(agent), &mut signals, &paths, predecessor).await
+        }
+        Ok(ControlFlow::Break(exit)) => Ok(exit),
+        Err(error) => Err(error),
+    };
+
+    if let Err(error) = &ended
+        && let Some(fallback) = fallback
+        && began.elapsed() < TRIAL_PERIOD
+    {
+        tracing::error!("{error:#}; trying again with the last good settings of the mesh");
+        ended = Ok(Exit::Restart(fallback.into_restart(error)));
+    }
+
+    let is_restarting = ended.as_ref().is_ok_and(Exit::keeps_clients_waiting);
+    restart::mark(&paths.run_dir, is_restarting);
+    if let Some(agent) = running {
+        let stored = agent.end().await;
+        // If a replaced agent exited, the kubelet would start it again, and it would replace its successor.
+        if !matches!(ended, Ok(Exit::StandBy)) {
+            stored?;
+        }
+    }
+
+    // The next agent would not get a signal that has arrived meanwhile.
+    if is_restarting && signals.any().now_or_never().is_some() {
+        restart::mark(&paths.run_dir, false);
+        return Ok(Exit::Stop);
+    }
+    ended
+}
+
+/// Reports that the agent has started, and waits until it must end.
+async fn serve(
+    agent: &mut Agent,
+    signals: &mut Signals,
+    paths: &PathSettings,
+    predecessor: Fitness,
+) -> Result<Exit> {
+    if let Err(error) = systemd::notify_ready() {
+        // systemd then reports the unit as failed.
+        tracing::warn!(%error, "cannot notify systemd");
+    }
+    restart::mark(&paths.run_dir, false);
+
+    tokio::select! {
+        ended = agent.run(signals, paths) => ended,
+        Err(error) = handover::pass_trial(&paths.run_dir, predecessor), if paths.handover => Err(error),
+    }
+}

@@ -1,0 +1,95 @@
+//! Opens the store and the sockets, decides the settings, and starts the agent's tasks.
+
+use std::ops::ControlFlow;
+
+use anyhow::Result;
+use weave_api::control::ControlSocket;
+use weave_api::http::{HttpServer, MapSource};
+use weave_controllers::attachment::lost_pods;
+use weave_controllers::membership::locked;
+use weave_controllers::mesh_settings::restart::{Fallback, Restart};
+use weave_node::net::{NodeNetwork, NodeSettings};
+use weave_settings::advice;
+use weave_settings::sources::Invocation;
+use weave_state_files::run_dir::DERIVED_KEYS;
+use weave_store::Store;
+
+use crate::agent::Agent;
+use crate::exit::Exit;
+use crate::handover::{self, Turn};
+use crate::plan::{self, StartPlan};
+use crate::wiring::{self, Prepared, RuleSources};
+use crate::{join_cluster, tcp_port};
+
+/// Returns the running agent, or the reason to end before any task runs. If the start fails, the kernel's state
+/// is unchanged.
+///
+/// Sets `fallback` before the first step that shared settings can make fail.
+pub(crate) async fn start(
+    own: Invocation,
+    turn: Turn,
+    fallback: &mut Option<Fallback>,
+) -> Result<ControlFlow<Exit, Agent>> {
+    let data_dir = &own.settings.paths.data_dir;
+    let machine = plan::machine(&own.settings);
+    locked::finish_restore(data_dir, &machine)?;
+
+    // A refused first start creates no store, for example in the directory of a running Weave Net.
+    if weave_store::files(data_dir).is_empty()
+        && let Ok(empty) = Store::preview(data_dir, &machine)
+    {
+        StartPlan::new(own.clone(), &empty, None)?;
+    }
+    let (store, mut loaded) = Store::open(data_dir, &machine)?;
+    drop(turn.claim);
+
+    let mut plan = StartPlan::new(own, &loaded, Restart::of_this_run())?;
+    let settings = &plan.start.resolved.settings;
+    weave_state_files::data_dir::remove_temporary_files(&settings.paths.data_dir);
+    let control = ControlSocket::bind(&settings.paths.run_dir)?;
+    let map_source = MapSource::new(&settings.paths.run_dir);
+
+    let mut cluster = None;
+    if settings.kubernetes.kubernetes {
+        let opened = plan::open_cluster(settings, &loaded)?.after_ready_agent(turn.predecessor.is_ready);
+        match join_cluster::join(opened, &loaded, &mut plan, &control, &map_source).await? {
+            ControlFlow::Continue(joined) => cluster = Some(joined),
+            ControlFlow::Break(exit) => return Ok(ControlFlow::Break(exit)),
+        }
+    } else if let Some(note) = advice::manual_start_note() {
+        tracing::warn!("{note}");
+    }
+
+    let StartPlan { mut start, published, membership, trust, folder } = plan;
+    let settings = &start.resolved.settings.clone();
+    trust.save(settings, &store, &loaded)?;
+    membership.save(&start.resolved, &store, &mut loaded)?;
+    let secrets = trust.secrets(settings)?.cached_in(settings.paths.run_dir.join(DERIVED_KEYS));
+
+    // In a cluster, the servers have run since the agent began to join.
+    let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
+    handover::note_http_ports(settings);
+
+    let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
+    let former_peer = lost_pods::find(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
+
+    *fallback = start.fallback.take();
+    let policies = if settings.has_mesh_policies { loaded.members.policies.clone() } else { None };
+    let prepared = Prepared {
+        tcp_listener: tcp_port::listen(settings),
+        store: store.into(),
+        loaded,
+        secrets,
+        control,
+        http_servers,
+        node,
+        cluster,
+        former_peer,
+        founds_mesh: trust.founds() || membership.founds,
+        must_join: membership.must_join,
+        trust,
+        rules: RuleSources { folder, policies, start, published, tunnel_error: None },
+    };
+    let agent = wiring::start(settings, prepared, map_source).await?;
+    Ok(ControlFlow::Continue(agent))
+}
