@@ -6,7 +6,7 @@ use clap::Args;
 use weave_node::policy::DomainOptions;
 use weave_policy::PodNetwork;
 
-use super::values::{List, ListOf, parse_seconds_in, parse_trimmed};
+use super::values::{List, ListOf, TimeError, parse_seconds_in, parse_trimmed};
 
 /// Network policies with domain names.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -35,6 +35,6 @@ impl DomainSettings {
     }
 }
 
-fn parse_min_ttl(text: &str) -> Result<u32, String> {
+fn parse_min_ttl(text: &str) -> Result<u32, TimeError> {
     parse_seconds_in(text, 1..=86_400)
 }

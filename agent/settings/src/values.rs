@@ -26,7 +26,7 @@ pub use self::name::{Url, did_you_mean, plain_name};
 pub use self::port::PortArg;
 pub(crate) use self::port::parse_port_of;
 pub(crate) use self::setting::{SettingValue, normalise};
-pub use self::time::{Since, parse_seconds, parse_seconds_in};
+pub use self::time::{Since, TimeError, parse_seconds, parse_seconds_in};
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
 pub fn parse_switch(text: &str) -> Result<bool, ValueError> {

@@ -186,7 +186,7 @@ fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
 }
 
 pub(super) fn parse_since(text: &str) -> Result<Since, String> {
-    let since = Since::parse(text, unix_time())?;
+    let since = Since::parse(text, unix_time()).map_err(|error| error.to_string())?;
     if !(1..=RETENTION).contains(&since.seconds_ago) {
         return Err("write a period from 1s to 7d: the log keeps seven days".to_owned());
     }

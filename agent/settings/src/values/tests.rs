@@ -14,7 +14,7 @@ fn durations_are_read_as_people_write_them() {
     for text in ["", "h", "-1h", "1h ago", "500ms", "1 month", "14:30:00", "99999999999999999999d"] {
         assert!(parse_seconds(text).is_err(), "{text}");
     }
-    assert!(parse_seconds_in("2m", 1..=60).unwrap_err().contains("from 1 to 60"));
+    assert!(parse_seconds_in("2m", 1..=60).unwrap_err().to_string().contains("from 1 to 60"));
 }
 
 #[test]
@@ -30,7 +30,12 @@ fn dates_are_in_utc_unless_they_have_an_offset() {
     ] {
         assert_eq!(Since::parse(text, NOW), Ok(Since { seconds_ago: hours * 3600, assumes_utc }), "{text}");
     }
-    assert!(Since::parse("2027-01-15 09:00", NOW).unwrap_err().contains("09:00:00 UTC is in the future"));
+    assert!(
+        Since::parse("2027-01-15 09:00", NOW)
+            .unwrap_err()
+            .to_string()
+            .contains("09:00:00 UTC is in the future")
+    );
     for text in ["10", "2026-02-30", "01/02/2027", "2027-01-15 06:00 CET", "2027-01-15T06:00[Asia/Tokyo]"] {
         assert!(Since::parse(text, NOW).is_err(), "{text}");
     }
