@@ -23,16 +23,17 @@ pub(super) fn run(
     let mut own = review(args.settings, &parser, matches, &file).map_err(CommandError::usage)?;
     // The help texts would otherwise stay in memory for as long as the agent runs.
     drop(parser);
+
     // A restart in place must not fail on files that have changed since the first start, or on a used standard input.
     let is_restart = std::env::var_os(RESTART_VARIABLE).is_some();
-    let is_missing = |name: &String| !is_restart && std::env::var_os(name).is_none();
-    let missing = Vec::from_iter(args::variables().into_iter().filter(is_missing));
+    let missing = if is_restart { Vec::new() } else { unset_variables() };
     if let Some(refusal) = own.settings.refusal().or_else(|| file.refusal(missing.clone())) {
         return Err(CommandError::usage(refusal));
     }
     if !backend.is_privileged() {
         return Err(CommandError::needs_root("run the agent, which needs the capability NET_ADMIN"));
     }
+
     if is_restart {
         own.settings.mesh.resume = true;
     } else {
@@ -42,6 +43,7 @@ pub(super) fn run(
         own.settings.notes.extend(file.unchecked(&missing));
         return report_check(&backend.check(own).map_err(CommandError::Agent)?, terminal);
     }
+
     logging::install(own.settings.log);
     tracing::info!("weave {VERSION}");
     tracing::info!("Command line options: {}", own.summary());
@@ -49,6 +51,11 @@ pub(super) fn run(
         tracing::warn!("{note}");
     }
     backend.launch(own).map_err(CommandError::Agent)
+}
+
+/// Returns the variables of the options that the environment lacks.
+fn unset_variables() -> Vec<String> {
+    args::variables().into_iter().filter(|name| std::env::var_os(name).is_none()).collect()
 }
 
 /// Refuses empty options and those of Weave Net that must not be ignored. Adds the warnings to the settings.
@@ -61,6 +68,7 @@ fn review(
     let found = parser.find_subcommand("launch").zip(matches.subcommand_matches("launch"));
     let (launch, options) = found.ok_or("the command is not `weave launch`")?;
     values::refuse_empty(launch, options)?;
+
     let mut own = Invocation::new(settings, launch, options);
     let variables = args::variables();
     let mut notes = values::unclear_switches(launch, options);

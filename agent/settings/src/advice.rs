@@ -107,7 +107,7 @@ impl Deployment {
             return setting.advice_for_member("VALUE");
         }
         // A variable would not overrule the option.
-        let variable = decision.variable.as_deref().filter(|_| source != Source::Option);
+        let variable = if source == Source::Option { None } else { decision.variable.as_deref() };
         match (decision.is_flag, source) {
             (true, Source::Option) => format!("start the agent without `--{name}`"),
             (true, Source::Default) => self.steps(name, variable, "true"),

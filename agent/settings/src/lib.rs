@@ -422,7 +422,9 @@ impl Settings {
         if let [one, other, ..] = given[..] {
             return Some(format!("give {one} or {other}, not both: each decides who can join the mesh"));
         }
-        if let Some(option) = self.option_against_lock().filter(|_| self.identity.locked) {
+        if let Some(option) = self.option_against_lock()
+            && self.identity.locked
+        {
             return Some(format!(
                 "give --locked (or WEAVE_LOCKED) or {option}, not both: each decides who can join the mesh"
             ));
@@ -522,7 +524,7 @@ impl Settings {
 
     /// Returns the given nickname, or else the Node's name or the host name.
     pub fn nickname(&self) -> Nickname {
-        let node = self.kubernetes.node_name().filter(|_| self.kubernetes.kubernetes);
+        let node = if self.kubernetes.kubernetes { self.kubernetes.node_name() } else { None };
         let given = self.identity.nickname.clone();
         given.or_else(|| node.map(Nickname::lossy)).unwrap_or_else(host_name)
     }

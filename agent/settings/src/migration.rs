@@ -41,7 +41,8 @@ impl MigrationSettings {
         if settings.mesh.port.get() == settings.names.vxlan_port {
             return Some(format!("choose another --port: packets of pods use {}", settings.mesh.port));
         }
-        let (old, range) = (self.migrate_from?, settings.network.range);
+        let old = self.migrate_from?;
+        let range = settings.network.range;
         if range.overlaps(old.range) {
             return Some(format!(
                 "the range {range} overlaps that of {old}: choose another with --ipalloc-range (or IPALLOC_RANGE)"

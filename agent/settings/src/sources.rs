@@ -246,9 +246,11 @@ impl MeshValues {
     pub fn founding(founder: &Invocation) -> Self {
         let mut values = Values::new();
         for setting in TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart) {
-            let own = founder.is_explicit(setting.name).then(|| (setting.read)(&founder.settings));
-            let value = own.or_else(|| setting.protection.map(str::to_owned));
-            values.extend(value.map(|value| (setting.name.to_owned(), value)));
+            if founder.is_explicit(setting.name) {
+                values.insert(setting.name.to_owned(), (setting.read)(&founder.settings));
+            } else if let Some(protection) = setting.protection {
+                values.insert(setting.name.to_owned(), protection.to_owned());
+            }
         }
         if founder.settings.tunnels.password().is_some() {
             values.insert(ENCRYPT.name.to_owned(), "true".to_owned());

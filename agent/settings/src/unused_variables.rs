@@ -65,7 +65,10 @@ fn note(name: &str, value: &str, known: &BTreeSet<String>) -> Option<String> {
     if known.contains(&meant) && has_own_prefix(&meant) {
         return Some(format!("{name:?} has no effect: write {meant}"));
     }
-    has_own_prefix(name).then(|| format!("{name} is unknown: is it misspelt? See `weave launch --help`"))
+    if !has_own_prefix(name) {
+        return None;
+    }
+    Some(format!("{name} is unknown: is it misspelt? See `weave launch --help`"))
 }
 
 fn has_own_prefix(name: &str) -> bool {

@@ -151,19 +151,25 @@ impl MeshChange<'_> {
         let is_safe =
             |value: &str| setting.protection.map_or(value != POLICY_DIR.default, |safe| value == safe);
         let protects = setting.protection.is_some() || setting.sharing == Sharing::Policies;
-        let loss = setting.loss.filter(|_| protects);
+        let loss = if protects { setting.loss } else { None };
         let Some(present) = present else {
-            let note = match self.after.filter(|_| self.source == Source::Mesh) {
-                Some(value) => loss.filter(|_| !is_safe(value)).map(str::to_owned),
+            let shared = if self.source == Source::Mesh { self.after } else { None };
+            let note = match shared {
+                Some(value) if is_safe(value) => None,
+                Some(_) => loss.map(str::to_owned),
                 None => loss.map(|loss| format!("settings unknown; depending on the node's options, {loss}")),
             };
             return Vec::from_iter(note);
         };
         let own = present.without_mesh();
-        let shared = self.after.filter(|_| self.source > own.source);
+        let shared = if self.source > own.source { self.after } else { None };
         let value = shared.unwrap_or(&own.value);
         let ends = !is_safe(value) && value != present.chosen.value;
-        let mut notes = Vec::from_iter(loss.filter(|_| ends).map(str::to_owned));
+
+        let mut notes = Vec::new();
+        if ends && let Some(loss) = loss {
+            notes.push(loss.to_owned());
+        }
         let origin = own.source.description();
         if shared.is_none() && self.after != Some(value) {
             notes.push(format!("{name}={value} applies, from {origin}"));

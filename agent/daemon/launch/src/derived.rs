@@ -126,7 +126,7 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
 
 /// Returns the domain of the agent's DNS server. `None` if it has no server.
 pub(super) fn dns_domain(settings: &Settings) -> Option<String> {
-    settings.serves_dns().then(|| settings.network.dns_domain.to_string())
+    if settings.serves_dns() { Some(settings.network.dns_domain.to_string()) } else { None }
 }
 
 pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSettings {

@@ -28,6 +28,7 @@ use weave_store::{Loaded, Store};
 
 use crate::derived;
 
+/// All decisions of a start.
 pub(crate) struct StartPlan {
     pub(crate) start: StartSettings,
     pub(crate) published: PublishedSettings,
@@ -38,28 +39,28 @@ pub(crate) struct StartPlan {
 }
 
 impl StartPlan {
+    /// Returns the plan, or the reason why the start is refused.
     pub(crate) fn new(mut own: Invocation, loaded: &Loaded, restart: Option<Restart>) -> Result<Self> {
         let leaves_range_to_cluster = own.leaves_range_to_cluster();
         if leaves_range_to_cluster && let Some(state) = &loaded.ipam.state {
             own.use_cluster_range(state.universe);
         }
+
         let membership = locked::plan(&own.settings, loaded)?;
         let start = StartSettings::new(own, loaded, membership.founds, restart)?;
         let settings = &start.resolved.settings;
+
         old_network::check_names(settings.names, &settings.paths.data_dir)?;
         check_running_pods(settings, loaded)?;
         let policy_dir = settings.network.policy_dir.as_deref();
         let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;
-        // After the first split the range is fixed, so the agent only warns of an overlap with a route.
-        // The cluster's range is checked when the agent joins.
+
+        // After the initial allocation the pod CIDR is fixed, so the agent only warns of an overlap with a route.
+        // The cluster's pod CIDR is checked when the agent joins.
         if loaded.founding().is_none() && !leaves_range_to_cluster {
-            for range in settings.network.ranges() {
-                if let Some(overlap) = overlap::find(settings.names, range)? {
-                    let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-                    bail!("{overlap}. For another range, {}", setting.advice("CIDR", false));
-                }
-            }
+            check_overlaps(settings)?;
         }
+
         let trust = trust::plan(settings, loaded, lost_pods::other_peer(loaded)?.is_some())?;
         let published = PublishedSettings::open(&start.resolved, loaded);
         Ok(Self { start, published, membership, trust, folder })
@@ -78,18 +79,31 @@ impl StartPlan {
     }
 }
 
+/// Refuses a pod CIDR that overlaps with a network of the node.
+fn check_overlaps(settings: &Settings) -> Result<()> {
+    for range in settings.network.ranges() {
+        if let Some(overlap) = overlap::find(settings.names, range)? {
+            let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
+            bail!("{overlap}. For another range, {}", setting.advice("CIDR", false));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses `--second-names` while pods use the usual bridge. They would lose their network.
 fn check_running_pods(settings: &Settings, loaded: &Loaded) -> Result<()> {
-    let is_running =
-        |name: &str| name.starts_with(USUAL.port_prefix) && weave_kernel::sys::device_index(name).is_ok();
     let mut ports = loaded.ipam.allocations.iter().filter_map(|allocation| allocation.port.as_ref());
-    if settings.names.are_second() && ports.any(|port| is_running(&port.host_interface)) {
+    if settings.names.are_second() && ports.any(|port| is_port_of_usual_bridge(&port.host_interface)) {
         bail!(
             "the pods of this node are on the bridge {}: remove --second-names (or WEAVE_SECOND_NAMES)",
             USUAL.bridge
         );
     }
     Ok(())
+}
+
+fn is_port_of_usual_bridge(device: &str) -> bool {
+    device.starts_with(USUAL.port_prefix) && weave_kernel::sys::device_index(device).is_ok()
 }
 
 /// Fails unless the node has the addresses on which the agent must listen.
@@ -100,6 +114,7 @@ fn check_addresses(settings: &Settings) -> Result<()> {
             hosts.push(address.ip());
         }
     }
+
     for host in hosts.into_iter().filter(|host| !host.is_unspecified()) {
         UdpSocket::bind((host, 0)).with_context(|| format!("cannot listen on {host}"))?;
     }
@@ -108,13 +123,20 @@ fn check_addresses(settings: &Settings) -> Result<()> {
 
 /// Returns a warning if an option gives another secret than the one that the node has saved.
 fn other_secret_warning(settings: &Settings, trust: &TrustPlan) -> Option<String> {
+    if settings.kubernetes.kubernetes {
+        return None;
+    }
+
     let file = SECRET.at(&settings.paths.data_dir);
-    let saved = Secrets::from_file(file.path()).ok().filter(|_| !settings.kubernetes.kubernetes)?;
+    let saved = Secrets::from_file(file.path()).ok()?;
     let given = trust.secrets(settings).ok()?;
-    (!given.overlaps(&saved))
-        .then(|| format!("peers with the secret in {} will refuse this node", file.path().display()))
+    if given.overlaps(&saved) {
+        return None;
+    }
+    Some(format!("peers with the secret in {} will refuse this node", file.path().display()))
 }
 
+/// Returns the machine of `--machine-id`, or else this one.
 pub(crate) fn machine(settings: &Settings) -> Machine {
     settings.identity.machine_id.as_deref().map_or_else(Machine::this, Machine::named)
 }
@@ -126,10 +148,13 @@ pub(crate) fn machine(settings: &Settings) -> Machine {
 pub fn check(own: Invocation) -> Result<Vec<String>> {
     let StartPlan { start, mut published, trust, .. } = StartPlan::rehearse(own)?;
     check_tunnels(&start.resolved.settings)?;
+
     let mut warnings = published.warnings(&start.resolved);
     warnings.extend(derived::hidden_peer_warning(&start.resolved.settings, &trust.targets));
     warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
-    warnings.extend(check_resolv_conf(&start.resolved.settings).err().map(|error| format!("{error:#}")));
+    if let Err(error) = check_resolv_conf(&start.resolved.settings) {
+        warnings.push(format!("{error:#}"));
+    }
     warnings.extend(trust.warning);
     warnings.extend(start.resolved.refusals);
     Ok(warnings)
@@ -141,6 +166,7 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     let settings = &start.resolved.settings;
     check_tunnels(settings)?;
     check_resolv_conf(settings)?;
+
     if settings.kubernetes.kubernetes {
         let loaded = Store::preview(&settings.paths.data_dir, &machine(settings))?;
         let cluster = open_cluster(settings, &loaded)?;
@@ -148,6 +174,7 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
         cluster.check_rollout(settings.names).await?;
         trust.secret_file.get_or_insert_with(|| SECRET.at(&settings.paths.data_dir).path().to_owned());
     }
+
     if let Ok(secrets) = trust.secrets(settings) {
         weave_peer::list_fingerprint(&secrets.cached_in(settings.paths.run_dir.join(DERIVED_KEYS)))?;
     }
@@ -174,7 +201,7 @@ fn check_resolv_conf(settings: &Settings) -> Result<()> {
 
 pub(crate) fn open_cluster(settings: &Settings, loaded: &Loaded) -> Result<Cluster> {
     let has_own_secret = settings.identity.secret_file.is_some();
-    let secret_copy = (!has_own_secret).then(|| SECRET.at(&settings.paths.data_dir));
+    let secret_copy = if has_own_secret { None } else { Some(SECRET.at(&settings.paths.data_dir)) };
     Ok(Cluster::open(&settings.kubernetes, &settings.network, &settings.ipam.init, secret_copy, loaded)?)
 }
 

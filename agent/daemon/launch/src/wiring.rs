@@ -132,7 +132,10 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
     let router = derived::router(settings, &trust, loaded, founding, has_tun)?;
-    router.warnings().into_iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in router.warnings() {
+        tracing::warn!("{warning}");
+    }
+
     let (mut wiring, channels) = Wiring::new(&mut rules, router, &identity, static_status, prepared.node);
     wiring.report_obstacles(settings, &trust, rules.tunnel_error.as_deref());
     if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
@@ -146,6 +149,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
     peers.use_tcp(prepared.tcp_listener.ok().flatten(), settings.tcp.proxy());
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
+
     if !settings.names.are_second()
         && weave_net::remove_bridge().context("cannot remove the bridge of Weave Net")?
     {
@@ -323,7 +327,9 @@ impl Wiring {
     /// Shows the settings that cannot have their effect on this node.
     fn report_obstacles(&self, settings: &Settings, trust: &TrustPlan, tunnel_error: Option<&str>) {
         self.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
-        if let Some(error) = tunnel_error.filter(|_| derived::carries_packets(settings)) {
+        if let Some(error) = tunnel_error
+            && derived::carries_packets(settings)
+        {
             let note = format!("this node cannot encrypt: {error}; correct that, and restart the agent");
             self.notes.set(ProblemKind::NoTunnels, Some(note));
         }
@@ -379,7 +385,8 @@ impl Wiring {
         self.spawn_endless("the event loop", "the executor has ended", core.event_loop.run());
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
-        let (status, event_loop) = (self.status.clone(), self.event_loop.clone());
+        let status = self.status.clone();
+        let event_loop = self.event_loop.clone();
         let mesh = self.event_loop.clone();
         let ask: AskPeer = Box::new(move |peer, query, timeout| {
             let mesh = mesh.clone();
@@ -603,7 +610,8 @@ impl Wiring {
     /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has left.
     fn watch_old_network(&mut self, settings: &Settings) {
         if let Some(old) = settings.migration.migrate_from {
-            let (proc_sys, encrypts) = (settings.paths.proc_sys.clone(), settings.network.encrypt);
+            let proc_sys = settings.paths.proc_sys.clone();
+            let encrypts = settings.network.encrypt;
             let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
             self.spawn_endless("the watch of the old network", "it has ended", task);
             let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());

@@ -163,12 +163,14 @@ impl ConnectionManager {
     }
 
     fn on_dial(&mut self, dial: DialId, addr: SocketAddr) {
-        let (attempt, endpoint) = (self.attempt(Protocol::Udp), self.endpoint.clone());
+        let attempt = self.attempt(Protocol::Udp);
+        let endpoint = self.endpoint.clone();
         self.tasks.spawn(attempt.dial(dial, endpoint, addr, None));
     }
 
     fn on_dial_tcp(&mut self, dial: DialId, target: Target) {
-        let (attempt, proxy) = (self.attempt(Protocol::Tcp), self.proxy.clone());
+        let attempt = self.attempt(Protocol::Tcp);
+        let proxy = self.proxy.clone();
         self.tasks.spawn(async move {
             match dial_tcp(&target, &proxy, &attempt.trust).await {
                 Ok((endpoint, carrier, addr)) => {
@@ -185,7 +187,8 @@ impl ConnectionManager {
             lock(&self.shared.tcp_links).values().find(|link| (link.addr, link.key) == (addr, key)).cloned();
         let protocol = if tcp_link.is_some() { Protocol::Tcp } else { Protocol::Udp };
         let Some(attempt) = self.attempt(protocol).for_data() else { return };
-        let (udp, proxy) = (self.endpoint.clone(), self.proxy.clone());
+        let udp = self.endpoint.clone();
+        let proxy = self.proxy.clone();
         self.tasks.spawn(async move {
             let Some(TcpLink { target, .. }) = tcp_link else { return attempt.dial(&udp, addr, key).await };
             match dial_tcp(&target, &proxy, &attempt.trust).await {
@@ -196,7 +199,8 @@ impl ConnectionManager {
     }
 
     fn attempt(&self, protocol: Protocol) -> ConnectionAttempt {
-        let (shared, next_link) = (Arc::clone(&self.shared), Arc::clone(&self.next_link));
+        let shared = Arc::clone(&self.shared);
+        let next_link = Arc::clone(&self.next_link);
         ConnectionAttempt { shared, next_link, trust: self.trust.clone(), protocol }
     }
 }
@@ -344,7 +348,8 @@ impl ConnectionAttempt {
     async fn run(self, established: EstablishedLink, dial: Option<DialId>, target: Option<Target>) {
         let Self { shared, next_link, protocol, .. } = self;
         let link = LinkId(next_link.fetch_add(1, Ordering::Relaxed));
-        let (addr, key) = (established.remote_addr(), established.key);
+        let addr = established.remote_addr();
+        let key = established.key;
         let dialled_addr = established.dialled_ip().map(|ip| SocketAddr::new(ip, shared.listen.port()));
         let up = LinkUp {
             link,

@@ -126,7 +126,8 @@ impl DataAttempt {
     }
 
     fn report_up(&self, key: PeerKey, dialled: bool, connection: Connection) {
-        let (peer, protocol) = (identity::name_of(&key), self.protocol);
+        let peer = identity::name_of(&key);
+        let protocol = self.protocol;
         self.report(DataConnectionEvent::Up { peer, dialled, protocol, connection });
     }
 

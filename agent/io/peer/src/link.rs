@@ -76,7 +76,8 @@ pub(super) struct LinkHandle {
 
 impl LinkHandle {
     fn new(certificate: CertificateDer<'static>, connection: Connection, watchdog: Arc<Watchdog>) -> Self {
-        let (queued, refused) = (Notify::new(), Notify::new());
+        let queued = Notify::new();
+        let refused = Notify::new();
         Self {
             queue: Mutex::default(),
             queued,
@@ -251,7 +252,8 @@ impl EstablishedLink {
             reason = self.handle.watchdog.run() => return reason,
             refusal = self.handle.closed() => LinkEnd::Refuse(refusal),
         };
-        let (skipped, dropped) = (self.reader.framer.skipped(), lock(&self.handle.queue).dropped());
+        let skipped = self.reader.framer.skipped();
+        let dropped = lock(&self.handle.queue).dropped();
         if skipped > 0 || dropped > 0 {
             tracing::debug!(skipped, dropped, "link skipped unknown messages or dropped queued ones");
         }

@@ -106,11 +106,17 @@ impl VersionQueue {
     }
 
     fn pop_request(&mut self) -> Option<Vec<PeerName>> {
-        (!self.requested.is_empty()).then(|| take(&mut self.requested).into_iter().collect())
+        if self.requested.is_empty() {
+            return None;
+        }
+        Some(take(&mut self.requested).into_iter().collect())
     }
 
     fn pop_news(&mut self, with_news: bool) -> Option<Vec<VersionStamp>> {
-        (with_news && !self.news.is_empty()).then(|| take(&mut self.news).into_values().collect())
+        if !with_news || self.news.is_empty() {
+            return None;
+        }
+        Some(take(&mut self.news).into_values().collect())
     }
 }
 
@@ -244,7 +250,10 @@ impl SendQueue {
         // Donations must precede announcements of new pods. Without the donation, the receiver may think that another peer owns
         // the pod's address, and ignore the pod.
         let is_due = with_news || !self.announcements.is_empty();
-        (is_due && !self.donations.is_empty()).then(|| take(&mut self.donations).into_iter().collect())
+        if !is_due || self.donations.is_empty() {
+            return None;
+        }
+        Some(take(&mut self.donations).into_iter().collect())
     }
 
     /// Adds a query, and drops the oldest until all fit.

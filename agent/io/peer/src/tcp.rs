@@ -90,7 +90,8 @@ impl SecuredStream {
     fn new(stream: TlsStream<TcpStream>) -> io::Result<Self> {
         let (tcp, _) = stream.get_ref();
         tcp.set_nodelay(true)?;
-        let (local, remote) = (endpoint::canonical(tcp.local_addr()?), endpoint::canonical(tcp.peer_addr()?));
+        let local = endpoint::canonical(tcp.local_addr()?);
+        let remote = endpoint::canonical(tcp.peer_addr()?);
         Ok(Self { stream, local, remote })
     }
 
@@ -149,7 +150,9 @@ async fn read_datagrams(
     loop {
         // A proxy with Nagle's algorithm holds data back until it has an acknowledgement, which the kernel may delay for 40 ms.
         // The kernel forgets this option, so it is set before each wait.
-        if let Some(socket) = socket.as_ref().filter(|_| stream.buffer().is_empty()) {
+        if let Some(socket) = &socket
+            && stream.buffer().is_empty()
+        {
             rustix::net::sockopt::set_tcp_quickack(socket, true)?;
         }
         let len = stream.read_u16().await?;

@@ -95,7 +95,8 @@ impl Watchdog {
 
     /// Waits until a probe gets no reply. Then closes the connection, and returns the reason.
     pub async fn run(&self) -> Reason {
-        let (mut before, mut last_received) = (self.frames(), Instant::now());
+        let mut before = self.frames();
+        let mut last_received = Instant::now();
         // `None` while no probe waits for its reply.
         let mut deadline: Option<Instant> = None;
         let mut tick = Instant::now() + TICK;
@@ -111,7 +112,8 @@ impl Watchdog {
                     continue;
                 }
             };
-            let (frames, now) = (self.frames(), Instant::now());
+            let frames = self.frames();
+            let now = Instant::now();
             tick = align(now.into_std() + TICK).into();
             let has_received = frames.received != before.received;
             let is_unanswered = frames.sent != before.sent && !has_received;

@@ -62,7 +62,8 @@ impl DataFile {
     /// Returns an error if the file is unreadable, is damaged, or has the format of another version.
     pub fn read<T>(&self, parse: impl FnOnce(BufReader<File>) -> io::Result<T>) -> io::Result<Option<T>> {
         let parsed = File::open(&self.path).and_then(|file| {
-            let (mut reader, mut header) = (BufReader::new(file), Vec::new());
+            let mut reader = BufReader::new(file);
+            let mut header = Vec::new();
             reader.by_ref().take(self.kind.header.len() as u64).read_to_end(&mut header)?;
             if header != self.kind.header.as_bytes() {
                 return Err(io::Error::other("it is damaged, or has the format of another version"));
@@ -125,7 +126,8 @@ impl DataFile {
 
     /// Like [`Self::write_json`], but another thread waits for the disk.
     pub async fn write_json_async(&self, content: &(impl Serialize + Sync)) -> io::Result<u64> {
-        let (file, text) = (self.clone(), serde_json::to_vec(content));
+        let file = self.clone();
+        let text = serde_json::to_vec(content);
         tokio::task::spawn_blocking(move || file.write_with(|writer| writer.write_all(&text?))).await?
     }
 
@@ -147,7 +149,7 @@ impl DataFile {
     }
 
     fn own_folder(&self) -> Option<&Path> {
-        self.path.parent().filter(|_| self.kind.name.contains('/'))
+        if self.kind.name.contains('/') { self.path.parent() } else { None }
     }
 
     fn create_folder(&self) -> io::Result<()> {
@@ -170,7 +172,8 @@ impl DataFile {
     }
 
     fn describe(&self, action: &str, error: &io::Error) -> io::Error {
-        let (content, path) = (self.kind.content, self.path.display());
+        let content = self.kind.content;
+        let path = self.path.display();
         io::Error::new(error.kind(), format!("cannot {action} {content} in {path}: {error}"))
     }
 }

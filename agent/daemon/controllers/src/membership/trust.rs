@@ -180,7 +180,10 @@ pub fn targets(settings: &Settings, loaded: &Loaded, further: Vec<Target>) -> Ve
     let given = [settings.mesh.peers.concat(), further].concat();
     // In a cluster, the saved peers are used until the API server sends the Nodes.
     let resumes = settings.mesh.resume || (settings.kubernetes.kubernetes && given.is_empty());
-    loaded.targets.clone().filter(|_| resumes).unwrap_or(given)
+    match &loaded.targets {
+        Some(saved) if resumes => saved.clone(),
+        Some(_) | None => given,
+    }
 }
 
 /// Returns whether a token has made this machine one outside a cluster, at this start or an earlier one.

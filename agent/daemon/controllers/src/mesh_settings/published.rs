@@ -36,6 +36,7 @@ impl PublishedSettings {
         let advice = "check that this start lacks none, and restart the agent";
         let read_error = read.as_ref().err().map(|error| format!("{error}; {advice}"));
         let saved = read.ok().flatten();
+
         let mut expected = saved.clone().unwrap_or_default();
         if settings.kubernetes.kubernetes {
             expected.remove(POLICY_DIR.name);
@@ -48,6 +49,7 @@ impl PublishedSettings {
                 expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| "FOLDER".to_owned());
             }
         }
+
         let current = watch::Sender::new(resolved.clone());
         Self { current, file, saved, read_error, expected, last_warnings: Vec::new(), has_tcp_port: false }
     }
@@ -65,12 +67,14 @@ impl PublishedSettings {
     pub fn warnings(&mut self, resolved: &Resolved) -> Vec<String> {
         let mut warnings = resolved.settings.notes.clone();
         warnings.extend(self.read_error.clone());
+
         let last_port = self.expected.get(TCP_PORT.name).cloned();
         warnings.extend(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
         if resolved.settings.network.tcp_port.is_some() && !self.has_tcp_port {
             self.expected.remove(TCP_PORT.name);
             self.expected.extend(last_port.map(|port| (TCP_PORT.name.to_owned(), port)));
         }
+
         warnings.extend(resolved.ignored_options());
         if resolved.settings.network.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
             let remedy = MTU.advice(&Mtu::MAX_JUMBO.to_string(), resolved.settings.is_locked);
@@ -100,13 +104,16 @@ impl PublishedSettings {
                 )),
             }
         }
+
         // The command line has logged its own notes.
         for warning in warnings.iter().skip(resolved.settings.notes.len()) {
             if !self.last_warnings.contains(warning) {
                 tracing::warn!("{warning}");
             }
         }
-        notes.show(ProblemKind::Options, (!warnings.is_empty()).then(|| warnings.join("\n")));
+
+        let text = if warnings.is_empty() { None } else { Some(warnings.join("\n")) };
+        notes.show(ProblemKind::Options, text);
         self.last_warnings = warnings;
         self.current.send_replace(resolved.clone());
     }

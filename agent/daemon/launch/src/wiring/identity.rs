@@ -76,8 +76,10 @@ impl Wiring {
             tcp_port: self.tcp_port,
         };
         self.spawn("the identities of containers", tracker.run());
-        let (data_dir, event_loop) = (self.paths.data_dir.clone(), self.event_loop.clone());
-        let (changes, notes) = (self.label_changes.clone(), self.notes.clone());
+        let data_dir = self.paths.data_dir.clone();
+        let event_loop = self.event_loop.clone();
+        let changes = self.label_changes.clone();
+        let notes = self.notes.clone();
         self.spawn("the saved identities", async move {
             keep_listings(&data_dir, &event_loop, changes, &notes).await
         });
@@ -90,7 +92,8 @@ impl Wiring {
         cni: &Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         policy_hash: watch::Receiver<Option<u64>>,
     ) -> Result<()> {
-        let (run_dir, joined) = (&settings.paths.run_dir, Arc::new(Notify::new()));
+        let run_dir = &settings.paths.run_dir;
+        let joined = Arc::new(Notify::new());
         let plugin = DockerPlugin::bind(
             Arc::clone(cni),
             run_dir,

@@ -91,12 +91,14 @@ impl Wiring {
         let report = report_secrets(peers.mesh_trust(), self.inputs.clone());
         self.spawn_endless("the reports of secrets", "the event loop has ended", report);
 
-        let quic = tunnels.uses_quic.then(|| {
+        let mut quic = None;
+        if tunnels.uses_quic {
             let (admitted, events) = mpsc::unbounded_channel();
             let filter = admit_data_connections(quic_event_queue, self.members.clone(), admitted);
             self.spawn_endless("the admission of data connections", "its queue has ended", filter);
-            QuicDialer { dialer: peers.data_dialer(), events }
-        });
+            quic = Some(QuicDialer { dialer: peers.data_dialer(), events });
+        }
+
         let link_address = peers.local_addr()?;
         let services = PeerServices { link_address, keys: peers.keys(), trust: peers.mesh_trust(), quic };
         let driver = Driver::new(tunnels.driver_settings, tunnels.opened, services, command_queue, reports);

@@ -25,7 +25,7 @@ impl Wiring {
         if let Some(names) = self.dns_names.clone() {
             self.spawn_endless(NAMES, "it has ended", names.clone().keep_saved(self.shutdown.clone()));
             self.agent.closing.insert(NAMES);
-            adapter.dns = settings.serves_dns().then(|| self.spawn_dns(settings, names));
+            adapter.dns = if settings.serves_dns() { Some(self.spawn_dns(settings, names)) } else { None };
         }
         if settings.network.multicast {
             adapter.members = Some(self.spawn_multicast());

@@ -74,7 +74,8 @@ impl ProxyLogins {
     }
 
     fn handle_status(&self, status: u16) {
-        let (mut last, at) = (lock(&self.last), Instant::now());
+        let mut last = lock(&self.last);
+        let at = Instant::now();
         if is_refusal(status) {
             let step = match *last {
                 // Logins that were on their way together count as one.

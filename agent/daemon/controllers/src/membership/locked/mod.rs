@@ -17,7 +17,7 @@ mod monitor;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use weave_members::{Admin, Lists, MembersConfig, sign_request};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
@@ -57,11 +57,13 @@ pub fn finish_restore(data_dir: &Path, machine: &Machine) -> Result<()> {
     if !staged.exists() {
         return Ok(());
     }
+
     let failed = || format!("cannot restore the backup {}", staged.path().display());
     let backup =
         Backup::read(&read_text(RESTORE, data_dir)?.unwrap_or_default(), data_dir).with_context(failed)?;
     let _lock = backup.install(data_dir, machine).with_context(failed)?;
     let former = AdminKeyFile::at(data_dir).replace(&backup.key, || Ok(()))?;
+
     let former_key = former.map(|path| path.display().to_string());
     tracing::info!(peer = %backup.peer, former_key, "restored the admin node from a backup");
     Ok(staged.remove()?)
@@ -74,31 +76,24 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     let has_list = !loaded.members.lists.lists.is_empty();
     let awaits_list =
         !has_list && (invitation.is_some() || (token.is_none() && loaded.members.lists.admin_key.is_some()));
-    let key_file = ADMIN_KEY.at(&settings.paths.data_dir);
+
     let mark = LOCKED.at(&settings.paths.data_dir);
     if !has_list && !awaits_list && mark.exists() {
-        let restore = key_file.exists().then(|| {
-            let folder = settings.paths.data_dir.display();
-            format!(" (if this replaces the lost admin node, run `weave admin restore` with its backup, or with {folder})")
-        });
-        bail!(
-            "this node was in a locked mesh, but has no member list (was its store deleted, or its disk copied?): start it with \
-             the command that `weave invite` prints on the admin node{}; if the mesh is no longer locked, delete {}; to start \
-             a new mesh, run `weave reset` first",
-            restore.unwrap_or_default(),
-            mark.path().display()
-        );
+        return Err(missing_list_error(&settings.paths.data_dir));
     }
     if let Some(option) = settings.option_against_lock()
         && (awaits_list || (has_list && loaded.members.is_locked()))
     {
         bail!("this node belongs to a locked mesh: remove {option}, or leave that mesh with `weave reset`");
     }
+
     let is_new = loaded.founding().is_none();
     let founds = settings.identity.locked && is_new && !has_list && !awaits_list;
     if founds && (token.is_some() || !trust::founds_alone(settings) || trust::has_saved_peers(loaded)) {
         bail!(FOUNDS_ALONE);
     }
+
+    let key_file = ADMIN_KEY.at(&settings.paths.data_dir);
     // With stored targets, the key is that of an interrupted first start.
     if founds && key_file.exists() && loaded.targets.is_none() {
         bail!(
@@ -107,8 +102,26 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
             key_file.path().display()
         );
     }
+
     let must_join = awaits_list || (is_new && !has_list && !founds);
     Ok(MembershipPlan { founds, must_join, has_token: token.is_some(), invitation })
+}
+
+/// Returns the error for a node that was in a locked mesh, and has lost its member list.
+fn missing_list_error(data_dir: &Path) -> anyhow::Error {
+    let mut restore = String::new();
+    if ADMIN_KEY.at(data_dir).exists() {
+        restore = format!(
+            " (if this replaces the lost admin node, run `weave admin restore` with its backup, or with {})",
+            data_dir.display()
+        );
+    }
+    anyhow!(
+        "this node was in a locked mesh, but has no member list (was its store deleted, or its disk copied?): \
+         start it with the command that `weave invite` prints on the admin node{restore}; if the mesh is no \
+         longer locked, delete {}; to start a new mesh, run `weave reset` first",
+        LOCKED.at(data_dir).path().display()
+    )
 }
 
 impl MembershipPlan {
@@ -119,6 +132,7 @@ impl MembershipPlan {
             members.lists = first_list(resolved, identity)?.stored().clone();
             return Ok(store.commit(vec![StoreOp::Members(members.lists.clone())])?);
         }
+
         if let Some(keys) = &self.invitation {
             let signer = Identity::from_seed(keys.seed, PeerUid(1))?;
             let invitation = Some(signer.key());
@@ -131,6 +145,7 @@ impl MembershipPlan {
                 members.request = Some(saved);
             }
         }
+
         let admin_key = self.invitation.as_ref().map(|keys| keys.admin_key);
         if self.has_token && members.lists.lists.is_empty() && members.lists.admin_key != admin_key {
             members.lists.admin_key = admin_key;
@@ -145,6 +160,7 @@ fn first_list(resolved: &Resolved, identity: &Identity) -> Result<Lists> {
     let settings = &resolved.settings;
     let key = Identity::generate(PeerUid(1))?;
     AdminKeyFile::at(&settings.paths.data_dir).replace(&key, || Ok(()))?;
+
     let admin = Admin {
         key: key.key(),
         signer: Arc::new(key),
@@ -163,6 +179,7 @@ pub fn router_config(settings: &Settings, loaded: &Loaded) -> MembersConfig {
     if settings.option_against_lock().is_some() {
         return MembersConfig::default();
     }
+
     let members = loaded.members.clone();
     // The monitor reports an unreadable key. Packets and containers do not need it.
     let key = AdminKeyFile::at(&settings.paths.data_dir).read().ok().flatten();

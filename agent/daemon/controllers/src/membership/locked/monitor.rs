@@ -9,7 +9,7 @@ use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_members::MembersView;
 use weave_proto::local::status::ConnectionState;
 use weave_proto::peer::RefusalCode;
-use weave_proto::peer::members::MemberList;
+use weave_proto::peer::members::{Member, MemberList};
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
@@ -33,6 +33,7 @@ const WAITING: &str = "waiting for the admin node to admit this node";
 const NOT_LOCKED: &str =
     "the mesh is not locked, because --locked (or WEAVE_LOCKED) only applies to a new mesh: run `weave lock`";
 
+/// The task that follows the member list.
 pub struct MembershipMonitor {
     pub event_loop: EventLoopHandle,
     pub members: MembersReceiver,
@@ -50,33 +51,24 @@ pub struct MembershipMonitor {
 impl MembershipMonitor {
     /// Runs until the agent ends. Returns an error if the mesh refuses a node that has started in order to join it.
     pub async fn run(mut self) -> Result<()> {
-        let (mut was_admin_node, mut refused_since) = (false, None);
+        let mut was_admin_node = false;
+        let mut refused_since = None;
         loop {
             let file = self.key_file.lock().await;
             let view = self.members.borrow_and_update().clone();
             if let Some(list) = &view.list {
                 let is_admin_node = list.admin_node.value == self.status.borrow().name;
-                if std::mem::replace(&mut was_admin_node, is_admin_node) && !is_admin_node {
+                if was_admin_node && !is_admin_node {
                     self.delete_key(&file).await;
                 }
-                let problem = key_problem(&file, list, is_admin_node);
-                // The operator may have put the file back.
-                if is_admin_node && !view.is_admin && problem.is_none() {
-                    let signer = file.read().ok().flatten().map(admin_key::signer);
-                    drop(self.event_loop.change(|router, now| router.set_admin_signer(signer, now)).await);
-                }
-                self.notes.set(ProblemKind::AdminKey, problem);
-                self.notes.set(ProblemKind::LostChanges, loss_problem(&view));
-                let wait = if view.is_restored { Some(self.restore_progress(list).await) } else { None };
-                self.notes.set(ProblemKind::RestoredAdmin, wait);
-                self.notes.set(ProblemKind::OtherAdminKey, trust_problem(&view, list));
-                self.notes.set(
-                    ProblemKind::SettingReferences,
-                    if is_admin_node { revoked_in_settings(&view) } else { None },
-                );
+                was_admin_node = is_admin_node;
+
+                self.check_key(&file, &view, list, is_admin_node).await;
+                self.report_problems(&view, list, is_admin_node).await;
                 self.update_mark(list.locked.value);
             }
             drop(file);
+
             let is_ignored = self.expects_lock && view.admin_key.is_none();
             self.notes.set(ProblemKind::NotLocked, is_ignored.then(|| NOT_LOCKED.to_owned()));
             self.check_admission(&view, &mut refused_since)?;
@@ -90,19 +82,44 @@ impl MembershipMonitor {
         }
     }
 
+    /// Reports whether the admin key is on the right node, and passes a key that has returned to the router.
+    async fn check_key(
+        &self,
+        file: &AdminKeyFile,
+        view: &MembersView,
+        list: &MemberList,
+        is_admin_node: bool,
+    ) {
+        let problem = key_problem(file, list, is_admin_node);
+        // The operator may have put the file back.
+        if is_admin_node && !view.is_admin && problem.is_none() {
+            let signer = file.read().ok().flatten().map(admin_key::signer);
+            drop(self.event_loop.change(|router, now| router.set_admin_signer(signer, now)).await);
+        }
+        self.notes.set(ProblemKind::AdminKey, problem);
+    }
+
+    /// Raises or clears the problems that follow from the list.
+    async fn report_problems(&self, view: &MembersView, list: &MemberList, is_admin_node: bool) {
+        self.notes.set(ProblemKind::LostChanges, loss_problem(view));
+
+        let progress = if view.is_restored { Some(self.restore_progress(list).await) } else { None };
+        self.notes.set(ProblemKind::RestoredAdmin, progress);
+
+        self.notes.set(ProblemKind::OtherAdminKey, trust_problem(view, list));
+
+        let revoked = if is_admin_node { revoked_in_settings(view) } else { None };
+        self.notes.set(ProblemKind::SettingReferences, revoked);
+    }
+
     /// Says which members have returned to a restored admin node.
     async fn restore_progress(&self, list: &MemberList) -> String {
         let reachable = self.event_loop.read(Router::reachable_names).await.unwrap_or_default();
         let own_name = self.status.borrow().name;
         let others = list.members.iter().filter(|member| member.name != own_name);
         let (back, missing): (Vec<_>, Vec<_>) = others.partition(|member| reachable.contains(&member.name));
-        let [back, missing] = [back, missing].map(|members| {
-            if members.is_empty() {
-                "none".to_owned()
-            } else {
-                abridged(members.iter().map(|it| &it.nickname), MAX_NAMED)
-            }
-        });
+        let back = nicknames(&back);
+        let missing = nicknames(&missing);
         format!(
             "{RESTORED}: run it once a member is back that was online until the loss, because only that one knows all revocations \
              and policies (back: {back}; missing: {missing}); members need the lost node's address and ports, and the present mesh secret"
@@ -114,19 +131,23 @@ impl MembershipMonitor {
         let status = self.status.borrow().clone();
         // A node with a link is admitted. The line on failed connections names the peers that disagree.
         let has_link = status.router.connections.iter().any(|it| it.state == ConnectionState::Established);
-        let refusal = view.refusal.as_ref().filter(|_| !has_link);
+        let refusal = if has_link { None } else { view.refusal.as_ref() };
         let is_waiting = view.list.is_none() && view.admin_key.is_some();
         if let Some(refusal) = refusal {
             self.notes.set(ProblemKind::NotAdmitted, Some(clean_lines(&refusal.text)));
-        } else if self.notes.show(ProblemKind::NotAdmitted, is_waiting.then(|| WAITING.to_owned()))
-            && is_waiting
-        {
-            tracing::info!("{WAITING}");
+        } else if is_waiting {
+            if self.notes.show(ProblemKind::NotAdmitted, Some(WAITING.to_owned())) {
+                tracing::info!("{WAITING}");
+            }
+        } else {
+            self.notes.show(ProblemKind::NotAdmitted, None);
         }
 
         let has_ring = status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
         let has_joined = view.list.is_some() || (view.admin_key.is_none() && has_ring);
-        if let Some(refusal) = refusal.filter(|_| self.must_join && !has_joined)
+        if let Some(refusal) = refusal
+            && self.must_join
+            && !has_joined
             && refusal.code == RefusalCode::NotMember
             && refused_since.get_or_insert_with(Instant::now).elapsed() >= REFUSAL_TIMEOUT
         {
@@ -152,6 +173,13 @@ impl MembershipMonitor {
     }
 }
 
+fn nicknames(members: &[&Member]) -> String {
+    if members.is_empty() {
+        return "none".to_owned();
+    }
+    abridged(members.iter().map(|member| &member.nickname), MAX_NAMED)
+}
+
 /// Returns a warning if the admin node lacks the admin key, or another node has it.
 fn key_problem(file: &AdminKeyFile, list: &MemberList, is_admin_node: bool) -> Option<String> {
     if list.locked.value && list.is_revoked(list.admin_node.value) {
@@ -161,7 +189,9 @@ fn key_problem(file: &AdminKeyFile, list: &MemberList, is_admin_node: bool) -> O
             label(list, list.admin_node.value)
         ));
     }
-    let (found, path) = (file.read(), file.path().display());
+
+    let found = file.read();
+    let path = file.path().display();
     let has_key = found.as_ref().is_ok_and(|key| key.as_ref().is_some_and(|key| key.key() == list.admin_key));
     if has_key == is_admin_node || !list.locked.value {
         return None;
@@ -173,6 +203,7 @@ fn key_problem(file: &AdminKeyFile, list: &MemberList, is_admin_node: bool) -> O
             label(list, list.admin_node.value)
         ));
     }
+
     let reason = match found {
         Ok(Some(_)) => format!("{path} has another key"),
         Ok(None) => format!("{path} is missing"),
@@ -199,6 +230,7 @@ fn trust_problem(view: &MembersView, list: &MemberList) -> Option<String> {
     ))
 }
 
+/// Returns a warning if a setting gives a task to a revoked node.
 fn revoked_in_settings(view: &MembersView) -> Option<String> {
     let mesh = weave_status::membership::status(view)?;
     mesh.revoked.iter().find_map(|peer| {
@@ -211,11 +243,12 @@ fn revoked_in_settings(view: &MembersView) -> Option<String> {
 }
 
 fn loss_problem(view: &MembersView) -> Option<String> {
-    (!view.losses.is_empty()).then(|| {
-        format!(
-            "an outdated admin node has undone changes ({}): repeat the commands that you want on the admin node, or run \
+    if view.losses.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "an outdated admin node has undone changes ({}): repeat the commands that you want on the admin node, or run \
              `weave admin accept` on this node",
-            view.losses.join(", ")
-        )
-    })
+        view.losses.join(", ")
+    ))
 }
