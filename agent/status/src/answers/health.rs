@@ -1,5 +1,6 @@
 //! Reads the problems of other nodes from their status, for `weave nodes`, `weave check` and the web page.
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::{ProblemStatus, Status};
@@ -13,7 +14,7 @@ pub const QUERY: Query = Query::Status { brief: true };
 pub const NODE_TIMEOUT: u32 = 3;
 /// The number of nodes that are asked at the same time.
 pub const MAX_PARALLEL: u32 = 32;
-/// How the only warning begins if the asking node may not read the problems. Released agents send this text.
+/// How the only warning begins if the asking node may not read the problems. Agents of 0.4.0 compare this text.
 pub const ONLY_PATHS: &str = "this status has only the paths to other nodes";
 /// Limits what one node can add to a report: its problems, and the characters of each text.
 const MAX_PROBLEMS: usize = 16;
@@ -38,7 +39,16 @@ pub struct HealthAnswer {
     started_at: u64,
     problems: Vec<ProblemStatus>,
     waiting_for: Vec<String>,
-    warnings: Vec<String>,
+    warnings: Vec<IgnoredAny>,
+    ipam: Option<IgnoredAny>,
+}
+
+impl HealthAnswer {
+    /// Returns whether the node has withheld its problems. Agents of all versions then send a warning, and no
+    /// allocator. A [`brief`] status has no warnings, and a whole one has the allocator.
+    const fn is_restricted(&self) -> bool {
+        !self.warnings.is_empty() && self.ipam.is_none()
+    }
 }
 
 /// Returns the answer to [`QUERY`].
@@ -54,13 +64,21 @@ pub fn brief(status: &Status) -> Status {
 
 impl NodeHealth {
     pub fn from_answer(answer: Result<serde_json::Result<HealthAnswer>, Failure>) -> Self {
-        let answer = answer.map_err(|it| it.message).and_then(|parsed| parsed.map_err(|it| it.to_string()));
-        let HealthAnswer { version, started_at, mut problems, waiting_for, warnings } = match answer {
-            Ok(answer) => answer,
-            Err(reason) => {
-                return Self { no_answer: Some(one_line(&reason, MAX_TEXT_LENGTH)), ..Self::default() };
-            }
-        };
+        match answer {
+            Ok(Ok(answer)) => Self::answered(answer),
+            Ok(Err(error)) => Self::unanswered(&error.to_string()),
+            Err(failure) => Self::unanswered(&failure.message),
+        }
+    }
+
+    fn unanswered(reason: &str) -> Self {
+        Self { no_answer: Some(one_line(reason, MAX_TEXT_LENGTH)), ..Self::default() }
+    }
+
+    fn answered(answer: HealthAnswer) -> Self {
+        let is_restricted = answer.is_restricted();
+        let HealthAnswer { version, started_at, mut problems, waiting_for, .. } = answer;
+
         // Every member may read why a node is not ready.
         if problems.is_empty() && !waiting_for.is_empty() {
             let problem = Problem::new(ProblemKind::Starting, "no pod can be attached");
@@ -72,9 +90,12 @@ impl NodeHealth {
                 *text = one_line(text, MAX_TEXT_LENGTH);
             }
         }
-        let is_hidden = problems.is_empty() && warnings.iter().any(|text| text.starts_with(ONLY_PATHS));
+
         let version = Some(one_line(&version, MAX_VERSION_LENGTH));
-        Self { version, problems: (!is_hidden).then_some(problems), no_answer: None }
+        if is_restricted && problems.is_empty() {
+            return Self { version, problems: None, no_answer: None };
+        }
+        Self { version, problems: Some(problems), no_answer: None }
     }
 
     /// Returns whether the node has answered without its problems.
@@ -85,4 +106,23 @@ impl NodeHealth {
 
 fn one_line(text: &str, max_length: usize) -> String {
     text.chars().take(max_length).map(|it| if it.is_control() { ' ' } else { it }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::sample;
+
+    fn is_hidden(status: &Status) -> bool {
+        let answer = serde_json::from_value(serde_json::to_value(status).unwrap());
+        NodeHealth::from_answer(Ok(answer)).is_hidden()
+    }
+
+    #[test]
+    fn only_a_restricted_status_counts_as_hidden() {
+        let whole = Status { problems: Vec::new(), warnings: vec!["any text".to_owned()], ..sample() };
+        assert!(!is_hidden(&whole));
+        assert!(!is_hidden(&brief(&whole)));
+        assert!(is_hidden(&Status { ipam: None, ..whole }));
+    }
 }
