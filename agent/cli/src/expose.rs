@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use serde_json::json;
+use serde::Serialize;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::Request;
 use weave_proto::local::directory::DnsRequest;
@@ -33,10 +33,10 @@ pub(super) const EXPOSE: &str = "\
 Let containers on all nodes reach this node by its own address in the network, and print the address. A node is exposed \
 from the start, until `weave hide`. The command waits up to 10 seconds for an agent that is starting.
 
-With an ADDRESS, give the node this extra address instead. It can be any free address of the range. It stays after \
+With an ADDRESS, give the node this extra address instead. It can be any free address of the pod CIDR. It stays after \
 restarts, until `weave hide`. Nodes of Kubernetes cannot have extra addresses.
 
-Hosts without weave can reach the containers through this node: give them a route to the range by one of this node's \
+Hosts without weave can reach the containers through this node: give them a route to the pod CIDR by one of this node's \
 other addresses.";
 
 pub(super) const EXPOSE_EXAMPLES: &str = "\
@@ -112,8 +112,14 @@ fn named_or(
     Ok(address::choices(&args.addresses, agent)?.into_iter().map(to_address).collect())
 }
 
+/// One line of `--json`.
+#[derive(Serialize)]
+struct NodeAddress {
+    address: IpAddr,
+}
+
 fn print(addresses: Vec<IpAddr>, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let with_details = addresses.into_iter().map(|address| (address, json!({ "address": address })));
+    let with_details = addresses.into_iter().map(|address| (address, NodeAddress { address }));
     address::print(with_details, args.output, terminal)
 }
 

@@ -3,8 +3,8 @@
 use std::panic::resume_unwind;
 
 use clap::Args;
-use serde_json::json;
-use weave_proto::local::control::{Done, FailureCode, Request};
+use serde::Serialize;
+use weave_proto::local::control::{Done, Failure, FailureCode, Request};
 use weave_settings::values::{List, ListOf, parse_peer};
 use weave_settings::{Target, advice};
 use weave_status::peers::{locked_membership, split_lists};
@@ -93,7 +93,7 @@ Remove peers that will never return, and take over their addresses. Run it on on
 
 Most of the other peers that own addresses must be connected. The oldest of them sign the removal when they have not \
 reached the removed peer for five seconds. It is final. A peer that others can reach is not removed. To remove a member \
-that you no longer trust, use `weave revoke` in a locked mesh, and otherwise change the mesh secret first. \
+that you no longer trust, use `weave revoke` in a locked mesh, and otherwise rotate the mesh secret first. \
 If a removed peer returns, it gives up its addresses and joins \
 as a new one.
 
@@ -169,18 +169,27 @@ fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, C
     results
 }
 
+/// One entry of `weave rmpeer --json`.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Removal<'a> {
+    Done { done: Done, peer: &'a str },
+    Failed { failed: Failure, peer: &'a str },
+}
+
 pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     if args.force {
         let note = "--force has no effect: a removal needs the signatures of the other peers";
         writeln!(terminal.err, "note: {note}")?;
     }
     let mut outcomes = Vec::new();
-    let (mut worst, mut has_removed) = (Exit::Done, false);
+    let mut worst = Exit::Done;
+    let mut has_removed = false;
     let status = agent.status()?;
     let peers = split_lists(&status, &args.peers);
     for (peer, result) in peers.iter().zip(request_removals(agent, &peers)) {
         match result {
-            Ok(done) if args.output.json => outcomes.push(json!({ "peer": peer, "done": done })),
+            Ok(done) if args.output.json => outcomes.push(Removal::Done { done, peer }),
             Ok(done) => {
                 print_done(&done, args.output, terminal)?;
                 has_removed = true;
@@ -188,10 +197,9 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
             Err(ClientError::Refused(failure)) => {
                 worst = worst.max(CommandError::Client(ClientError::Refused(failure.clone())).exit());
                 if args.output.json {
-                    outcomes.push(json!({ "peer": peer, "failed": failure }));
+                    outcomes.push(Removal::Failed { failed: failure, peer });
                 } else {
-                    let message = render::clean_lines(&failure.message);
-                    let _ = writeln!(terminal.err, "weave: cannot remove {peer:?}: {message}");
+                    terminal.print_message(&format!("weave: cannot remove {peer:?}: {}", failure.message));
                 }
             }
             Err(error) => return Err(error.into()),

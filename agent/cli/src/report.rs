@@ -8,11 +8,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use weave_os::VERSION;
 use weave_os::time::unix_time;
 use weave_proto::PeerName;
-use weave_proto::local::control::{FailureCode, PeerAnswer, PeerQuery};
+use weave_proto::local::control::{Failure, FailureCode, PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::text::abridged;
@@ -44,7 +45,8 @@ pub(super) struct ReportArgs {
     #[arg(long, value_name = "NODE", requires = "bundle")]
     pub node: Vec<String>,
 
-    /// Put all nodes into the bundle, also above 200. By default, it then has 32 others: those with faults, links or traffic
+    /// Put all nodes into the bundle, also above 200. By default, it then has 32 others: those with faults, control
+    /// connections or traffic
     #[arg(long, requires = "bundle", conflicts_with = "node")]
     pub all: bool,
 
@@ -65,6 +67,28 @@ Examples:
   weave report --bundle weave.json --node node3 --node node7
   kubectl -n kube-system exec POD -c weave -- weave report --bundle - > weave.json
   weave report -f /router/connections/0/state";
+
+/// The file of `--bundle`.
+#[derive(Serialize)]
+struct Bundle<'a> {
+    created: u64,
+    nodes: Vec<BundleNode<'a>>,
+    omitted_nodes: usize,
+    version: &'static str,
+}
+
+/// One node of a bundle. Its responses stay untyped, so that the fields of other versions are kept.
+#[derive(Serialize)]
+struct BundleNode<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed: Option<Failure>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    log: Option<Value>,
+    nickname: &'a str,
+    peer: PeerName,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<Value>,
+}
 
 pub(super) fn run(agent: &AgentClient, args: &ReportArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     if let Some(file) = &args.bundle {
@@ -93,16 +117,15 @@ fn write_bundle(
         names.retain(|peer, _| *peer == own.name || chosen.contains(peer));
     }
     let mut nodes = collect(agent, &names, terminal)?;
-    let incomplete = nodes.values().filter(|node| node.get("failed").is_some()).count();
+    let incomplete = nodes.values().filter(|node| node.failed.is_some()).count();
     let notes = failure_notes(&nodes);
     // Unlike an answer to a query, this node's own status also has the links between other peers.
     if let Some(node) = nodes.get_mut(&own.name) {
-        node["status"] = json!(render::completed(&own));
+        node.status = Some(serde_json::to_value(render::completed(&own))?);
     }
     let nodes: Vec<_> = nodes.into_values().collect();
     let omitted = mesh_size - names.len();
-    let document =
-        json!({ "created": unix_time(), "version": VERSION, "omitted_nodes": omitted, "nodes": nodes });
+    let document = Bundle { created: unix_time(), nodes, omitted_nodes: omitted, version: VERSION };
     let text = serde_json::to_string_pretty(&document)?;
     // If the bundle goes to standard output, the confirmation must go elsewhere.
     let (confirmation, target): (&mut dyn Write, _) = if file == Path::new("-") {
@@ -131,48 +154,58 @@ fn write_bundle(
 }
 
 /// Returns a note on the nodes that have not answered, and one on those that have denied access.
-fn failure_notes(nodes: &BTreeMap<PeerName, Value>) -> Vec<String> {
-    let failed = nodes.values().filter(|node| node.get("failed").is_some());
-    let (denying, silent): (Vec<_>, Vec<_>) =
-        failed.partition(|node| node["failed"]["code"] == json!(FailureCode::Denied));
-    let list =
-        |nodes: &[&Value]| abridged(nodes.iter().filter_map(|node| node["nickname"].as_str()), MAX_SELECTED);
+fn failure_notes(nodes: &BTreeMap<PeerName, BundleNode<'_>>) -> Vec<String> {
+    let mut silent = Vec::new();
+    let mut denying = Vec::new();
+    let mut first_denial = None;
+    for node in nodes.values() {
+        let Some(failure) = &node.failed else { continue };
+        if failure.code == FailureCode::Denied {
+            denying.push(node.nickname);
+            first_denial.get_or_insert(&failure.message);
+        } else {
+            silent.push(node.nickname);
+        }
+    }
+
     let mut notes = Vec::new();
     if !silent.is_empty() {
-        notes.push(format!("no answer from {}. The file has the reasons", list(&silent)));
+        notes.push(format!("no answer from {}. The file has the reasons", abridged(silent, MAX_SELECTED)));
     }
-    if let Some(reason) = denying.first().and_then(|node| node["failed"]["message"].as_str()) {
-        notes.push(format!("the file lacks the log and most of the state of {}: {reason}", list(&denying)));
+    if let Some(reason) = first_denial {
+        let names = abridged(denying, MAX_SELECTED);
+        notes.push(format!("the file lacks the log and most of the state of {names}: {reason}"));
     }
     notes
 }
 
-/// Asks nodes for their status and their log. Returns an object per node.
-fn collect(
+/// Asks nodes for their status and their log.
+fn collect<'a>(
     agent: &AgentClient,
-    names: &BTreeMap<PeerName, String>,
+    names: &'a BTreeMap<PeerName, String>,
     terminal: &mut Terminal<'_>,
-) -> Result<BTreeMap<PeerName, Value>, ClientError> {
-    let node = |(&peer, nickname)| (peer, json!({ "peer": peer, "nickname": nickname }));
-    let mut nodes: BTreeMap<PeerName, Value> = names.iter().map(node).collect();
-    let mut missing = BTreeSet::new();
-    for (field, query) in [("status", Query::Status { brief: false }), ("log", Query::Log {})] {
-        let peers: Vec<_> = names.keys().copied().filter(|peer| !missing.contains(peer)).collect();
-        let (mut answers, asked) = (0, peers.len());
+) -> Result<BTreeMap<PeerName, BundleNode<'a>>, ClientError> {
+    let mut nodes = BTreeMap::new();
+    for (&peer, nickname) in names {
+        nodes.insert(peer, BundleNode { failed: None, log: None, nickname, peer, status: None });
+    }
+
+    for (label, query) in [("status", Query::Status { brief: false }), ("log", Query::Log {})] {
+        let is_log = matches!(query, Query::Log {});
+        let peers = Vec::from_iter(nodes.values().filter(|node| node.failed.is_none()).map(|node| node.peer));
+        let asked = peers.len();
+        let mut answers = 0;
         let query = PeerQuery { peers, query, timeout: ANSWER_TIMEOUT, parallel: PARALLEL };
         agent.ask(query, |PeerAnswer { peer, result }| {
             answers += 1;
-            let (field, value) = match result {
-                Ok(value) => (field, value),
-                Err(failure) => {
-                    missing.insert(peer);
-                    ("failed", json!(failure))
-                }
-            };
             if let Some(node) = nodes.get_mut(&peer) {
-                node[field] = value;
+                match result {
+                    Ok(log) if is_log => node.log = Some(log),
+                    Ok(status) => node.status = Some(status),
+                    Err(failure) => node.failed = Some(failure),
+                }
             }
-            terminal.progress(&format!("{field}: {answers} of {asked} nodes have answered"));
+            terminal.progress(&format!("{label}: {answers} of {asked} nodes have answered"));
         })?;
     }
     terminal.progress("");

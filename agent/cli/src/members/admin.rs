@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde::Serialize;
 use weave_os::text::trim;
+use weave_proto::PeerName;
 use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::status::Status;
 use weave_settings::DEFAULT_DATA_DIR;
@@ -100,14 +101,28 @@ pub(crate) fn run(agent: &AgentClient, args: &AdminArgs, terminal: &mut Terminal
     })
 }
 
+/// The output of `weave admin --json`.
+#[derive(Serialize)]
+struct AdminNode<'a> {
+    key: &'a str,
+    local: bool,
+    locked: bool,
+    node: Option<String>,
+    peer: Option<PeerName>,
+}
+
 fn show(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let membership = membership(status)?;
-    let (key, is_local) = (&membership.admin_key, membership.admin == Some(status.name));
+    let key = &membership.admin_key;
+    let is_local = membership.admin == Some(status.name);
     if output.json {
-        let node = weave_status::peers::admin_name(status);
-        return terminal.print_json(
-            &json!({ "node": node, "peer": membership.admin, "key": key, "local": is_local, "locked": membership.locked }),
-        );
+        return terminal.print_json(&AdminNode {
+            key,
+            local: is_local,
+            locked: membership.locked,
+            node: weave_status::peers::admin_name(status),
+            peer: membership.admin,
+        });
     }
     let remark = if is_local { " (this node)" } else { "" };
     terminal.print_line(&format!("Admin node: {}{remark}\nAdmin key:  {key}", admin_name(status)))?;
