@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, Command, CommandFactory, Parser, Subcommand};
-use clap_complete::Shell;
 use weave_os::text::trim;
 use weave_settings::values::{list_items, parse_switch};
 use weave_settings::{DEFAULT_RUN_DIR, Settings};
@@ -17,8 +16,8 @@ use super::policy::PolicyAction;
 use super::service_settings::{self, ServiceSettings};
 use super::terminal::JsonArgs;
 use super::{
-    attach, check, cni_files, dns, examine, expose, flows, help, migrate, nodes, peers, prime, ps, report,
-    reset, status, stop, trace, ui, values, weave_net,
+    attach, check, cni_files, completion, dns, examine, expose, flows, help, migrate, nodes, peers, prime,
+    ps, report, reset, status, stop, trace, ui, values, weave_net,
 };
 
 /// The whole command line.
@@ -33,9 +32,10 @@ pub(super) struct CommandLine {
           help_heading = "Files")]
     pub run_dir: PathBuf,
 
-    /// Use the bridge weave2, the CNI plugin weave-net2 and the ports 6786 to 6788, so that Weave Net can run on the same node
+    /// Use other device names and ports, so that Weave Net can run on the same node
     ///
-    /// All agents of a mesh need the same setting, also after Weave Net is gone.
+    /// These are the bridge weave2, the CNI plugin weave-net2 and the ports 6786 to 6788. All agents of a
+    /// mesh need the same setting, also after Weave Net is gone.
     #[arg(long, global = true, value_name = "SWITCH", env = "WEAVE_SECOND_NAMES", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", value_parser = parse_switch, overrides_with = "second_names", help_heading = "Migration")]
     pub second_names: Option<bool>,
@@ -76,7 +76,7 @@ pub(super) enum Action {
     #[command(long_about = invite::LONG_ABOUT, after_long_help = invite::EXAMPLES)]
     Invite(invite::InviteArgs),
 
-    /// Shut a node out of a locked mesh, and free its addresses
+    /// Revoke a node's access to a locked mesh, and free its addresses
     #[command(long_about = revoke::LONG_ABOUT, after_long_help = revoke::EXAMPLES)]
     Revoke(revoke::RevokeArgs),
 
@@ -98,7 +98,7 @@ pub(super) enum Action {
 
     /// List the nodes, with their addresses, paths and versions
     #[command(long_about = nodes::LONG_ABOUT)]
-    Nodes(JsonArgs),
+    Nodes(nodes::NodesArgs),
 
     /// Show the state of the node and the mesh
     #[command(long_about = status::LONG_ABOUT, after_long_help = status::EXAMPLES)]
@@ -111,15 +111,15 @@ pub(super) enum Action {
     /// Show where the agent serves its web pages: the nodes, and a map of workloads
     Ui(ui::UiArgs),
 
-    /// Follow a packet, and say where it is lost and why
+    /// Trace a packet, and show where it is dropped and why
     #[command(long_about = trace::LONG_ABOUT, after_long_help = trace::EXAMPLES)]
     Trace(trace::TraceArgs),
 
-    /// Show who has connected to whom, and what network policies have denied
+    /// Show the flow log: connections, and what network policies have denied
     #[command(long_about = flows::LONG_ABOUT, after_long_help = flows::EXAMPLES)]
     Flows(flows::FlowsArgs),
 
-    /// Find out why this node has no network, and what helps
+    /// Diagnose this node's network, and suggest fixes
     #[command(long_about = examine::LONG_ABOUT, after_long_help = examine::EXAMPLES)]
     Doctor(examine::DoctorArgs),
 
@@ -215,15 +215,20 @@ pub(super) enum Action {
         change: String,
     },
 
-    /// Replace the mesh secret in Kubernetes. An interrupted change continues when you repeat the command
+    /// Rotate the mesh secret in Kubernetes. An interrupted rotation continues when you repeat the command
     #[command(hide = true, override_usage = "kubectl weave change-secret [OPTIONS]")]
     ChangeSecret(ChangeSecretArgs),
 
     /// Print a completion script for a shell
-    #[command(long_about = COMPLETION)]
-    Completion {
-        /// The shell
-        shell: Shell,
+    #[command(long_about = completion::LONG_ABOUT)]
+    Completion(completion::CompletionArgs),
+
+    /// Write the man pages of all commands, for a package
+    #[command(hide = true)]
+    ManPages {
+        /// An existing directory
+        #[arg(hide = true)]
+        dir: PathBuf,
     },
 }
 
@@ -233,6 +238,11 @@ pub(super) fn command() -> Command {
     // Help does not depend on the terminal and the machine on which the tests run.
     let command = if cfg!(test) { command.term_width(100) } else { command };
     weave_net::with_options(values::with_common_rules(ServiceSettings::read().as_defaults(command)))
+}
+
+/// Returns the commands with their whole help, and without the defaults from this machine's settings file.
+pub(super) fn built_in_command() -> Command {
+    CommandLine::command()
 }
 
 /// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes as arguments.
@@ -278,15 +288,15 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
     is_from_there.then(|| format!("the value comes from the environment variable {}", name.to_string_lossy()))
 }
 
-const ABOUT: &str = "A network for containers on many hosts";
+const ABOUT: &str = "An overlay network and CNI plugin for containers";
 
 const LAUNCH: &str = "\
 Run the agent of this node in the foreground until SIGTERM or SIGINT. Needs root, or the capabilities NET_ADMIN and \
-NET_RAW, NET_BIND_SERVICE for DNS, and BPF for the flow cache.
+NET_RAW, NET_BIND_SERVICE for DNS, and BPF for the eBPF fast path.
 
 The agent connects to the given peers, and listens for others on UDP port 6783. Packets of pods use UDP ports 6784 and \
-6785. Pods keep their network while the agent is stopped, and the next launch takes over without losing a packet. \
-`weave reset` removes everything.";
+6785. Unencrypted paths keep working while the agent is stopped, and the next launch takes them over without losing a \
+packet. `weave reset` removes everything.";
 
 const LAUNCH_EXAMPLES: &str = "\
 Examples:
@@ -303,8 +313,3 @@ Examples:
     weave launch --ipalloc-init consensus=3 --secret-file /etc/weave/secret 10.0.0.2 10.0.0.3
   In a pod of a Kubernetes cluster, on each Node:
     weave launch --kubernetes --node-name \"$NODE_NAME\"";
-
-const COMPLETION: &str = "\
-Print a completion script for a shell, for example:
-
-  weave completion bash > /etc/bash_completion.d/weave";

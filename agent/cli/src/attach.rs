@@ -67,7 +67,7 @@ pub(super) const ATTACH: &str = "\
 Give a container an address and the interface `ethwe`, and print the address. This is for containers that have no network \
 of weave yet: those on other networks of Docker, and network namespaces that you created yourself.
 
-A container with other networks keeps its default route, and reaches only the range of weave through the new interface. \
+A container with other networks keeps its default route, and reaches only weave's pod CIDR through the new interface. \
 A container without any gets a default route, too. If the container is attached already, the command changes nothing and \
 prints its address. An ADDRESS that it does not have yet is added, with the interface `ethwe1`, `ethwe2` and so on.
 
@@ -76,7 +76,7 @@ The container gets its name in DNS. Name and address are freed when it ends. A r
 pub(super) const ATTACH_EXAMPLES: &str = "\
 Examples:
   weave attach web                      a container of podman or Docker
-  weave attach 10.47.250.9 web          with any free address of the range
+  weave attach 10.47.250.9 web          with any free address of the pod CIDR
   weave attach --label app=web web      with a label for network policies
   ip netns add blue && weave attach blue
   weave attach 4711                     the network namespace of a process";
@@ -121,7 +121,8 @@ pub(super) fn detach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let (wanted, name) = (address::choices(&args.addresses, agent)?, &args.container);
+    let wanted = address::choices(&args.addresses, agent)?;
+    let name = &args.container;
     let mut attachments = Attachments::open(agent, name, run_dir)?;
     // Remove only interfaces of `weave attach`. The container runtime removes its own.
     attachments.present.retain(|one| is_attached_interface(&one.interface));
@@ -262,7 +263,8 @@ impl<'a> Attachments<'a> {
                 "the container has {address} from its runtime: choose its address there"
             )));
         }
-        let (mut interface, mut number) = (ATTACHED_INTERFACE.to_owned(), 0);
+        let mut interface = ATTACHED_INTERFACE.to_owned();
+        let mut number = 0;
         while self.present.iter().any(|one| one.interface == interface) {
             number += 1;
             interface = format!("{ATTACHED_INTERFACE}{number}");

@@ -50,7 +50,7 @@ pub(super) struct ChangeSecretArgs {
     #[arg(long)]
     wait_only: bool,
 
-    /// Change the Secret although another program has written it
+    /// Rotate the secret although another controller has written it
     #[arg(long, conflicts_with = "wait_only")]
     force: bool,
 
@@ -71,10 +71,10 @@ enum Delay {
 impl Delay {
     fn advice(self, namespace: &str) -> String {
         match self {
-            Self::OldAgent => "an agent of 0.2.0 cannot report its secrets, so update it".to_owned(),
+            Self::OldAgent => "an agent of 0.2.0 cannot report its secrets, so upgrade it".to_owned(),
             Self::NoAnswer => {
                 "no answer. --without NODE skips a node that is down: a Node gets the new secret when it \
-                               returns, but an outside machine then needs a new token"
+                               returns, but an external node then needs a new token"
                     .to_owned()
             }
             Self::OtherSecrets => {
@@ -83,7 +83,7 @@ impl Delay {
                     .to_owned()
             }
             Self::OutsideMachine => format!(
-                "an outside machine cannot read the Secret. Copy this step's list to its secret file:\n  \
+                "an external node cannot read the Secret. Copy this step's list to its secret file:\n  \
                  kubectl -n {namespace} get secret weave-net-secret -o jsonpath='{{.data.secrets}}' | base64 -d | \
                  ssh root@MACHINE 'cat > /var/lib/weave/cluster-secret'"
             ),
@@ -122,10 +122,12 @@ fn wait_for_agents(
     args: &ChangeSecretArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<String> {
-    let (started, mut status) = (Instant::now(), agent.status()?);
+    let started = Instant::now();
+    let mut status = agent.status()?;
     let skipped = split_lists(&status, &args.without).into_iter().map(|node| resolve_peer(&status, &node));
     let skipped = skipped.collect::<Result<BTreeSet<_>, _>>()?;
-    let (mut confirmed, mut printed) = (BTreeSet::new(), BTreeSet::new());
+    let mut confirmed = BTreeSet::new();
+    let mut printed = BTreeSet::new();
     loop {
         let names = expected_nodes(&status);
         let peers = names

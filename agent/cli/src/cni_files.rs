@@ -41,7 +41,7 @@ pub(super) struct SetupCniArgs {
     #[command(flatten)]
     pub docker: DockerArgs,
 
-    /// The plugin's program [default: weave-net in the directory of this program]
+    /// The plugin's binary [default: weave-net in the directory of this binary]
     #[arg(long, value_name = "FILE")]
     pub plugin: Option<PathBuf>,
 
@@ -225,7 +225,8 @@ fn remove_legacy_network(names: &Names, conf_dir: &Path, terminal: &mut Terminal
     let old = conf_dir.join(WEAVE_NET_CONFLIST);
     if conflist::uses_shim(names, &old) {
         fs::remove_file(&old).map_err(failed_to("remove Weave Net's network", &old))?;
-        let (old, ours) = (old.display(), conflist::FILE);
+        let old = old.display();
+        let ours = conflist::FILE;
         writeln!(terminal.out, "removed {old}, which would be used instead of {ours}")?;
     }
     Ok(())
@@ -241,7 +242,7 @@ pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> 
     // Another network may rely on our `loopback` and `portmap`, which need no agent. Cilium installs its own only where there is none.
     let has_other_network =
         conflist::networks(&dirs.conf_dir).iter().any(|it| !conflist::uses_shim(names, it));
-    let kept = conflist::own_loopback(names, &dirs.bin_dir).filter(|_| has_other_network);
+    let kept = if has_other_network { conflist::own_loopback(names, &dirs.bin_dir) } else { None };
     for path in programs(names, &dirs.bin_dir).into_iter().rev().filter(|path| Some(path) != kept.as_ref()) {
         items.push(ResetItem::of_file(path.display().to_string(), fs::remove_file(&path)));
     }

@@ -123,7 +123,8 @@ fn namespace_of_process(process_id: &str) -> PathBuf {
 
 /// Asks the container runtimes for a container, until one knows it.
 fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container> {
-    let (mut errors, mut have_all_answered) = (String::new(), true);
+    let mut errors = String::new();
+    let mut have_all_answered = true;
     for runtime in runtimes {
         let output = match output_within(inspect_command(runtime, name), INSPECT_TIMEOUT) {
             Ok(output) => output,
@@ -184,7 +185,8 @@ fn inspect_command(runtime: &str, name: &str) -> Command {
 fn output_within(mut command: Command, limit: Duration) -> io::Result<Output> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     // The labels of a container may not fit into a pipe, and the program cannot end until they are read.
-    let (stdout, stderr) = (read_in_thread(child.stdout.take()), read_in_thread(child.stderr.take()));
+    let stdout = read_in_thread(child.stdout.take());
+    let stderr = read_in_thread(child.stderr.take());
     let started = Instant::now();
     while child.try_wait()?.is_none() {
         if started.elapsed() > limit {

@@ -31,7 +31,7 @@ pub(super) struct DoctorArgs {
     #[arg(long)]
     pub fix: bool,
 
-    /// The range of pods, if the agent is not running
+    /// The pod CIDR, if the agent is not running
     #[arg(long, value_name = "CIDR", env = "IPALLOC_RANGE", default_value = DEFAULT_RANGE,
           value_parser = weave_settings::values::parse_trimmed::<Cidr>)]
     pub ipalloc_range: Cidr,
@@ -57,7 +57,7 @@ pub(super) struct DoctorArgs {
 }
 
 pub(super) const LONG_ABOUT: &str = "\
-Examine this node, and print what is wrong and what helps. The command also works before the installation, and when the \
+Examine this node, and print each problem with its fix. The command also works before the installation, and when the \
 agent does not start. It changes nothing without --fix.
 
 The exit status is 1 if there is a problem. Warnings do not change it.";
@@ -110,7 +110,8 @@ fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
     let others = || status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
     let peers = others().take(CLOCK_PEERS as usize).map(|peer| peer.name).collect();
     let query = PeerQuery { peers, query: Query::Clock {}, timeout: CLOCK_TIMEOUT, parallel: CLOCK_PEERS };
-    let (start, mut clocks) = (unix_time(), Vec::new());
+    let start = unix_time();
+    let mut clocks = Vec::new();
     // The other checks must still run if the agent refuses the query.
     let _refused = agent.ask(query, |PeerAnswer { peer, result }| {
         if let Some(time) = result.ok().and_then(|time| time.as_u64())
@@ -156,7 +157,8 @@ fn text(findings: &[Finding]) -> String {
     }
     let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
     let fixes = findings.iter().filter(|finding| finding.fix.is_some()).count();
-    let (problems, warnings) = (count(Severity::Problem), count(Severity::Warning));
+    let problems = count(Severity::Problem);
+    let warnings = count(Severity::Warning);
     out.push_str(&format!("\nProblems: {problems}, warnings: {warnings}."));
     if fixes > 0 {
         out.push_str(&format!(" `weave doctor --fix` repairs {fixes} of them."));

@@ -30,7 +30,7 @@ pub(super) fn run(
     if output.json {
         terminal.print_json(&fleet)?;
     } else {
-        write!(terminal.out, "{}", table(&fleet))?;
+        terminal.print_table(&table(&fleet))?;
     }
     terminal.print_notes(
         fleet.unanswered.iter().map(|it| format!("the containers of {} are missing: {}", it.node, it.reason)),

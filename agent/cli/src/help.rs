@@ -1,7 +1,15 @@
-//! Shortens `weave --help` and `weave launch -h` to what a new user needs, and answers the commands of other tools.
+//! Shortens the help of `weave` and `weave launch`, writes the man pages, and answers the commands of other tools.
+//!
+//! The first paragraph of an option's doc comment is its summary. `weave launch --help` shows only that. The man
+//! page and docs/reference/configuration.md have the whole comment.
 
+use std::path::Path;
+
+use clap::builder::PossibleValue;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
+
+use crate::error::{CommandError, CommandResult};
 
 const START: &str = "\
 Start here:
@@ -45,23 +53,24 @@ Usage: weave COMMAND [OPTIONS]. Most need root. `weave COMMAND --help` has optio
 Exit status: 0 success, 1 failure, 2 invalid command line, 3 agent not running, 4 agent not ready,
 5 only root can do that, 6 there are problems (only with `status --strict` and `launch --check`)";
 
-/// The options that `weave launch -h` shows.
-const COMMON_OPTIONS: [&str; 12] = [
+/// The options that `weave launch -h` shows, and with which `weave launch --help` begins.
+const COMMON_OPTIONS: [&str; 10] = [
+    "locked",
     "token",
     "token-file",
-    "locked",
     "nickname",
-    "tcp-port",
+    "encrypt",
     "ipalloc-range",
     "ipv6-prefix",
-    "encrypt",
     "no-gateway",
-    "multicast",
     "policy-dir",
     "log-level",
 ];
 
-/// Lists the commands in groups, and leaves the rarely used options of `launch` to its `--help`.
+/// The layout of the help of `launch`. Its options are a part of the text that follows the usage.
+const LAUNCH_TEMPLATE: &str = "{about}\n\n{usage-heading} {usage}{after-help}";
+
+/// Lists the commands in groups, and gives each option of `launch` two lines.
 pub(super) fn with_short_help(command: Command) -> Command {
     let mut text = START.to_owned();
     for (heading, names) in GROUPS {
@@ -71,16 +80,85 @@ pub(super) fn with_short_help(command: Command) -> Command {
                 &format!("  {:<12}{}\n", listed.get_name(), listed.get_about().cloned().unwrap_or_default());
         }
     }
-    let hide_if_rare = |arg: Arg| {
-        let is_rare = arg.get_long().is_some_and(|name| !COMMON_OPTIONS.contains(&name));
-        arg.hide_short_help(is_rare)
-    };
-    command.override_help(text + END).mut_args(hide_if_rare).mut_subcommands(|one| {
-        if one.get_name() == "launch" {
-            one.mut_args(hide_if_rare).after_help("`weave launch --help` has all options, and examples.")
-        } else {
-            one
+
+    let global = Vec::from_iter(command.get_arguments().cloned());
+    let command = command.override_help(text + END).mut_args(|arg| arg.hide_short_help(true));
+    command
+        .mut_subcommands(|one| if one.get_name() == "launch" { with_launch_help(one, &global) } else { one })
+}
+
+fn with_launch_help(launch: Command, global: &[Arg]) -> Command {
+    let all = launch.get_arguments().chain(global);
+    let args = Vec::from_iter(all.filter(|arg| !arg.is_hide_set()));
+
+    let mut common = "Arguments:\n".to_owned();
+    common.extend(launch.get_positionals().map(summary));
+    common += "\nCommon options:\n";
+    for name in COMMON_OPTIONS {
+        common.extend(args.iter().copied().find(|arg| arg.get_long() == Some(name)).map(summary));
+    }
+
+    let mut sections: Vec<(&str, String)> = Vec::new();
+    for arg in args {
+        if arg.get_long().is_none_or(|name| COMMON_OPTIONS.contains(&name)) {
+            continue;
         }
+        let heading = arg.get_help_heading().unwrap_or("Options");
+        match sections.iter_mut().find(|(other, _)| *other == heading) {
+            Some((_, text)) => *text += &summary(arg),
+            None => sections.push((heading, summary(arg))),
+        }
+    }
+
+    let mut long = common.clone();
+    for (heading, text) in sections {
+        long += &format!("\n{heading}:\n{text}");
+    }
+    long += &format!("\n{}\n\n", launch.get_after_long_help().cloned().unwrap_or_default());
+    long += "`man weave-launch` and docs/reference/configuration.md have the details of each option.";
+
+    let short = common + "\n`weave launch --help` has all options, and examples.";
+    launch.help_template(LAUNCH_TEMPLATE).after_help(short).after_long_help(long)
+}
+
+/// Returns one line with an option's form, default and variable, and one with its purpose.
+fn summary(arg: &Arg) -> String {
+    let mut line = format!("  {}", form(arg));
+    if let [default] = arg.get_default_values()
+        && arg.get_action().takes_values()
+        && !arg.is_hide_default_value_set()
+    {
+        line += &format!("  [default: {}]", default.display());
+    }
+    if let Some(variable) = arg.get_env() {
+        line += &format!("  [env: {}]", variable.display());
+    }
+    format!("{line}\n      {}\n", arg.get_help().cloned().unwrap_or_default())
+}
+
+/// Returns an option as the operator types it, such as `--accelerate auto|never`.
+fn form(arg: &Arg) -> String {
+    let name = arg.get_value_names().map(|names| names.join(" ")).unwrap_or_default();
+    let Some(long) = arg.get_long() else { return format!("{name}…") };
+    if !arg.get_action().takes_values() {
+        return format!("--{long}");
+    }
+    if arg.is_require_equals_set() {
+        return format!("--{long}[=true|false]");
+    }
+
+    let choices = arg.get_possible_values();
+    let choices = Vec::from_iter(choices.iter().filter(|it| !it.is_hide_set()).map(PossibleValue::get_name));
+    if choices.is_empty() { format!("--{long} {name}") } else { format!("--{long} {}", choices.join("|")) }
+}
+
+/// Writes one man page per command into `dir`. The pages have no date, so that packages are reproducible.
+///
+/// `command` must have the built-in defaults, and not those of this machine's settings file.
+pub(super) fn write_man_pages(command: Command, dir: &Path) -> CommandResult {
+    let command = command.after_long_help(format!("{START}{END}"));
+    clap_mangen::generate_to(command, dir).map_err(|error| {
+        CommandError::failed(format!("cannot write the man pages to {}: {error}", dir.display()))
     })
 }
 

@@ -13,6 +13,7 @@ mod change_secret;
 mod check;
 mod client;
 mod cni_files;
+mod completion;
 mod container;
 mod dns;
 mod docker;
@@ -31,6 +32,7 @@ mod migrate;
 mod netavark;
 mod node_report;
 mod nodes;
+mod overview;
 mod peers;
 mod policy;
 mod policy_references;
@@ -40,6 +42,7 @@ mod ps;
 mod report;
 mod reset;
 mod resolver;
+mod screen;
 mod secret_args;
 mod secret_change;
 mod service_settings;
@@ -62,7 +65,7 @@ use std::process::ExitCode;
 
 use clap::error::ContextKind;
 use clap::{ArgMatches, Command, FromArgMatches};
-use serde_json::json;
+use serde::Serialize;
 use weave_diagnose::weave_net::has_second_bridge;
 use weave_os::VERSION;
 use weave_proto::names;
@@ -101,7 +104,7 @@ pub fn run(launch: Launch, check: Check, report_end: ReportEnd) -> ExitCode {
         run_on(words, &backend, &mut Terminal { out: &mut out, err, shows_progress, is_interactive })
     };
     let Some(run_dir) = last_failure::launch_dir(&words) else { return run(&mut io::stderr()).into() };
-    let run_agent = || last_failure::keep(&run_dir, &mut io::stderr(), run);
+    let run_agent = || last_failure::keep(&run_dir, &mut terminal::WrappedStderr, run);
     node_report::around_launch(&words, &run_dir, report_end, run_agent).into()
 }
 
@@ -124,12 +127,19 @@ fn run_on(
         Ok(parsed) => parsed,
         Err(error) => return show_usage(error, terminal),
     };
+    let is_launch = matches!(line.command, Action::Launch(_));
     let result =
         perform(line, command, &matches, backend, terminal).and_then(|()| Ok(terminal.out.flush()?));
     let Err(error) = result else { return Exit::Done };
     let exit = error.exit();
     if exit != Exit::Done && !matches!(error, CommandError::Printed(_)) {
-        let _ = writeln!(terminal.err, "weave: {}", render::clean_lines(&error.to_string()));
+        let message = format!("weave: {error}");
+        if is_launch {
+            // `last_failure` saves this text for other commands, so only `WrappedStderr` may wrap it.
+            let _ = writeln!(terminal.err, "{}", render::clean_lines(&message));
+        } else {
+            terminal.print_message(&message);
+        }
     }
     exit
 }
@@ -181,7 +191,7 @@ fn perform(
         }
         Action::Settings(args) => settings::run(&agent, &args, terminal),
         Action::Status(args) => status::run(&agent, &args, terminal),
-        Action::Nodes(output) => nodes::run(&agent, &output, terminal),
+        Action::Nodes(args) => nodes::run(&agent, args, terminal),
         Action::Report(args) => report::run(&agent, &args, terminal),
         Action::Check(args) => check::check(&agent, &args, names, terminal),
         Action::Trace(args) => trace::run(&agent, &args, terminal),
@@ -223,11 +233,8 @@ fn perform(
         }
         Action::SetupCni(args) => cni_files::install(&args, names, &run_dir, terminal),
         Action::Version(args) => version(&agent, args.json, terminal),
-        Action::Completion { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut args::command(), "weave", &mut script);
-            Ok(terminal.out.write_all(&script)?)
-        }
+        Action::Completion(args) => completion::run(&agent, &args, args::command(), terminal),
+        Action::ManPages { dir } => help::write_man_pages(args::built_in_command(), &dir),
     }
 }
 
@@ -245,12 +252,20 @@ fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     }
 }
 
+/// The output of `weave version --json`.
+#[derive(Serialize)]
+struct Versions<'a> {
+    /// `None` if the agent does not respond.
+    agent: Option<&'a str>,
+    weave: &'a str,
+}
+
 fn version(agent: &AgentClient, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
     let running = agent.status();
     let text = match (json, &running) {
         (true, running) => {
-            let running = running.as_ref().ok().map(|status| &status.version);
-            json!({ "weave": VERSION, "agent": running }).to_string()
+            let agent = running.as_ref().ok().map(|status| status.version.as_str());
+            serde_json::to_string(&Versions { agent, weave: VERSION })?
         }
         (false, Ok(status)) => format!("weave {VERSION}\nagent {}", render::clean_lines(&status.version)),
         (false, Err(ClientError::NotRunning(_))) => format!("weave {VERSION}\nagent not running"),

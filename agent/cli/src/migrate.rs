@@ -67,7 +67,8 @@ fn overview(status: &MigrationStatus) -> String {
     for node in &status.nodes {
         let agent = if node.is_ready { "ready" } else { "not ready" };
         let switched = if node.is_labelled { "yes" } else { "no" };
-        let (old_pods, new_pods) = (node.old_pods.to_string(), node.new_pods.to_string());
+        let old_pods = node.old_pods.to_string();
+        let new_pods = node.new_pods.to_string();
         table.row([node.name.as_str(), agent, switched, &old_pods, &new_pods].map(str::to_owned));
     }
     // Finish a Node that is switched already before the next one is switched.
@@ -92,7 +93,9 @@ fn commands(status: &MigrationStatus, step: &Step) -> Result<String, String> {
         Step::Switch { node } => {
             let found = find(node)?;
             // A Node that has switched is better finished: the obstacle ends with the last old pod.
-            if let Some(obstacle) = status.obstacle.as_ref().filter(|_| !found.is_labelled) {
+            if let Some(obstacle) = &status.obstacle
+                && !found.is_labelled
+            {
                 return Err(obstacle.clone());
             }
             ensure_safe(status)?;

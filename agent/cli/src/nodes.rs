@@ -6,6 +6,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use clap::Args;
 use serde::Serialize;
 use weave_os::time::{timestamp, unix_time};
 use weave_proto::local::members::AbsenceMark;
@@ -20,6 +21,7 @@ use weave_status::render::{Table, clean_lines};
 use super::client::AgentClient;
 use super::error::CommandResult;
 use super::health::{self, MeshHealth, SharedProblem};
+use super::screen::{Cell, Tone};
 use super::terminal::{JsonArgs, Terminal};
 
 /// The most nodes that the text names for one problem, and the most problems. The JSON has all.
@@ -27,16 +29,35 @@ const MAX_NAMED: usize = 5;
 const MAX_LINES: usize = 32;
 
 pub(super) const LONG_ABOUT: &str = "\
-List the nodes of the mesh, this one first. A node is online if this node's agent reaches its agent. PATH, ENCRYPTED and \
-ROUND-TRIP describe how packets travel from this node to that one; `weave check` tests all other pairs, too. \
+List the nodes of the mesh, this one first. A node is online if this node's agent reaches its agent. The path, its \
+encryption and its latency are those from this node to that one; `weave check` tests all other pairs, too. \
 Each online node is asked for its problems, which follow the table on standard error.
 
-An offline node is listed until `weave rmpeer` removes it, or `weave revoke` in a locked mesh. Such a mesh also shows the time of \
-each admission in UTC, and its invitation.";
+An offline node is listed until `weave rmpeer` removes it, or `weave revoke` in a locked mesh. With --verbose or in a pipe, \
+such a mesh also shows the time of each admission in UTC, and its invitation.";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+pub(super) struct NodesArgs {
+    /// On a terminal, show all columns in the format that a pipe gets
+    #[arg(long, short)]
+    verbose: bool,
+
+    #[command(flatten)]
+    output: JsonArgs,
+}
+
+/// The columns of the table on a terminal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Columns {
+    /// What this node knows without asking the others.
+    Paths,
+    /// Also each node's version and problems.
+    Health,
+}
 
 /// One row of the table.
 #[derive(Debug, Serialize)]
-struct Node {
+pub(super) struct Node {
     name: String,
     peer: PeerName,
     local: bool,
@@ -51,6 +72,12 @@ struct Node {
     /// `None` unless the node is a member of a locked mesh.
     member: Option<Admission>,
     revoked: bool,
+}
+
+impl Node {
+    pub(super) const fn has_path(&self) -> bool {
+        self.path.is_some()
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -71,7 +98,7 @@ struct NodePath {
     round_trip_us: Option<u64>,
 }
 
-pub(super) fn run(agent: &AgentClient, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+pub(super) fn run(agent: &AgentClient, args: NodesArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.status()?;
     let mut online = reachable_peers(&status);
     online.remove(&status.name);
@@ -83,23 +110,41 @@ pub(super) fn run(agent: &AgentClient, output: &JsonArgs, terminal: &mut Termina
     };
     health.insert(status.name, own);
     let nodes = list_nodes(&status, &health);
-    if output.json {
+    if args.output.json {
         return terminal.print_json(&nodes);
     }
-    write!(terminal.out, "{}", table(&nodes, unix_time()))?;
-    let mut lines = Vec::new();
-    for (SharedProblem { severity, text, remedy, .. }, peers) in health::by_problem(&health) {
+
+    let text = match terminal.screen() {
+        Some(screen) if !args.verbose => screen.table(&screen_rows(&nodes, Columns::Health, unix_time())),
+        _ => table(&nodes, unix_time()).to_string(),
+    };
+    terminal.out.write_all(text.as_bytes())?;
+    print_problems(&nodes, &health, terminal)
+}
+
+/// Prints each problem once on standard error, with the nodes that have it.
+fn print_problems(nodes: &[Node], health: &MeshHealth, terminal: &mut Terminal<'_>) -> CommandResult {
+    let screen = terminal.error_screen();
+    let mut entries = Vec::new();
+    for (SharedProblem { severity, text, remedy, .. }, peers) in health::by_problem(health) {
         let names = nodes.iter().filter(|node| peers.contains(&node.peer)).map(|node| &node.name);
-        let next = remedy.map(|remedy| format!("; next: {remedy}")).unwrap_or_default();
-        lines.push(format!("{} on {}: {text}{next}", severity.name(), abridged(names, MAX_NAMED)));
+        let text = format!("on {}: {text}", abridged(names, MAX_NAMED));
+        let entry = if let Some(screen) = screen {
+            screen.problem(severity, &text, remedy.as_deref()).trim_end().to_owned()
+        } else {
+            let next = remedy.map(|remedy| format!("; next: {remedy}")).unwrap_or_default();
+            clean_lines(&format!("{} {text}{next}", severity.name()))
+        };
+        entries.push(entry);
     }
-    if !lines.is_empty() {
-        writeln!(terminal.err, "\n{}", clean_lines(&abridged_with("\n", lines, MAX_LINES)))?;
+
+    if !entries.is_empty() {
+        writeln!(terminal.err, "\n{}", abridged_with("\n", entries, MAX_LINES))?;
     }
     Ok(())
 }
 
-fn list_nodes(status: &Status, health: &MeshHealth) -> Vec<Node> {
+pub(super) fn list_nodes(status: &Status, health: &MeshHealth) -> Vec<Node> {
     let mut names = host_names(status);
     let mut admissions = admissions(status);
     let is_locked = locked_membership(status).is_some();
@@ -188,8 +233,7 @@ fn table(nodes: &[Node], now: u64) -> Table {
             Some(state_text(node, now)),
             path_text(node),
             path.map(|path| if path.encrypted { "yes" } else { "no" }.to_owned()),
-            path.and_then(|path| path.round_trip_us)
-                .map(|micros| format!("{:.1} ms", micros as f64 / 1000.0)),
+            latency_text(node),
             node.health.version.clone(),
             Some(admission_text(node)),
             node.member.as_ref().and_then(|member| member.invitation.clone()),
@@ -198,6 +242,76 @@ fn table(nodes: &[Node], now: u64) -> Table {
         table.row(cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
     }
     table
+}
+
+/// Returns the table for a terminal.
+pub(super) fn screen_rows(nodes: &[Node], columns: Columns, now: u64) -> Vec<Vec<Cell>> {
+    let mut headings = vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "LATENCY"];
+    if columns == Columns::Health {
+        headings.extend(["VERSION", "PROBLEMS"]);
+    }
+    let mut rows = vec![Vec::from_iter(headings.iter().map(|heading| Cell::new(heading, Tone::Heading)))];
+
+    for node in nodes {
+        let mut row = vec![
+            Cell::plain(&node.name),
+            optional_cell(node.addresses.first(), Tone::Plain),
+            optional_cell(node.underlay, Tone::Plain),
+            state_cell(node, now),
+            path_cell(node),
+            optional_cell(latency_text(node), Tone::Plain),
+        ];
+        if columns == Columns::Health {
+            row.push(optional_cell(node.health.version.as_ref(), Tone::Plain));
+            row.push(optional_cell(problems_text(&node.health), problems_tone(&node.health)));
+        }
+        rows.push(row);
+    }
+    rows
+}
+
+fn optional_cell(value: Option<impl ToString>, tone: Tone) -> Cell {
+    match value {
+        Some(value) => Cell::new(&value.to_string(), tone),
+        None => Cell::plain("-"),
+    }
+}
+
+fn state_cell(node: &Node, now: u64) -> Cell {
+    if node.revoked {
+        return Cell::new("revoked", Tone::Bad);
+    }
+    let may_be_absent = node.member.as_ref().is_some_and(|member| member.mark.is_some());
+    let tone = if node.local || node.online {
+        Tone::Good
+    } else if may_be_absent {
+        Tone::Plain
+    } else {
+        Tone::Bad
+    };
+    Cell::new(&state_text(node, now), tone)
+}
+
+fn path_cell(node: &Node) -> Cell {
+    let Some(path) = &node.path else { return optional_cell(path_text(node), Tone::Bad) };
+    let encryption = if path.encrypted { "encrypted" } else { "unencrypted" };
+    match &path.via {
+        Some(relay) => Cell::new(&format!("relay {relay}, {encryption}"), Tone::Warning),
+        None => Cell::plain(&format!("{}, {encryption}", path.method)),
+    }
+}
+
+fn latency_text(node: &Node) -> Option<String> {
+    let micros = node.path.as_ref()?.round_trip_us?;
+    Some(format!("{:.1} ms", micros as f64 / 1000.0))
+}
+
+fn problems_tone(health: &NodeHealth) -> Tone {
+    match &health.problems {
+        Some(problems) => problems.iter().map(|it| it.severity).min().map_or(Tone::Good, Tone::from),
+        None if health.is_hidden() => Tone::Plain,
+        None => Tone::Warning,
+    }
 }
 
 /// Returns the worst severity of a node's problems, or why they are unknown.

@@ -22,7 +22,7 @@ pub(super) struct PrimeArgs {
 }
 
 pub(super) const LONG_ABOUT: &str = "\
-Wait until the range is split and pods of this node can get addresses. This is for scripts that start one peer after the \
+Wait until the initial allocation is done and pods of this node can get addresses. This is for scripts that start one peer after the \
 other. If no agent runs yet, the command waits for it too: as long as --timeout allows, or else 10 seconds. If the agent \
 keeps failing, the command then prints the reason.";
 

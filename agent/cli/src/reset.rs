@@ -108,7 +108,8 @@ fn remove(
     if args.weave_net {
         return reset_weave_net(args, backend, terminal);
     }
-    let (names, run_dir) = (paths.names, paths.run_dir.as_path());
+    let names = paths.names;
+    let run_dir = paths.run_dir.as_path();
     // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
     if !names.are_second() {
         weave_net::ensure_stopped(&args.data_dir)?;

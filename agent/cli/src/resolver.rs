@@ -228,7 +228,8 @@ impl Resolver<'_> {
 
     /// Returns the best matches of all agents that answer.
     fn in_mesh(&self, text: &str) -> CommandResult<Vec<Candidate>> {
-        let (status, key) = (self.status, self.search_key(text));
+        let status = self.status;
+        let key = self.search_key(text);
         let mut found = self.own_candidates(render::allocations(status, std::slice::from_ref(&key)));
         // A DNS name can belong to other workloads on other nodes. For the other exact names, this node's container wins.
         let is_final = |Candidate { allocation, .. }: &Candidate| {

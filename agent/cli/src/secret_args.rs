@@ -121,7 +121,8 @@ pub(super) fn hide() {
 
 /// Splits a command line into the remaining arguments and the environment variables for its secrets.
 fn split(words: &[OsString]) -> (Vec<OsString>, Vec<(&'static str, OsString)>) {
-    let (mut rest, mut variables) = (Vec::new(), Vec::new());
+    let mut rest = Vec::new();
+    let mut variables = Vec::new();
     let mut words = words.iter().cloned();
     while let Some(word) = words.next() {
         let (flag, inline_value) = split_option(&word);

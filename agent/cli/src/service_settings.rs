@@ -92,7 +92,8 @@ impl ServiceSettings {
     /// letter case. The variables for proxies have two spellings, of which one is enough.
     fn is_read_by_systemd(&self, name: &str) -> bool {
         let raw = String::from_utf8_lossy(&self.0);
-        let (upper, lower) = (name.to_ascii_uppercase(), name.to_ascii_lowercase());
+        let upper = name.to_ascii_uppercase();
+        let lower = name.to_ascii_lowercase();
         let is_name = |found: &str| found == upper || (found == lower && upper.ends_with("_PROXY"));
         raw.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| is_name(found.trim()))
     }

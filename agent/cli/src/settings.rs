@@ -71,7 +71,7 @@ pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Termi
             ]);
         }
     }
-    Ok(write!(terminal.out, "{table}")?)
+    terminal.print_table(&table)
 }
 
 fn ask(

@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use weave_os::time::unix_time;
 use weave_proto::local::directory::{GroupStatus, MemberNode};
 use weave_settings::values::parse_seconds_in;
 use weave_status::render::{self, Table, View};
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
+use super::screen::Screen;
 use super::terminal::{JsonArgs, Terminal};
-use super::{dns, policy, watch};
+use super::{dns, overview, policy, watch};
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct StatusArgs {
@@ -30,6 +32,10 @@ pub(super) struct StatusArgs {
     /// Exit with status 6 if the agent is ready, but there are problems
     #[arg(long, conflicts_with_all = ["part", "watch"])]
     pub strict: bool,
+
+    /// On a terminal, show the agent's internals in the format that a pipe gets
+    #[arg(long, short)]
+    pub verbose: bool,
 
     #[command(flatten)]
     pub output: JsonArgs,
@@ -55,8 +61,9 @@ pub(super) enum Part {
 }
 
 pub(super) const LONG_ABOUT: &str = "\
-Show the state of the node and the mesh, as this node's agent sees it. The first lines name each problem, since when it \
-exists, and what helps.
+Show the state of the node and the mesh, as this node's agent sees it. A terminal gets the verdict, the nodes with their \
+paths, and each problem with its fix. NO_COLOR=1 turns the colours off. A pipe gets the problems and the agent's internals, \
+in the format of Weave Net.
 
 The exit status is 3 if the agent is not running. Without PART, it is 4 if pods cannot be attached, and 0 if they can. With \
 --strict, 0 means that there are no problems at all, for monitoring.";
@@ -64,20 +71,29 @@ The exit status is 3 if the agent is not running. Without PART, it is 4 if pods 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   weave status
+  weave status --verbose
   weave status --watch
   weave status --strict > /dev/null || echo 'weave needs attention'
   weave status connections
   weave status peers --json | jq '.[] | select(.reachable | not) | .nickname'";
 
 pub(super) fn run(agent: &AgentClient, args: &StatusArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let Some(seconds) = args.watch else { return show(agent, args, terminal) };
-    let (agent, args) = (agent.clone(), args.clone());
+    let screen = if args.verbose { None } else { terminal.screen() };
+    let Some(seconds) = args.watch else { return show(agent, args, screen, terminal) };
+
+    let agent = agent.clone();
+    let args = args.clone();
     let changes = if args.output.json { watch::Changes::Whole } else { watch::Changes::Lines };
-    let show = move |terminal: &mut Terminal<'_>| show(&agent, &args, terminal);
+    let show = move |terminal: &mut Terminal<'_>| show(&agent, &args, screen, terminal);
     watch::repeat(show, Duration::from_secs(seconds), changes, terminal)
 }
 
-fn show(agent: &AgentClient, args: &StatusArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+fn show(
+    agent: &AgentClient,
+    args: &StatusArgs,
+    screen: Option<Screen>,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
     if args.pod.is_some() && args.part != Some(Part::Policy) {
         return Err(CommandError::usage("only `weave status policy` can show a single pod"));
     }
@@ -92,7 +108,11 @@ fn show(agent: &AgentClient, args: &StatusArgs, terminal: &mut Terminal<'_>) -> 
         None => View::Summary,
     };
     let status = agent.status()?;
-    let text = if args.output.json { render::json(&status, view)? } else { render::text(&status, view) };
+    let text = match screen {
+        _ if args.output.json => render::json(&status, view)?,
+        Some(screen) if view == View::Summary => overview::render(&status, screen, unix_time()),
+        _ => render::text(&status, view),
+    };
     terminal.out.write_all(text.as_bytes())?;
     terminal.out.flush()?;
     if view == View::Summary && !status.is_ready() {
@@ -119,5 +139,5 @@ fn show_groups(agent: &AgentClient, is_json: bool, terminal: &mut Terminal<'_>) 
             table.row([group.to_string(), "node".to_owned(), render::named(peer, nickname.as_ref())]);
         }
     }
-    Ok(write!(terminal.out, "{table}")?)
+    terminal.print_table(&table)
 }

@@ -4,9 +4,10 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
 use serde::Serialize;
-use weave_status::render::clean_lines;
+use weave_status::render::{Table, clean_lines};
 
 use super::error::{CommandError, CommandResult};
+use super::screen::Screen;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
@@ -35,6 +36,35 @@ pub(super) struct Terminal<'a> {
 }
 
 impl Terminal<'_> {
+    /// Returns the terminal behind standard output. `None` for a pipe or a file.
+    pub(super) fn screen(&self) -> Option<Screen> {
+        self.is_interactive.then(|| Screen::detect(io::stdout()))
+    }
+
+    /// Returns the terminal behind standard error. `None` for a pipe or a file.
+    pub(super) fn error_screen(&self) -> Option<Screen> {
+        self.shows_progress.then(|| Screen::detect(io::stderr()))
+    }
+
+    /// Prints a table. On a terminal, it fits the window.
+    pub(super) fn print_table(&mut self, table: &Table) -> CommandResult {
+        let text = match self.screen() {
+            Some(screen) => screen.plain_table(table),
+            None => table.to_string(),
+        };
+        Ok(self.out.write_all(text.as_bytes())?)
+    }
+
+    /// Prints an error or a note on standard error. On a terminal, long lines are wrapped.
+    pub(super) fn print_message(&mut self, message: &str) {
+        let text = match self.error_screen() {
+            Some(screen) => screen.message(message),
+            None => clean_lines(message) + "\n",
+        };
+        // A closed standard error must not change the exit status.
+        let _ = self.err.write_all(text.as_bytes());
+    }
+
     pub(super) fn print_json(&mut self, value: &impl Serialize) -> CommandResult {
         Ok(writeln!(self.out, "{}", serde_json::to_string_pretty(value)?)?)
     }
@@ -64,8 +94,7 @@ impl Terminal<'_> {
     /// Prints each text as a note on standard error.
     pub(super) fn print_notes(&mut self, notes: impl IntoIterator<Item = impl AsRef<str>>) {
         for note in notes {
-            // A closed standard error must not change the exit status.
-            let _ = writeln!(self.err, "note: {}", clean_lines(note.as_ref()));
+            self.print_message(&format!("note: {}", note.as_ref()));
         }
     }
 
@@ -74,5 +103,24 @@ impl Terminal<'_> {
         if self.shows_progress {
             let _ = write!(self.err, "\r\x1b[K{text}").and_then(|()| self.err.flush());
         }
+    }
+}
+
+/// Standard error, for whole messages. On a terminal, long lines are wrapped.
+pub(super) struct WrappedStderr;
+
+impl Write for WrappedStderr {
+    fn write(&mut self, message: &[u8]) -> io::Result<usize> {
+        let mut stderr = io::stderr();
+        if !stderr.is_terminal() {
+            return stderr.write(message);
+        }
+        let text = Screen::detect(&stderr).message(&String::from_utf8_lossy(message));
+        stderr.write_all(text.as_bytes())?;
+        Ok(message.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
     }
 }

@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use serde_json::json;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use weave_api::control::ControlSocket;
@@ -572,8 +573,38 @@ fn first_screen_of_help_has_every_command() {
 #[test]
 fn short_help_of_launch_has_only_the_common_options() {
     let [short, long] = ["-h", "--help"].map(|flag| weave(&FakeBackend::default(), &["launch", flag]).out);
-    assert_eq!(short.lines().filter(|line| line.starts_with("      --")).count(), 12, "{short}");
+    assert_eq!(short.lines().filter(|line| line.starts_with("  --")).count(), 10, "{short}");
     assert!(!short.contains("--machine-id") && long.contains("--machine-id") && long.contains("--run-dir"));
+}
+
+#[test]
+fn long_help_of_launch_has_two_lines_per_option() {
+    let help = weave(&FakeBackend::default(), &["launch", "--help"]).out;
+    let command = command();
+    let options = command.find_subcommand("launch").unwrap().get_opts().filter(|it| !it.is_hide_set());
+    for option in options.filter(|it| !it.is_positional()) {
+        let name = option.get_long().unwrap();
+        assert!(help.contains(&format!("\n  --{name}")), "{name}: {help}");
+        assert!(help.contains(&format!("\n      {}\n", option.get_help().unwrap())), "{name}: {help}");
+    }
+    assert!(help.lines().count() <= 220, "{help}");
+}
+
+#[test]
+fn man_pages_have_the_details_of_options() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = weave(&FakeBackend::default(), &["man-pages", dir.path().to_str().unwrap()]);
+    assert_eq!(output.exit, Exit::Done, "{}", output.err);
+    let launch = fs::read_to_string(dir.path().join("weave-launch.1")).unwrap();
+    assert!(launch.contains("If a disk is cloned") && launch.contains("WEAVE_TOKEN"), "{launch}");
+    assert!(dir.path().join("weave.1").exists() && dir.path().join("weave-policy-why.1").exists());
+    assert!(!dir.path().join("weave-man-pages.1").exists());
+}
+
+#[test]
+fn completion_prints_the_names_with_the_prefix() {
+    let output = weave(&FakeBackend::default(), &["completion", "bash", "--", "weave", "set", "mt"]);
+    assert_eq!((output.out.as_str(), output.err.as_str()), ("mtu=\n", ""));
 }
 
 #[test]

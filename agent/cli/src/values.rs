@@ -55,7 +55,8 @@ pub(super) fn has_type<T: 'static>(arg: &Arg) -> bool {
 pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<String> {
     let warning = |arg: &Arg| {
         let value = matches.get_raw(arg.get_id().as_str())?.next()?.to_str()?;
-        let (flag, variable) = (arg.get_long()?, arg.get_env()?.to_str()?);
+        let flag = arg.get_long()?;
+        let variable = arg.get_env()?.to_str()?;
         let is_unclear = !value.is_empty() && parse_switch(value).is_err();
         is_unclear.then(|| {
             format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false")

@@ -19,6 +19,7 @@ use weave_os::time::{timestamp, unix_time};
 
 use super::client::ClientError;
 use super::error::{CommandError, CommandResult};
+use super::screen::visible_length;
 use super::terminal::Terminal;
 
 /// What follows the first output in a file or pipe.
@@ -84,7 +85,8 @@ async fn run(
 
 /// Returns what the command prints. An agent that does not answer may be restarting, so that error is returned as the output.
 fn capture(show: impl Fn(&mut Terminal<'_>) -> CommandResult) -> CommandResult<String> {
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     match show(&mut Terminal { out: &mut out, err: &mut err, shows_progress: false, is_interactive: false }) {
         Ok(()) | Err(CommandError::Printed(_)) => Ok(String::from_utf8_lossy(&out).into_owned()),
         Err(CommandError::Client(
@@ -106,7 +108,7 @@ fn redrawn(output: &str, window: Option<Winsize>) -> String {
     };
     let mut text = HOME.to_owned();
     for line in output.lines() {
-        let needed = line.chars().count().div_ceil(columns).max(1);
+        let needed = visible_length(line).div_ceil(columns).max(1);
         let Some(left) = rows.checked_sub(needed) else { break };
         rows = left;
         text.extend([line, CLEAR_LINE, "\n"]);

@@ -12,14 +12,15 @@ use super::values::{List, ListOf, TimeError, parse_seconds_in, parse_trimmed};
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Domain names in network policies")]
 pub struct DomainSettings {
-    /// The DNS servers whose answers allow connections, by the addresses that pods ask, separated by commas
+    /// The DNS servers whose responses FQDN policies trust, separated by commas
     ///
-    /// In Kubernetes, the default is the Service of the cluster's DNS, and node-local DNS at 169.254.20.10 or 169.254.25.10.
-    /// With --policy-dir, it is the agent's DNS server and those of --resolv-conf.
+    /// Give the addresses that pods query. In Kubernetes, the default is the Service of the cluster's DNS,
+    /// and node-local DNS at 169.254.20.10 or 169.254.25.10. With --policy-dir, it is the agent's DNS server
+    /// and those of --resolv-conf.
     #[arg(long, value_name = "ADDRESSES", env = "WEAVE_POLICY_RESOLVERS", value_parser = ListOf(parse_trimmed::<IpAddr>))]
     policy_resolvers: Vec<List<IpAddr>>,
 
-    /// How long a pod may connect to a resolved address if the answer's TTL is shorter
+    /// How long a pod may connect to a resolved address if the DNS record's TTL is shorter
     #[arg(long, value_name = "SECONDS", env = "WEAVE_POLICY_MIN_TTL", default_value = "300", value_parser = parse_min_ttl)]
     policy_min_ttl: u32,
 }

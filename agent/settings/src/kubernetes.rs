@@ -21,15 +21,16 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Kubernetes")]
 pub struct KubernetesSettings {
-    /// Get the peers, the secret and the first split from the Kubernetes API, and report when pods can be attached
+    /// Get the peers, the mesh secret and the initial allocation from the Kubernetes API
     ///
-    /// The peers are the Nodes. The mesh secret is in the Secret weave-net-secret, which the first agent fills in, unless
-    /// --secret-file is given. The ConfigMap weave-net-universe decides the first split of the range. An agent that has
-    /// addresses starts and runs without the API server.
+    /// The agent also reports when pods can be attached. The peers are the Nodes. The mesh secret is in the
+    /// Secret weave-net-secret, which the first agent fills in, unless --secret-file is given. The ConfigMap
+    /// weave-net-universe decides the initial allocation. An agent that has addresses starts and runs without
+    /// the API server.
     #[arg(long)]
     pub kubernetes: bool,
 
-    /// Join the mesh of a Kubernetes cluster as a machine that is no Node
+    /// Join the mesh of a Kubernetes cluster as an external node
     ///
     /// The machine keeps its addresses while it is offline, until `weave rmpeer` on a Node removes it. In a cluster, `weave token` prints
     /// this option, and its token implies it. The machine remembers it until `weave reset`.
@@ -72,7 +73,7 @@ pub struct KubernetesSettings {
 
     /// Enforce network policies
     ///
-    /// Switch it off if another program enforces them.
+    /// Switch it off if another policy engine enforces them.
     #[arg(long, value_name = "SWITCH", env = "EXPECT_NPC", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_value = "true", default_missing_value = "true", value_parser = parse_lenient_switch)]
     pub expect_npc: bool,
@@ -81,7 +82,9 @@ pub struct KubernetesSettings {
     #[arg(long, value_name = "DIR", env = "WEAVE_CNI_PLUGIN_DIR", default_value = "/opt/cni/bin")]
     pub cni_bin_dir: PathBuf,
 
-    /// Directory in which the container runtime looks for networks. The agent writes 10-weave.conflist there once it is ready
+    /// Directory in which the container runtime looks for CNI configurations
+    ///
+    /// The agent writes 10-weave.conflist there once it is ready.
     #[arg(long, value_name = "DIR", env = "WEAVE_CNI_CONF_DIR", default_value = "/etc/cni/net.d")]
     pub cni_conf_dir: PathBuf,
 

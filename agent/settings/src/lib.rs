@@ -137,7 +137,9 @@ pub struct IdentitySettings {
     #[arg(long, value_name = "TOKEN", env = "WEAVE_TOKEN", hide_env_values = true)]
     token: Option<Password>,
 
-    /// File with the token or the whole command that `weave invite` or `weave token` prints; - reads standard input
+    /// Read the token from this file; - reads standard input
+    ///
+    /// The file can also hold the whole command that `weave invite` or `weave token` prints.
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
 
@@ -164,9 +166,10 @@ pub struct IdentitySettings {
     #[arg(long, value_name = "FILE", env = "WEAVE_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
 
-    /// Let every host join that reaches the port, as Weave Net did without a password. Use it on all peers or none
+    /// Let every host join that reaches the port, as Weave Net did without a password
     ///
-    /// Every host that joins can take all addresses for good. The log and `weave status` warn of this.
+    /// Use it on all peers or none. Every host that joins can take all addresses for good. The log and `weave
+    /// status` warn of this.
     #[arg(long, env = "WEAVE_OPEN_TO_ANYONE", action = ArgAction::SetTrue, value_parser = parse_switch)]
     pub open_to_anyone: bool,
 
@@ -204,7 +207,7 @@ pub struct MeshSettings {
     #[arg(long)]
     pub no_discovery: bool,
 
-    /// Keep about this many connections at most; 0 means no limit
+    /// Soft limit of control connections; 0 means no limit
     ///
     /// The agent exceeds the limit if the mesh would fall apart otherwise. In a mesh of more than 33 nodes it keeps only those that it
     /// needs, unless the limit is 0.
@@ -214,7 +217,7 @@ pub struct MeshSettings {
     /// Peers to connect to, as HOST or HOST:PORT; an IPv6 address with a port needs brackets
     ///
     /// One peer is enough, because it reports the others. Without any peer, this one starts a new mesh. tcp://HOST:PORT names the
-    /// --tcp-port of a peer, which is dialled if UDP gets no answer.
+    /// --tcp-port of a peer, which is dialled if UDP gets no response.
     #[arg(value_name = "PEER", value_parser = values::ListOf(values::parse_peer))]
     pub peers: Vec<List<Target>>,
 }
@@ -223,18 +226,20 @@ pub struct MeshSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Addresses")]
 pub struct IpamSettings {
-    /// Give new Kubernetes pods only their IPv6 address, for a cluster without IPv4. Needs --ipv6-prefix
+    /// Give new Kubernetes pods only an IPv6 address. Needs --ipv6-prefix
+    ///
+    /// This is for a cluster without IPv4.
     #[arg(long, value_name = "SWITCH", env = "WEAVE_IPV6_ONLY", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
     pub ipv6_only: bool,
 
-    /// Who takes part in the first split of the range: consensus[=N], seed=NAME,… or observer
+    /// Who takes part in the initial allocation: consensus[=N], seed=NAME,… or observer
     ///
-    /// consensus=N: N peers split the range once a majority of them has agreed. All need the same N.
-    /// consensus: the peer gets N from the others. A peer that is given no others takes the range alone.
-    /// seed=NAME,…: the listed peers split the range without an agreement. All need the same list.
+    /// consensus=N: N peers divide the pod CIDR once a majority of them has agreed. All need the same N.
+    /// consensus: the peer gets N from the others. A peer that is given no others takes the whole pod CIDR.
+    /// seed=NAME,…: the listed peers divide the pod CIDR without an agreement. All need the same list.
     /// observer: the peer waits for the others and then requests a share.
-    /// Once the range is split, the option has no effect.
+    /// After the initial allocation, the option has no effect.
     #[arg(long = "ipalloc-init", value_name = "MODE", env = "IPALLOC_INIT", default_value = "consensus")]
     pub init: IpallocInit,
 }
@@ -243,14 +248,14 @@ pub struct IpamSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Node")]
 pub struct NodeSettings {
-    /// Keep the client's address of connections from outside to pods of this node
+    /// Preserve the source IP of external connections to pods of this node
     ///
     /// Services with externalTrafficPolicy: Local need it. With --kubernetes it is on by default.
     #[arg(long, value_name = "SWITCH", env = "NO_MASQ_LOCAL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", value_parser = parse_lenient_switch)]
     no_masq_local: Option<bool>,
 
-    /// Keep the addresses of pods in packets to these networks: CIDR,…; 0.0.0.0/0 means all
+    /// Do not masquerade packets from pods to these networks: CIDR,…; 0.0.0.0/0 means all
     ///
     /// At most 64 networks. They need routes to the pods. Nodes accept the addresses of pods only from the overlay, so
     /// packets to the addresses of peers are still masqueraded.
@@ -268,11 +273,11 @@ pub struct NodeSettings {
     #[arg(long, value_name = "WHEN", env = "WEAVE_FORWARD_ACCEPT", default_value = "auto", value_parser = values::forward_accept())]
     pub forward_accept: ForwardAccept,
 
-    /// Whether packets of busy connections between pods may skip the firewall
+    /// Whether busy connections between pods take the eBPF fast path, which skips the firewall
     #[arg(long, value_name = "WHEN", env = "WEAVE_ACCELERATE", default_value = "auto")]
     pub accelerate: Accelerate,
 
-    /// Keep a log of who connects to whom, for `weave flows`. Switching it off deletes this node's log
+    /// Keep a flow log for `weave flows`. Switching it off deletes this node's log
     #[arg(long, value_name = "SWITCH", env = "WEAVE_FLOW_LOG", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_value = "true", default_missing_value = "true", value_parser = parse_switch)]
     pub flow_log: bool,
@@ -321,12 +326,15 @@ pub struct PathSettings {
     #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
     pub data_dir: PathBuf,
 
-    /// Directory of the kernel's settings. In a container, mount the host's /proc/sys/net elsewhere, because /proc/sys is
-    /// read-only
+    /// Directory of the sysctls
+    ///
+    /// In a container, mount the host's /proc/sys/net elsewhere, because /proc/sys is read-only.
     #[arg(long, value_name = "DIR", env = "WEAVE_PROC_SYS", default_value = "/proc/sys")]
     pub proc_sys: PathBuf,
 
-    /// Replace a running agent after checking these settings, and stand by when replaced. The DaemonSet sets this
+    /// Replace a running agent after checking these settings, and stand by when replaced
+    ///
+    /// The DaemonSet sets this.
     #[arg(long, env = "WEAVE_HANDOVER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
     pub handover: bool,
 

@@ -14,9 +14,10 @@ pub const SKIP_MIGRATION: &str = "skip";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Migration")]
 pub struct MigrationSettings {
-    /// Run next to this network, and connect its pods with those of weave: weave-net or flannel, and =RANGE unless it has its usual range
+    /// Run next to this network, and connect its pods with those of weave: weave-net or flannel
     ///
-    /// In Kubernetes, new pods then get weave only on Nodes with a label. `weave migrate` shows the steps.
+    /// Append =CIDR unless it has its default pod CIDR. In Kubernetes, new pods then get weave only on Nodes
+    /// with a label. `weave migrate` shows the steps.
     #[arg(long, value_name = "NETWORK", env = "WEAVE_MIGRATE_FROM", value_parser = parse_trimmed::<OldNetwork>)]
     pub migrate_from: Option<OldNetwork>,
 }

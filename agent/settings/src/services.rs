@@ -17,18 +17,18 @@ pub struct DnsSettings {
           default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
     pub no_dns: bool,
 
-    /// Let the programs of this node resolve the mesh's names, too
+    /// Let the processes of this node resolve the mesh's names, too
     ///
     /// The agent gives systemd-resolved a routing domain. Without that service, it adds a server to /etc/resolv.conf.
     #[arg(long, value_name = "SWITCH", env = "WEAVE_HOST_DNS", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
     pub host_dns: bool,
 
-    /// How long a client may keep an answer
+    /// The TTL of DNS responses
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = |text: &str| parse_seconds_in(text, 0..=86_400))]
     pub dns_ttl: u32,
 
-    /// File with the resolvers for all other names
+    /// File with the upstream resolvers for all other names
     #[arg(long, value_name = "FILE", default_value = "/etc/resolv.conf")]
     pub resolv_conf: PathBuf,
 

@@ -156,9 +156,9 @@ table! {
         loss: Some("packets within the trusted subnets travel unencrypted"),
     }
 
-    /// Drop packets that other hosts route to the pods' range through this node
+    /// Drop packets that other hosts route to the pod CIDR through this node
     ///
-    /// Use it if strangers share the node's network. Published ports and Services keep working.
+    /// Use it if untrusted hosts share the node's network. Published ports and Services keep working.
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_missing_value = "true", value_parser = parse_lenient_switch)]
     no_gateway: bool => NO_GATEWAY("no-gateway", "WEAVE_NO_GATEWAY", "false") {
@@ -185,7 +185,7 @@ table! {
         obstacle: Some(ProblemKind::MulticastForwarding),
     }
 
-    /// The largest packet of a pod; 0 derives it from the network between the nodes
+    /// The MTU of pods; 0 derives it from the underlay network
     #[arg(value_name = "BYTES")]
     mtu: Mtu => MTU("mtu", "WEAVE_MTU", "0") {
         sharing: Sharing::Restart,
@@ -194,14 +194,14 @@ table! {
         ),
     }
 
-    /// Keep the flow cache off the uplink, so that the firewall sees each outer packet of VXLAN
+    /// Keep the eBPF fast path off the uplink, so that the firewall sees each outer VXLAN packet
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_missing_value = "true", value_parser = parse_lenient_switch)]
     no_shortcut: bool => NO_SHORTCUT("no-shortcut", "WEAVE_NO_SHORTCUT", "false") {
         sharing: Sharing::Restart,
     }
 
-    /// The range of pods' addresses. All peers need the same
+    /// The pod CIDR. All peers need the same
     ///
     /// It must not overlap with a network that the hosts use. In Kubernetes, the default is the cluster's pod CIDR, if it has one.
     #[arg(value_name = "CIDR", overrides_with = "range")]
@@ -210,10 +210,10 @@ table! {
         must_agree: true,
     }
 
-    /// Also give each new pod an IPv6 address: a prefix of /96 or shorter, auto or off. All peers need the same
+    /// Also give each new pod an IPv6 address: a prefix of /96 or shorter, auto or off
     ///
-    /// The address is the prefix followed by the pod's IPv4 address. auto derives a unique local prefix from the mesh. The
-    /// network between the nodes needs no IPv6.
+    /// All peers need the same. The address is the prefix followed by the pod's IPv4 address. auto derives a
+    /// unique local prefix from the mesh. The network between the nodes needs no IPv6.
     #[arg(value_name = "PREFIX", overrides_with = "ipv6_prefix")]
     ipv6_prefix: OrOff<Ipv6Prefix> => IPV6_PREFIX("ipv6-prefix", "WEAVE_IPV6_PREFIX", OFF) {
         chart_key: Some("ipv6Prefix"),
@@ -251,17 +251,18 @@ table! {
 
     /// Also accept peers on this TCP port, such as 443, for nodes that cannot use UDP
     ///
-    /// The join token then has the address. A node dials it only while UDP gets no answer.
+    /// The join token then has the address. A node dials it only while UDP gets no response.
     #[arg(value_name = "PORT")]
     tcp_port: OrOff<NonZeroU16> => TCP_PORT("tcp-port", "WEAVE_TCP_PORT", OFF) {
         chart_key: Some("tcpPort"),
         loss: Some("nodes without UDP cannot connect"),
     }
 
-    /// Enforce the network policies in this folder on the node's containers, without Kubernetes. Give all nodes the same files
+    /// Enforce the network policies in this directory, without Kubernetes
     ///
-    /// The folder has the manifests that `weave policy check` reads. A changed file applies within a second. While a file has
-    /// an error, the last good policies stay in force.
+    /// They apply to this node's containers, so give all nodes the same files. The directory has the
+    /// manifests that `weave policy check` reads. A changed file applies within a second. While a file has an
+    /// error, the last good policies stay in force.
     #[arg(value_name = "DIR", value_parser = clap::value_parser!(PathBuf))]
     policy_dir: Option<PathBuf> => POLICY_DIR("policy-dir", "WEAVE_POLICY_DIR") {
         comparison: Some(Comparison {

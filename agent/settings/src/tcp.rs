@@ -12,7 +12,8 @@ use super::tunnels::Password;
 pub struct TcpSettings {
     /// Dial peers with tcp:// through this HTTP proxy: USER:PASSWORD@HOST:PORT
     ///
-    /// The agent also uses it for a Kubernetes API server that does not answer directly. The variable https_proxy counts, too. Other users of the machine cannot see the password.
+    /// The agent also uses it for a Kubernetes API server that it cannot reach directly. The variable
+    /// https_proxy counts, too. Other users of the machine cannot see the password.
     #[arg(long, value_name = "URL", env = "HTTPS_PROXY", hide_env_values = true)]
     https_proxy: Option<Password>,
 

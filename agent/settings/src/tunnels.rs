@@ -15,14 +15,15 @@ use super::values::{List, ListOf, parse_lenient_switch};
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Packets between nodes")]
 pub struct TunnelSettings {
-    /// Encrypt packets of pods, and use this as the mesh secret, as in Weave Net. All peers need the same password
+    /// Encrypt packets of pods, and use this as the mesh secret, as in Weave Net
     ///
-    /// With --kubernetes, it only turns encryption on. Other users of the machine cannot see the password, but it stays in the
-    /// shell's history. Best use --secret-file and --encrypt, because the secret can then be changed without a restart.
+    /// All peers need the same password. With --kubernetes, it only turns encryption on. Other users of the
+    /// machine cannot see the password, but it stays in the shell's history. Best use --secret-file and
+    /// --encrypt, because the secret can then be rotated without a restart.
     #[arg(long, value_name = "PASSWORD", env = "WEAVE_PASSWORD", hide_env_values = true)]
     pub password: Option<Password>,
 
-    /// The methods that may carry packets to other nodes, in any order
+    /// The transports that may carry packets to other nodes, in any order
     ///
     /// For each peer, the agent uses the first of fastdp, sleeve and quic that works.
     #[arg(long, value_name = "METHODS", default_value = "fastdp,sleeve,quic",

@@ -18,11 +18,15 @@ fn items<'a>(mesh: &'a MembershipStatus, setting: &Setting) -> Vec<&'a str> {
 
 /// Returns the marked members of a locked mesh.
 pub fn marks(mesh: &MembershipStatus) -> BTreeMap<PeerName, AbsenceMark> {
+    if !mesh.locked {
+        return BTreeMap::new();
+    }
+
     let often_off = BTreeSet::from_iter(items(mesh, &OFTEN_OFF));
     let named: BTreeSet<PeerName> = often_off.iter().filter_map(|item| item.parse().ok()).collect();
     let limits = BTreeMap::from_iter(items(mesh, &TEMPORARY).into_iter().filter_map(|it| it.split_once(':')));
     let mut marks = BTreeMap::new();
-    for member in mesh.members.iter().filter(|_| mesh.locked) {
+    for member in &mesh.members {
         let invitation = member.invitation.as_deref().unwrap_or_default();
         if named.contains(&member.name) || often_off.contains(invitation) {
             marks.insert(member.name, AbsenceMark::OftenOff);

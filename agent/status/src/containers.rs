@@ -113,7 +113,7 @@ pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
 pub fn match_allocation(allocation: &AllocationStatus, text: &str) -> Option<Match> {
     let pod = allocation.pod.as_deref().map(split_name);
     // A container of Docker has `docker/NAME` in place of a pod's name.
-    let docker_name = pod.filter(|_| is_endpoint(allocation)).map(|(_, name)| name);
+    let docker_name = if is_endpoint(allocation) { pod.map(|(_, name)| name) } else { None };
     let ids = [allocation.container.as_str(), id(allocation)];
     if ids.contains(&text)
         || [label(allocation).as_deref(), docker_name].contains(&Some(text))

@@ -31,7 +31,8 @@ pub fn label(list: &MemberList, peer: PeerName) -> String {
 
 /// Returns the section of the status. `None` if the mesh has never been locked.
 pub fn status(view: &MembersView) -> Option<MembershipStatus> {
-    let (admin_key, locked) = (bytes_to_hex(&view.admin_key?.0), is_locked(view));
+    let admin_key = bytes_to_hex(&view.admin_key?.0);
+    let locked = is_locked(view);
     let Some(list) = &view.list else {
         return Some(MembershipStatus { locked, admin_key, ..Default::default() });
     };

@@ -52,7 +52,8 @@ pub fn resolve_running(status: &Status, text: &str) -> Result<PeerName, NoSuchPe
 /// Like [`resolve_peer`], but also finds the members of a locked mesh that own nothing, and each member by the host name that it
 /// had at its admission. It finds a revoked peer only if no other has the name.
 pub fn resolve_member(status: &Status, text: &str) -> Result<PeerName, NoSuchPeer> {
-    let (mut known, mut revoked) = (known_peers(status), BTreeMap::new());
+    let mut known = known_peers(status);
+    let mut revoked = BTreeMap::new();
     if let Some(membership) = &status.membership {
         for member in &membership.members {
             known.entry(member.name).or_default().push(&member.nickname);
@@ -120,7 +121,10 @@ fn known_peers(status: &Status) -> BTreeMap<PeerName, Vec<&Nickname>> {
         // A node that has left may have returned as a new peer, with the same host name.
         let is_replaced = has_left(status, peer)
             && status.router.peers.iter().any(|it| it.nickname == peer.nickname && !has_left(status, it));
-        known.entry(peer.name).or_default().extend((!is_replaced).then_some(&peer.nickname));
+        let nicknames = known.entry(peer.name).or_default();
+        if !is_replaced {
+            nicknames.push(&peer.nickname);
+        }
     }
     for share in status.ipam.iter().flat_map(|ipam| &ipam.shares) {
         known.entry(share.peer).or_default().extend(&share.nickname);

@@ -233,7 +233,8 @@ impl ProblemTracker {
             let counter = self.drops.entry(reason).or_default();
             counter.update(node.drops.get(reason).copied().unwrap_or(0), now);
             let Some(first_drop) = counter.problem_since() else { continue };
-            let (kind, summary) = (ProblemKind::DroppedPackets, summary.to_owned());
+            let kind = ProblemKind::DroppedPackets;
+            let summary = summary.to_owned();
             let pods = node.dropped_pods.get(reason).map(Vec::as_slice).unwrap_or_default();
             // The problem dates from the first drop, not from the moment at which it is first reported.
             for object in pods.iter().chain([&summary]) {
@@ -312,7 +313,8 @@ fn other_peers(status: &Status) -> OtherPeers<'_> {
     }
     for peer in &status.router.peers {
         if peer.name != status.name && !has_left(status, peer) {
-            let (label, method) = (peer.nickname.to_string(), peer.method.as_ref());
+            let label = peer.nickname.to_string();
+            let method = peer.method.as_ref();
             let owns_addresses = peers.contains_key(&peer.name);
             let is_reachable = peer.reachable;
             peers.insert(
@@ -542,7 +544,8 @@ fn may_all_be_excused(status: &Status) -> bool {
 fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
     // VXLAN gets no reply until this node has an address, even if its port is open.
     status.node.address?;
-    let (mut affected, mut blocked_ports) = (Vec::new(), BTreeSet::new());
+    let mut affected = Vec::new();
+    let mut blocked_ports = BTreeSet::new();
     for peer in peers.values().filter(|peer| peer.is_reachable) {
         let Some(method) = peer.method else { continue };
         // Without discovery, the operator chooses which peers are connected directly. A relay alone is then no problem.
@@ -581,7 +584,8 @@ fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<P
 
 fn few_addresses(status: &Status) -> Option<Problem> {
     let ipam = status.ipam.as_ref().filter(|ipam| ipam.ready)?;
-    let (free, all) = (ipam.free?, ipam.range.len());
+    let free = ipam.free?;
+    let all = ipam.range.len();
     if u128::from(free) * FEW_ADDRESSES_RATIO >= all {
         return None;
     }

@@ -11,8 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
-pub use table::Table;
-use table::clean;
+pub use table::{Table, clean};
 use weave_os::time::timestamp;
 use weave_proto::local::status::{
     AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, FlowCacheStatus,
@@ -147,7 +146,8 @@ impl Summary {
 
     /// Adds a line such as `Drops: 5 (3 forged_mac, 2 forged_arp)`, unless all counters are 0.
     fn counters<'a>(&mut self, label: &str, counters: impl IntoIterator<Item = (&'a String, &'a u64)>) {
-        let (mut total, mut kinds) = (0_u64, Vec::new());
+        let mut total = 0_u64;
+        let mut kinds = Vec::new();
         for (kind, count) in counters.into_iter().filter(|(_, count)| **count > 0) {
             total += count;
             kinds.push(format!("{count} {kind}"));
@@ -186,30 +186,40 @@ fn problems(status: &Status, out: &mut Summary) {
             Severity::Error => "Error",
             Severity::Warning => "Warning",
         };
-        let since = if *since <= status.started_at {
-            "since the agent started".to_owned()
-        } else {
-            format!("since {} UTC", timestamp(*since))
-        };
+        let since = since_text(status, *since);
         let detail = detail.iter().map(|detail| format!(": {detail}"));
         let remedy = remedy.iter().map(|remedy| format!("; next: {remedy}"));
         let rest: String = detail.chain(remedy).collect();
         out.line(label, &format!("{summary} ({since}){rest}"));
     }
     if status.problems.is_empty() && status.is_ready() {
-        let present = status.router.peers.iter().filter(|peer| !has_left(status, peer));
-        let is_one_absent = crate::absence::excused(status).keys().any(|peer| !is_revoked(status, *peer));
-        let peers = match present.count().saturating_sub(1) {
-            _ if is_one_absent => "only peers that may be absent are offline".to_owned(),
-            0 => "no other peer is known".to_owned(),
-            1 => "the other peer is reachable".to_owned(),
-            others => format!("all {others} other peers are reachable"),
-        };
-        let _ = writeln!(out.0, "No problems: pods can be attached, and {peers}.");
+        let _ = writeln!(out.0, "No problems: {}.", health_text(status));
     }
     if !out.0.is_empty() {
         out.empty_line();
     }
+}
+
+/// Says when a problem began.
+pub fn since_text(status: &Status, since: u64) -> String {
+    if since <= status.started_at {
+        "since the agent started".to_owned()
+    } else {
+        format!("since {} UTC", timestamp(since))
+    }
+}
+
+/// Describes a node without problems.
+pub fn health_text(status: &Status) -> String {
+    let present = status.router.peers.iter().filter(|peer| !has_left(status, peer));
+    let is_one_absent = crate::absence::excused(status).keys().any(|peer| !is_revoked(status, *peer));
+    let peers = match present.count().saturating_sub(1) {
+        _ if is_one_absent => "only peers that may be absent are offline".to_owned(),
+        0 => "no other peer is known".to_owned(),
+        1 => "the other peer is reachable".to_owned(),
+        others => format!("all {others} other peers are reachable"),
+    };
+    format!("pods can be attached, and {peers}")
 }
 
 fn readiness(status: &Status) -> String {
@@ -414,7 +424,8 @@ const fn direction(outbound: bool) -> &'static str {
 /// the error and the time of the next attempt.
 fn connection_info(status: &Status, connection: &ConnectionStatus) -> String {
     let peer = connection.peer.map(|peer| named(peer, connection.nickname.as_ref())).unwrap_or_default();
-    let (info, relay) = (connection.info.clone(), relayed(status, connection.method.as_ref()));
+    let info = connection.info.clone();
+    let relay = relayed(status, connection.method.as_ref());
     match connection.state {
         ConnectionState::Established | ConnectionState::Pending => match &connection.method {
             Some(method) if method.via.is_none() => {

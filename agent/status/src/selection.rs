@@ -44,10 +44,12 @@ impl PeerSelection {
             lost.chain(others().filter(|peer| !peer.reachable).map(|peer| peer.name)).collect();
         let excused = crate::absence::excused(status);
         unreachable.retain(|peer| !excused.contains_key(peer));
-        let (mut impaired, mut active) = (Vec::new(), Vec::new());
+        let mut impaired = Vec::new();
+        let mut active = Vec::new();
         for peer in others().filter(|peer| peer.reachable) {
             let has_path = peer.method.as_ref().is_some_and(MethodStatus::has_path);
-            let (is_linked, bytes) = (linked.contains(&peer.name), received_bytes(status, peer.name));
+            let is_linked = linked.contains(&peer.name);
+            let bytes = received_bytes(status, peer.name);
             // Each list is sorted by a rank, and `false` sorts before `true`.
             let is_cut_off = !has_path && owners.contains(&peer.name);
             if is_cut_off || peer.method.as_ref().is_some_and(is_slow) {

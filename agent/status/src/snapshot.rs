@@ -112,7 +112,8 @@ async fn request_complete(mut status: Arc<Status>, requests: mpsc::Sender<Status
         return complete;
     }
     let text = "the agent is overloaded or stopping, so this status is old and lists no peers";
-    let (brief, problem) = (Arc::make_mut(&mut status), Problem::new(ProblemKind::OldStatus, text));
+    let brief = Arc::make_mut(&mut status);
+    let problem = Problem::new(ProblemKind::OldStatus, text);
     brief.warnings.extend(problem.sentences());
     brief.problems.push(problem.into_status(unix_time(), None));
     status

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use serde::Serialize;
-use serde_json::json;
 use weave_os::time::timestamp;
 use weave_proto::local::control::{FailureCode, PeerQuery};
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
@@ -63,6 +62,16 @@ pub(crate) struct InviteArgs {
 
     #[command(flatten)]
     output: JsonArgs,
+}
+
+/// The output of `weave invite --json`.
+#[derive(Serialize)]
+struct NewInvitation<'a> {
+    command: &'a str,
+    expires_at: Option<u64>,
+    id: &'a str,
+    token: Option<&'a str>,
+    uses: u32,
 }
 
 pub(crate) const LONG_ABOUT: &str = "\
@@ -137,9 +146,7 @@ fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -
     let InvitationStatus { id, expires_at, .. } = invitation;
     if args.output.json {
         let token = command.0.split_whitespace().skip_while(|word| *word != "--token").nth(1);
-        return terminal.print_json(
-            &json!({ "id": id, "command": command, "token": token, "uses": uses, "expires_at": expires_at }),
-        );
+        return terminal.print_json(&NewInvitation { command: &command.0, expires_at, id: &id, token, uses });
     }
     terminal.print_line(&command.0)?;
     let noun = if uses == 1 { "node" } else { "nodes" };
@@ -225,5 +232,5 @@ fn list(membership: &MembershipStatus, output: JsonArgs, terminal: &mut Terminal
             if admitted.is_empty() { "-".to_owned() } else { host_names(&admitted) },
         ]);
     }
-    Ok(write!(terminal.out, "{table}")?)
+    terminal.print_table(&table)
 }

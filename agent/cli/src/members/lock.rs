@@ -56,7 +56,7 @@ pub(crate) fn lock(
     let mut preview = lock_preview(agent, IN_KUBERNETES)?;
     preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
     // A closed pipe would end the command with success, although the mesh is not locked.
-    let _ = write!(terminal.out, "{}", table(&status, &preview));
+    let _ = terminal.print_table(&table(&status, &preview));
     let admitted: Vec<_> =
         preview.peers.iter().filter(|peer| admitted_key(&status, peer).is_some()).collect();
     let outdated: Vec<_> =
@@ -98,7 +98,7 @@ fn host_name(peer: &LockCandidate) -> String {
 }
 
 fn admitted_key(status: &Status, peer: &LockCandidate) -> Option<PeerKey> {
-    peer.key.filter(|_| !is_revoked(status, peer.name))
+    if is_revoked(status, peer.name) { None } else { peer.key }
 }
 
 fn table(status: &Status, preview: &LockPreview) -> Table {

@@ -35,7 +35,8 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
         );
     }
     let connected = connected_without(status, revoked);
-    let (mut cut_off, mut relayed) = (Vec::new(), Vec::new());
+    let mut cut_off = Vec::new();
+    let mut relayed = Vec::new();
     for peer in staying {
         let relay = peer.method.as_ref().and_then(|method| method.via);
         if !connected.contains(&peer.name) {
@@ -92,7 +93,8 @@ fn is_public(peer: &PeerStatus) -> bool {
 /// Returns the peers to which links lead from this node without passing a revoked peer.
 fn connected_without(status: &Status, revoked: &BTreeSet<PeerName>) -> BTreeSet<PeerName> {
     let links: BTreeMap<_, _> = status.router.peers.iter().map(|peer| (peer.name, &peer.links[..])).collect();
-    let (mut connected, mut to_visit) = (BTreeSet::from([status.name]), vec![status.name]);
+    let mut connected = BTreeSet::from([status.name]);
+    let mut to_visit = vec![status.name];
     while let Some(peer) = to_visit.pop() {
         for link in links.get(&peer).copied().unwrap_or_default() {
             if link.established && !revoked.contains(&link.peer) && connected.insert(link.peer) {

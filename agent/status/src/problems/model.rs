@@ -21,7 +21,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Returns a problem with one text, which says what is wrong and what helps.
+    /// Returns a problem with one text, which says what is wrong and how to fix it.
     pub fn new(kind: ProblemKind, text: impl Into<String>) -> Self {
         Self { kind, summary: text.into(), affected: Vec::new(), remedy: None }
     }

@@ -1,0 +1,173 @@
+//! `weave completion`: prints a script for a shell, and the names that this script asks for.
+//!
+//! clap's script completes commands and options. For bash, zsh and fish, a second part first runs
+//! `weave completion SHELL -- WORDS`, which prints the nodes, containers or settings that complete the last word.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use clap::{Arg, Args, Command};
+use clap_complete::Shell;
+use weave_proto::local::status::Status;
+use weave_settings::table::TABLE;
+use weave_status::containers;
+use weave_status::peers::{host_names, member_names};
+
+use crate::client::AgentClient;
+use crate::error::CommandResult;
+use crate::terminal::Terminal;
+
+/// How long the operator waits for an agent that is stopped or restarting.
+const AGENT_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct CompletionArgs {
+    /// The shell
+    shell: Shell,
+
+    /// Print the names that complete the last of these words, instead of the script
+    #[arg(last = true, hide = true)]
+    words: Vec<String>,
+}
+
+pub(super) const LONG_ABOUT: &str = "\
+Print a completion script for a shell. In bash, zsh and fish, it also completes the keys of `weave set`, and for root the \
+names of nodes and of this node's containers. For example:
+
+  weave completion bash > /etc/bash_completion.d/weave";
+
+/// What an argument names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Node,
+    Container,
+    /// A node or a container.
+    Endpoint,
+    Setting,
+}
+
+pub(super) fn run(
+    agent: &AgentClient,
+    args: &CompletionArgs,
+    mut parser: Command,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let Some((current, before)) = args.words.split_last() else {
+        return Ok(terminal.out.write_all(script(args.shell, &mut parser).as_bytes())?);
+    };
+
+    parser.build();
+    let Some(subject) = subject(&parser, before) else { return Ok(()) };
+    let names = if subject == Subject::Setting {
+        setting_keys()
+    } else {
+        quick_status(agent).map(|status| names(&status, subject)).unwrap_or_default()
+    };
+    for name in names {
+        if name.starts_with(current) && !current.contains('=') && is_plain(&name) {
+            writeln!(terminal.out, "{name}")?;
+        }
+    }
+    Ok(())
+}
+
+fn script(shell: Shell, parser: &mut Command) -> String {
+    let mut generated = Vec::new();
+    clap_complete::generate(shell, parser, "weave", &mut generated);
+    let generated = String::from_utf8_lossy(&generated).into_owned();
+
+    if shell == Shell::Bash {
+        generated + include_str!("completion/names.bash")
+    } else if shell == Shell::Fish {
+        generated + include_str!("completion/names.fish")
+    } else if shell == Shell::Zsh {
+        // zsh calls the function with the name of the file, so the addition goes into that function.
+        const START: &str = "_weave() {\n";
+        generated.replacen(START, &format!("{START}{}", include_str!("completion/names.zsh")), 1)
+    } else {
+        generated
+    }
+}
+
+/// Returns what the word after `words` names. The first word is the program.
+fn subject(parser: &Command, words: &[String]) -> Option<Subject> {
+    let mut command = parser;
+    let mut open_option = None;
+    let mut position = 0;
+    for word in words.iter().skip(1) {
+        if open_option.take().is_some() {
+            continue;
+        }
+        if word.starts_with('-') {
+            open_option = command.get_arguments().find(|arg| takes_next_word(arg, word));
+        } else if let Some(below) = command.find_subcommand(word) {
+            command = below;
+        } else {
+            position += 1;
+        }
+    }
+
+    let repeated = command.get_positionals().last().filter(|arg| is_repeated(arg));
+    let arg = open_option.or_else(|| command.get_positionals().nth(position)).or(repeated)?;
+    let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
+    match (command.get_name(), value_name) {
+        // The agent does not know the container yet.
+        ("attach", _) => None,
+        ("set", _) => Some(Subject::Setting),
+        ("trace" | "why", _) if arg.is_positional() && position < 2 => Some(Subject::Endpoint),
+        ("rmpeer", "PEER") | (_, "NODE") => Some(Subject::Node),
+        // Addresses may precede the container.
+        ("detach" | "dns-add" | "dns-remove", _) if arg.is_positional() => Some(Subject::Container),
+        (_, "CONTAINER" | "POD") => Some(Subject::Container),
+        _ => None,
+    }
+}
+
+/// Returns whether `word` is the option `arg`, and its value is the next word.
+fn takes_next_word(arg: &Arg, word: &str) -> bool {
+    let is_long = arg.get_long().is_some_and(|long| word == format!("--{long}"));
+    let is_short = arg.get_short().is_some_and(|short| word == format!("-{short}"));
+    (is_long || is_short) && arg.get_action().takes_values() && !arg.is_require_equals_set()
+}
+
+fn is_repeated(arg: &Arg) -> bool {
+    arg.get_num_args().is_some_and(|count| count.max_values() > 1)
+}
+
+fn setting_keys() -> BTreeSet<String> {
+    TABLE.iter().filter(|setting| setting.is_shared()).map(|setting| format!("{}=", setting.name)).collect()
+}
+
+/// Returns the agent's status, or `None` if it does not arrive in time. The thread ends with the process.
+fn quick_status(agent: &AgentClient) -> Option<Status> {
+    let (sender, receiver) = mpsc::channel();
+    let agent = agent.clone();
+    let thread = std::thread::Builder::new().name("completion".to_owned());
+    thread.spawn(move || sender.send(agent.status().ok()).is_ok()).ok()?;
+    receiver.recv_timeout(AGENT_TIMEOUT).ok()?
+}
+
+fn names(status: &Status, subject: Subject) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    if matches!(subject, Subject::Node | Subject::Endpoint) {
+        names.extend(host_names(status).into_values());
+        names.extend(member_names(status).into_values());
+    }
+    if matches!(subject, Subject::Container | Subject::Endpoint) {
+        for allocation in containers::all(status) {
+            let name = allocation.pod.as_ref().or_else(|| allocation.names.first());
+            names.insert(name.cloned().unwrap_or_else(|| containers::short_id(allocation)));
+        }
+    }
+    names
+}
+
+/// Returns whether a shell takes the name as one word, without quotes. Other nodes choose their own names.
+fn is_plain(name: &str) -> bool {
+    !name.starts_with(['-', '='])
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._/-=".contains(letter))
+}

@@ -1,0 +1,76 @@
+//! Shows `weave status` on a terminal: the verdict, the nodes with their paths, and the problems.
+
+#[cfg(test)]
+mod tests;
+
+use weave_proto::local::status::{Severity, Status};
+use weave_status::render::{health_text, since_text};
+
+use crate::health::MeshHealth;
+use crate::nodes::{self, Columns};
+use crate::screen::{Screen, Tone};
+
+/// The most nodes that are listed, so that the verdict stays in the window.
+const MAX_NODES: usize = 12;
+
+/// Returns the overview. `now` is in seconds since 1970.
+pub(crate) fn render(status: &Status, screen: Screen, now: u64) -> String {
+    let mut out = verdict(status, screen);
+    out += "\n";
+    out += &node_table(status, screen, now);
+
+    for problem in &status.problems {
+        let mut text = format!("{} ({})", problem.summary, since_text(status, problem.since));
+        if let Some(detail) = &problem.detail {
+            text.extend([": ", detail]);
+        }
+        out += "\n";
+        out += &screen.problem(problem.severity, &text, problem.remedy.as_deref());
+    }
+
+    out += "\n";
+    out + &screen.paragraph("Details:", Tone::Plain, "`weave status --verbose`")
+}
+
+fn verdict(status: &Status, screen: Screen) -> String {
+    if !status.is_ready() {
+        return screen.paragraph("Ready: no,", Tone::Bad, &status.waiting_for.join("; "));
+    }
+    if status.problems.is_empty() {
+        return screen.paragraph(
+            "Ready: yes.",
+            Tone::Good,
+            &format!("No problems: {}.", health_text(status)),
+        );
+    }
+
+    let errors = status.problems.iter().filter(|problem| problem.severity == Severity::Error).count();
+    let warnings = status.problems.len() - errors;
+    let label = match (errors, warnings) {
+        (0, _) => counted(warnings, "warning"),
+        (_, 0) => counted(errors, "error"),
+        _ => format!("{} and {}", counted(errors, "error"), counted(warnings, "warning")),
+    };
+    let tone = if errors == 0 { Tone::Warning } else { Tone::Bad };
+    screen.paragraph(&format!("Ready: yes, with {label}."), tone, "Pods can be attached.")
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+}
+
+/// Lists the nodes. In a large mesh, it lists this node and prefers those without a path.
+fn node_table(status: &Status, screen: Screen, now: u64) -> String {
+    let mut nodes = nodes::list_nodes(status, &MeshHealth::new());
+    let omitted = nodes.len().saturating_sub(MAX_NODES);
+    if omitted > 0 {
+        nodes.sort_by_key(nodes::Node::has_path);
+        nodes.truncate(MAX_NODES);
+    }
+
+    let mut out = screen.table(&nodes::screen_rows(&nodes, Columns::Paths, now));
+    if omitted > 0 {
+        out += &screen.paragraph(&format!("… and {omitted} more:"), Tone::Plain, "`weave nodes` lists all");
+    }
+    out
+}

@@ -1,0 +1,270 @@
+//! Lays out text for a terminal: colours, wrapped lines, and tables that fit.
+//!
+//! Only [`Screen::detect`] looks at the environment. Every other function is pure, and replaces the control
+//! characters in its input, because texts can come from other nodes. Pipes and files never get this layout.
+
+#[cfg(test)]
+mod tests;
+
+use std::ffi::OsStr;
+use std::os::fd::AsFd;
+
+use clap::builder::styling::{AnsiColor, Style};
+use rustix::termios::tcgetwinsize;
+use weave_proto::local::status::Severity;
+use weave_status::render::{Table, clean};
+
+/// Lines are no longer than this, also in a wider window.
+const MAX_WIDTH: usize = 100;
+/// A narrower window gets this layout, and breaks the lines itself.
+const MIN_WIDTH: usize = 40;
+/// The space between two columns.
+const GAP: &str = "  ";
+
+/// What a text means for the operator. It decides the colour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tone {
+    Plain,
+    Heading,
+    Good,
+    Warning,
+    Bad,
+}
+
+impl Tone {
+    fn style(self) -> Style {
+        match self {
+            Self::Plain => Style::new(),
+            Self::Heading => Style::new().bold(),
+            Self::Good => AnsiColor::Green.on_default(),
+            Self::Warning => AnsiColor::Yellow.on_default(),
+            Self::Bad => AnsiColor::Red.on_default(),
+        }
+    }
+}
+
+impl From<Severity> for Tone {
+    fn from(severity: Severity) -> Self {
+        match severity {
+            Severity::Error => Self::Bad,
+            Severity::Warning => Self::Warning,
+        }
+    }
+}
+
+/// A cell of a table.
+#[derive(Debug, Clone)]
+pub(crate) struct Cell {
+    text: String,
+    tone: Tone,
+}
+
+impl Cell {
+    pub(crate) fn new(text: &str, tone: Tone) -> Self {
+        Self { text: clean(text), tone }
+    }
+
+    pub(crate) fn plain(text: &str) -> Self {
+        Self::new(text, Tone::Plain)
+    }
+}
+
+/// The properties of a terminal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Screen {
+    pub width: usize,
+    pub has_colours: bool,
+}
+
+impl Screen {
+    /// Returns the properties of the terminal behind `stream`.
+    pub(crate) fn detect(stream: impl AsFd) -> Self {
+        let columns = tcgetwinsize(stream).map_or(0, |size| size.ws_col);
+        Self::new(columns, std::env::var_os("NO_COLOR").as_deref(), std::env::var_os("TERM").as_deref())
+    }
+
+    /// `columns` is 0 if the terminal reports no size. An empty `NO_COLOR` counts as not set.
+    fn new(columns: u16, no_color: Option<&OsStr>, term: Option<&OsStr>) -> Self {
+        let width = if columns == 0 { MAX_WIDTH } else { usize::from(columns).clamp(MIN_WIDTH, MAX_WIDTH) };
+        let has_colours = no_color.is_none_or(OsStr::is_empty) && term.is_none_or(|term| term != "dumb");
+        Self { width, has_colours }
+    }
+
+    fn paint(self, text: &str, tone: Tone) -> String {
+        if !self.has_colours || text.is_empty() {
+            return text.to_owned();
+        }
+        let style = tone.style();
+        format!("{style}{text}{style:#}")
+    }
+
+    /// Returns `label` in the colour of `tone`, and `text` wrapped behind it. Further lines are indented.
+    pub(crate) fn paragraph(self, label: &str, tone: Tone, text: &str) -> String {
+        let label = clean(label);
+        let indent = indentation(&label).to_owned() + GAP;
+        let text = clean(text);
+        let first_width = self.width.saturating_sub(length(&label) + 1);
+        let lines = wrap(&text, first_width, self.width.saturating_sub(indent.len()));
+        format!("{} {}\n", self.paint(&label, tone), lines.join(&format!("\n{indent}")))
+    }
+
+    /// Returns a problem, with its fix on a separate line.
+    pub(crate) fn problem(self, severity: Severity, text: &str, fix: Option<&str>) -> String {
+        let label = match severity {
+            Severity::Error => "Error:",
+            Severity::Warning => "Warning:",
+        };
+        let mut out = self.paragraph(label, severity.into(), text);
+        if let Some(fix) = fix {
+            out += &self.paragraph("  Fix:", Tone::Heading, fix);
+        }
+        out
+    }
+
+    /// Wraps the long lines of an error message. Errors end with their fix, so the last clause gets its own line.
+    pub(crate) fn message(self, text: &str) -> String {
+        let mut out = String::new();
+        for line in text.lines().map(clean) {
+            if length(&line) <= self.width {
+                out.extend([&line, "\n"]);
+                continue;
+            }
+
+            let mut indent = indentation(&line).to_owned();
+            let hanging = indent.clone() + GAP;
+            let width = self.width.saturating_sub(hanging.len());
+            for statement in statements(&line) {
+                for part in wrap(&statement, width, width) {
+                    out.extend([&indent, &part, "\n"]);
+                    indent.clone_from(&hanging);
+                }
+            }
+        }
+        out
+    }
+
+    /// Returns a table without colours.
+    pub(crate) fn plain_table(self, table: &Table) -> String {
+        let rows = table.rows().iter().map(|row| row.iter().map(|text| Cell::plain(text)).collect());
+        self.table(&Vec::from_iter(rows))
+    }
+
+    /// Returns aligned columns. If they are too wide, cells continue in further lines. Words stay whole.
+    pub(crate) fn table(self, rows: &[Vec<Cell>]) -> String {
+        let widths = self.column_widths(rows);
+        let mut out = String::new();
+        for row in rows {
+            let mut wrapped = Vec::new();
+            for (cell, &width) in row.iter().zip(&widths) {
+                wrapped.push(wrap(&cell.text, width, width));
+            }
+
+            for index in 0..wrapped.iter().map(Vec::len).max().unwrap_or(1) {
+                let mut line = String::new();
+                for ((cell, parts), width) in row.iter().zip(&wrapped).zip(&widths) {
+                    let part = parts.get(index).map_or("", String::as_str);
+                    line += &self.paint(part, cell.tone);
+                    line += &" ".repeat(width.saturating_sub(length(part)));
+                    line += GAP;
+                }
+                out.extend([line.trim_end(), "\n"]);
+            }
+        }
+        out
+    }
+
+    /// Narrows the widest columns until the table fits, or each column is as wide as its longest word.
+    fn column_widths(self, rows: &[Vec<Cell>]) -> Vec<usize> {
+        let mut columns = vec![Column::default(); rows.iter().map(Vec::len).max().unwrap_or(0)];
+        for row in rows {
+            for (cell, column) in row.iter().zip(&mut columns) {
+                let longest_word = words(&cell.text).into_iter().map(length).max().unwrap_or(0);
+                column.width = column.width.max(length(&cell.text));
+                column.min_width = column.min_width.max(longest_word);
+            }
+        }
+
+        let total: usize = columns.iter().map(|column| column.width + GAP.len()).sum();
+        for _ in 0..total.saturating_sub(self.width + GAP.len()) {
+            let flexible = columns.iter_mut().filter(|column| column.width > column.min_width);
+            let Some(widest) = flexible.max_by_key(|column| column.width) else { break };
+            widest.width -= 1;
+        }
+        columns.iter().map(|column| column.width).collect()
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Column {
+    width: usize,
+    min_width: usize,
+}
+
+fn length(text: &str) -> usize {
+    text.chars().count()
+}
+
+/// Returns the number of characters in a line, without the escape sequences of its colours.
+pub(crate) fn visible_length(line: &str) -> usize {
+    let mut parts = line.split('\x1b');
+    let first = parts.next().map_or(0, length);
+    let rest: usize = parts.map(|part| length(part.split_once('m').map_or(part, |(_, text)| text))).sum();
+    first + rest
+}
+
+fn indentation(line: &str) -> &str {
+    line.strip_suffix(line.trim_start_matches(' ')).unwrap_or_default()
+}
+
+/// Splits a text at its spaces. A command in backticks is one word, so that the operator can copy it.
+fn words(text: &str) -> Vec<&str> {
+    let mut ticks_left = text.matches('`').count() / 2 * 2;
+    let parts = text.split(|letter| {
+        if letter == '`' {
+            ticks_left = ticks_left.saturating_sub(1);
+        }
+        letter == ' ' && ticks_left.is_multiple_of(2)
+    });
+    parts.filter(|word| !word.is_empty()).collect()
+}
+
+/// Breaks a text into lines. A word that is longer than a line stays whole.
+fn wrap(text: &str, first_width: usize, width: usize) -> Vec<String> {
+    if length(text) <= first_width {
+        return vec![text.to_owned()];
+    }
+
+    let mut lines = Vec::new();
+    let mut line = String::new();
+    for word in words(text) {
+        let limit = if lines.is_empty() { first_width } else { width };
+        if !line.is_empty() && length(&line) + 1 + length(word) > limit {
+            lines.push(std::mem::take(&mut line));
+        }
+        if !line.is_empty() {
+            line.push(' ');
+        }
+        line += word;
+    }
+    lines.push(line);
+    lines
+}
+
+/// Splits a line into its sentences, and splits off its last clause.
+fn statements(line: &str) -> Vec<String> {
+    let words = words(line);
+    // The first word is a label, such as `weave:`.
+    let inner = words.get(..words.len().saturating_sub(1)).unwrap_or_default();
+    let last_break = inner.iter().rposition(|word| word.ends_with([':', ';', '.', '?'])).filter(|&it| it > 0);
+
+    let mut statements = Vec::new();
+    let mut statement = Vec::new();
+    for (index, word) in words.iter().enumerate() {
+        statement.push(*word);
+        if word.ends_with('.') || Some(index) == last_break || index + 1 == words.len() {
+            statements.push(statement.join(" "));
+            statement.clear();
+        }
+    }
+    statements
+}
