@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds a package from the programs in a folder. The same input gives the same bytes.
+# Builds a package from the binaries in a directory. The same input gives the same bytes.
 # usage: build.sh FOLDER-OF-BINARIES ARCHIVE VERSION [MACHINE]
 # ARCHIVE ends with .deb or .rpm. MACHINE is the type that the binaries are for, like aarch64.
 set -euo pipefail
@@ -11,7 +11,7 @@ fail() { echo "cannot build the package: $*" >&2; exit 1; }
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 binaries=$1 archive=$2 version=$3 machine=${4:-$(uname -m)}
-summary="network for containers on many machines"
+summary="overlay network and CNI plugin for containers"
 description="Every container gets its own IP address and reaches all others, on whichever
 machine they run. One agent per machine does this, without a database or any
 other server."
@@ -26,6 +26,15 @@ fi
 
 # Writes standard input to a file of the package.
 file() { install -D -m "${2:-644}" /dev/stdin "$root/$1"; }
+
+# The pages come from the packaged binary, under QEMU if it is for another machine.
+add_man_pages() {
+    mkdir "$work/man"
+    "${run[@]}" "$binaries/weave" man-pages "$work/man"
+    for page in "$work"/man/*.1; do
+        gzip -9n < "$page" | file "usr/share/man/man1/${page##*/}.gz"
+    done
+}
 
 completion() { "${run[@]}" "$binaries/weave" completion "$1"; }
 
@@ -97,6 +106,7 @@ build_rpm() {
 }
 
 add_shared_files
+add_man_pages
 glibc=$("$here/glibc.sh" "$binaries")
 case $archive in
     *.deb) build_deb ;;

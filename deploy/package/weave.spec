@@ -41,4 +41,5 @@ cp -a %{_topdir}/root/usr %{buildroot}/
 /usr/share/zsh/site-functions/_weave
 /usr/share/weave
 %doc /usr/share/doc/weave
+%doc /usr/share/man/man1/*
 %license /usr/share/licenses/weave
