@@ -66,8 +66,12 @@ fn recipes_connect_the_mesh_to_other_networks() {
 
         // These are the two obvious mistakes next to the recipes.
         hub.ensure_fails(&["dns-remove", "10.47.250.1", "-h", "printer"], "run the command on shop")?;
-        hub.ns()?
-            .run("iptables -t nat -A PREROUTING -p tcp --dport 443 -j DNAT --to-destination 10.47.250.10")?;
+        let absent = hub.try_weave(&["dns-remove", "10.47.250.9", "-h", "scanner"])?;
+        ensure!(absent.success() && absent.stderr.contains("there is no such name"), "{absent:?}");
+        hub.ns()?.run(&format!(
+            "iptables-legacy -t nat -A PREROUTING -d {} -p tcp --dport 443 -j DNAT --to-destination 10.47.250.10",
+            hub.address()
+        ))?;
         wait_output(&hub, &["status"], "a rule of DNAT takes TCP port 443")
     });
 }
