@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_policy::{Action, ClusterState, Direction, HOST_NAME_LABEL, NODES_NAMESPACE, Node, Peer};
+use weave_policy::{ClusterState, Direction, HOST_NAME_LABEL, NODES_NAMESPACE, OlderAgentEffect, Peer};
 use weave_proto::PeerName;
 use weave_proto::local::control::PodSelection;
 use weave_proto::text::abridged;
@@ -56,22 +56,19 @@ pub(crate) fn check_older_agents(
     let agents = abridged(older_agents, MAX_NAMED);
     let mut note = None;
     for policy in manifests.policies.values() {
-        for rule in policy.ingress.iter().chain(&policy.egress).flatten() {
-            for peer in rule.peers.iter().flatten() {
-                let Peer::Nodes(selector) = peer else { continue };
-                if selector.0.is_empty() {
-                    continue;
-                }
-                if Node::default().is_selected_by(selector) == (rule.action == Action::Accept) {
-                    let all = abridged(older_agents.iter().chain(unchecked), MAX_NAMED);
-                    return Err(CommandError::failed(format!(
-                        "{policy} excludes nodes by their labels, which agents before 0.5.0 ignore: first upgrade or start the agents of {all}"
-                    )));
-                }
-                note = (!older_agents.is_empty()).then(|| {
-                    format!("the agents of {agents} admit no node by its labels until you upgrade them")
-                });
+        match policy.older_agent_effect() {
+            Some(OlderAgentEffect::AdmitsMore) => {
+                let all = abridged(older_agents.iter().chain(unchecked), MAX_NAMED);
+                return Err(CommandError::failed(format!(
+                    "{policy} excludes nodes by their labels, which agents before 0.5.0 ignore: first upgrade or start the agents of {all}"
+                )));
             }
+            Some(OlderAgentEffect::AdmitsLess) if !older_agents.is_empty() => {
+                note = Some(format!(
+                    "the agents of {agents} admit no node by its labels until you upgrade them"
+                ));
+            }
+            Some(OlderAgentEffect::AdmitsLess) | None => {}
         }
     }
     Ok(note)

@@ -39,7 +39,7 @@ pub(super) fn report(
             result.map(serde_json::from_value::<Status>)
         {
             unchecked.remove(&peer);
-            if ["0.2.", "0.3.", "0.4."].iter().any(|release| version.starts_with(release)) {
+            if weave_policy::ignores_node_labels(&version) {
                 older_agents.push(nickname.to_string());
             }
             for one in

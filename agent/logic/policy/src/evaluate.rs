@@ -9,7 +9,7 @@ use std::fmt;
 
 use crate::annotation::DOMAINS_ANNOTATION;
 use crate::domain::DomainPattern;
-use crate::model::{Action, ClusterState, Direction, Endpoint, Peer, Policy, PortMatch, Rule, Tier};
+use crate::model::{Action, ClusterState, Direction, Endpoint, Peer, Pod, Policy, PortMatch, Rule, Tier};
 use crate::ports::Protocol;
 
 /// A new connection. Its addresses are those after a Service address is translated, and before the source is masqueraded.
@@ -125,6 +125,26 @@ pub fn evaluate<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> V
         egress: decision(Direction::Egress, connection.source),
         ingress: decision(Direction::Ingress, connection.destination),
     }
+}
+
+/// Returns whether the ingress policies of a pod deny one of its ports to some source.
+pub fn restricts_port(cluster: &ClusterState, pod: &Pod, protocol: Protocol, port: u16) -> bool {
+    let policies = cluster.policies_of(pod, Direction::Ingress);
+    let from_anywhere = Connection { source: Endpoint::default(), destination: pod.into(), protocol, port };
+    if !decide(cluster, &policies, Direction::Ingress, &from_anywhere).is_allowed() {
+        return true;
+    }
+
+    // A ClusterNetworkPolicy denies only pods, which the connection above does not stand for.
+    ingress_denials(&policies).any(|rule| rule.has_port(&from_anywhere, true))
+}
+
+/// Returns the Deny rules among the ingress policies of one pod. A NetworkPolicy overrides the tier Baseline.
+pub fn ingress_denials<'a>(policies: &[&'a Policy]) -> impl Iterator<Item = &'a Rule> {
+    let is_isolated = policies.iter().any(|policy| policy.tier == Tier::NetworkPolicy);
+    let deciding =
+        policies.iter().filter(move |policy| !is_isolated || matches!(policy.tier, Tier::Admin(_)));
+    deciding.flat_map(|policy| policy.ingress.iter().flatten()).filter(|rule| rule.action == Action::Deny)
 }
 
 /// Returns the domain names that would allow the connection, if its source had got the destination's address for one of them.

@@ -42,13 +42,18 @@ pub use cluster_policy::ClusterNetworkPolicy;
 pub use compile::{Compiler, ipv4};
 pub use connectivity::{Reachable, connectivity, connectivity_of};
 pub use domain::{DomainName, DomainPattern, InvalidDomain};
-pub use evaluate::{Connection, Decision, RuleId, Verdict, allowing_domains, evaluate};
+pub use evaluate::{
+    Connection, Decision, RuleId, Verdict, allowing_domains, evaluate, ingress_denials, restricts_port,
+};
 pub use labels::Labels;
 pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
     PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Snapshot, Tier, Update, WorkloadRef,
 };
-pub use node_peers::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, PEER_LABEL};
+pub use node_peers::{
+    BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, OlderAgentEffect, PEER_LABEL,
+    ignores_node_labels,
+};
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{Ports, Protocol};
 pub use problem::Problem;

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::labels::Labels;
-use crate::model::{ClusterState, NAMESPACE_NAME, Peer, Policy};
+use crate::model::{Action, ClusterState, NAMESPACE_NAME, Node, Peer, Policy};
 use crate::selector::{Operator, Selector};
 
 /// The namespace whose pods stand for the nodes.
@@ -30,6 +30,20 @@ pub enum NodeNaming {
     Bound,
 }
 
+/// How an agent before 0.5.0, which knows no labels of nodes, departs from a policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OlderAgentEffect {
+    /// It denies connections that the policy allows.
+    AdmitsLess,
+    /// It allows connections that the policy denies.
+    AdmitsMore,
+}
+
+/// Returns whether an agent of this version enforces policies without the labels of nodes.
+pub fn ignores_node_labels(version: &str) -> bool {
+    ["0.2.", "0.3.", "0.4."].iter().any(|release| version.starts_with(release))
+}
+
 impl ClusterState {
     /// Replaces the labels of the nodes of a mesh without Kubernetes.
     pub fn label_nodes(&mut self, naming: NodeNaming) {
@@ -49,6 +63,24 @@ impl ClusterState {
 }
 
 impl Policy {
+    /// Returns how agents before 0.5.0 depart from this policy. `None` if no rule selects nodes by labels.
+    pub fn older_agent_effect(&self) -> Option<OlderAgentEffect> {
+        let mut effect = None;
+        for rule in self.ingress.iter().chain(&self.egress).flatten() {
+            for peer in rule.peers.iter().flatten() {
+                let Peer::Nodes(selector) = peer else { continue };
+                if selector.0.is_empty() {
+                    continue;
+                }
+                if Node::default().is_selected_by(selector) == (rule.action == Action::Accept) {
+                    return Some(OlderAgentEffect::AdmitsMore);
+                }
+                effect = Some(OlderAgentEffect::AdmitsLess);
+            }
+        }
+        effect
+    }
+
     /// Returns the labels of nodes that the rules name, as keys and values.
     pub fn node_labels(&self) -> BTreeSet<(&str, &str)> {
         let mut labels = BTreeSet::new();

@@ -15,6 +15,7 @@ mod content;
 mod folder;
 mod mesh;
 mod node_names;
+mod older_agents;
 mod other_networks;
 mod references;
 mod resolvers;
@@ -130,9 +131,15 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let engine_changed = Notify::new();
         let own_node = self.me.to_string();
         let references_file = self.references_file.clone();
+        let me = self.me;
+        let event_loop = self.event_loop.clone();
+        let older = watch::Sender::default();
+        let inputs =
+            references::Inputs { engine: &engine, older: older.subscribe(), changed: &engine_changed };
         tokio::select! {
             result = self.update_engine(policies.clone(), host_resolvers.subscribe(), &engine_changed) => result,
-            () = references::watch(&engine, &engine_changed, &own_node, references_file, &notes) => Ok(()),
+            () = references::watch(inputs, &own_node, references_file, &notes) => Ok(()),
+            () = older_agents::watch(me, &event_loop, &engine, &older, &engine_changed) => Ok(()),
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             Some(result) = OptionFuture::from(folder) => result,
             () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{
     ClusterState, Direction, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
@@ -15,6 +15,7 @@ use weave_policy::{
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DataFile, json};
 
+use super::older_agents;
 use super::summary::first_of;
 
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -24,14 +25,18 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// Above so many workloads of one policy, those that do not run are forgotten. Many containers have random names.
 const MAX_WORKLOADS: usize = 256;
 
-/// Keeps the warning up to date. `changed` reports new objects in the engine. Never returns.
-pub(super) async fn watch(
-    engine: &PolicyHandle,
-    changed: &Notify,
-    own_node: &str,
-    file: DataFile,
-    notes: &Notes,
-) {
+/// What a check reads.
+pub(super) struct Inputs<'a> {
+    pub(super) engine: &'a PolicyHandle,
+    /// The host names of the agents before 0.5.0.
+    pub(super) older: watch::Receiver<Vec<String>>,
+    /// Reports a change of either.
+    pub(super) changed: &'a Notify,
+}
+
+/// Keeps the warning up to date. Never returns.
+pub(super) async fn watch(inputs: Inputs<'_>, own_node: &str, file: DataFile, notes: &Notes) {
+    let Inputs { engine, older, changed } = inputs;
     let mut references: References = file.load(json).unwrap_or_default();
     let mut saved = references.clone();
     loop {
@@ -42,7 +47,11 @@ pub(super) async fn watch(
         let began = Instant::now();
         // The engine has no nodes while it stops.
         if !cluster.nodes.is_empty() {
-            let problems = references.check(&cluster, own_node);
+            let mut problems = Vec::new();
+            for policy in cluster.policies.values() {
+                problems.extend(older_agents::problem(policy, &older.borrow()));
+            }
+            problems.extend(references.check(&cluster, own_node));
             let warning = first_of(&problems)
                 .map(|text| format!("{text}: see docs/tasks/container-policies.md#outdated-policies"));
             notes.set(ProblemKind::PolicyReferences, warning);
