@@ -405,6 +405,7 @@ impl Wiring {
             access: self.log_access.clone(),
             tracer,
             flow_log: self.flow_log.clone(),
+            identities: self.identities.clone(),
             traced: watch::Sender::default(),
         };
         self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
@@ -575,6 +576,10 @@ impl Wiring {
         let cni = Cni::new(addresses, ports, self.paths.clone());
         let cni = Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()));
         if !settings.kubernetes.kubernetes {
+            let mut rules = rules;
+            if self.tcp_port.is_some() {
+                rules.published.confirm_tcp_port(&rules.start.resolved, &self.notes);
+            }
             let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), engine);
             self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
             self.spawn_runtimes(settings, &cni, policy_hash)?;

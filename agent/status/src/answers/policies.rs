@@ -8,15 +8,33 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weave_flow_log::Workload;
-use weave_policy::{ClusterState, ObjectName, Pod, Resolution, connectivity_of};
+use weave_policy::{ClusterState, ObjectName, Pod, Protocol, Resolution, connectivity_of};
 use weave_policy_advice::ProbePorts;
 use weave_proto::local::control::PodSelection;
+use weave_proto::local::status::AllocationStatus;
 use weave_proto::local::status::Status;
 
 use crate::containers::pod_filter;
 
 /// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may connect.
 pub type Connectivity = [Vec<(String, String)>; 2];
+
+/// A port of a container that Docker offers at a port of its node. No policy sees the connections to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PublishedPort {
+    pub on_node: u16,
+    pub in_container: u16,
+    pub protocol: Protocol,
+}
+
+/// An item of the answer to `Query::Find`. Agents before 0.5.0 send and read only the allocation.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FoundContainer {
+    #[serde(flatten)]
+    pub allocation: AllocationStatus,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published_ports: Vec<PublishedPort>,
+}
 
 /// The addresses that pods have got for domain names. It has only the pods of one node whose policies have such names.
 pub type Resolved = BTreeMap<ObjectName, Vec<Resolution>>;

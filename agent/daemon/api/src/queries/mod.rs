@@ -24,6 +24,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use weave_controllers::flow_log::{FlowLogHandle, LogAccess, shows_connections};
+use weave_controllers::identity::Identities;
 use weave_diagnose::check::Checker;
 use weave_diagnose::trace::Tracer;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, QueryEvent};
@@ -40,6 +41,7 @@ use weave_settings::advice::Deployment;
 use weave_settings::logging;
 use weave_settings::resolve::Resolved;
 use weave_status::answers::list_progress::ListProgress;
+use weave_status::answers::policies::FoundContainer;
 use weave_status::answers::{health, settings};
 use weave_status::applied::AppliedHandle;
 use weave_status::{StatusReceiver, complete_status, render, selection};
@@ -56,6 +58,7 @@ pub struct Responder {
     pub access: LogAccess,
     pub tracer: Tracer,
     pub flow_log: FlowLogHandle,
+    pub identities: Identities,
     /// The destination of the last test packet. In a large mesh, the answer to `Query::Status` lists only some peers.
     /// It includes the peer of this address, because `weave trace` reads the path to that peer next.
     pub traced: watch::Sender<Option<IpAddr>>,
@@ -133,7 +136,13 @@ impl Responder {
             Query::Probe { send_to } => to_json(&self.checker.answer_probe(from, send_to).await?),
             Query::Find { container } => {
                 let status = complete_status(&self.status).await;
-                to_json(&render::allocations(&status, &[container]))
+                let mut found = Vec::new();
+                for allocation in render::allocations(&status, &[container]) {
+                    let published_ports =
+                        Vec::from_iter(self.identities.published_ports_at(allocation.address));
+                    found.push(FoundContainer { allocation: allocation.clone(), published_ports });
+                }
+                to_json(&found)
             }
             Query::Send(packet) => {
                 self.traced.send_replace(Some(self.status.borrow().node.to_ipv4(packet.to)));

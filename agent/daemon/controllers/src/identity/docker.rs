@@ -29,6 +29,7 @@ use super::api::{NetworkSharer, description, labels};
 use super::compose;
 use super::differences::{self, ContainerNetworks};
 use super::local_answers::{self, ResolverClient, ResolverOptions};
+use super::published_ports;
 use super::registry::Identities;
 
 /// The shortest and the longest time between two attempts. It grows slowly, because most containers start within a second.
@@ -171,6 +172,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             list => list?,
         };
         let list = list.as_array().map_or(&[][..], Vec::as_slice);
+        self.record_published_ports(list);
         // The networks come before the labels, which release a new container's first query.
         if let Some(services) = &self.dns_services {
             services.set_networks(client_networks(list));
@@ -213,6 +215,17 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
         self.observe(engine, list, observed).await;
         Ok(have_names(&known))
+    }
+
+    fn record_published_ports(&self, list: &[Value]) {
+        let mut by_id = BTreeMap::new();
+        for listed in list {
+            let ports = published_ports::read(listed);
+            for id in endpoints(listed).map(|(id, _)| id).chain(listed["Id"].as_str()) {
+                by_id.insert(id.to_owned(), ports.clone());
+            }
+        }
+        self.identities.published_ports.send_replace(by_id);
     }
 
     /// Notes the networks of the listed containers, and asks once for the details of those that need them.

@@ -17,6 +17,7 @@ mod differences;
 pub mod docker;
 mod local_answers;
 pub mod podman;
+mod published_ports;
 mod registry;
 mod rules;
 mod saved;

@@ -9,6 +9,7 @@ use weave_flow_log::End;
 use weave_proto::identity::{ContainerIdentity, IdentityTable};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::status::AllocationStatus;
+use weave_status::answers::policies::PublishedPort;
 
 use super::rules::LocalContainer;
 
@@ -30,6 +31,8 @@ pub struct Identities {
     pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
     /// Whether the container of each endpoint of Docker was started with `--dns`. Only known with `--policy-dir`.
     pub(super) has_own_dns: watch::Sender<BTreeMap<String, bool>>,
+    /// The ports that Docker publishes, by the ID of the container and by that of each of its endpoints.
+    pub(super) published_ports: watch::Sender<BTreeMap<String, BTreeSet<PublishedPort>>>,
     /// The namespaces that have a network policy.
     pub(crate) policy_namespaces: watch::Sender<BTreeSet<String>>,
     own_pods: watch::Sender<OwnPods>,
@@ -46,6 +49,7 @@ impl Identities {
             departed: watch::Sender::default(),
             failing: watch::Sender::default(),
             has_own_dns: watch::Sender::default(),
+            published_ports: watch::Sender::default(),
             policy_namespaces: watch::Sender::default(),
             own_pods: watch::Sender::default(),
         }
@@ -79,6 +83,23 @@ impl Identities {
     /// versions for all of them, and older ones for those on the loopback device.
     pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
         self.has_own_dns.borrow().get(&container.attached.port.netns) == Some(&false)
+    }
+
+    /// Returns the ports that Docker publishes for a container. Empty if Docker has not listed it.
+    pub(crate) fn published_ports(&self, container: &LocalContainer) -> BTreeSet<PublishedPort> {
+        let all = self.published_ports.borrow();
+        let attached = &container.attached;
+        all.get(&attached.port.netns)
+            .or_else(|| all.get(&attached.key.container))
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// Returns the ports that Docker publishes for the container of this node with this address.
+    pub fn published_ports_at(&self, address: std::net::IpAddr) -> BTreeSet<PublishedPort> {
+        let local = self.local.borrow();
+        let container = local.values().find(|it| it.attached.port.address == address);
+        container.map(|it| self.published_ports(it)).unwrap_or_default()
     }
 
     pub(super) fn set_failing(&self, runtime: Runtime, is_failing: bool) {

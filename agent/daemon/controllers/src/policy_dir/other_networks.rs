@@ -1,15 +1,19 @@
 //! Warns of containers that have policies and also another network. No policy sees their packets in that network.
 //! The host's network counts, too, if Docker sends a container's DNS queries from there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_cni_server::descriptions::AttachedContainer;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::PolicyHandle;
-use weave_policy::{Action, Compiler, Direction, ObjectName, Peer, Policy, Tier};
+use weave_policy::{
+    Action, ClusterState, Compiler, Direction, ObjectName, Peer, Pod, Policy, Tier, ingress_denials,
+    restricts_port,
+};
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
+use weave_status::answers::policies::PublishedPort;
 
 use super::summary::first_of;
 use crate::identity::Identities;
@@ -26,11 +30,10 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
 ) {
     loop {
         weave_os::tick::sleep(CHECK_INTERVAL).await;
-        let attached = Vec::from_iter(identities.local().borrow().values().map(|it| it.attached.clone()));
-        let read = move |compiler: &Compiler| {
-            [Direction::Ingress, Direction::Egress].map(|it| restricted(compiler, &attached, it))
-        };
-        let [closed, confined] = engine.read(read).await.unwrap_or_default();
+        let containers = local_containers(identities);
+        let restricted = engine.read(move |compiler| Restricted::find(compiler, &containers)).await;
+        let Restricted { closed, confined } = restricted.unwrap_or_default();
+
         notes.set(ProblemKind::ExposedContainers, warning(cni, &closed, Direction::Ingress).await);
         let warning = warning(cni, &confined, Direction::Egress).await;
         let warnings = Vec::from_iter(warning.into_iter().chain(dns_warning(identities, &confined)));
@@ -38,40 +41,84 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     }
 }
 
-fn dns_warning(identities: &Identities, confined: &BTreeMap<String, ObjectName>) -> Option<String> {
+fn dns_warning(identities: &Identities, confined: &BTreeMap<String, Bypass>) -> Option<String> {
     let local = identities.local();
     let local = local.borrow();
     let through_host = local.values().filter(|it| identities.resolves_through_host(it));
     let names = through_host.filter_map(|it| confined.get(&it.attached.port.host_interface));
-    let names = first_of(&Vec::from_iter(names.map(ToString::to_string)))?;
+    let names = first_of(&Vec::from_iter(names.map(|it| it.container.to_string())))?;
     Some(format!(
         "Docker may send the DNS queries of {names} from the host, where no network policy sees them; start these containers \
          with `--dns {DNS_ADDRESS}`, or with `dns:` in Compose, and allow that server in their policies"
     ))
 }
 
-/// Returns the names of the containers for which another network would defeat the policies of this direction, by host interface.
-fn restricted(
-    compiler: &Compiler,
-    attached: &[AttachedContainer],
-    direction: Direction,
-) -> BTreeMap<String, ObjectName> {
-    let mut names = BTreeMap::new();
-    for AttachedContainer { port, .. } in attached {
-        let Some(pod) = compiler.endpoint(port.address).pod else { continue };
-        let policies = compiler.cluster().policies_of(pod, direction);
-        let is_restricted = match direction {
-            Direction::Ingress => {
-                policies.iter().any(|it| it.tier == Tier::NetworkPolicy)
-                    && !policies.iter().copied().any(admits_anyone)
-            }
-            Direction::Egress => !policies.is_empty(),
-        };
-        if is_restricted {
-            names.insert(port.host_interface.clone(), pod.object_name());
-        }
+struct Container {
+    host_interface: String,
+    address: IpAddr,
+    published_ports: BTreeSet<PublishedPort>,
+}
+
+fn local_containers(identities: &Identities) -> Vec<Container> {
+    let mut containers = Vec::new();
+    for container in identities.local().borrow().values() {
+        containers.push(Container {
+            host_interface: container.attached.port.host_interface.clone(),
+            address: container.attached.port.address,
+            published_ports: identities.published_ports(container),
+        });
     }
-    names
+    containers
+}
+
+/// A container whose policies another network would defeat.
+struct Bypass {
+    container: ObjectName,
+    /// Its published ports that the policies deny to some source.
+    ports: Vec<PublishedPort>,
+}
+
+/// Such containers by their host interfaces.
+#[derive(Default)]
+struct Restricted {
+    /// Those with policies for ingress.
+    closed: BTreeMap<String, Bypass>,
+    /// Those with policies for egress.
+    confined: BTreeMap<String, Bypass>,
+}
+
+impl Restricted {
+    fn find(compiler: &Compiler, containers: &[Container]) -> Self {
+        let cluster = compiler.cluster();
+        let mut found = Self::default();
+        for Container { host_interface, address, published_ports } in containers {
+            let Some(pod) = compiler.endpoint(*address).pod else { continue };
+            if let Some(bypass) = ingress_bypass(cluster, pod, published_ports) {
+                found.closed.insert(host_interface.clone(), bypass);
+            }
+            if !cluster.policies_of(pod, Direction::Egress).is_empty() {
+                let bypass = Bypass { container: pod.object_name(), ports: Vec::new() };
+                found.confined.insert(host_interface.clone(), bypass);
+            }
+        }
+        found
+    }
+}
+
+/// Returns `None` if the container's ingress policies admit everyone to what it offers.
+fn ingress_bypass(cluster: &ClusterState, pod: &Pod, published: &BTreeSet<PublishedPort>) -> Option<Bypass> {
+    let mut ports = Vec::from_iter(published.iter().copied());
+    ports.retain(|port| restricts_port(cluster, pod, port.protocol, port.in_container));
+
+    let policies = cluster.policies_of(pod, Direction::Ingress);
+    let is_private = policies.iter().any(|it| it.tier == Tier::NetworkPolicy)
+        && !policies.iter().copied().any(admits_anyone);
+    // Without published ports, another interface belongs to a network in which any port is open.
+    let is_denied_elsewhere = published.is_empty() && ingress_denials(&policies).next().is_some();
+    if ports.is_empty() && !is_private && !is_denied_elsewhere {
+        return None;
+    }
+    Some(Bypass { container: pod.object_name(), ports })
 }
 
 /// Returns whether the policy opens some port to all addresses. Its containers are then meant to be public.
@@ -83,7 +130,7 @@ fn admits_anyone(policy: &Policy) -> bool {
 
 async fn warning<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
-    confined: &BTreeMap<String, ObjectName>,
+    confined: &BTreeMap<String, Bypass>,
     direction: Direction,
 ) -> Option<String> {
     if confined.is_empty() {
@@ -95,11 +142,21 @@ async fn warning<A: AddressAllocator, P: PortManager>(
             return Some(format!("cannot check whether containers bypass network policies: {error}"));
         }
     };
-    let described = confined.iter().filter_map(|(host_interface, name)| {
-        let others = interfaces.remove(host_interface).filter(|others| !others.is_empty())?;
-        Some(format!("{name} by {}", others.join(", ")))
-    });
-    let containers = Vec::from_iter(described).join("; ");
+    let mut described = Vec::new();
+    for (host_interface, bypass) in confined {
+        let others = interfaces.remove(host_interface).unwrap_or_default();
+        if others.is_empty() {
+            continue;
+        }
+        let mut text = format!("{} by {}", bypass.container, others.join(", "));
+        let ports =
+            bypass.ports.iter().map(|it| format!("{} {}:{}", it.protocol, it.on_node, it.in_container));
+        if let Some(ports) = first_of(&Vec::from_iter(ports)) {
+            text = format!("{text} (published: {ports})");
+        }
+        described.push(text);
+    }
+    let containers = described.join("; ");
     if containers.is_empty() {
         return None;
     }
@@ -113,4 +170,43 @@ async fn warning<A: AddressAllocator, P: PortManager>(
              without other networks, and in Docker without published ports"
         ),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_manifests::Manifests;
+    use weave_policy::Protocol;
+
+    use super::*;
+
+    /// Returns the reported ones of the published ports 80 and 5432. `None` if there is no warning.
+    fn reported(manifest: &str) -> Option<Vec<u16>> {
+        let manifests = Manifests::parse_all(&[("policy.yaml".to_owned(), manifest.to_owned())].into());
+        assert!(manifests.errors.is_empty(), "{:?}", manifests.errors);
+        let pod = Pod { namespace: "shop".into(), name: "db".into(), ..Pod::default() };
+        let published = [80, 5432].map(|port| PublishedPort {
+            on_node: port,
+            in_container: port,
+            protocol: Protocol::Tcp,
+        });
+        let bypass = ingress_bypass(&manifests.cluster, &pod, &published.into())?;
+        Some(bypass.ports.iter().map(|port| port.in_container).collect())
+    }
+
+    #[test]
+    fn public_port_does_not_hide_other_published_ports() {
+        let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p, namespace: shop}, \
+                      spec: {podSelector: {}, ingress: [{ports: [{port: 80}]}]}}";
+        assert_eq!(reported(policy), Some(vec![5432]));
+        assert_eq!(reported(&policy.replace("{port: 80}", "{port: 80}, {port: 5432}")), None);
+    }
+
+    #[test]
+    fn port_denied_by_a_cluster_policy_is_reported() {
+        let policy = "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy, metadata: {name: p}, \
+                      spec: {tier: Admin, priority: 1, subject: {namespaces: {}}, ingress: [{action: Deny, \
+                      from: [{namespaces: {}}], protocols: [{tcp: {destinationPort: {number: 5432}}}]}]}}";
+        assert_eq!(reported(policy), Some(vec![5432]));
+        assert_eq!(reported(&policy.replace("5432", "22")), None);
+    }
 }

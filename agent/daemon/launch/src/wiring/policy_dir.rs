@@ -45,23 +45,25 @@ pub(super) fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
 }
 
 impl Wiring {
-    /// Starts the tasks that follow the member list, and that pass policies and labels to the engine. Returns the policies' hash.
+    /// Starts the tasks that follow the member list, and that pass policies and labels to the policy engine.
+    /// `update_channel` is `None` if the node enforces no policies. Returns the policies' hash.
     pub(super) fn spawn_policy_dir(
         &mut self,
         settings: &Settings,
         sources: RuleSources,
         cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
-        engine: Option<(ContainerUpdates, UpdateRequests)>,
+        update_channel: Option<(ContainerUpdates, UpdateRequests)>,
     ) -> watch::Receiver<Option<u64>> {
-        let RuleSources { folder, policies, start, mut published, tunnel_error } = sources;
-        if self.tcp_port.is_some() {
-            published.confirm_tcp_port(&start.resolved, &self.notes);
-        }
-        let saved_file =
-            folder.is_none().then(|| FOLDER_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes));
+        let RuleSources { folder, policies, start, published, tunnel_error } = sources;
+
+        // A node with a folder saves the folder's policies in this file.
+        let saved_file = match folder {
+            Some(_) => None,
+            None => Some(FOLDER_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes)),
+        };
         let policies = MeshPolicies::open(saved_file, policies);
         let (policy_hash, published_hash) = watch::channel(None);
-        let (engine, requests) = engine.unzip();
+        let (container_updates, requests) = update_channel.unzip();
         if let Some(requests) = requests {
             let task = PolicyDir {
                 me: self.status.borrow().name,
@@ -82,6 +84,7 @@ impl Wiring {
             };
             self.spawn("the folder of policies", task.start(folder, &policies));
         }
+
         let follower = ListFollower {
             me: self.status.borrow().name,
             start,
@@ -90,7 +93,7 @@ impl Wiring {
             tunnel_error,
             members: self.members.clone(),
             policies,
-            engine,
+            engine: container_updates,
             applied: self.applied.clone(),
             notes: self.notes.clone(),
         };
