@@ -91,7 +91,7 @@ pub(super) fn remove(
     let domain = domain.unwrap_or_default();
     let Some(kept) = names.iter().find(|listed| selections.iter().any(|it| selects(it, listed, &domain)))
     else {
-        // The name is absent, as the operator wants. So scripts can repeat the command.
+        // The name is absent, as the operator wants. Weave Net and all releases exit with 0 here, and scripts rely on that.
         terminal.print_notes(["nothing was removed, because there is no such name"]);
         return Ok(());
     };
