@@ -15,6 +15,7 @@ mod client;
 mod cni_files;
 mod completion;
 mod container;
+mod destination;
 mod dns;
 mod docker;
 mod error;

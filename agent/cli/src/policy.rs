@@ -16,6 +16,7 @@ mod gateways;
 mod isolation;
 mod live;
 mod observed;
+mod published;
 mod question;
 mod suggest;
 
@@ -25,4 +26,5 @@ pub(super) use check::check;
 pub(super) use domains::{Judgement, judge};
 pub(super) use ends::is_kubernetes;
 pub(super) use live::{status, why};
+pub(super) use published::Bypass;
 pub(super) use suggest::suggest;

@@ -74,7 +74,7 @@ pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Termi
     terminal.print_table(&table)
 }
 
-fn ask(
+pub(super) fn ask(
     agent: &AgentClient,
     peers: Vec<PeerName>,
 ) -> CommandResult<BTreeMap<PeerName, Result<NodeSettings, String>>> {

@@ -92,16 +92,20 @@ pub(crate) struct WhyArgs {
     pub from: String,
 
     /// The container, pod, workload, address or domain name to which it goes
-    #[arg(value_name = "TO")]
+    #[arg(value_name = "TO[:PORT]")]
     pub to: String,
 
-    /// The destination port, as PORT or PORT/PROTOCOL
+    /// The destination port, as PORT or PORT/PROTOCOL, if TO has none
     #[arg(value_name = "PORT")]
-    pub port: PortArg,
+    pub port: Option<PortArg>,
 
-    /// The node by which an outside host enters the mesh: a gateway, or one that forwards a port
+    /// The gateway by which an outside host enters the mesh
     #[arg(long, value_name = "NODE")]
     pub via: Option<String>,
+
+    /// The node of --via publishes or forwards a port to TO, and need not be a gateway
+    #[arg(long, requires = "via")]
+    pub forwarded: bool,
 
     #[command(flatten)]
     pub output: JsonArgs,
@@ -197,6 +201,7 @@ The exit status is 0 if the connection is allowed and 1 if it is denied. It is 2
 const POLICY_WHY_EXAMPLES: &str = "\
 Examples:
   weave policy why shop/web shop/db 5432
+  weave policy why shop/web shop/db:5432
   weave policy why shop/web 10.32.0.7 53/UDP
   weave policy why shop/web api.example.com 443
   weave policy why 203.0.113.7 shop/web 443";

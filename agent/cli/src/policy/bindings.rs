@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::json;
+use serde::Serialize;
 use weave_manifests::Manifests;
 use weave_policy::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, PEER_LABEL, Policy};
 use weave_proto::PeerName;
@@ -13,6 +13,21 @@ use weave_status::peers::member_names;
 use crate::error::{CommandError, CommandResult};
 
 const FILE: &str = "_weave-node-names.json";
+
+/// The manifest in [`FILE`].
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Namespace<'a> {
+    api_version: &'static str,
+    kind: &'static str,
+    metadata: Metadata<'a>,
+}
+
+#[derive(Serialize)]
+struct Metadata<'a> {
+    labels: BTreeMap<String, &'a str>,
+    name: &'static str,
+}
 
 /// Adds a file with the bindings, unless the operator's files have them. A name stays with the member that has it in `applied`.
 pub(super) fn add(
@@ -52,11 +67,9 @@ pub(super) fn add(
         bindings.extend(peers.pop().map(|peer| (peer, name)));
     }
     if !bindings.is_empty() {
-        let metadata = json!({"name": BINDINGS_NAMESPACE, "labels": bindings});
-        bundle.files.insert(
-            FILE.to_owned(),
-            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}).to_string(),
-        );
+        let metadata = Metadata { labels: bindings, name: BINDINGS_NAMESPACE };
+        let namespace = Namespace { api_version: "v1", kind: "Namespace", metadata };
+        bundle.files.insert(FILE.to_owned(), serde_json::to_string(&namespace)?);
     }
     Ok(())
 }

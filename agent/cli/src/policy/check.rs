@@ -1,6 +1,6 @@
 //! `weave policy check`: reads manifests, and prints what their policies allow.
 
-use serde_json::json;
+use serde::Serialize;
 use weave_manifests::Manifests;
 use weave_policy::{ClusterState, connectivity};
 use weave_policy_advice::host_network_notes;
@@ -64,15 +64,25 @@ fn policies_without_pods(cluster: &ClusterState) -> Option<String> {
     ))
 }
 
+/// A pair that may connect, in the JSON document.
+#[derive(Serialize)]
+struct PairDocument<'a> {
+    conn: String,
+    dst: &'a str,
+    src: &'a str,
+}
+
 fn print_pairs(cluster: &ClusterState, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
     let pairs = connectivity(cluster);
     if json {
-        let documents: Vec<_> = pairs
-            .iter()
-            .map(
-                |pair| json!({ "src": pair.source, "dst": pair.destination, "conn": pair.ports.to_string() }),
-            )
-            .collect();
+        let mut documents = Vec::new();
+        for pair in &pairs {
+            documents.push(PairDocument {
+                conn: pair.ports.to_string(),
+                dst: &pair.destination,
+                src: &pair.source,
+            });
+        }
         return terminal.print_json(&documents);
     }
     for pair in &pairs {

@@ -116,6 +116,18 @@ impl<'a> Objects<'a> {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Family {
+    Ipv4,
+    Ipv6,
+}
+
+impl From<IpAddr> for Family {
+    fn from(address: IpAddr) -> Self {
+        if address.is_ipv6() { Self::Ipv6 } else { Self::Ipv4 }
+    }
+}
+
 /// One end of a connection.
 pub(super) struct End<'a> {
     pub(super) name: String,
@@ -126,9 +138,9 @@ pub(super) struct End<'a> {
 
 impl<'a> End<'a> {
     /// Returns the end with its pod's address of one family. `None` if it has no such address.
-    pub(super) fn in_family(&self, is_ipv6: bool) -> Option<Endpoint<'a>> {
+    pub(super) fn in_family(&self, family: Family) -> Option<Endpoint<'a>> {
         let of_pod = self.endpoint.pod.into_iter().flat_map(|pod| pod.addresses.iter());
-        let address = self.endpoint.address.iter().chain(of_pod).find(|it| it.is_ipv6() == is_ipv6)?;
+        let address = self.endpoint.address.iter().chain(of_pod).find(|&&it| Family::from(it) == family)?;
         Some(Endpoint { address: Some(*address), ..self.endpoint })
     }
 }

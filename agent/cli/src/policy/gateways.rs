@@ -6,6 +6,7 @@ use weave_policy::{Connection, Endpoint, evaluate};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_proto::text::abridged;
+use weave_settings::table::NO_GATEWAY;
 
 use super::ends::{Objects, is_kubernetes};
 use super::question::Question;
@@ -32,6 +33,17 @@ pub(super) fn entry_address(resolver: &Resolver<'_>, via: &str, from: &str) -> C
         address = address.and_then(|address| status.node.ipv6_twin(address));
     }
     address.ok_or_else(|| CommandError::not_ready(format!("{via} has no address of this family in the mesh")))
+}
+
+/// Returns whether the node routes packets of outside hosts to pods. Its own agent knows which setting is in force.
+pub(super) fn is_gateway(resolver: &Resolver<'_>, via: &str) -> CommandResult<bool> {
+    let node = resolver.node(via)?;
+    let answer = crate::settings::ask(resolver.agent, vec![node])?.remove(&node);
+    let answer = answer.ok_or_else(|| resolver.agent.malformed("it sent no answer"))?;
+    let settings = answer.map_err(|reason| {
+        CommandError::not_ready(format!("cannot ask {via} whether it is a gateway: {reason}"))
+    })?;
+    Ok(settings.get(NO_GATEWAY.name).is_none_or(|setting| setting.decision.chosen.value != "true"))
 }
 
 /// Returns whether the destination's policies see the address `entry` in place of the client's.

@@ -5,12 +5,14 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde_json::{Value, json};
-use weave_policy::{ClusterState, Direction, DomainName, ObjectName, Pod, Resolution};
+use serde::Serialize;
+use weave_policy::{
+    ClusterState, Connection, Decision, Direction, DomainName, Endpoint, Labels, ObjectName, Pod,
+};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::directory::DnsRequest;
-use weave_proto::local::status::{PolicyStatus, Status};
-use weave_settings::values::plain_name;
+use weave_proto::local::status::{DeniedPackets, PolicyStatus, Status};
+use weave_settings::values::{PortArg, plain_name};
 use weave_status::answers::policies::{Connectivity, PolicyObjects, connectivity};
 use weave_status::containers::split_name;
 use weave_status::render::{self, Table};
@@ -19,9 +21,11 @@ use super::args::WhyArgs;
 use super::domains::resolutions_text;
 use super::ends::{Objects, is_kubernetes, named_pods};
 use super::gateways;
-use super::question::{Question, answer};
+use super::published::Bypass;
+use super::question::{AnswerDocument, Question, answer};
 use crate::client::AgentClient;
-use crate::error::{CommandError, CommandResult};
+use crate::destination::Destination;
+use crate::error::{CommandError, CommandResult, Exit};
 use crate::resolver::Resolver;
 use crate::terminal::Terminal;
 
@@ -116,34 +120,111 @@ fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<ObjectName> {
     Err(CommandError::usage(message + &resolver.offer(text, [])))
 }
 
+/// Returns the destination's name and port.
+fn target_and_port(args: &WhyArgs) -> CommandResult<(String, PortArg)> {
+    if let Some(port) = args.port {
+        return Ok((args.to.clone(), port));
+    }
+    let destination: Destination = args.to.parse().map_err(CommandError::usage)?;
+    let port = destination.port.ok_or_else(|| CommandError::usage("add the port: TO:PORT or TO PORT"))?;
+    Ok((destination.name, port))
+}
+
+/// How the node of `--via` decides on a connection before any policy sees it, with the reason.
+enum Entry {
+    Closed(String),
+    BypassesPolicies(String),
+}
+
+/// Prints the answer for a connection that no policy sees.
+fn answer_by_entry(
+    args: &WhyArgs,
+    to: &str,
+    port: PortArg,
+    entry: Entry,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let (allowed, ingress) = match entry {
+        Entry::Closed(reason) => (false, reason),
+        Entry::BypassesPolicies(reason) => (true, reason),
+    };
+    let document = AnswerDocument { allowed, ingress, ..unrestricted(args, to, port) };
+    let text = if args.output.json {
+        serde_json::to_string(&document)?
+    } else {
+        format!("{} => {to} : {} is {}", args.from, document.conn, document.ingress)
+    };
+    // A closed pipe must not turn a denial into the exit status 0.
+    let printed = terminal.print_line(&text);
+    if allowed { printed } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Returns the document for a connection on which no policy decides.
+fn unrestricted<'a>(args: &'a WhyArgs, to: &'a str, port: PortArg) -> AnswerDocument<'a> {
+    AnswerDocument {
+        allowed: true,
+        conn: format!("{} {}", port.protocol, port.number),
+        dst: to,
+        egress: Decision::Unrestricted.to_string(),
+        hint: None,
+        ingress: Decision::Unrestricted.to_string(),
+        ipv6: None,
+        src: &args.from,
+    }
+}
+
+/// Returns a published port that leads around the policies of one of the destination's containers.
+fn find_bypass(
+    agent: &AgentClient,
+    objects: &Objects<'_>,
+    to: &str,
+    port: PortArg,
+) -> CommandResult<Option<Bypass>> {
+    let destinations = objects.destinations(to, None, port)?;
+    Ok(destinations.iter().find_map(|end| {
+        let connection = Connection {
+            source: Endpoint::default(),
+            destination: end.endpoint,
+            protocol: port.protocol,
+            port: end.port,
+        };
+        Bypass::find(agent, objects.cluster, &connection)
+    }))
+}
+
 /// Explains the decision about one connection.
 pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let (target, port) = target_and_port(args)?;
     let resolver = Resolver { agent, status: &agent.status()? };
     let from = name_in_policies(&resolver, &args.from)?;
-    let to = destination_in_policies(&resolver, &from, &args.to)?;
+    let to = destination_in_policies(&resolver, &from, &target)?;
     let entry = args.via.as_ref().map(|via| gateways::entry_address(&resolver, via, &from)).transpose()?;
+    if let Some(via) = &args.via
+        && !args.forwarded
+        && !gateways::is_gateway(&resolver, via)?
+    {
+        let reason = format!("denied, {via} is no gateway; if it forwards a port, add --forwarded");
+        return answer_by_entry(args, &target, port, Entry::Closed(reason), terminal);
+    }
+
     let entry_text = entry.map(|address| address.to_string());
     let mut names = vec![from.as_str(), to.as_str()];
     names.extend(entry_text.as_deref());
     let PolicyObjects { cluster, resolved, .. } = request_named(agent, &names)?;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
-        let reason = "allowed, no policy decides";
-        let answer = json!({
-            "src": args.from, "dst": args.to, "conn": format!("{} {}", args.port.protocol, args.port.number),
-            "allowed": true, "egress": reason, "ingress": reason,
-        });
-        let text = if args.output.json { answer.to_string() } else { NO_POLICIES.to_owned() };
+        let document = unrestricted(args, &target, port);
+        let text = if args.output.json { serde_json::to_string(&document)? } else { NO_POLICIES.to_owned() };
         return Ok(writeln!(terminal.out, "{text}")?);
     }
     let objects =
         Objects { cluster: &cluster, services: None, resolved: &resolved, resolver: Some(&resolver) };
-    let host = plain_name(&args.to);
+    let host = plain_name(&target);
     let mesh_name: Option<DomainName> = resolver.without_domain(&host).and_then(|_| host.parse().ok());
     // The name of a stopped or mistyped container must not pass for an outside host in silence.
-    if !is_kubernetes(&cluster) && objects.destinations(&to, None, args.port)?.is_empty() {
+    if !is_kubernetes(&cluster) && objects.destinations(&to, None, port)?.is_empty() {
         if mesh_name.is_some() && agent.dns(DnsRequest::List)?.names.iter().all(|it| it.name != to) {
-            return Err(objects.no_destination(&to, args.port));
+            return Err(objects.no_destination(&to, port));
         }
         if to.split('.').count() == 2 {
             terminal.print_notes([format!(
@@ -151,12 +232,23 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
             )]);
         }
     }
-    let mut question = Question { from: &from, to: &to, port: args.port, mesh_name: mesh_name.as_ref() };
+
+    if let Some(bypass) = find_bypass(agent, &objects, &to, port)? {
+        if args.forwarded
+            && let Some(via) = &args.via
+            && resolver.node(via)? == bypass.peer
+        {
+            let entry = Entry::BypassesPolicies(format!("allowed, {bypass}"));
+            return answer_by_entry(args, &target, port, entry, terminal);
+        }
+        terminal.print_notes([bypass.to_string()]);
+    }
+
+    let mut question = Question { from: &from, to: &to, port, mesh_name: mesh_name.as_ref() };
     match entry.zip(entry_text.as_deref()) {
         Some((address, text)) if gateways::hides_client(&objects, &question, address)? => {
             terminal.print_notes([format!(
-                "the destination's policies see {from} as {text}, the address of the node by which it enters. That node must be a \
-                 gateway or forward a port, which this answer does not check"
+                "the destination's policies see {from} as {text}, the address of the node by which it enters"
             )]);
             question.from = text;
         }
@@ -190,16 +282,32 @@ pub(crate) fn status(
         selected = Some((&**pod, from_agent.unwrap_or_else(|| connectivity(&cluster, pod))));
     }
     if json {
-        let mut shown = document(&cluster, &status, selected);
-        if !has_policies {
-            shown["allowed"] = true.into();
-        }
+        let allowed = if has_policies { None } else { Some(true) };
+        let Some((pod, connectivity)) = selected else {
+            return terminal.print_json(&NodeDocument {
+                allowed,
+                denied: status
+                    .node
+                    .policies
+                    .iter()
+                    .flat_map(|it| &it.denied)
+                    .cloned()
+                    .map(DeniedEntry::from)
+                    .collect(),
+                pods: local_pods(&cluster, &status).map(|pod| described(&cluster, pod)).collect(),
+            });
+        };
+        let mut document = pod_document(&cluster, pod, connectivity);
+        document.allowed = allowed;
         if let Some(resolutions) = resolutions {
-            let entry =
-                |it: &Resolution| json!({"name": it.name, "address": it.address, "expires": it.expires});
-            shown["resolved"] = resolutions.iter().map(entry).collect();
+            let entries = resolutions.iter().map(|it| ResolvedName {
+                address: it.address,
+                expires: it.expires,
+                name: &it.name,
+            });
+            document.resolved = Some(entries.collect());
         }
-        return terminal.print_json(&shown);
+        return terminal.print_json(&document);
     }
     let mut text = match selected {
         _ if !has_policies => format!("{NO_POLICIES}\n"),
@@ -228,20 +336,88 @@ fn add_attached_pods(status: &Status, name: Option<&ObjectName>, cluster: &mut C
     }
 }
 
-/// Returns the JSON document for one pod, or for all pods of this node.
-fn document(cluster: &ClusterState, status: &Status, pod: Option<(&Pod, Connectivity)>) -> Value {
-    let Some((pod, [sources, destinations])) = pod else {
-        return json!({
-            "pods": local_pods(cluster, status).map(|pod| described(cluster, pod)).collect::<Vec<_>>(),
-            "denied": status.node.policies.clone().unwrap_or_default().denied,
-        });
-    };
-    let mut shown = described(cluster, pod);
-    shown["labels"] = json!(pod.labels);
-    shown["from"] = sources.iter().map(|(source, ports)| json!({"src": source, "conn": ports})).collect();
-    shown["to"] =
-        destinations.iter().map(|(destination, ports)| json!({"dst": destination, "conn": ports})).collect();
-    shown
+/// The JSON document for all pods of this node. In all documents, the order of the fields is that of the released output.
+#[derive(Serialize)]
+struct NodeDocument {
+    /// Present, and true, if there are no policies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    allowed: Option<bool>,
+    denied: Vec<DeniedEntry>,
+    pods: Vec<PodPolicies>,
+}
+
+#[derive(Serialize)]
+struct DeniedEntry {
+    direction: String,
+    packets: u64,
+    policy: String,
+    port: u16,
+    protocol: String,
+}
+
+impl From<DeniedPackets> for DeniedEntry {
+    fn from(DeniedPackets { direction, packets, policy, port, protocol }: DeniedPackets) -> Self {
+        Self { direction, packets, policy, port, protocol }
+    }
+}
+
+#[derive(Serialize)]
+struct PodPolicies {
+    egress: Vec<String>,
+    ingress: Vec<String>,
+    pod: ObjectName,
+}
+
+/// The JSON document for one pod.
+#[derive(Serialize)]
+struct PodDocument<'a> {
+    /// Present, and true, if there are no policies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    allowed: Option<bool>,
+    egress: Vec<String>,
+    from: Vec<AllowedSource>,
+    ingress: Vec<String>,
+    labels: &'a Labels,
+    pod: ObjectName,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resolved: Option<Vec<ResolvedName<'a>>>,
+    to: Vec<AllowedDestination>,
+}
+
+#[derive(Serialize)]
+struct AllowedSource {
+    conn: String,
+    src: String,
+}
+
+#[derive(Serialize)]
+struct AllowedDestination {
+    conn: String,
+    dst: String,
+}
+
+#[derive(Serialize)]
+struct ResolvedName<'a> {
+    address: IpAddr,
+    expires: u64,
+    name: &'a DomainName,
+}
+
+fn pod_document<'a>(
+    cluster: &ClusterState,
+    pod: &'a Pod,
+    [sources, destinations]: Connectivity,
+) -> PodDocument<'a> {
+    PodDocument {
+        allowed: None,
+        egress: policies(cluster, pod, Direction::Egress),
+        from: sources.into_iter().map(|(src, conn)| AllowedSource { conn, src }).collect(),
+        ingress: policies(cluster, pod, Direction::Ingress),
+        labels: &pod.labels,
+        pod: pod.object_name(),
+        resolved: None,
+        to: destinations.into_iter().map(|(dst, conn)| AllowedDestination { conn, dst }).collect(),
+    }
 }
 
 /// Returns the pods to which this node's agent has given an address. Without Kubernetes, only the address identifies them.
@@ -260,12 +436,12 @@ fn policies(cluster: &ClusterState, pod: &Pod, direction: Direction) -> Vec<Stri
     cluster.policies_of(pod, direction).iter().map(ToString::to_string).collect()
 }
 
-fn described(cluster: &ClusterState, pod: &Pod) -> Value {
-    json!({
-        "pod": pod.object_name(),
-        "ingress": policies(cluster, pod, Direction::Ingress),
-        "egress": policies(cluster, pod, Direction::Egress),
-    })
+fn described(cluster: &ClusterState, pod: &Pod) -> PodPolicies {
+    PodPolicies {
+        egress: policies(cluster, pod, Direction::Egress),
+        ingress: policies(cluster, pod, Direction::Ingress),
+        pod: pod.object_name(),
+    }
 }
 
 fn overview(cluster: &ClusterState, status: &Status) -> String {

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use weave_policy::{Connection, DomainName, Verdict};
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::render;
 
 use super::domains::{Judgement, judge};
-use super::ends::{End, Objects};
+use super::ends::{End, Family, Objects};
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::terminal::Terminal;
 
@@ -35,7 +35,9 @@ pub(super) fn answer(
     let domain: Option<DomainName> = if is_service { None } else { plain_name(to).parse().ok() };
     let mut destinations = objects.destinations(to, mesh_name.or(domain.as_ref()), port)?;
     if let Some(name) = mesh_name {
-        destinations.iter_mut().for_each(|end| end.endpoint.names = std::slice::from_ref(name));
+        for end in &mut destinations {
+            end.endpoint.names = std::slice::from_ref(name);
+        }
     }
     let answers = sources.iter().flat_map(|source| {
         destinations.iter().map(move |destination| answer_for_pair(objects, question, source, destination))
@@ -43,7 +45,7 @@ pub(super) fn answer(
     let Some(answer) = answers.max_by_key(|answer| answer.verdict.is_allowed()) else {
         return Err(objects.no_destination(to, port));
     };
-    let text = if json { answer.to_json().to_string() } else { answer.to_text() };
+    let text = if json { serde_json::to_string(&answer.to_document())? } else { answer.to_text() };
     // The error of a closed pipe gives the exit status 0. A denied connection must give 1 even then, so ignore the error there.
     let printed = writeln!(terminal.out, "{text}");
     if answer.verdict.is_allowed() { Ok(printed?) } else { Err(CommandError::Printed(Exit::Failed)) }
@@ -57,27 +59,72 @@ fn answer_for_pair<'a>(
     source: &'a End<'a>,
     destination: &'a End<'a>,
 ) -> Answer<'a> {
-    let (protocol, port) = (question.port.protocol, destination.port);
-    let decide = |source, destination| {
-        judge(objects.cluster, objects.resolved, &Connection { source, destination, protocol, port })
+    let protocol = question.port.protocol;
+    let port = destination.port;
+    let named_family = named_family(question);
+    let family = named_family.unwrap_or(Family::Ipv4);
+    let connection = Connection {
+        source: source.in_family(family).unwrap_or(source.endpoint),
+        destination: destination.in_family(family).unwrap_or(destination.endpoint),
+        protocol,
+        port,
     };
-    let named_addresses: Vec<IpAddr> =
-        [question.from, question.to].iter().filter_map(|name| name.parse().ok()).collect();
-    let is_ipv6 = named_addresses.iter().any(IpAddr::is_ipv6);
-    let in_asked_family = |end: &End<'a>| end.in_family(is_ipv6).unwrap_or(end.endpoint);
-    let Judgement { verdict, hint, .. } = decide(in_asked_family(source), in_asked_family(destination));
+    let Judgement { verdict, hint, .. } = judge(objects.cluster, objects.resolved, &connection);
+
     let mut other_by_ipv6 = None;
-    if named_addresses.is_empty()
-        && let Some(ipv6_source) = source.in_family(true)
-        && let Some(ipv6_destination) = destination.in_family(true)
+    if named_family.is_none()
+        && let Some(source) = source.in_family(Family::Ipv6)
+        && let Some(destination) = destination.in_family(Family::Ipv6)
     {
-        let by_ipv6 = decide(ipv6_source, ipv6_destination).verdict;
+        let connection = Connection { source, destination, protocol, port };
+        let by_ipv6 = judge(objects.cluster, objects.resolved, &connection).verdict;
         if by_ipv6.is_allowed() != verdict.is_allowed() {
             other_by_ipv6 = Some(by_ipv6);
         }
     }
+
     let port = format!("{protocol} {port}");
     Answer { source: &source.name, destination: &destination.name, port, verdict, other_by_ipv6, hint }
+}
+
+/// Returns the family of the addresses in a question. IPv6 wins. `None` if the question has only names.
+fn named_family(question: &Question<'_>) -> Option<Family> {
+    let addresses = [question.from, question.to].into_iter().filter_map(|name| name.parse::<IpAddr>().ok());
+    addresses.map(Family::from).max()
+}
+
+/// The JSON document of an answer. The order of the fields is that of the released output.
+#[derive(Serialize)]
+pub(super) struct AnswerDocument<'a> {
+    pub(super) allowed: bool,
+    /// The protocol and the port, such as `TCP 80`.
+    pub(super) conn: String,
+    pub(super) dst: &'a str,
+    pub(super) egress: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) hint: Option<&'a str>,
+    pub(super) ingress: String,
+    /// The verdict for IPv6, if it is the opposite.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ipv6: Option<VerdictDocument>,
+    pub(super) src: &'a str,
+}
+
+#[derive(Serialize)]
+pub(super) struct VerdictDocument {
+    allowed: bool,
+    egress: String,
+    ingress: String,
+}
+
+impl From<&Verdict<'_>> for VerdictDocument {
+    fn from(verdict: &Verdict<'_>) -> Self {
+        Self {
+            allowed: verdict.is_allowed(),
+            egress: verdict.egress.to_string(),
+            ingress: verdict.ingress.to_string(),
+        }
+    }
 }
 
 /// The answer to a [`Question`].
@@ -93,26 +140,21 @@ struct Answer<'a> {
 }
 
 impl Answer<'_> {
-    fn to_json(&self) -> Value {
-        let Self { source, destination, port, verdict, other_by_ipv6, hint } = self;
-        let mut answer = json!({
-            "src": source, "dst": destination, "conn": port,
-            "allowed": verdict.is_allowed(), "egress": verdict.egress.to_string(), "ingress": verdict.ingress.to_string(),
-        });
-        if let Some(ipv6) = other_by_ipv6 {
-            answer["ipv6"] = json!({ "allowed": ipv6.is_allowed(), "egress": ipv6.egress.to_string(), "ingress": ipv6.ingress.to_string() });
+    fn to_document(&self) -> AnswerDocument<'_> {
+        let VerdictDocument { allowed, egress, ingress } = VerdictDocument::from(&self.verdict);
+        AnswerDocument {
+            allowed,
+            conn: self.port.clone(),
+            dst: self.destination,
+            egress,
+            hint: self.hint.as_deref(),
+            ingress,
+            ipv6: self.other_by_ipv6.as_ref().map(VerdictDocument::from),
+            src: self.source,
         }
-        if let Some(hint) = hint {
-            answer["hint"] = json!(hint);
-        }
-        answer
     }
 
     fn to_text(&self) -> String {
-        let explain = |verdict: &Verdict<'_>| {
-            let word = if verdict.is_allowed() { "allowed" } else { "denied" };
-            format!("{word}\n  egress:  {}\n  ingress: {}", verdict.egress, verdict.ingress)
-        };
         let mut text =
             format!("{} => {} : {} is {}", self.source, self.destination, self.port, explain(&self.verdict));
         if let Some(ipv6) = &self.other_by_ipv6 {
@@ -123,4 +165,9 @@ impl Answer<'_> {
         }
         render::clean_lines(&text)
     }
+}
+
+fn explain(verdict: &Verdict<'_>) -> String {
+    let word = if verdict.is_allowed() { "allowed" } else { "denied" };
+    format!("{word}\n  egress:  {}\n  ingress: {}", verdict.egress, verdict.ingress)
 }

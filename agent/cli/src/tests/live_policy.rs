@@ -97,6 +97,22 @@ fn without_policies_all_connections_are_allowed() {
 }
 
 #[test]
+fn why_takes_the_port_in_each_spelling_of_trace() {
+    let node = node();
+    let expected = concat!(
+        r#"{"allowed":true,"conn":"TCP 5432","dst":"shop/db[Pod]","egress":"allowed, no policy decides","#,
+        r#""ingress":"allowed by NetworkPolicy shop/db, spec.ingress[0]","src":"shop/web[Pod]"}"#,
+    );
+    for target in [&["shop/db", "5432"][..], &["shop/db:5432"], &["tcp://10.40.0.7:5432"]] {
+        let output = node.weave(&[&["policy", "why", "--json", "shop/web"], target].concat());
+        assert_eq!(output.out.trim_end(), expected, "{target:?}");
+    }
+    assert_eq!(node.weave(&["policy", "why", "shop/web", "shop/db"]).exit, Exit::Usage);
+    assert!(node.weave(&["trace", "shop/web", "shop/db:80", "81"]).err.contains("two ports"));
+    assert!(node.weave(&["trace", "shop/web", "shop/db", "80/sctp"]).err.contains("only TCP and UDP"));
+}
+
+#[test]
 fn json_without_policies_has_the_usual_fields() {
     let mut status = sample();
     status.ipam.as_mut().unwrap().allocations[0].pod = Some("shop/web".to_owned());

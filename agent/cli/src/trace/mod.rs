@@ -11,8 +11,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
+use std::net::SocketAddr;
 
 use serde::de::DeserializeOwned;
 use weave_os::random::random_bytes;
@@ -22,14 +21,15 @@ use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection}
 use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::trace::{PacketContent, TracePacket, TraceReport};
-use weave_settings::values::{PortArg, Url};
+use weave_settings::values::PortArg;
 use weave_status::answers::policies::PolicyObjects;
 
 use self::ends::{EndKind, TraceEnd};
 use self::evidence::{Evidence, Policies};
 use super::client::{AgentClient, ClientError};
+use super::destination::Destination;
 use super::error::{CommandError, CommandResult, Exit};
-use super::policy::{Judgement, judge};
+use super::policy::{Bypass, Judgement, judge};
 use super::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -60,54 +60,16 @@ pub(super) struct TraceArgs {
     #[arg(value_name = "TO[:PORT]")]
     pub to: Destination,
 
+    /// The destination port, if TO has none
+    #[arg(value_name = "PORT")]
+    pub port: Option<PortArg>,
+
     /// Send IPv6 packets. This is the default for an IPv6 address, and where pods or a Service have no IPv4
     #[arg(long, short = '6')]
     pub ipv6: bool,
 
     #[command(flatten)]
     pub output: JsonArgs,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Destination {
-    /// A pod, container, node or address.
-    pub name: String,
-    /// The port. `None` for a ping.
-    pub port: Option<PortArg>,
-}
-
-impl FromStr for Destination {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if let Some(Url { scheme, host, port, .. }) = Url::parse(text) {
-            let port = match (scheme.as_str(), port) {
-                ("udp", Some(port)) => &format!("{port}/udp"),
-                (_, Some(port)) => port,
-                ("http", None) => "80",
-                ("https", None) => "443",
-                (_, None) => return Err(format!("add the port after {host}")),
-            };
-            return Ok(Self { name: host.to_owned(), port: Some(port.parse()?) });
-        }
-        let bare = |name: &str| {
-            name.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(name).to_owned()
-        };
-        // The colons of an IPv6 address do not begin a port. `weave ps` prints it with a prefix length.
-        let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
-        let is_address = bare(with_prefix.map_or(text, |(address, _)| address)).parse::<IpAddr>().is_ok();
-        let (name, port) = match text.rsplit_once(':') {
-            Some(parts) if !is_address => parts,
-            Some(_) | None => return Ok(Self { name: bare(text), port: None }),
-        };
-        let port: PortArg = port.parse().map_err(|_| {
-            format!("the port {port:?} is invalid: write a number from 1 to 65535, then /UDP if needed")
-        })?;
-        if port.protocol == Protocol::Sctp {
-            return Err("only TCP and UDP can be traced".to_owned());
-        }
-        Ok(Self { name: bare(name), port: Some(port) })
-    }
 }
 
 impl Destination {
@@ -124,6 +86,11 @@ impl Destination {
 const TIMEOUT: u32 = 10;
 
 pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let args = &TraceArgs { to: args.to.with_port(args.port)?, ..args.clone() };
+    if args.to.port.is_some_and(|port| port.protocol == Protocol::Sctp) {
+        return Err(CommandError::usage("only TCP and UDP can be traced"));
+    }
+
     let status = agent.status()?;
     let ([from, to], content) = ends::find_both(agent, &status, args, terminal)?;
     terminal.progress("sending test packets");
@@ -132,7 +99,7 @@ pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal
     let evidence = evidence?;
     let steps = evidence::steps(&evidence);
     if args.output.json {
-        terminal.print_json(&steps::json(&steps, evidence.is_answered()))?;
+        terminal.print_json(&steps::TraceDocument { answered: evidence.is_answered(), steps: &steps })?;
     } else {
         terminal.out.write_all(steps::text(&steps, evidence.is_answered()).as_bytes())?;
     }
@@ -244,10 +211,16 @@ fn verdict(
         port: port_of(content),
     };
     let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
+    let mut ingress = verdict.ingress.to_string();
+    if !verdict.ingress.is_allowed()
+        && let Some(bypass) = Bypass::find(agent, cluster, &connection)
+    {
+        ingress = format!("{ingress}; but {bypass}");
+    }
     Some(Policies {
         is_allowed: verdict.is_allowed(),
         egress: verdict.egress.to_string(),
-        ingress: verdict.ingress.to_string(),
+        ingress,
         hint,
         is_uncertain,
     })

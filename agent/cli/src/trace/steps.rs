@@ -8,14 +8,14 @@ use weave_status::render::{self, Table};
 /// A step on the path of the packet.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct TraceStep {
+    /// What helps.
+    pub(super) next: Option<String>,
     pub(super) result: StepResult,
+    /// The time until the answer to the test packet, in microseconds.
+    pub(super) round_trip_us: Option<u64>,
     /// The name, such as `route` or `firewall`.
     pub(super) step: &'static str,
     pub(super) text: String,
-    /// The time until the answer to the test packet, in microseconds.
-    pub(super) round_trip_us: Option<u64>,
-    /// What helps.
-    pub(super) next: Option<String>,
     #[serde(skip)]
     pub(super) proof: LossProof,
 }
@@ -40,8 +40,11 @@ pub(super) enum StepResult {
     Failed,
 }
 
-pub(super) fn json(steps: &[TraceStep], is_answered: bool) -> serde_json::Value {
-    serde_json::json!({ "answered": is_answered, "steps": steps })
+/// The JSON document of a trace.
+#[derive(Serialize)]
+pub(super) struct TraceDocument<'a> {
+    pub(super) answered: bool,
+    pub(super) steps: &'a [TraceStep],
 }
 
 /// Returns the steps for the terminal. The last line is the result.

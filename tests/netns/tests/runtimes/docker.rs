@@ -430,8 +430,14 @@ fn published_port_of_an_isolated_container_is_reported() {
         std::fs::create_dir(&policies)?;
         let scene = Scene::new(lab, &[&format!("--policy-dir={}", policies.display())])?;
         scene.docker.run(&format!("{CREATE} weave"))?;
-        scene.docker.run(&format!("{RUN} --detach --network weave --publish 8080:80 --name db {IMAGE}"))?;
-        for (ingress, is_reported) in [(json!([]), true), (json!([{"ports": [{"port": 80}]}]), false)] {
+        scene.docker.run(&format!(
+            "{RUN} --detach --network weave --publish 8080:80 --publish 8081:81 --name db {IMAGE}"
+        ))?;
+        for (ingress, is_reported) in [
+            (json!([]), true),
+            (json!([{"ports": [{"port": 80}, {"port": 81}]}]), false),
+            (json!([{"ports": [{"port": 81}]}]), true),
+        ] {
             let spec = json!({"podSelector": {}, "ingress": ingress});
             let metadata = json!({"name": "db", "namespace": "default"});
             let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec});
@@ -445,6 +451,16 @@ fn published_port_of_an_isolated_container_is_reported() {
                 Ok(())
             })?;
         }
+
+        let direct = scene.host.try_weave(&["policy", "why", "203.0.113.7", "default/db:80"])?;
+        ensure!(!direct.success() && direct.stderr.contains("publishes this port as TCP 8080"), "{direct:?}");
+        let via = format!("--via={}", scene.host.status(&[])?["name"].as_str().unwrap_or_default());
+        scene.host.weave(&["policy", "why", &via, "--forwarded", "203.0.113.7", "default/db:80"])?;
+        let published = std::net::SocketAddr::from((scene.host.address(), 8080));
+        // A refusal also shows that the packet has reached the container. A policy would drop it.
+        let connected =
+            lab.underlay().enter(|| std::net::TcpStream::connect_timeout(&published, TIMEOUT).map(drop))?;
+        ensure!(!connected.is_err_and(|error| error.kind() == std::io::ErrorKind::TimedOut));
         Ok(())
     });
 }

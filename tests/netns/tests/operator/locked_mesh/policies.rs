@@ -230,7 +230,7 @@ fn why_agrees_with_connections_of_containers_nodes_and_outside_hosts() {
             ))?;
             routes.push(Route { from: &web.netns, to, question: question(&web.service.ip().to_string()) });
             routes.extend(nodes.iter().map(|(name, from)| Route { from, to, question: question(name) }));
-            for (via, to) in [("office", to), ("hub", (hub.address(), published).into())] {
+            for (via, to) in [("office", to), ("hub --forwarded", (hub.address(), published).into())] {
                 routes.push(Route {
                     from: &outside,
                     to,
@@ -239,6 +239,16 @@ fn why_agrees_with_connections_of_containers_nodes_and_outside_hosts() {
             }
         }
         routes.iter().try_for_each(|route| wait_reaches(route.from, route.to))?;
+
+        // This host routes through the hub, which is no gateway.
+        let stranger = lab.host("stranger")?;
+        let behind_hub = stranger.ns()?;
+        behind_hub.ip(&format!("route add 10.32.0.0/12 via {}", hub.address()))?;
+        let to = targets[0].service;
+        let question = format!("policy why --via=hub {} {to}", stranger.address());
+        let closed = Route { from: &behind_hub, to, question };
+        compare(&hub, &closed)?;
+        routes.push(closed);
 
         let guest_cidr = format!("{}/32", guest.address());
         let peers = [
@@ -286,6 +296,7 @@ fn last_release_admits_no_node_by_its_name() {
         let output = admit(&hub, &[named_node("hub")])?;
         ensure!(output.contains("the agents of old admit no node"), "{output}");
         ensure!(!connects(&*hub.ns()?, db.service)?);
+        wait_output(&hub, &["status"], "the agents of old admit none of them")?;
 
         let rule =
             json!({"action": "Deny", "to": [{"nodes": {"matchLabels": {"kubernetes.io/hostname": "hub"}}}]});
