@@ -113,7 +113,7 @@ mod tests {
                     spec: {tier: Admin, priority: 1, subject: {namespaces: {}}, egress: [{action: ACTION, \
                     to: [{nodes: {matchLabels: {kubernetes.io/hostname: hub}}}]}]}}";
         let manifests = Manifests::parse_all(&[("p.yaml".to_owned(), text.replace("ACTION", action))].into());
-        problem(manifests.cluster.policies.values().next().unwrap(), older)
+        problem(manifests.cluster.policies.values().next()?, older)
     }
 
     #[test]
