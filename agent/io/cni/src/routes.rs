@@ -25,6 +25,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 use weave_kernel::netlink::route::{family_of, ip_of, output_index_of};
+use weave_kernel::uapi::{RT_TABLE_LOCAL, RTAX_MTU};
 use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_MIN_MTU;
@@ -44,10 +45,8 @@ const RULE_PRIORITY: u32 = 6784;
 
 /// The destinations of multicast and broadcast in IPv4. Without a route of their own, they follow a pod's default route.
 pub const IPV4_GROUPS: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
-/// The table in which the kernel has its routes for IPv6 multicast and for broadcast addresses (`RT_TABLE_LOCAL`).
-const LOCAL_TABLE: u8 = 255;
-/// The bit that locks the MTU of a route (`RTAX_MTU`).
-const LOCK_MTU: u32 = 1 << 2;
+/// The bit that locks the MTU of a route.
+const LOCK_MTU: u32 = 1 << RTAX_MTU;
 
 /// The metric that the kernel gives an IPv6 route without one.
 const IPV6_METRIC: u32 = 1024;
@@ -165,7 +164,7 @@ pub(super) fn groups(address: IpAddr) -> impl Iterator<Item = Cidr> {
 pub(super) fn multicast(index: u32, dst: Cidr) -> ChangeRequest {
     let mut route = message(index, &Route { dst, gw: None });
     if dst.first().is_ipv6() {
-        route.header.table = LOCAL_TABLE;
+        route.header.table = RT_TABLE_LOCAL;
         route.attributes.extend([
             RouteAttribute::Priority(1),
             RouteAttribute::Metrics(vec![RouteMetric::Mtu(IPV6_MIN_MTU)]),
@@ -181,7 +180,7 @@ pub(super) fn multicast(index: u32, dst: Cidr) -> ChangeRequest {
 /// as unicast, and would drop packets with that flag if they exceed the path's MTU.
 pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> ChangeRequest {
     let mut route = message(index, &Route { dst: Cidr::host(address.into()), gw: None });
-    route.header.table = LOCAL_TABLE;
+    route.header.table = RT_TABLE_LOCAL;
     route.header.kind = RouteType::Broadcast;
     route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Lock(LOCK_MTU)]));
     ChangeRequest::append(format!("add a route to {address}"), RouteNetlinkMessage::NewRoute(route))

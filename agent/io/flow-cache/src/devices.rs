@@ -12,6 +12,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcHandle, TcMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
+use weave_kernel::uapi::RTMGRP_TC;
 use weave_kernel::{KernelError, Netlink, read_u32, sys};
 use weave_proto::Names;
 
@@ -20,8 +21,6 @@ use crate::notifications::Notifications;
 /// The devices between pods of different nodes.
 pub(crate) const TUNNELS: [&str; 3] = [VXLAN, VXLAN6, TUN];
 
-/// The netlink group for changes of qdiscs.
-const RTMGRP_TC: u32 = 8;
 /// Where the index is in `struct tcmsg`.
 const DEVICE_INDEX: usize = 4;
 /// Where the handle and the parent are in `struct tcmsg`.

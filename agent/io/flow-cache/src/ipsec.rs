@@ -3,14 +3,11 @@
 use std::io;
 
 use netlink_sys::protocols::NETLINK_XFRM;
+use weave_kernel::uapi::{NLM_F_REQUEST, XFRM_MSG_GETSPDINFO, XFRMA_SPD_INFO, XFRMGRP_POLICY};
 use weave_kernel::{Netlink, attribute};
 
 use crate::notifications::Notifications;
 
-const XFRM_MSG_GETSPDINFO: u16 = 0x25;
-const NLM_F_REQUEST: u16 = 1;
-const XFRMA_SPD_INFO: u16 = 1;
-const XFRMGRP_POLICY: u32 = 8;
 /// The length of a netlink header and one word of flags.
 const REQUEST_LEN: usize = 20;
 /// `struct xfrmu_spdinfo` begins with six numbers: the policies of the node and those of sockets, in three directions.

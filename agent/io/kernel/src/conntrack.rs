@@ -16,29 +16,28 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use rustix::io::Errno;
+use weave_nftables::uapi::{IPPROTO_UDP, NFPROTO_IPV4};
 use weave_nftables::{IpFamily, Message};
 
 pub use self::connection::Connection;
 pub use self::entry::Tuple;
 use self::entry::{
-    ADDRESSES, CHANGE, DELETE, GET, GET_STATISTICS, IPV4_SOURCE, LABELS, TUPLE_ORIGINAL, TUPLE_REPLY, UDP,
-    change, for_each_entry, ignore_expired, list_all, request_for, tuples,
+    SUBSYSTEM, change, for_each_entry, has_label, ignore_expired, list_all, request_for, tuples,
 };
 pub use self::open::{OpenConnection, for_each_open};
+use crate::uapi::{
+    CTA_FILTER, CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS, CTA_IP_V4_SRC, CTA_LABELS, CTA_LABELS_MASK,
+    CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET,
+    IPCTNL_MSG_CT_GET_STATS, IPCTNL_MSG_CT_NEW, IPS_SEEN_REPLY, IPS_SRC_NAT,
+};
 use crate::{Netlink, attribute, errno};
 
 mod connection;
 mod entry;
 mod open;
 
-const AF_INET: u8 = IpFamily::V4.number();
-// Attributes of requests (`CTA_…` in linux/netfilter/nfnetlink_conntrack.h), and the two that are in `FILTER`.
-const LABELS_MASK: u16 = 23;
-const FILTER: u16 = 25;
-const FILTER_ORIGINAL: u16 = 1;
-const FILTER_REPLY: u16 = 2;
-/// The flag in a filter to compare the source address.
-const FILTER_SOURCE: u32 = 1;
+/// The flag in a filter to compare the source address. Only net/netfilter/nf_internals.h defines it.
+const CTA_FILTER_F_CTA_IP_SRC: u32 = 1;
 
 /// For up to this number of addresses, the kernel filters the entries, and searches its table twice per address. For
 /// more addresses, the agent requests all entries once.
@@ -47,12 +46,16 @@ const MAX_FILTERED_ADDRESSES: usize = 2;
 /// Deletes the entries of these addresses, and returns their number.
 pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::Result<usize> {
     let mut requests = Vec::new();
-    let ipv4: Vec<_> =
-        addresses.iter().filter_map(|&it| if let IpAddr::V4(it) = it { Some(it) } else { None }).collect();
+    let mut ipv4 = Vec::new();
+    for address in addresses {
+        if let IpAddr::V4(address) = address {
+            ipv4.push(*address);
+        }
+    }
     if ipv4.len() <= MAX_FILTERED_ADDRESSES {
         for &address in &ipv4 {
-            requests.push(list_from(TUPLE_ORIGINAL, FILTER_ORIGINAL, address));
-            requests.push(list_from(TUPLE_REPLY, FILTER_REPLY, address));
+            requests.push(list_from(CTA_TUPLE_ORIG, CTA_FILTER_ORIG_FLAGS, address));
+            requests.push(list_from(CTA_TUPLE_REPLY, CTA_FILTER_REPLY_FLAGS, address));
         }
     } else {
         requests.push(list_all(IpFamily::V4));
@@ -68,7 +71,8 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::
 /// Deletes the entries of UDP with one of these ports, and returns their number.
 pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Result<usize> {
     delete_matching(netfilter, &[list_all(IpFamily::V4), list_all(IpFamily::V6)], |it| {
-        it.protocol == UDP && (ports.contains(&it.source_port) || ports.contains(&it.destination_port))
+        it.protocol == IPPROTO_UDP
+            && (ports.contains(&it.source_port) || ports.contains(&it.destination_port))
     })
 }
 
@@ -77,9 +81,6 @@ pub fn delete_untranslated(
     netfilter: &Netlink,
     needs_nat: impl Fn(IpAddr, IpAddr) -> bool,
 ) -> io::Result<()> {
-    const CTA_STATUS: u16 = 3;
-    const IPS_SEEN_REPLY: u32 = 1 << 1;
-    const IPS_SRC_NAT: u32 = 1 << 4;
     let mut deletions = Vec::new();
     for family in [IpFamily::V4, IpFamily::V6] {
         for_each_entry(netfilter, &list_all(family), |entry| {
@@ -128,7 +129,12 @@ fn delete_matching(
 
 /// Sends a request without an effect. It fails if the kernel cannot list connections by netlink.
 pub fn probe(netfilter: &Netlink) -> io::Result<()> {
-    netfilter.get(&Message::new(GET_STATISTICS, NLM_F_REQUEST | NLM_F_ACK, AF_INET).finish()).map(drop)
+    netfilter
+        .get(
+            &Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET_STATS, NLM_F_REQUEST | NLM_F_ACK, NFPROTO_IPV4)
+                .finish(),
+        )
+        .map(drop)
 }
 
 /// Returns the address and port to which the destination of a connection was translated. `None` if it was not translated, or the
@@ -138,9 +144,13 @@ pub fn translated_destination(
     source: SocketAddr,
     destination: SocketAddr,
 ) -> Option<SocketAddr> {
-    let (source_port, destination_port) = (source.port(), destination.port());
-    let tuple =
-        Tuple { source: source.ip(), destination: destination.ip(), protocol, source_port, destination_port };
+    let tuple = Tuple {
+        source: source.ip(),
+        destination: destination.ip(),
+        protocol,
+        source_port: source.port(),
+        destination_port: destination.port(),
+    };
     let replies = Connection::find(&Netlink::open_netfilter().ok()?, tuple).ok()??.replies;
     let translated = SocketAddr::new(replies.source, replies.source_port);
     (translated != destination).then_some(translated)
@@ -181,18 +191,13 @@ pub fn set_label(
     Ok((set.len(), clear.len()))
 }
 
-fn has_label(entry: &[u8], label: [u8; 16]) -> bool {
-    // The attribute is missing if the connection has no label.
-    attribute(entry, LABELS).is_some_and(|labels| labels.iter().zip(label).any(|(byte, bit)| byte & bit != 0))
-}
-
 /// Requests the entries that have this source address in one direction.
 fn list_from(tuple: u16, filter: u16, address: Ipv4Addr) -> Vec<u8> {
-    let mut message = Message::new(GET, NLM_F_REQUEST | NLM_F_DUMP, AF_INET);
-    message.nest(tuple, |tuple| tuple.nest(ADDRESSES, |ip| ip.bytes(IPV4_SOURCE, &address.octets())));
-    message.nest(FILTER, |flags| {
-        for direction in [FILTER_ORIGINAL, FILTER_REPLY] {
-            let compared = if direction == filter { FILTER_SOURCE } else { 0 };
+    let mut message = Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, NFPROTO_IPV4);
+    message.nest(tuple, |tuple| tuple.nest(CTA_TUPLE_IP, |ip| ip.bytes(CTA_IP_V4_SRC, &address.octets())));
+    message.nest(CTA_FILTER, |flags| {
+        for direction in [CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS] {
+            let compared = if direction == filter { CTA_FILTER_F_CTA_IP_SRC } else { 0 };
             flags.bytes(direction, &compared.to_ne_bytes());
         }
     });
@@ -201,13 +206,13 @@ fn list_from(tuple: u16, filter: u16, address: Ipv4Addr) -> Vec<u8> {
 
 /// Returns the request that deletes exactly this entry, by its original direction, zone and ID.
 fn deletion(entry: &[u8]) -> Vec<u8> {
-    request_for(entry, DELETE).finish()
+    request_for(entry, IPCTNL_MSG_CT_DELETE).finish()
 }
 
 /// Returns the request that sets those labels of an entry that are in `mask`.
 fn label_change(entry: &[u8], labels: [u8; 16], mask: [u8; 16]) -> Vec<u8> {
-    let mut message = request_for(entry, CHANGE);
-    message.bytes(LABELS, &labels);
-    message.bytes(LABELS_MASK, &mask);
+    let mut message = request_for(entry, IPCTNL_MSG_CT_NEW);
+    message.bytes(CTA_LABELS, &labels);
+    message.bytes(CTA_LABELS_MASK, &mask);
     message.finish()
 }

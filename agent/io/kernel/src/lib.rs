@@ -10,6 +10,7 @@ pub mod nftables;
 pub mod queue;
 pub mod sys;
 pub mod tun;
+pub mod uapi;
 
 pub use error::{KernelError, errno};
 pub use netlink::route::ChangeRequest;

@@ -21,11 +21,12 @@ use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{RecvFlags, SendFlags, sockopt};
 
-pub use weave_nftables::attributes;
 use weave_nftables::describe;
+pub use weave_nftables::{attribute, attributes};
 use weave_os::sync::lock;
 
 use crate::error::{KernelError, errno, with_text};
+use crate::uapi::NLMSGERR_ATTR_MSG;
 
 pub mod route;
 
@@ -44,8 +45,6 @@ const REQUESTS_PER_SEND: usize = 48;
 const SEND_BUFFER: usize = 128 * 1024;
 /// The kernel replies before `send` returns. So a reply that takes this long will never arrive.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The attribute with the text of an error (`NLMSGERR_ATTR_MSG`).
-const ERROR_TEXT: u16 = 1;
 /// For how long a list is requested again if it keeps changing while it is read, as that of devices does when a node is drained.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two such requests. The changes need the same lock in the kernel.
@@ -310,17 +309,6 @@ pub fn split(mut datagram: &[u8], on_message: &mut impl FnMut(Header, &[u8])) {
     }
 }
 
-/// Returns the value of the attribute with this type.
-pub fn attribute(list: &[u8], wanted: u16) -> Option<&[u8]> {
-    let mut found = None;
-    attributes(list, |kind, value| {
-        if kind == wanted {
-            found = Some(value);
-        }
-    });
-    found
-}
-
 /// Reads a 32-bit number in host byte order.
 pub fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes)
@@ -349,7 +337,7 @@ fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
     let request_len =
         if flags & NLM_F_CAPPED != 0 { HEADER } else { read_u32(payload, CODE).unwrap_or(0) as usize };
     let list = payload.get(CODE + request_len.next_multiple_of(4)..).unwrap_or_default();
-    match attribute(list, ERROR_TEXT).and_then(|value| std::str::from_utf8(value).ok()) {
+    match attribute(list, NLMSGERR_ATTR_MSG).and_then(|value| std::str::from_utf8(value).ok()) {
         Some(text) => Err(with_text(error, text.trim_end_matches('\0').to_owned())),
         None => Err(error),
     }

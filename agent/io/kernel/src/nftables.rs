@@ -5,41 +5,41 @@ use std::io;
 
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use rustix::io::Errno;
+use weave_nftables::uapi::{
+    NFT_MSG_GETGEN, NFT_MSG_GETOBJ, NFT_MSG_GETTABLE, NFT_MSG_NEWTABLE, NFT_OBJECT_COUNTER, NFTA_GEN_ID,
+    NFTA_OBJ_DATA, NFTA_OBJ_NAME, NFTA_OBJ_TABLE, NFTA_OBJ_TYPE, NFTA_RULE_CHAIN, NFTA_RULE_TABLE,
+};
 use weave_nftables::{Count, Element, Message, Object, SetId, TableFamily, kind};
 
 use crate::netlink::FAMILY_HEADER;
 use crate::{KernelError, Netlink, Reply, attribute, errno};
 
 /// Added to the type of the message that creates an object, this is the type of the request for such objects.
-const GET: u16 = 1;
-const GETGEN: u16 = kind::SUBSYSTEM | 16;
-/// The attribute of the reply to `GETGEN` (`NFTA_GEN_ID`).
-const GENERATION_ID: u16 = 1;
-// The attributes of a named object (`NFTA_OBJ_…`), and the type of a counter.
-const OBJECT_TABLE: u16 = 1;
-const OBJECT_NAME: u16 = 2;
-const OBJECT_TYPE: u16 = 3;
-const TYPE_COUNTER: u32 = 1;
-/// The attribute with the values of a counter.
-pub const COUNTER_DATA: u16 = 4;
+const GET: u16 = NFT_MSG_GETTABLE - NFT_MSG_NEWTABLE;
+/// The attributes with the names of an object's table and chain. Other kinds of objects have their table, and
+/// elements their set (`NFTA_SET_ELEM_LIST_SET`), in attributes with the same values.
+const PARENT_NAMES: [u16; 2] = [NFTA_RULE_TABLE, NFTA_RULE_CHAIN];
 
 /// Returns the number of the last nftables transaction in this network namespace.
 pub fn generation(netfilter: &Netlink) -> Result<u32, KernelError> {
     let observe = |error| KernelError::Observe { what: "the nftables generation", error };
-    let reply = netfilter.get(&Message::new(GETGEN, NLM_F_REQUEST, 0).finish()).map_err(observe)?;
-    let number = attribute(reply.attributes(), GENERATION_ID).and_then(|value| value.try_into().ok());
+    let reply = netfilter
+        .get(&Message::new(kind::SUBSYSTEM | NFT_MSG_GETGEN, NLM_F_REQUEST, 0).finish())
+        .map_err(observe)?;
+    let number = attribute(reply.attributes(), NFTA_GEN_ID).and_then(|value| value.try_into().ok());
     number.map(u32::from_be_bytes).ok_or_else(|| observe(io::ErrorKind::InvalidData.into()))
 }
 
 /// Returns the number of packets of a counter in an inet table. 0 if it does not exist.
 pub fn count_of(netfilter: &Netlink, table: &str, counter: &str) -> Result<u64, KernelError> {
-    let mut message = Message::new(kind::COUNTER + GET, NLM_F_REQUEST, TableFamily::Inet.number());
-    message.text(OBJECT_TABLE, table);
-    message.text(OBJECT_NAME, counter);
-    message.number(OBJECT_TYPE, TYPE_COUNTER);
+    let mut message =
+        Message::new(kind::SUBSYSTEM | NFT_MSG_GETOBJ, NLM_F_REQUEST, TableFamily::Inet.number());
+    message.text(NFTA_OBJ_TABLE, table);
+    message.text(NFTA_OBJ_NAME, counter);
+    message.number(NFTA_OBJ_TYPE, NFT_OBJECT_COUNTER);
     match netfilter.get(&message.finish()) {
         Ok(reply) => {
-            Ok(attribute(reply.attributes(), COUNTER_DATA).map_or(0, |data| Count::decode(data).packets))
+            Ok(attribute(reply.attributes(), NFTA_OBJ_DATA).map_or(0, |data| Count::decode(data).packets))
         }
         Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(0),
         Err(error) => Err(KernelError::Observe { what: "an nftables counter", error }),
@@ -92,8 +92,10 @@ pub fn list(
         kind,
         attributes: reply.attributes().to_vec(),
     });
-    // The kernel filters only some lists. The attributes 1 and 2 of an object name its table and its chain.
-    Ok(objects.filter(|object| (1..).zip(within).all(|(at, name)| object.text(at) == *name)).collect())
+    // The kernel filters only some lists.
+    Ok(objects
+        .filter(|object| PARENT_NAMES.into_iter().zip(within).all(|(at, name)| object.text(at) == *name))
+        .collect())
 }
 
 fn dump(
@@ -110,7 +112,8 @@ fn dump(
 
 fn dump_request(kind: u16, table_family: TableFamily, within: &[&str]) -> Vec<u8> {
     let mut message = Message::new(kind + GET, NLM_F_REQUEST | NLM_F_DUMP, table_family.number());
-    // In each kind of object, the attribute 1 names the table, and the attribute 2 the chain or the set.
-    (1..).zip(within).for_each(|(at, name)| message.text(at, name));
+    for (parent, name) in PARENT_NAMES.into_iter().zip(within) {
+        message.text(parent, name);
+    }
     message.finish()
 }

@@ -10,31 +10,23 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, sockopt};
 use weave_nftables::Message;
+use weave_nftables::uapi::{NF_ACCEPT, NFNL_SUBSYS_QUEUE};
 
 use crate::netlink::FAMILY_HEADER;
+use crate::uapi::{
+    NFQA_CFG_CMD, NFQA_CFG_F_FAIL_OPEN, NFQA_CFG_FLAGS, NFQA_CFG_MASK, NFQA_CFG_PARAMS,
+    NFQA_CFG_QUEUE_MAXLEN, NFQA_PACKET_HDR, NFQA_PAYLOAD, NFQA_VERDICT_HDR, NFQNL_CFG_CMD_BIND,
+    NFQNL_COPY_PACKET, NFQNL_MSG_CONFIG, NFQNL_MSG_PACKET, NFQNL_MSG_VERDICT, NFQNL_MSG_VERDICT_BATCH,
+};
 use crate::{Netlink, attribute, split};
 
-// The types of messages (`NFQNL_MSG_…`). The high byte is the subsystem of netfilter.
-const PACKET: u16 = 3 << 8;
-const VERDICT: u16 = PACKET | 1;
-const CONFIGURE: u16 = PACKET | 2;
-const VERDICT_BATCH: u16 = PACKET | 3;
-// The attributes of packets and verdicts (`NFQA_…`).
-const PACKET_HEADER: u16 = 1;
-const VERDICT_HEADER: u16 = 2;
-const PAYLOAD: u16 = 10;
-// The attributes of a configuration (`NFQA_CFG_…`), and their values.
-const COMMAND: u16 = 1;
-const COPY_PARAMETERS: u16 = 2;
-const MAX_LENGTH: u16 = 3;
-const FLAGS_MASK: u16 = 4;
-const FLAGS: u16 = 5;
-const BIND: [u8; 4] = [1, 0, 0, 0];
-/// Copy up to 65,535 bytes (the first four bytes), and not only metadata (the last).
-const WHOLE_PACKETS: [u8; 5] = [0, 0, 0xff, 0xff, 2];
-const FAIL_OPEN: u32 = 1;
-/// The verdict `NF_ACCEPT`.
-const ACCEPT: u32 = 1;
+/// The high byte of a message's type.
+const SUBSYSTEM: u16 = NFNL_SUBSYS_QUEUE << 8;
+
+/// A `struct nfqnl_msg_config_cmd`.
+const BIND: [u8; 4] = [NFQNL_CFG_CMD_BIND, 0, 0, 0];
+/// A `struct nfqnl_msg_config_params`: copy up to 65,535 bytes of each packet.
+const WHOLE_PACKETS: [u8; 5] = [0, 0, 0xff, 0xff, NFQNL_COPY_PACKET];
 
 /// The memory for packets that wait. This limits the queue, because the kernel reports an overflow of the socket.
 const SOCKET_BUFFER: usize = 16 * 1024 * 1024;
@@ -69,12 +61,12 @@ impl PacketQueue {
         let queue = Self { socket: Netlink::open(NETLINK_NETFILTER)?, number };
         // Needs CAP_NET_ADMIN in the first user namespace. Without it, the socket overflows earlier.
         let _not_permitted = sockopt::set_socket_recv_buffer_size_force(&queue.socket, SOCKET_BUFFER);
-        let mut message = queue.message(CONFIGURE, NLM_F_REQUEST | NLM_F_ACK);
-        message.bytes(COMMAND, &BIND);
-        message.bytes(COPY_PARAMETERS, &WHOLE_PACKETS);
-        message.number(MAX_LENGTH, u32::MAX);
-        message.number(FLAGS_MASK, FAIL_OPEN);
-        message.number(FLAGS, FAIL_OPEN);
+        let mut message = queue.message(NFQNL_MSG_CONFIG, NLM_F_REQUEST | NLM_F_ACK);
+        message.bytes(NFQA_CFG_CMD, &BIND);
+        message.bytes(NFQA_CFG_PARAMS, &WHOLE_PACKETS);
+        message.number(NFQA_CFG_QUEUE_MAXLEN, u32::MAX);
+        message.number(NFQA_CFG_MASK, NFQA_CFG_F_FAIL_OPEN);
+        message.number(NFQA_CFG_FLAGS, NFQA_CFG_F_FAIL_OPEN);
         queue.socket.requests(&[message.finish()])?.into_iter().collect::<io::Result<()>>()?;
         sockopt::set_socket_timeout(&queue.socket, sockopt::Timeout::Recv, Some(timeout))?;
         Ok(queue)
@@ -95,7 +87,7 @@ impl PacketQueue {
         // A datagram has only one message.
         let mut packet = None;
         split(&buffer[..length], &mut |header, payload| {
-            if header.kind == PACKET {
+            if header.kind == SUBSYSTEM | NFQNL_MSG_PACKET {
                 packet = HeldPacket::decode(payload);
             }
         });
@@ -104,30 +96,30 @@ impl PacketQueue {
 
     /// Lets the packet with this ID continue, and all earlier ones.
     pub fn release(&self, id: u32) -> io::Result<()> {
-        self.accept(VERDICT_BATCH, id)
+        self.accept(NFQNL_MSG_VERDICT_BATCH, id)
     }
 
     /// Lets only the packet with this ID continue.
     pub fn release_only(&self, id: u32) -> io::Result<()> {
-        self.accept(VERDICT, id)
+        self.accept(NFQNL_MSG_VERDICT, id)
     }
 
     fn accept(&self, kind: u16, id: u32) -> io::Result<()> {
         let mut message = self.message(kind, NLM_F_REQUEST);
-        message.bytes(VERDICT_HEADER, &[ACCEPT.to_be_bytes(), id.to_be_bytes()].concat());
+        message.bytes(NFQA_VERDICT_HDR, &[NF_ACCEPT.to_be_bytes(), id.to_be_bytes()].concat());
         self.send(message)
     }
 
     /// Makes all further packets pass at once. The kernel's acknowledgement ends a [`Self::receive`] that waits.
     pub fn close(&self) -> io::Result<()> {
-        let mut message = self.message(CONFIGURE, NLM_F_REQUEST | NLM_F_ACK);
-        message.number(MAX_LENGTH, 0);
+        let mut message = self.message(NFQNL_MSG_CONFIG, NLM_F_REQUEST | NLM_F_ACK);
+        message.number(NFQA_CFG_QUEUE_MAXLEN, 0);
         self.send(message)
     }
 
     fn message(&self, kind: u16, flags: u16) -> Message {
         let [high, low] = self.number.to_be_bytes();
-        Message::with_header(kind, flags, [0, 0, high, low])
+        Message::with_header(SUBSYSTEM | kind, flags, [0, 0, high, low])
     }
 
     fn send(&self, message: Message) -> io::Result<()> {
@@ -140,10 +132,10 @@ impl HeldPacket {
     fn decode(payload: &[u8]) -> Option<Self> {
         let attributes = payload.get(FAMILY_HEADER..)?;
         // The header has the ID, the EtherType and the hook.
-        let (id, &[_, _, hook]) = attribute(attributes, PACKET_HEADER)?.split_first_chunk()? else {
+        let (id, &[_, _, hook]) = attribute(attributes, NFQA_PACKET_HDR)?.split_first_chunk()? else {
             return None;
         };
-        let bytes = attribute(attributes, PAYLOAD).unwrap_or_default().to_vec();
+        let bytes = attribute(attributes, NFQA_PAYLOAD).unwrap_or_default().to_vec();
         Some(Self { id: u32::from_be_bytes(*id), hook, bytes })
     }
 }

@@ -1,31 +1,23 @@
 //! Builds transactions: messages of which the kernel applies all or none. [`crate::message`] shows their header.
 
 use crate::message::{FLAGS, KIND, Message, SUBSYSTEM_HEADER};
-use crate::object::{CHAIN_NAME, OBJECT_NAME, Object, RULE_CHAIN, TABLE_NAME, kind};
-use crate::set::{ELEMENT_LIST, Element};
+use crate::object::{Object, TABLE_NAME, kind};
+use crate::set::Element;
 use crate::table::{SetId, Table, TableFamily};
+use crate::uapi::{
+    NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE,
+    NFT_MSG_DELSET, NFT_MSG_DELSETELEM, NFT_MSG_DELTABLE, NFT_TABLE_F_OWNER, NFTA_CHAIN_NAME, NFTA_OBJ_DATA,
+    NFTA_RULE_CHAIN, NFTA_RULE_HANDLE, NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET,
+    NFTA_SET_ID, NFTA_SET_NAME, NFTA_TABLE_FLAGS, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST,
+};
 
-/// Flags of a message (`NLM_F_…`).
-const REQUEST: u16 = 0x1;
-const ACKNOWLEDGE: u16 = 0x4;
-const CREATE: u16 = 0x400;
-const APPEND: u16 = 0x800;
-/// Without `APPEND`, a rule becomes the first of its chain.
+const DELETE_TABLE: u16 = kind::SUBSYSTEM | NFT_MSG_DELTABLE;
+const DELETE_CHAIN: u16 = kind::SUBSYSTEM | NFT_MSG_DELCHAIN;
+const DELETE_RULE: u16 = kind::SUBSYSTEM | NFT_MSG_DELRULE;
+const DELETE_SET: u16 = kind::SUBSYSTEM | NFT_MSG_DELSET;
+const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | NFT_MSG_DELSETELEM;
+/// Without `NLM_F_APPEND`, a rule becomes the first of its chain.
 const PREPEND: u16 = 0;
-/// Types of messages (`NFNL_MSG_BATCH_…` and `NFT_MSG_DEL…`).
-const BEGIN: u16 = 16;
-const END: u16 = 17;
-const DELETE_TABLE: u16 = kind::SUBSYSTEM | 2;
-const DELETE_CHAIN: u16 = kind::SUBSYSTEM | 5;
-const DELETE_RULE: u16 = kind::SUBSYSTEM | 8;
-const DELETE_SET: u16 = kind::SUBSYSTEM | 11;
-const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | 14;
-/// `NFTA_SET_ID`. The kernel requires a number although it finds sets by name.
-const SET_ID: u16 = 10;
-/// `NFT_TABLE_F_OWNER`.
-const TABLE_OWNER: u32 = 2;
-/// `NFTA_RULE_HANDLE`.
-const RULE_HANDLE: u16 = 3;
 /// Most elements in one message. The length of a list is a 16-bit number, and an element has at most 120 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
@@ -72,22 +64,26 @@ impl Batch {
     {
         let (rules, others): (Vec<_>, Vec<_>) =
             table.objects().into_iter().partition(|object| object.kind == kind::RULE);
-        others.iter().for_each(|object| self.create(object, APPEND));
+        for object in &others {
+            self.create(object, NLM_F_APPEND);
+        }
         for set in &table.sets {
             let id = SetId { table_family: table.table_family, table: table.name, set: &set.name };
             self.add_elements(id, elements(&set.name));
         }
-        rules.iter().for_each(|object| self.create(object, APPEND));
+        for rule in &rules {
+            self.create(rule, NLM_F_APPEND);
+        }
     }
 
     /// Creates a table that belongs to the sending socket (Linux 5.12). The kernel deletes it when the socket is closed, also
     /// after a crash. Its sets are empty.
     pub fn create_owned_table(&mut self, table: &Table) {
         self.push(kind::TABLE, table.table_family, table.name, |message| {
-            message.number(2, TABLE_OWNER); // NFTA_TABLE_FLAGS
+            message.number(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
         });
         for object in table.objects().iter().filter(|object| object.kind != kind::TABLE) {
-            self.create(object, APPEND);
+            self.create(object, NLM_F_APPEND);
         }
     }
 
@@ -98,8 +94,8 @@ impl Batch {
 
     /// Deletes a rule that the kernel has listed.
     pub fn delete_rule(&mut self, rule: &Object) {
-        let mut message = Message::new(DELETE_RULE, REQUEST, rule.table_family);
-        for kind in [TABLE_NAME, RULE_CHAIN, RULE_HANDLE] {
+        let mut message = Message::new(DELETE_RULE, NLM_F_REQUEST, rule.table_family);
+        for kind in [NFTA_RULE_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_HANDLE] {
             message.bytes(kind, rule.value(kind).unwrap_or_default());
         }
         self.0.push(message.finish());
@@ -108,7 +104,7 @@ impl Batch {
     /// Deletes chains with their rules. The transaction fails if other chains or maps still refer to them.
     pub fn delete_chains(&mut self, table_family: TableFamily, table: &str, chains: &[&str]) {
         // The chains can refer to each other. So all rules must be deleted before the first chain.
-        for (kind, name_attribute) in [(DELETE_RULE, RULE_CHAIN), (DELETE_CHAIN, CHAIN_NAME)] {
+        for (kind, name_attribute) in [(DELETE_RULE, NFTA_RULE_CHAIN), (DELETE_CHAIN, NFTA_CHAIN_NAME)] {
             for chain in chains {
                 self.push(kind, table_family, table, |message| message.text(name_attribute, chain));
             }
@@ -117,27 +113,33 @@ impl Batch {
 
     /// Deletes a set with its elements. The transaction fails if rules still refer to it.
     pub fn delete_set(&mut self, SetId { table_family, table, set }: SetId<'_>) {
-        self.push(DELETE_SET, table_family, table, |message| message.text(OBJECT_NAME, set));
+        self.push(DELETE_SET, table_family, table, |message| message.text(NFTA_SET_NAME, set));
     }
 
     /// Appends a message about a table, or about an object in it. `attributes` appends what follows the table's name.
     fn push(&mut self, kind: u16, family: TableFamily, table: &str, attributes: impl FnOnce(&mut Message)) {
-        let flags = if matches!(kind, kind::TABLE | kind::ELEMENTS) { REQUEST | CREATE } else { REQUEST };
+        let flags = if matches!(kind, kind::TABLE | kind::ELEMENTS) {
+            NLM_F_REQUEST | NLM_F_CREATE
+        } else {
+            NLM_F_REQUEST
+        };
         let mut message = Message::new(kind, flags, family.number());
         message.text(TABLE_NAME, table);
         attributes(&mut message);
         self.0.push(message.finish());
     }
 
-    /// Creates an object. `position` is `APPEND` or `PREPEND`.
+    /// Creates an object. `position` is `NLM_F_APPEND` or `PREPEND`.
     fn create(&mut self, object: &Object, position: u16) {
-        let mut message = Message::new(object.kind, REQUEST | CREATE | position, object.table_family);
+        let mut message =
+            Message::new(object.kind, NLM_F_REQUEST | NLM_F_CREATE | position, object.table_family);
         message.raw(&object.attributes);
         if object.kind == kind::SET {
-            message.number(SET_ID, u32::try_from(self.0.len()).unwrap_or(u32::MAX));
+            // The kernel requires a number although it finds sets by name.
+            message.number(NFTA_SET_ID, u32::try_from(self.0.len()).unwrap_or(u32::MAX));
         }
         if object.kind == kind::COUNTER {
-            message.nest(4, |_| {}); // NFTA_OBJ_DATA: the counter starts at zero
+            message.nest(NFTA_OBJ_DATA, |_| {}); // the counter starts at zero
         }
         self.0.push(message.finish());
     }
@@ -154,7 +156,7 @@ impl Batch {
 
     /// Removes all elements of a set.
     pub fn clear_set(&mut self, SetId { table_family, table, set }: SetId<'_>) {
-        self.push(DELETE_ELEMENTS, table_family, table, |message| message.text(OBJECT_NAME, set));
+        self.push(DELETE_ELEMENTS, table_family, table, |message| message.text(NFTA_SET_ELEM_LIST_SET, set));
     }
 
     fn elements<'a>(
@@ -167,8 +169,10 @@ impl Batch {
         while elements.peek().is_some() {
             let portion = elements.by_ref().take(ELEMENTS_PER_MESSAGE);
             self.push(kind, table_family, table, |message| {
-                message.text(OBJECT_NAME, set);
-                message.nest(ELEMENT_LIST, |list| portion.for_each(|element| element.encode(list)));
+                message.text(NFTA_SET_ELEM_LIST_SET, set);
+                message.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+                    portion.for_each(|element| element.encode(list))
+                });
             });
         }
     }
@@ -177,14 +181,14 @@ impl Batch {
     /// reports errors of all of them.
     pub fn finish(mut self) -> Vec<Vec<u8>> {
         if let Some(flags) = self.0.last_mut().and_then(|last| last.get_mut(FLAGS)) {
-            let with_ack = u16::from_ne_bytes([flags[0], flags[1]]) | ACKNOWLEDGE;
+            let with_ack = u16::from_ne_bytes([flags[0], flags[1]]) | NLM_F_ACK;
             flags.copy_from_slice(&with_ack.to_ne_bytes());
         }
         // The subsystem of the transaction, in network byte order.
-        let [high, low] = (kind::SUBSYSTEM >> 8).to_be_bytes();
-        let delimiter = |kind| Message::with_header(kind, REQUEST, [0, 0, high, low]).finish();
-        self.0.insert(0, delimiter(BEGIN));
-        self.0.push(delimiter(END));
+        let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
+        let delimiter = |kind| Message::with_header(kind, NLM_F_REQUEST, [0, 0, high, low]).finish();
+        self.0.insert(0, delimiter(NFNL_MSG_BATCH_BEGIN));
+        self.0.push(delimiter(NFNL_MSG_BATCH_END));
         self.0
     }
 }

@@ -7,26 +7,9 @@ use std::cmp::Ordering;
 use std::net::IpAddr;
 
 use crate::message::{Message, each_attribute};
+use crate::uapi::*;
 
 mod encode;
-
-/// The attributes that hold a constant or a verdict (`NFTA_DATA_…`), and those of a verdict (`NFTA_VERDICT_…`).
-pub(crate) const DATA_VALUE: u16 = 1;
-pub(crate) const DATA_VERDICT: u16 = 2;
-const VERDICT_CODE: u16 = 1;
-const VERDICT_CHAIN: u16 = 2;
-/// `NFT_OBJECT_COUNTER`.
-pub(crate) const COUNTER: u32 = 1;
-/// `NFT_CT_LABELS`.
-const CT_LABELS: u32 = 13;
-const NFPROTO_IPV4: u8 = 2;
-const NFPROTO_IPV6: u8 = 10;
-const ETH_P_IP: u16 = 0x0800;
-const ETH_P_IPV6: u16 = 0x86dd;
-const IPPROTO_ICMP: u8 = 1;
-const IPPROTO_TCP: u8 = 6;
-const IPPROTO_UDP: u8 = 17;
-const IPPROTO_ICMPV6: u8 = 58;
 
 /// A version of IP. Rules that apply to both are written once, in a loop over the versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,27 +105,28 @@ enum Source {
 
 /// The header from which a payload's offset counts (`NFT_PAYLOAD_…`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
 pub enum Layer {
     /// The Ethernet header.
-    Link = 0,
+    Link = NFT_PAYLOAD_LL_HEADER,
     /// The IP or ARP header.
-    Network = 1,
+    Network = NFT_PAYLOAD_NETWORK_HEADER,
     /// The UDP, TCP or ICMP header.
-    Transport = 2,
+    Transport = NFT_PAYLOAD_TRANSPORT_HEADER,
 }
 
 #[expect(missing_docs, reason = "the names explain the other fields")]
 impl Field {
     /// The packet's mark (host byte order).
-    pub const MARK: Self = Self::meta(3, 4);
+    pub const MARK: Self = Self::meta(NFT_META_MARK, 4);
     /// The index of the input device (host byte order). 0 for the node's own packets.
-    pub const INPUT_INDEX: Self = Self::meta(4, 4);
+    pub const INPUT_INDEX: Self = Self::meta(NFT_META_IIF, 4);
     /// The name of the input device, padded to 16 bytes.
-    pub const INPUT_NAME: Self = Self::meta(6, 16);
+    pub const INPUT_NAME: Self = Self::meta(NFT_META_IIFNAME, 16);
     /// The name of the output device, padded to 16 bytes.
-    pub const OUTPUT_NAME: Self = Self::meta(7, 16);
+    pub const OUTPUT_NAME: Self = Self::meta(NFT_META_OIFNAME, 16);
     /// The hardware type of the input device (host byte order).
-    pub const INPUT_TYPE: Self = Self::meta(8, 2);
+    pub const INPUT_TYPE: Self = Self::meta(NFT_META_IIFTYPE, 2);
     pub const IPV4_SOURCE: Self = Self::payload(Layer::Network, 12, 4);
     pub const IPV4_DESTINATION: Self = Self::payload(Layer::Network, 16, 4);
     pub const IPV6_SOURCE: Self = Self::payload(Layer::Network, 8, 16);
@@ -153,25 +137,28 @@ impl Field {
     pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
     pub(crate) const TCP_FLAGS: Self = Self::payload(Layer::Transport, 13, 1);
     /// The protocol family (IPv4 or IPv6).
-    pub const FAMILY: Self = Self::meta(15, 1);
-    pub const PROTOCOL: Self = Self::meta(16, 1);
+    pub const FAMILY: Self = Self::meta(NFT_META_NFPROTO, 1);
+    pub const PROTOCOL: Self = Self::meta(NFT_META_L4PROTO, 1);
     /// The type of the frame's destination (`PACKET_…`). 0 is a unicast frame to this host.
-    pub const PACKET_TYPE: Self = Self::meta(19, 1);
+    pub const PACKET_TYPE: Self = Self::meta(NFT_META_PKTTYPE, 1);
     /// The group of the input device (host byte order).
-    pub const INPUT_GROUP: Self = Self::meta(21, 4);
+    pub const INPUT_GROUP: Self = Self::meta(NFT_META_IIFGROUP, 4);
     /// The group of the output device (host byte order).
-    pub const OUTPUT_GROUP: Self = Self::meta(22, 4);
+    pub const OUTPUT_GROUP: Self = Self::meta(NFT_META_OIFGROUP, 4);
     /// The type of the destination address (`RTN_…`, host byte order).
     pub const DESTINATION_TYPE: Self = Self { source: Source::DestinationType, length: 4, mask: None };
     /// Flags for the state of the packet's connection (host byte order).
-    pub const CONNECTION_STATE: Self = Self { source: Source::Connection(0), length: 4, mask: None };
+    pub const CONNECTION_STATE: Self =
+        Self { source: Source::Connection(NFT_CT_STATE), length: 4, mask: None };
     /// 0 for a packet of the connection's client, 1 for a reply. The rule ends if the packet is not tracked.
-    pub const CONNECTION_DIRECTION: Self = Self { source: Source::Connection(1), length: 1, mask: None };
+    pub const CONNECTION_DIRECTION: Self =
+        Self { source: Source::Connection(NFT_CT_DIRECTION), length: 1, mask: None };
     /// Flags for what has happened to the connection (`IPS_…`, host byte order). The rule ends if the packet is not tracked.
-    pub const CONNECTION_STATUS: Self = Self { source: Source::Connection(2), length: 4, mask: None };
+    pub const CONNECTION_STATUS: Self =
+        Self { source: Source::Connection(NFT_CT_STATUS), length: 4, mask: None };
     /// The labels of the packet's connection, one bit each (host byte order).
     pub const CONNECTION_LABELS: Self =
-        Self { source: Source::Connection(CT_LABELS), length: 16, mask: None };
+        Self { source: Source::Connection(NFT_CT_LABELS), length: 16, mask: None };
     /// The port 0, for packets without ports.
     pub const NO_PORT: Self = Self { source: Source::Zero, length: 2, mask: None };
 
@@ -230,7 +217,7 @@ impl Register {
     /// Returns the kernel's number. The 32-bit registers begin at 8. Every fourth also starts one of the 128-bit registers 1 to
     /// 4, and the kernel lists it by that number.
     const fn number(self) -> u32 {
-        if self.0.is_multiple_of(4) { 1 + self.0 / 4 } else { 8 + self.0 }
+        if self.0.is_multiple_of(4) { NFT_REG_1 + self.0 / 4 } else { NFT_REG32_00 + self.0 }
     }
 }
 
@@ -250,23 +237,19 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    const ACCEPT: i32 = 1;
-    const DROP: i32 = 0;
-    const JUMP: i32 = -3;
-    const GOTO: i32 = -4;
-    const RETURN: i32 = -5;
-
     pub(crate) fn encode(&self, data: &mut Message) {
         let (code, chain) = match self {
-            Self::Accept => (Self::ACCEPT, None),
-            Self::Drop => (Self::DROP, None),
-            Self::Goto(chain) => (Self::GOTO, Some(chain)),
-            Self::Jump(chain) => (Self::JUMP, Some(chain)),
-            Self::Return => (Self::RETURN, None),
+            Self::Accept => (NF_ACCEPT, None),
+            Self::Drop => (NF_DROP, None),
+            Self::Goto(chain) => (NFT_GOTO, Some(chain)),
+            Self::Jump(chain) => (NFT_JUMP, Some(chain)),
+            Self::Return => (NFT_RETURN, None),
         };
-        data.nest(DATA_VERDICT, |verdict| {
-            verdict.number(VERDICT_CODE, code.cast_unsigned());
-            chain.iter().for_each(|chain| verdict.text(VERDICT_CHAIN, chain));
+        data.nest(NFTA_DATA_VERDICT, |verdict| {
+            verdict.number(NFTA_VERDICT_CODE, code);
+            if let Some(chain) = chain {
+                verdict.text(NFTA_VERDICT_CHAIN, chain);
+            }
         });
     }
 
@@ -275,19 +258,19 @@ impl Verdict {
         let (mut code, mut chain) = (None, None);
         for (kind, value) in each_attribute(list) {
             match kind {
-                VERDICT_CODE => code = value.try_into().ok().map(i32::from_be_bytes),
-                VERDICT_CHAIN => {
+                NFTA_VERDICT_CODE => code = value.try_into().ok().map(u32::from_be_bytes),
+                NFTA_VERDICT_CHAIN => {
                     chain = Some(String::from_utf8_lossy(value).trim_end_matches('\0').to_owned())
                 }
                 _ => {}
             }
         }
         match code? {
-            Self::ACCEPT => Some(Self::Accept),
-            Self::DROP => Some(Self::Drop),
-            Self::GOTO => chain.map(Self::Goto),
-            Self::JUMP => chain.map(Self::Jump),
-            Self::RETURN => Some(Self::Return),
+            NF_ACCEPT => Some(Self::Accept),
+            NF_DROP => Some(Self::Drop),
+            NFT_GOTO => chain.map(Self::Goto),
+            NFT_JUMP => chain.map(Self::Jump),
+            NFT_RETURN => Some(Self::Return),
             _ => None,
         }
     }

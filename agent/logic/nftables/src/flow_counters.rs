@@ -13,10 +13,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::expression::{DATA_VALUE, Field, IpFamily, Layer, Rule, Verdict, address_from};
-use crate::message::attributes;
-use crate::set::{Count, ELEMENT_LIST, KeyField, Set};
+use crate::expression::{Field, IpFamily, Layer, Rule, Verdict, address_from};
+use crate::message::{attribute, attributes};
+use crate::set::{Count, KeyField, Set};
 use crate::table::Chain;
+use crate::uapi::{
+    IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, NF_CT_STATE_UNTRACKED_BIT, NFTA_DATA_VALUE, NFTA_EXPR_DATA,
+    NFTA_SET_ELEM_EXPIRATION, NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS,
+};
 
 /// The chain that counts a packet, and returns.
 pub const CHAIN: &str = "count_flow";
@@ -45,10 +49,7 @@ const KEYS_PER_SECOND: u32 = 2;
 /// The names of all devices of the overlay begin with this.
 const OVERLAY_PREFIX: &str = "weave";
 const TUNNEL_PREFIX: &str = "weave-";
-/// The state of a packet that a rule has exempted from connection tracking (`NF_CT_STATE_UNTRACKED_BIT`).
-const UNTRACKED: u32 = 1 << 6;
-/// The numbers of TCP, UDP and SCTP.
-const PROTOCOLS_WITH_PORTS: [u8; 3] = [6, 17, 132];
+const PROTOCOLS_WITH_PORTS: [u8; 3] = [IPPROTO_TCP, IPPROTO_UDP, IPPROTO_SCTP];
 const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
@@ -120,16 +121,16 @@ impl CounterSet {
     /// Calls `found` with each counter in a reply to a request for the set's elements.
     pub fn decode_all(self, reply: &[u8], mut found: impl FnMut(FlowCounter)) {
         attributes(reply, |kind, list| {
-            if kind == ELEMENT_LIST {
+            if kind == NFTA_SET_ELEM_LIST_ELEMENTS {
                 attributes(list, |_, element| self.decode(element).into_iter().for_each(&mut found));
             }
         });
     }
 
     fn decode(self, element: &[u8]) -> Option<FlowCounter> {
-        let key = attribute(attribute(element, 1)?, DATA_VALUE)?; // NFTA_SET_ELEM_KEY
-        let count = Count::decode(attribute(attribute(element, 7)?, 2)?); // NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA
-        let left_ms = u64::from_be_bytes(attribute(element, 5)?.try_into().ok()?); // NFTA_SET_ELEM_EXPIRATION
+        let key = attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
+        let count = Count::decode(attribute(attribute(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?);
+        let left_ms = u64::from_be_bytes(attribute(element, NFTA_SET_ELEM_EXPIRATION)?.try_into().ok()?);
         let mut counter = FlowCounter {
             source: None,
             destination: None,
@@ -153,16 +154,6 @@ impl CounterSet {
         }
         Some(counter)
     }
-}
-
-fn attribute(list: &[u8], wanted: u16) -> Option<&[u8]> {
-    let mut found = None;
-    attributes(list, |kind, value| {
-        if kind == wanted {
-            found = Some(value);
-        }
-    });
-    found
 }
 
 /// Returns the name of a set for the addresses of one family.
@@ -236,14 +227,13 @@ pub fn chains(families: &[IpFamily], packets: Packets) -> Vec<Chain> {
         ]);
     }
     port_excess.push(Rule::new().goto(EXCESS_CHAIN));
-    [
-        (CHAIN, with_ports),
-        (PORTLESS_CHAIN, portless),
-        (PORT_EXCESS_CHAIN, port_excess),
-        (EXCESS_CHAIN, excess),
+
+    vec![
+        Chain { name: CHAIN.into(), hook: None, rules: with_ports },
+        Chain { name: PORTLESS_CHAIN.into(), hook: None, rules: portless },
+        Chain { name: PORT_EXCESS_CHAIN.into(), hook: None, rules: port_excess },
+        Chain { name: EXCESS_CHAIN.into(), hook: None, rules: excess },
     ]
-    .map(|(name, rules)| Chain { name: name.into(), hook: None, rules })
-    .into()
 }
 
 fn skip_test_packets(families: &[IpFamily], packets: Packets) -> Vec<Rule> {
@@ -271,7 +261,7 @@ fn near_test_ttl(family: IpFamily, mask: u8) -> Rule {
 
 /// Matches the packets that a rule has exempted from connection tracking.
 pub fn untracked() -> Rule {
-    Rule::new().differs(Field::CONNECTION_STATE.masked(UNTRACKED.to_ne_bytes()), [0; 4])
+    Rule::new().differs(Field::CONNECTION_STATE.masked(NF_CT_STATE_UNTRACKED_BIT.to_ne_bytes()), [0; 4])
 }
 
 /// Matches the segment by which a server accepts a TCP connection.

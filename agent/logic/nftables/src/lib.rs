@@ -10,8 +10,7 @@
 //! An [`Object`] has a message type and attributes, whether it is sent or received. So the comparison with the kernel
 //! is a comparison of attributes. The program `nft` is not needed.
 //!
-//! The first argument of [`Message::number`] and its like is the type of a netlink attribute. A constant or a comment at the
-//! end of the line gives its name in the kernel's `linux/netfilter/nf_tables.h`.
+//! Message types, attributes and their values have the names of the kernel's headers. [`uapi`] defines them.
 //!
 //! # Compatibility with `nft list`
 //!
@@ -31,12 +30,13 @@ mod object;
 mod set;
 mod table;
 mod trace;
+pub mod uapi;
 
 pub use batch::{Batch, describe};
 pub use expression::{
     Expression, Field, Icmpv6, IpFamily, Layer, Register, Rule, SourcePorts, Verdict, address_from, octets,
 };
-pub use message::{Message, attributes};
+pub use message::{Message, attribute, attributes};
 pub use object::{Object, difference, kind};
 pub use set::{Count, Element, KeyField, Set};
 pub use table::{BaseHook, Chain, Hook, HookType, SetId, Table, TableFamily};

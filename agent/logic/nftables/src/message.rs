@@ -3,18 +3,13 @@
 //! A message begins with 20 bytes: its length (0..4), type (4..6), flags (6..8), sequence number and port (8..16), and the
 //! header of its subsystem (16..20). An attribute has its length and its type in two bytes each, and is padded to four bytes.
 
+use crate::uapi::{NFTA_EXPR_DATA, NFTA_EXPR_NAME, NLA_F_NESTED, NLA_TYPE_MASK};
 use std::ops::Range;
 
 /// Positions in a message.
 pub(crate) const KIND: Range<usize> = 4..6;
 pub(crate) const FLAGS: Range<usize> = 6..8;
 pub(crate) const SUBSYSTEM_HEADER: Range<usize> = 16..20;
-/// The flag of an attribute that contains attributes (NLA_F_NESTED).
-pub(crate) const NESTED: u16 = 0x8000;
-/// The bits of an attribute's type that are not flags (NLA_TYPE_MASK).
-const TYPE: u16 = 0x3fff;
-/// The type of the attributes that form a list (`NFTA_LIST_ELEM`).
-pub(crate) const LIST_ELEM: u16 = 1;
 
 /// A message under construction.
 #[derive(Debug, Clone)]
@@ -64,7 +59,7 @@ impl Message {
 
     /// Appends an attribute that contains the attributes that `inside` appends.
     pub fn nest(&mut self, kind: u16, inside: impl FnOnce(&mut Self)) {
-        let start = self.begin(kind | NESTED);
+        let start = self.begin(kind | NLA_F_NESTED);
         inside(self);
         self.end(start);
     }
@@ -72,8 +67,8 @@ impl Message {
     /// Appends an attribute that contains the kernel's expression `name`.
     pub(crate) fn expression(&mut self, kind: u16, name: &str, attributes: impl FnOnce(&mut Self)) {
         self.nest(kind, |expression| {
-            expression.text(1, name); // NFTA_EXPR_NAME
-            expression.nest(2, attributes); // NFTA_EXPR_DATA
+            expression.text(NFTA_EXPR_NAME, name);
+            expression.nest(NFTA_EXPR_DATA, attributes);
         });
     }
 
@@ -109,9 +104,14 @@ pub fn attributes<'a>(list: &'a [u8], mut attribute: impl FnMut(u16, &'a [u8])) 
     each_attribute(list).for_each(|(kind, value)| attribute(kind, value));
 }
 
+/// Returns the value of the last attribute with this type.
+pub fn attribute(list: &[u8], wanted: u16) -> Option<&[u8]> {
+    each_attribute(list).filter(|(kind, _)| *kind == wanted).last().map(|(_, value)| value)
+}
+
 /// Returns what [`attributes`] passes to its function.
 pub(crate) fn each_attribute(list: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    flagged_attributes(list).map(|(kind, value)| (kind & TYPE, value))
+    flagged_attributes(list).map(|(kind, value)| (kind & NLA_TYPE_MASK, value))
 }
 
 /// Like [`each_attribute`], but the type includes the flags.

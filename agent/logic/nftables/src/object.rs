@@ -2,29 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use crate::message::{NESTED, each_attribute, flagged_attributes};
+use crate::message::{attribute, each_attribute, flagged_attributes};
+use crate::uapi::{
+    NFPROTO_BRIDGE, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV, NFTA_CHAIN_NAME, NFTA_OBJ_NAME,
+    NFTA_RULE_CHAIN, NFTA_SET_ELEM_LIST_SET, NFTA_SET_NAME, NFTA_TABLE_NAME, NLA_F_NESTED,
+};
 
-/// Types of the attributes that hold names. Every object has its table's name in attribute 1. A set or a counter has its own name
-/// in attribute 2, and a chain in attribute 3.
-pub(crate) const TABLE_NAME: u16 = 1;
-pub(crate) const OBJECT_NAME: u16 = 2;
-pub(crate) const CHAIN_NAME: u16 = 3;
-/// The attribute of a rule with the name of its chain (`NFTA_RULE_CHAIN`).
-pub(crate) const RULE_CHAIN: u16 = 2;
+/// The attribute with the name of an object's table. `NFTA_CHAIN_TABLE`, `NFTA_RULE_TABLE`, `NFTA_SET_TABLE`,
+/// `NFTA_SET_ELEM_LIST_TABLE` and `NFTA_OBJ_TABLE` have the same value.
+pub(crate) const TABLE_NAME: u16 = NFTA_TABLE_NAME;
 
 /// Types of messages that create or list an object (`NFT_MSG_NEW…`).
 #[expect(missing_docs, reason = "the names are those of nftables")]
 pub mod kind {
+    use crate::uapi;
+
     /// The netfilter subsystem nf_tables.
-    pub const SUBSYSTEM: u16 = 10 << 8;
-    pub const TABLE: u16 = SUBSYSTEM;
-    pub const CHAIN: u16 = SUBSYSTEM | 3;
-    pub const RULE: u16 = SUBSYSTEM | 6;
+    pub const SUBSYSTEM: u16 = uapi::NFNL_SUBSYS_NFTABLES << 8;
+    pub const TABLE: u16 = SUBSYSTEM | uapi::NFT_MSG_NEWTABLE;
+    pub const CHAIN: u16 = SUBSYSTEM | uapi::NFT_MSG_NEWCHAIN;
+    pub const RULE: u16 = SUBSYSTEM | uapi::NFT_MSG_NEWRULE;
     /// A set or map.
-    pub const SET: u16 = SUBSYSTEM | 9;
-    pub const ELEMENTS: u16 = SUBSYSTEM | 12;
+    pub const SET: u16 = SUBSYSTEM | uapi::NFT_MSG_NEWSET;
+    pub const ELEMENTS: u16 = SUBSYSTEM | uapi::NFT_MSG_NEWSETELEM;
     /// A counter (or another object with a name).
-    pub const COUNTER: u16 = SUBSYSTEM | 18;
+    pub const COUNTER: u16 = SUBSYSTEM | uapi::NFT_MSG_NEWOBJ;
 }
 
 /// A table, or an object in a table.
@@ -41,7 +43,7 @@ pub struct Object {
 impl Object {
     /// Returns the value of an attribute.
     pub fn value(&self, wanted: u16) -> Option<&[u8]> {
-        each_attribute(&self.attributes).filter(|(kind, _)| *kind == wanted).last().map(|(_, value)| value)
+        attribute(&self.attributes, wanted)
     }
 
     /// Returns the text of an attribute. Empty if it is missing.
@@ -53,20 +55,22 @@ impl Object {
     /// Returns the object's name, or the chain's name for a rule.
     pub fn name(&self) -> &str {
         self.text(match self.kind {
-            kind::TABLE => TABLE_NAME,
-            kind::CHAIN => CHAIN_NAME,
-            kind::RULE => RULE_CHAIN,
-            _ => OBJECT_NAME,
+            kind::TABLE => NFTA_TABLE_NAME,
+            kind::CHAIN => NFTA_CHAIN_NAME,
+            kind::RULE => NFTA_RULE_CHAIN,
+            kind::SET => NFTA_SET_NAME,
+            kind::ELEMENTS => NFTA_SET_ELEM_LIST_SET,
+            _ => NFTA_OBJ_NAME,
         })
     }
 
     pub(crate) const fn table_family_name(&self) -> &'static str {
         match self.table_family {
-            1 => "inet",
-            2 => "ip",
-            5 => "netdev",
-            7 => "bridge",
-            10 => "ip6",
+            NFPROTO_INET => "inet",
+            NFPROTO_IPV4 => "ip",
+            NFPROTO_NETDEV => "netdev",
+            NFPROTO_BRIDGE => "bridge",
+            NFPROTO_IPV6 => "ip6",
             _ => "other",
         }
     }
@@ -128,7 +132,7 @@ fn is_covered(desired: &[u8], found: &[u8]) -> bool {
     // The n-th desired attribute of a type is compared with the n-th found one.
     let mut counts = BTreeMap::<u16, usize>::new();
     for (flagged_kind, value) in flagged_attributes(desired) {
-        let (kind, is_nested) = (flagged_kind & !NESTED, flagged_kind & NESTED != 0);
+        let (kind, is_nested) = (flagged_kind & !NLA_F_NESTED, flagged_kind & NLA_F_NESTED != 0);
         let count = counts.entry(kind).or_default();
         let is_same = match found_values.get(&kind).and_then(|values| values.get(*count)) {
             Some(other) if is_nested => is_covered(value, other),

@@ -5,27 +5,28 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::expression::{DATA_VALUE, DATA_VERDICT, IpFamily, Layer, Verdict};
-use crate::message::{LIST_ELEM, Message, each_attribute};
+use crate::expression::{IpFamily, Layer, Verdict};
+use crate::message::{Message, each_attribute};
+use crate::uapi::*;
 
-/// Flags of a set (`NFT_SET_…`): its elements are ranges, its elements have values, its elements expire, rules add
-/// elements, its key has several fields with ranges.
-const INTERVAL: u32 = 0x4;
-const MAP: u32 = 0x8;
-const TIMEOUT: u32 = 0x10;
-const DYNAMIC: u32 = 0x20;
-const CONCAT: u32 = 0x80;
-/// The type number of verdicts (`NFT_DATA_VERDICT`).
-const VERDICT: u32 = 0xffff_ff00;
 /// Bits per field in the type number of a key with several fields.
 const TYPE_BITS: u32 = 6;
-/// The attribute of a message with its elements (`NFTA_SET_ELEM_LIST_ELEMENTS`).
-pub(crate) const ELEMENT_LIST: u16 = 3;
-/// The attributes of an element (`NFTA_SET_ELEM_…`).
-const KEY: u16 = 1;
-const DATA: u16 = 2;
-const EXPRESSION: u16 = 7;
-const KEY_END: u16 = 10;
+
+// The attributes and values of user data. The sources of libnftnl and nft define them, not the kernel.
+const NFTNL_UDATA_SET_KEYBYTEORDER: u8 = 0;
+const NFTNL_UDATA_SET_KEY_TYPEOF: u8 = 3;
+const NFTNL_UDATA_SET_TYPEOF_EXPR: u8 = 0;
+const NFTNL_UDATA_SET_TYPEOF_DATA: u8 = 1;
+const NFTNL_UDATA_SET_KEY_PAYLOAD_DESC: u8 = 0;
+const NFTNL_UDATA_SET_KEY_PAYLOAD_TYPE: u8 = 1;
+const NFTNL_UDATA_SET_KEY_PAYLOAD_BASE: u8 = 2;
+const NFTNL_UDATA_SET_KEY_PAYLOAD_OFFSET: u8 = 3;
+const NFTNL_UDATA_SET_KEY_PAYLOAD_LEN: u8 = 4;
+const NFTNL_UDATA_META_KEY: u8 = 0;
+const BYTEORDER_HOST_ENDIAN: u32 = 1;
+const EXPR_PAYLOAD: u32 = 7;
+const EXPR_META: u32 = 9;
+const EXPR_CONCAT: u32 = 13;
 
 /// One field of a set's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,22 +76,23 @@ impl KeyField {
         }
     }
 
-    /// Writes the field as nft's `typeof` describes it: the kind of an expression (0), and its attributes (1).
+    /// Writes the field as nft's `typeof` describes it: the kind of an expression, and its attributes.
     fn user_data(self, data: &mut UserData) {
-        const META: u32 = 9;
-        const PAYLOAD: u32 = 7;
-        const INPUT_NAME: u32 = 6;
         if let Self::Raw(layer, offset, length) = self {
-            data.number(0, PAYLOAD);
-            // Attributes 0 to 4: the protocol (none), the field's name (none), the layer, and the offset and length in bits.
-            data.nest(1, |data| {
-                for (kind, number) in (0..).zip([0, 0, layer as u32 + 1, offset * 8, length * 8]) {
-                    data.number(kind, number);
-                }
+            data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_PAYLOAD);
+            data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
+                // Raw bytes have neither a protocol nor a field's name. nft counts layers from 1, and lengths in bits.
+                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_DESC, 0);
+                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_TYPE, 0);
+                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_BASE, layer as u32 + 1);
+                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_OFFSET, offset * 8);
+                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_LEN, length * 8);
             });
         } else {
-            data.number(0, META);
-            data.nest(1, |data| data.number(0, INPUT_NAME));
+            data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_META);
+            data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
+                data.number(NFTNL_UDATA_META_KEY, NFT_META_IIFNAME)
+            });
         }
     }
 }
@@ -129,72 +131,82 @@ impl Set {
         }
     }
 
+    const fn has_concatenated_ranges(&self) -> bool {
+        self.has_ranges && self.key.len() != 1
+    }
+
+    const fn flags(&self) -> u32 {
+        let mut flags = 0;
+        if self.has_ranges {
+            flags |= NFT_SET_INTERVAL;
+        }
+        if self.has_concatenated_ranges() {
+            flags |= NFT_SET_CONCAT;
+        }
+        if self.lifetime.is_some() {
+            flags |= NFT_SET_TIMEOUT | NFT_SET_EVAL;
+        }
+        if self.has_verdicts || self.value.is_some() {
+            flags |= NFT_SET_MAP;
+        }
+        flags
+    }
+
     pub(crate) fn describe(&self, set: &mut Message) {
         let key_type = self.key.iter().fold(0, |number, field| number << TYPE_BITS | field.type_number());
         let key_length = match self.key[..] {
             [field] => field.length(),
             _ => self.key.iter().map(|field| field.length().next_multiple_of(4)).sum(),
         };
-        let has_concatenated_ranges = self.has_ranges && self.key.len() != 1;
-        let flag = |is_set: bool, bits: u32| if is_set { bits } else { 0 };
-        let flags = flag(self.has_ranges, INTERVAL)
-            | flag(has_concatenated_ranges, CONCAT)
-            | flag(self.lifetime.is_some(), TIMEOUT | DYNAMIC)
-            | flag(self.has_verdicts || self.value.is_some(), MAP);
-        set.number(3, flags); // NFTA_SET_FLAGS
-        set.number(4, key_type); // NFTA_SET_KEY_TYPE
-        set.number(5, key_length); // NFTA_SET_KEY_LEN
+
+        set.number(NFTA_SET_FLAGS, self.flags());
+        set.number(NFTA_SET_KEY_TYPE, key_type);
+        set.number(NFTA_SET_KEY_LEN, key_length);
         if self.has_verdicts {
-            set.number(6, VERDICT); // NFTA_SET_DATA_TYPE
+            set.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT);
         } else if let Some(value) = self.value {
-            set.number(6, value.type_number());
-            set.number(7, value.length()); // NFTA_SET_DATA_LEN
+            set.number(NFTA_SET_DATA_TYPE, value.type_number());
+            set.number(NFTA_SET_DATA_LEN, value.length());
         }
-        let field_lengths = |list: &mut Message| {
-            for field in &self.key {
-                list.nest(LIST_ELEM, |item| item.number(1, field.length())); // NFTA_SET_FIELD_LEN
-            }
-        };
-        let description = |data: &mut Message| {
+        set.nest(NFTA_SET_DESC, |description| {
             if let Some(size) = self.size {
-                data.number(1, size); // NFTA_SET_DESC_SIZE
+                description.number(NFTA_SET_DESC_SIZE, size);
             }
-            if has_concatenated_ranges {
-                data.nest(2, field_lengths); // NFTA_SET_DESC_CONCAT
+            if self.has_concatenated_ranges() {
+                description.nest(NFTA_SET_DESC_CONCAT, |list| {
+                    for field in &self.key {
+                        list.nest(NFTA_LIST_ELEM, |item| item.number(NFTA_SET_FIELD_LEN, field.length()));
+                    }
+                });
             }
-        };
-        set.nest(9, description); // NFTA_SET_DESC
+        });
         if let Some(lifetime) = self.lifetime {
             let milliseconds = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-            set.bytes(11, &milliseconds.to_be_bytes()); // NFTA_SET_TIMEOUT
+            set.bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
         }
         if let Some(data) = self.user_data() {
-            set.bytes(13, &data); // NFTA_SET_USERDATA
+            set.bytes(NFTA_SET_USERDATA, &data);
         }
         if self.has_counters {
-            set.expression(17, "counter", |_| {}); // NFTA_SET_EXPR
+            set.expression(NFTA_SET_EXPR, "counter", |_| {});
         }
     }
 
     /// Returns the user data that nft needs to print the set, in the format of nft 1.0.6. For keys with raw bytes this
     /// is `typeof FIELD . FIELD`, for a key that is only a device name the byte order. `None` for other sets.
     fn user_data(&self) -> Option<Vec<u8>> {
-        const KEY_BYTE_ORDER: u8 = 0;
-        const KEY_TYPEOF: u8 = 3;
-        const CONCATENATION: u32 = 13;
-        const MACHINE_ORDER: u32 = 1;
         let mut data = UserData(Vec::new());
         if self.key == [KeyField::Device] {
-            data.number(KEY_BYTE_ORDER, MACHINE_ORDER);
+            data.number(NFTNL_UDATA_SET_KEYBYTEORDER, BYTEORDER_HOST_ENDIAN);
             return Some(data.0);
         }
         if !self.key.iter().any(|field| matches!(field, KeyField::Raw(..))) {
             return None;
         }
-        data.number(KEY_BYTE_ORDER, 0);
-        data.nest(KEY_TYPEOF, |data| {
-            data.number(0, CONCATENATION);
-            data.nest(1, |data| {
+        data.number(NFTNL_UDATA_SET_KEYBYTEORDER, 0);
+        data.nest(NFTNL_UDATA_SET_KEY_TYPEOF, |data| {
+            data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_CONCAT);
+            data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
                 for (number, field) in (0..).zip(&self.key) {
                     data.nest(number, |data| field.user_data(data));
                 }
@@ -254,22 +266,22 @@ impl Element {
     }
 
     pub(crate) fn encode(&self, list: &mut Message) {
-        list.nest(LIST_ELEM, |item| {
-            item.nest(KEY, |key| key.bytes(DATA_VALUE, &self.key));
+        list.nest(NFTA_LIST_ELEM, |item| {
+            item.nest(NFTA_SET_ELEM_KEY, |key| key.bytes(NFTA_DATA_VALUE, &self.key));
             if let Some(verdict) = &self.verdict {
-                item.nest(DATA, |data| verdict.encode(data));
+                item.nest(NFTA_SET_ELEM_DATA, |data| verdict.encode(data));
             } else if let Some(value) = &self.value {
-                item.nest(DATA, |data| data.bytes(DATA_VALUE, value));
+                item.nest(NFTA_SET_ELEM_DATA, |data| data.bytes(NFTA_DATA_VALUE, value));
             }
             if self.end != self.key {
-                item.nest(KEY_END, |end| end.bytes(DATA_VALUE, &self.end));
+                item.nest(NFTA_SET_ELEM_KEY_END, |end| end.bytes(NFTA_DATA_VALUE, &self.end));
             }
         });
     }
 
     /// Calls `found` with each element in a reply to a request for a set's elements.
     pub fn decode_all(reply: &[u8], mut found: impl FnMut(Self)) {
-        for (_, list) in each_attribute(reply).filter(|(kind, _)| *kind == ELEMENT_LIST) {
+        for (_, list) in each_attribute(reply).filter(|(kind, _)| *kind == NFTA_SET_ELEM_LIST_ELEMENTS) {
             each_attribute(list).filter_map(|(_, element)| Self::decode(element)).for_each(&mut found);
         }
     }
@@ -280,11 +292,11 @@ impl Element {
         for (field, data) in each_attribute(element) {
             for (kind, value) in each_attribute(data) {
                 match (field, kind) {
-                    (KEY, DATA_VALUE) => key = Some(value.to_vec()),
-                    (KEY_END, DATA_VALUE) => end = Some(value.to_vec()),
-                    (DATA, DATA_VERDICT) => verdict = Verdict::decode(value),
-                    (DATA, DATA_VALUE) => mapped = Some(value.into()),
-                    (EXPRESSION, 2) => count = Some(Count::decode(value)), // NFTA_EXPR_DATA
+                    (NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE) => key = Some(value.to_vec()),
+                    (NFTA_SET_ELEM_KEY_END, NFTA_DATA_VALUE) => end = Some(value.to_vec()),
+                    (NFTA_SET_ELEM_DATA, NFTA_DATA_VERDICT) => verdict = Verdict::decode(value),
+                    (NFTA_SET_ELEM_DATA, NFTA_DATA_VALUE) => mapped = Some(value.into()),
+                    (NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA) => count = Some(Count::decode(value)),
                     _ => {}
                 }
             }
@@ -301,8 +313,8 @@ impl Count {
         for (kind, value) in each_attribute(data) {
             let number = value.try_into().map_or(0, u64::from_be_bytes);
             match kind {
-                1 => count.bytes = number,   // NFTA_COUNTER_BYTES
-                2 => count.packets = number, // NFTA_COUNTER_PACKETS
+                NFTA_COUNTER_BYTES => count.bytes = number,
+                NFTA_COUNTER_PACKETS => count.packets = number,
                 _ => {}
             }
         }

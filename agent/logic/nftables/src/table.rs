@@ -2,10 +2,17 @@
 
 use std::borrow::Cow;
 
-use crate::expression::{COUNTER, IpFamily, Rule};
+use crate::expression::{IpFamily, Rule};
 use crate::message::Message;
-use crate::object::{CHAIN_NAME, OBJECT_NAME, Object, RULE_CHAIN, TABLE_NAME, kind};
+use crate::object::{Object, TABLE_NAME, kind};
 use crate::set::Set;
+use crate::uapi::{
+    NF_ACCEPT, NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING,
+    NF_INET_PRE_ROUTING, NFPROTO_BRIDGE, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFT_OBJECT_COUNTER,
+    NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM,
+    NFTA_HOOK_PRIORITY, NFTA_OBJ_NAME, NFTA_OBJ_TYPE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_SET_NAME,
+    NFTA_TABLE_FLAGS,
+};
 
 /// Which packets a table sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,10 +50,10 @@ impl TableFamily {
     /// Returns the kernel's number (`NFPROTO_…`).
     pub const fn number(self) -> u8 {
         match self {
-            Self::Inet => 1,
-            Self::Ipv4 => 2,
-            Self::Ipv6 => 10,
-            Self::Bridge => 7,
+            Self::Inet => NFPROTO_INET,
+            Self::Ipv4 => NFPROTO_IPV4,
+            Self::Ipv6 => NFPROTO_IPV6,
+            Self::Bridge => NFPROTO_BRIDGE,
         }
     }
 }
@@ -115,41 +122,40 @@ pub enum HookType {
 
 /// The point in the kernel at which a base chain sees packets (`NF_INET_…`, `NF_BR_…`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
 pub enum Hook {
     /// Before routing.
-    Prerouting = 0,
+    Prerouting = NF_INET_PRE_ROUTING,
     /// To a local process.
-    Input = 1,
+    Input = NF_INET_LOCAL_IN,
     /// Between two devices.
-    Forward = 2,
+    Forward = NF_INET_FORWARD,
     /// From a local process.
-    Output = 3,
+    Output = NF_INET_LOCAL_OUT,
     /// Before a device sends.
-    Postrouting = 4,
+    Postrouting = NF_INET_POST_ROUTING,
 }
 
 impl Table {
     /// Returns the table and its contents. Each object refers only to earlier ones.
     pub fn objects(&self) -> Vec<Object> {
-        let (mut objects, table_family) = (Vec::new(), self.table_family);
-        let mut add = |kind, describe: &dyn Fn(&mut Message)| {
-            objects.push(object(table_family, self.name, kind, describe))
-        };
-        add(kind::TABLE, &|table| table.number(2, 0)); // NFTA_TABLE_FLAGS
+        let table_family = self.table_family;
+        let mut objects =
+            vec![object(table_family, self.name, kind::TABLE, |table| table.number(NFTA_TABLE_FLAGS, 0))];
         for counter in &self.counters {
-            add(kind::COUNTER, &|object| {
-                object.text(OBJECT_NAME, counter);
-                object.number(3, COUNTER); // NFTA_OBJ_TYPE
-            });
+            objects.push(object(table_family, self.name, kind::COUNTER, |object| {
+                object.text(NFTA_OBJ_NAME, counter);
+                object.number(NFTA_OBJ_TYPE, NFT_OBJECT_COUNTER);
+            }));
         }
         for set in &self.sets {
-            add(kind::SET, &|object| {
-                object.text(OBJECT_NAME, &set.name);
+            objects.push(object(table_family, self.name, kind::SET, |object| {
+                object.text(NFTA_SET_NAME, &set.name);
                 set.describe(object);
-            });
+            }));
         }
         for chain in &self.chains {
-            add(kind::CHAIN, &|object| chain.describe(object));
+            objects.push(object(table_family, self.name, kind::CHAIN, |object| chain.describe(object)));
         }
         for chain in &self.chains {
             objects.extend(chain.rules.iter().map(|rule| rule.object(table_family, self.name, &chain.name)));
@@ -162,8 +168,12 @@ impl Rule {
     /// Returns the rule as an object of a chain.
     pub fn object(&self, table_family: TableFamily, table: &str, chain: &str) -> Object {
         object(table_family, table, kind::RULE, |object| {
-            object.text(RULE_CHAIN, chain);
-            object.nest(4, |list| self.expressions().iter().for_each(|it| it.encode(list))); // NFTA_RULE_EXPRESSIONS
+            object.text(NFTA_RULE_CHAIN, chain);
+            object.nest(NFTA_RULE_EXPRESSIONS, |list| {
+                for expression in self.expressions() {
+                    expression.encode(list);
+                }
+            });
         })
     }
 }
@@ -177,14 +187,13 @@ fn object(table_family: TableFamily, table: &str, kind: u16, describe: impl FnOn
 
 impl Chain {
     fn describe(&self, chain: &mut Message) {
-        chain.text(CHAIN_NAME, &self.name);
+        chain.text(NFTA_CHAIN_NAME, &self.name);
         let Some(BaseHook { hook_type, hook, priority }) = self.hook else { return };
-        let hook_attributes = |data: &mut Message| {
-            data.number(1, hook as u32); // NFTA_HOOK_HOOKNUM
-            data.number(2, priority.cast_unsigned()); // NFTA_HOOK_PRIORITY
-        };
-        chain.nest(4, hook_attributes); // NFTA_CHAIN_HOOK
-        chain.number(5, 1); // NFTA_CHAIN_POLICY: accept
-        chain.text(7, if hook_type == HookType::Nat { "nat" } else { "filter" }); // NFTA_CHAIN_TYPE
+        chain.nest(NFTA_CHAIN_HOOK, |data| {
+            data.number(NFTA_HOOK_HOOKNUM, hook as u32);
+            data.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+        });
+        chain.number(NFTA_CHAIN_POLICY, NF_ACCEPT);
+        chain.text(NFTA_CHAIN_TYPE, if hook_type == HookType::Nat { "nat" } else { "filter" });
     }
 }

@@ -1,22 +1,12 @@
 //! Reads the kernel's reports about traced packets, which `nft monitor trace` also shows.
-//!
-//! The numbers are those of `enum nft_trace_attributes` in linux/netfilter/nf_tables.h.
 
 use crate::expression::Verdict;
 use crate::object::{Object, kind};
-
-/// `NFT_MSG_TRACE`.
-const MESSAGE: u16 = kind::SUBSYSTEM | 17;
-const TABLE: u16 = 1;
-const CHAIN: u16 = 2;
-const RULE_HANDLE: u16 = 3;
-const VERDICT: u16 = 5;
-const ID: u16 = 6;
-const NETWORK_HEADER: u16 = 8;
-const TRANSPORT_HEADER: u16 = 9;
-const POLICY: u16 = 16;
-/// `NF_DROP`.
-const DROP: [u8; 4] = [0; 4];
+use crate::uapi::{
+    NF_DROP, NFNLGRP_NFTRACE, NFT_MSG_TRACE, NFTA_TRACE_CHAIN, NFTA_TRACE_ID, NFTA_TRACE_NETWORK_HEADER,
+    NFTA_TRACE_POLICY, NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_TABLE, NFTA_TRACE_TRANSPORT_HEADER,
+    NFTA_TRACE_VERDICT,
+};
 
 /// A traced packet has matched a rule, or has reached the end of a chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,29 +29,31 @@ pub struct TraceEvent {
 }
 
 impl TraceEvent {
-    /// The netlink group that gets these messages (`NFNLGRP_NFTRACE`).
-    pub const GROUP: u32 = 9;
+    /// The netlink group that gets these messages.
+    pub const GROUP: u32 = NFNLGRP_NFTRACE;
 
     /// Reads the payload of a netlink message. `None` for other types of messages.
     pub fn decode(kind: u16, payload: &[u8]) -> Option<Self> {
-        if kind != MESSAGE {
+        if kind != kind::SUBSYSTEM | NFT_MSG_TRACE {
             return None;
         }
         let (&[table_family, _, _, _], attributes) = payload.split_first_chunk()?;
         let event = Object { table_family, kind, attributes: attributes.to_vec() };
-        let policy = event.value(POLICY);
+        let policy = event.value(NFTA_TRACE_POLICY);
         // An event with a policy comes from the end of a chain.
-        let handle = if policy.is_some() { None } else { event.value(RULE_HANDLE) };
-        let headers = [NETWORK_HEADER, TRANSPORT_HEADER].map(|part| event.value(part).unwrap_or_default());
+        let handle = if policy.is_some() { None } else { event.value(NFTA_TRACE_RULE_HANDLE) };
+        let network_header = event.value(NFTA_TRACE_NETWORK_HEADER).unwrap_or_default();
+        let transport_header = event.value(NFTA_TRACE_TRANSPORT_HEADER).unwrap_or_default();
+
         Some(Self {
-            id: u32::from_be_bytes(event.value(ID)?.try_into().ok()?),
+            id: u32::from_be_bytes(event.value(NFTA_TRACE_ID)?.try_into().ok()?),
             table_family: event.table_family_name(),
-            table: event.text(TABLE).to_owned(),
-            chain: event.text(CHAIN).to_owned(),
+            table: event.text(NFTA_TRACE_TABLE).to_owned(),
+            chain: event.text(NFTA_TRACE_CHAIN).to_owned(),
             rule: handle.and_then(|handle| handle.try_into().ok()).map(u64::from_be_bytes),
-            is_dropped: policy == Some(&DROP)
-                || event.value(VERDICT).and_then(Verdict::decode) == Some(Verdict::Drop),
-            headers: headers.concat(),
+            is_dropped: policy == Some(&NF_DROP.to_be_bytes())
+                || event.value(NFTA_TRACE_VERDICT).and_then(Verdict::decode) == Some(Verdict::Drop),
+            headers: [network_header, transport_header].concat(),
         })
     }
 }

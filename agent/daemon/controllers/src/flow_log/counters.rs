@@ -10,6 +10,7 @@ use weave_flow_log::{Baseline, Loss, Sighting, SightingKey};
 use weave_kernel::nftables::{for_each_element_list, list};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::flow_counters::{CROWDED_KEYS, CounterSet, FlowCounter, MAX_SHARES};
+use weave_nftables::uapi::NFTA_TABLE_HANDLE;
 use weave_nftables::{Batch, IpFamily, SetId, TableFamily, kind};
 use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
 use weave_node::policy::PolicyHandle;
@@ -20,8 +21,6 @@ use super::clock::now_ms;
 
 /// With this many sightings, further readings wait for the next round.
 const MAX_UNNAMED: usize = 16_384;
-/// The attribute with the number that the kernel gives to each new table (`NFTA_TABLE_HANDLE`).
-const TABLE_HANDLE: u16 = 4;
 
 pub(super) type SharedCounters = Arc<Mutex<CounterReader>>;
 
@@ -204,7 +203,7 @@ pub(super) fn has_table() -> bool {
 /// Returns the number of a table. It is empty if the kernel has no such table.
 fn table_handle(netfilter: &Netlink, table: &str) -> Result<Vec<u8>, KernelError> {
     let listed = list(netfilter, kind::TABLE, TableFamily::Inet, &[table])?;
-    Ok(listed.first().and_then(|it| it.value(TABLE_HANDLE)).unwrap_or_default().to_vec())
+    Ok(listed.first().and_then(|it| it.value(NFTA_TABLE_HANDLE)).unwrap_or_default().to_vec())
 }
 
 fn for_each_counter(

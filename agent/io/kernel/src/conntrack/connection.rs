@@ -7,37 +7,27 @@ use std::io;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
 use rustix::io::Errno;
+use weave_nftables::uapi::IPPROTO_UDP;
 use weave_nftables::{IpFamily, Message};
 
-use super::entry::{
-    CHANGE, GET, LABELS, TUPLE_ORIGINAL, Tuple, UDP, ZONE, change, for_each_entry, list_all, request_for,
-    tuples,
+use super::entry::{SUBSYSTEM, Tuple, change, for_each_entry, list_all, request_for, tuples};
+use crate::uapi::{
+    CTA_HELP, CTA_LABELS, CTA_MARK, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL,
+    CTA_PROTOINFO_TCP_FLAGS_REPLY, CTA_PROTOINFO_TCP_STATE, CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY, CTA_TIMEOUT,
+    CTA_TUPLE_ORIG, CTA_ZONE, IP_CT_TCP_FLAG_BE_LIBERAL, IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED,
+    IP_CT_TCP_FLAG_MAXACK_SET, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_NEW, TCP_CONNTRACK_CLOSE,
+    TCP_CONNTRACK_CLOSE_WAIT, TCP_CONNTRACK_ESTABLISHED, TCP_CONNTRACK_FIN_WAIT,
 };
 use crate::{Netlink, attribute, errno};
 
-// Attributes of an entry.
-const PROTOCOL_STATE: u16 = 4;
-const HELPER: u16 = 5;
-pub(super) const TIMEOUT: u16 = 7;
-const MARK: u16 = 8;
 /// The offsets of sequence numbers in each direction, which a helper or SYNPROXY causes.
-const SEQUENCE_OFFSETS: [u16; 2] = [15, 16];
-/// The attributes in [`PROTOCOL_STATE`].
-const TCP: u16 = 1;
-const TCP_STATE: u16 = 1;
-const TCP_FLAGS: [u16; 2] = [4, 5];
-// The states of TCP (`TCP_CONNTRACK_…`).
-pub(super) const ESTABLISHED: u8 = 3;
-const FIN_WAIT: u8 = 4;
-const CLOSE_WAIT: u8 = 5;
-const CLOSE: u8 = 8;
-/// The flag that accepts segments outside the window (`IP_CT_TCP_FLAG_BE_LIBERAL`).
-pub(super) const LIBERAL: u8 = 0x08;
-/// The flag that shortens the timeout to five minutes, until the last data is acknowledged.
-pub(super) const UNACKNOWLEDGED: u8 = 0x10;
-/// The flag that makes a reset invalid if its sequence number is before the last acknowledgement that the kernel has seen. The
-/// numbers wrap around, so after a long gap that can hit a valid reset.
-const CHECKS_RESETS: u8 = 0x20;
+const SEQUENCE_OFFSETS: [u16; 2] = [CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY];
+const TCP_FLAGS: [u16; 2] = [CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, CTA_PROTOINFO_TCP_FLAGS_REPLY];
+/// The flags that harm a connection with gaps. The first shortens the timeout to five minutes, until the last
+/// data is acknowledged. The second makes a reset invalid if its sequence number is before the last
+/// acknowledgement that the kernel has seen. The numbers wrap around, so after a long gap that can hit a valid
+/// reset.
+const STRICT_FLAGS: u8 = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
 
 /// How the files with the timeouts of TCP's states begin.
 const TIMEOUTS: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_";
@@ -55,14 +45,19 @@ pub(super) struct Tcp {
 }
 
 impl Tcp {
+    const fn has_gaps(self) -> bool {
+        self.flags & IP_CT_TCP_FLAG_BE_LIBERAL != 0 && self.flags & STRICT_FLAGS != 0
+    }
+
     /// Returns `None` for the entry of another protocol.
     pub(super) fn read(entry: &[u8]) -> Option<Self> {
-        let list = attribute(attribute(entry, PROTOCOL_STATE)?, TCP)?;
+        let list = attribute(attribute(entry, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
         let first_byte = |kind| attribute(list, kind)?.first().copied();
-        let [of_original, of_replies] = TCP_FLAGS.map(|kind| first_byte(kind).unwrap_or(0));
+        let of_original = first_byte(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL).unwrap_or(0);
+        let of_replies = first_byte(CTA_PROTOINFO_TCP_FLAGS_REPLY).unwrap_or(0);
         let timeout =
-            attribute(entry, TIMEOUT).and_then(|it| it.try_into().ok()).map_or(0, u32::from_be_bytes);
-        Some(Self { state: first_byte(TCP_STATE)?, flags: of_original | of_replies, timeout })
+            attribute(entry, CTA_TIMEOUT).and_then(|it| it.try_into().ok()).map_or(0, u32::from_be_bytes);
+        Some(Self { state: first_byte(CTA_PROTOINFO_TCP_STATE)?, flags: of_original | of_replies, timeout })
     }
 }
 
@@ -83,8 +78,12 @@ impl Connection {
     /// Returns the connection that has these packets in one of its directions.
     pub fn find(netfilter: &Netlink, packets: Tuple) -> io::Result<Option<Self>> {
         // The kernel marks the entry as a part of a list that it does not end. So the acknowledgement marks the end.
-        let mut request = Message::new(GET, NLM_F_REQUEST | NLM_F_ACK, IpFamily::of(packets.source).number());
-        request.nest(TUPLE_ORIGINAL, |tuple| packets.encode(tuple));
+        let mut request = Message::new(
+            SUBSYSTEM | IPCTNL_MSG_CT_GET,
+            NLM_F_REQUEST | NLM_F_ACK,
+            IpFamily::of(packets.source).number(),
+        );
+        request.nest(CTA_TUPLE_ORIG, |tuple| packets.encode(tuple));
         match netfilter.get(&request.finish()) {
             Ok(entry) => Ok(Self::read(entry.attributes())),
             Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(None),
@@ -94,12 +93,10 @@ impl Connection {
 
     /// Returns the connections that may need [`Self::end_gaps`].
     pub fn with_gaps(netfilter: &Netlink) -> io::Result<Vec<Self>> {
-        let has_gaps =
-            |tcp: Tcp| tcp.flags & LIBERAL != 0 && tcp.flags & (UNACKNOWLEDGED | CHECKS_RESETS) != 0;
         let mut found = Vec::new();
         for family in [IpFamily::V4, IpFamily::V6] {
             for_each_entry(netfilter, &list_all(family), |entry| {
-                found.extend(Self::read(entry).filter(|it| it.tcp.is_some_and(has_gaps)));
+                found.extend(Self::read(entry).filter(|it| it.tcp.is_some_and(Tcp::has_gaps)));
             })?;
         }
         Ok(found)
@@ -109,10 +106,12 @@ impl Connection {
         let (original, replies) = tuples(entry)?;
         let is_set = |kind| attribute(entry, kind).is_some_and(|value| value.iter().any(|&byte| byte != 0));
         let has_offsets = SEQUENCE_OFFSETS.into_iter().any(|kind| attribute(entry, kind).is_some());
-        let is_used_by_others = has_offsets || [MARK, LABELS, HELPER, ZONE].into_iter().any(is_set);
+        let is_used_by_others =
+            has_offsets || [CTA_MARK, CTA_LABELS, CTA_HELP, CTA_ZONE].into_iter().any(is_set);
         let tcp = Tcp::read(entry);
         let is_plain = !is_used_by_others
-            && (original.protocol == UDP || tcp.is_some_and(|tcp| tcp.state == ESTABLISHED));
+            && (original.protocol == IPPROTO_UDP
+                || tcp.is_some_and(|tcp| tcp.state == TCP_CONNTRACK_ESTABLISHED));
         Some(Self { original, replies, is_plain, tcp, entry: entry.to_vec() })
     }
 
@@ -140,10 +139,10 @@ impl Connection {
         match tcp.state {
             // A reset has shortened the timeout.
             _ if tcp.timeout <= RESET_TIMEOUT => Ok(()),
-            ESTABLISHED => self.change_tcp(netfilter, None, Some(timeout_of("established")?)),
+            TCP_CONNTRACK_ESTABLISHED => self.change_tcp(netfilter, None, Some(timeout_of("established")?)),
             // The kernel has probably missed the acknowledgement of the FIN.
-            FIN_WAIT | CLOSE_WAIT => {
-                self.change_tcp(netfilter, Some(CLOSE_WAIT), Some(timeout_of("close_wait")?))
+            TCP_CONNTRACK_FIN_WAIT | TCP_CONNTRACK_CLOSE_WAIT => {
+                self.change_tcp(netfilter, Some(TCP_CONNTRACK_CLOSE_WAIT), Some(timeout_of("close_wait")?))
             }
             _ => Ok(()),
         }
@@ -152,8 +151,13 @@ impl Connection {
     /// Undoes the effect of a FIN or a reset that has not ended the TCP connection for its receiver.
     pub fn keep_open(&self, netfilter: &Netlink) -> io::Result<()> {
         match self.tcp.map(|tcp| tcp.state) {
-            Some(ESTABLISHED | FIN_WAIT | CLOSE_WAIT | CLOSE) => {
-                self.change_tcp(netfilter, Some(ESTABLISHED), Some(timeout_of("established")?))
+            Some(
+                TCP_CONNTRACK_ESTABLISHED
+                | TCP_CONNTRACK_FIN_WAIT
+                | TCP_CONNTRACK_CLOSE_WAIT
+                | TCP_CONNTRACK_CLOSE,
+            ) => {
+                self.change_tcp(netfilter, Some(TCP_CONNTRACK_ESTABLISHED), Some(timeout_of("established")?))
             }
             _ => Ok(()),
         }
@@ -167,18 +171,21 @@ impl Connection {
 
     /// Sets the flags that tolerate gaps, and maybe the state and the timeout.
     fn change_tcp(&self, netfilter: &Netlink, state: Option<u8>, timeout: Option<u32>) -> io::Result<()> {
-        let mut request = request_for(&self.entry, CHANGE);
+        let mut request = request_for(&self.entry, IPCTNL_MSG_CT_NEW);
         if let Some(timeout) = timeout {
-            request.number(TIMEOUT, timeout);
+            request.number(CTA_TIMEOUT, timeout);
         }
-        request.nest(PROTOCOL_STATE, |protocols| {
-            protocols.nest(TCP, |tcp| {
+        request.nest(CTA_PROTOINFO, |protocols| {
+            protocols.nest(CTA_PROTOINFO_TCP, |tcp| {
                 if let Some(state) = state {
-                    tcp.bytes(TCP_STATE, &[state]);
+                    tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[state]);
                 }
                 // The second byte is the mask of the flags to change.
                 for direction in TCP_FLAGS {
-                    tcp.bytes(direction, &[LIBERAL, LIBERAL | UNACKNOWLEDGED | CHECKS_RESETS]);
+                    tcp.bytes(
+                        direction,
+                        &[IP_CT_TCP_FLAG_BE_LIBERAL, IP_CT_TCP_FLAG_BE_LIBERAL | STRICT_FLAGS],
+                    );
                 }
             });
         });

@@ -7,37 +7,19 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use rustix::io::Errno;
+use weave_nftables::uapi::NFNL_SUBSYS_CTNETLINK;
 use weave_nftables::{IpFamily, Message, address_from, octets};
 
 use crate::netlink::FAMILY_HEADER;
+use crate::uapi::{
+    CTA_ID, CTA_IP_V4_DST, CTA_IP_V4_SRC, CTA_IP_V6_DST, CTA_IP_V6_SRC, CTA_LABELS, CTA_PROTO_DST_PORT,
+    CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
+    CTA_ZONE, IPCTNL_MSG_CT_GET,
+};
 use crate::{Netlink, attribute, attributes, errno};
 
-// The types of requests. The high byte is the subsystem of netfilter.
-pub(super) const CHANGE: u16 = 1 << 8;
-pub(super) const GET: u16 = CHANGE | 1;
-pub(super) const DELETE: u16 = CHANGE | 2;
-pub(super) const GET_STATISTICS: u16 = CHANGE | 5;
-
-// The attributes of an entry.
-pub(super) const TUPLE_ORIGINAL: u16 = 1;
-pub(super) const TUPLE_REPLY: u16 = 2;
-const ID: u16 = 12;
-pub(super) const ZONE: u16 = 18;
-pub(super) const LABELS: u16 = 22;
-
-// A tuple has two parts. Each is followed by its own attributes.
-pub(super) const ADDRESSES: u16 = 1;
-pub(super) const IPV4_SOURCE: u16 = 1;
-const IPV4_DESTINATION: u16 = 2;
-const IPV6_SOURCE: u16 = 3;
-const IPV6_DESTINATION: u16 = 4;
-const TRANSPORT: u16 = 2;
-const PROTOCOL: u16 = 1;
-const SOURCE_PORT: u16 = 2;
-const DESTINATION_PORT: u16 = 3;
-
-/// The IP protocol number of UDP.
-pub(super) const UDP: u8 = 17;
+/// The high byte of a message's type.
+pub(super) const SUBSYSTEM: u16 = NFNL_SUBSYS_CTNETLINK << 8;
 
 /// The addresses of one direction of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,33 +38,33 @@ pub struct Tuple {
 
 impl Tuple {
     fn decode(tuple: &[u8]) -> Option<Self> {
-        let (addresses, transport) = (attribute(tuple, ADDRESSES)?, attribute(tuple, TRANSPORT)?);
+        let (addresses, transport) = (attribute(tuple, CTA_TUPLE_IP)?, attribute(tuple, CTA_TUPLE_PROTO)?);
         let address = |v4, v6| address_from(attribute(addresses, v4).or_else(|| attribute(addresses, v6))?);
         let port =
             |kind| attribute(transport, kind).and_then(|it| it.try_into().ok()).map_or(0, u16::from_be_bytes);
         Some(Self {
-            source: address(IPV4_SOURCE, IPV6_SOURCE)?,
-            destination: address(IPV4_DESTINATION, IPV6_DESTINATION)?,
-            protocol: *attribute(transport, PROTOCOL)?.first()?,
-            source_port: port(SOURCE_PORT),
-            destination_port: port(DESTINATION_PORT),
+            source: address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+            destination: address(CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+            protocol: *attribute(transport, CTA_PROTO_NUM)?.first()?,
+            source_port: port(CTA_PROTO_SRC_PORT),
+            destination_port: port(CTA_PROTO_DST_PORT),
         })
     }
 
     pub(super) fn encode(&self, tuple: &mut Message) {
         let (source, destination) = if self.source.is_ipv4() {
-            (IPV4_SOURCE, IPV4_DESTINATION)
+            (CTA_IP_V4_SRC, CTA_IP_V4_DST)
         } else {
-            (IPV6_SOURCE, IPV6_DESTINATION)
+            (CTA_IP_V6_SRC, CTA_IP_V6_DST)
         };
-        tuple.nest(ADDRESSES, |addresses| {
+        tuple.nest(CTA_TUPLE_IP, |addresses| {
             addresses.bytes(source, &octets(self.source));
             addresses.bytes(destination, &octets(self.destination));
         });
-        tuple.nest(TRANSPORT, |transport| {
-            transport.bytes(PROTOCOL, &[self.protocol]);
-            transport.bytes(SOURCE_PORT, &self.source_port.to_be_bytes());
-            transport.bytes(DESTINATION_PORT, &self.destination_port.to_be_bytes());
+        tuple.nest(CTA_TUPLE_PROTO, |transport| {
+            transport.bytes(CTA_PROTO_NUM, &[self.protocol]);
+            transport.bytes(CTA_PROTO_SRC_PORT, &self.source_port.to_be_bytes());
+            transport.bytes(CTA_PROTO_DST_PORT, &self.destination_port.to_be_bytes());
         });
     }
 }
@@ -90,11 +72,17 @@ impl Tuple {
 /// Reads the original direction of an entry, and that of the replies.
 pub(super) fn tuples(entry: &[u8]) -> Option<(Tuple, Tuple)> {
     let direction = |kind| Tuple::decode(attribute(entry, kind)?);
-    Some((direction(TUPLE_ORIGINAL)?, direction(TUPLE_REPLY)?))
+    Some((direction(CTA_TUPLE_ORIG)?, direction(CTA_TUPLE_REPLY)?))
+}
+
+pub(super) fn has_label(entry: &[u8], label: [u8; 16]) -> bool {
+    // The attribute is missing if the connection has no label.
+    attribute(entry, CTA_LABELS)
+        .is_some_and(|labels| labels.iter().zip(label).any(|(byte, bit)| byte & bit != 0))
 }
 
 pub(super) fn list_all(family: IpFamily) -> Vec<u8> {
-    Message::new(GET, NLM_F_REQUEST | NLM_F_DUMP, family.number()).finish()
+    Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, family.number()).finish()
 }
 
 /// Requests a list of entries, and calls `on_entry` with the attributes of each. There can be a million of them.
@@ -109,13 +97,13 @@ pub(super) fn for_each_entry(
     Ok(())
 }
 
-/// Starts a request for exactly this entry.
+/// Starts a request for exactly this entry. `kind` is one of `IPCTNL_MSG_CT_…`.
 pub(super) fn request_for(entry: &[u8], kind: u16) -> Message {
     let family = tuples(entry).map_or(IpFamily::V4, |(original, _)| IpFamily::of(original.source));
-    let mut message = Message::new(kind, NLM_F_REQUEST | NLM_F_ACK, family.number());
+    let mut message = Message::new(SUBSYSTEM | kind, NLM_F_REQUEST | NLM_F_ACK, family.number());
     attributes(entry, |kind, value| match kind {
-        TUPLE_ORIGINAL => message.nest(kind, |tuple| tuple.raw(value)),
-        ID | ZONE => message.bytes(kind, value),
+        CTA_TUPLE_ORIG => message.nest(kind, |tuple| tuple.raw(value)),
+        CTA_ID | CTA_ZONE => message.bytes(kind, value),
         _ => {}
     });
     message

@@ -15,6 +15,10 @@ use std::process::{Command, Output, Stdio};
 use std::{fmt, io};
 
 use weave_kernel::{KernelError, Netlink, attribute, nftables};
+use weave_nftables::uapi::{
+    NF_DROP, NF_INET_FORWARD, NF_INET_LOCAL_IN, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY,
+    NFTA_CHAIN_TABLE, NFTA_CHAIN_USE, NFTA_HOOK_HOOKNUM,
+};
 use weave_nftables::{Batch, Field, IpFamily, Object, Rule, TableFamily, kind};
 use weave_proto::Names;
 use weave_proto::names::USUAL;
@@ -30,12 +34,6 @@ const IPTABLES_FORWARD: &str = "FORWARD";
 const IPTABLES_INPUT: &str = "INPUT";
 /// The table of firewalld, which replaces rules that others add there.
 const FIREWALLD: &str = "firewalld";
-/// The number of the hook for packets to this node (NF_INET_LOCAL_IN).
-const INPUT: u32 = 1;
-/// The number of the forward hook (NF_INET_FORWARD).
-const FORWARD: u32 = 2;
-/// The policy that drops (NF_DROP).
-const DROP: u32 = 0;
 /// Seconds that iptables waits for another iptables process.
 const LOCK_TIMEOUT: &str = "5";
 
@@ -94,7 +92,8 @@ impl ForeignChain {
     /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
     pub(crate) fn find_legacy(family: IpFamily) -> Option<Self> {
         iptables_legacy::has_filter_table(family).then(|| {
-            Self::read_legacy(family, FORWARD).unwrap_or_else(|| Self::new_legacy(family, false, None))
+            Self::read_legacy(family, NF_INET_FORWARD)
+                .unwrap_or_else(|| Self::new_legacy(family, false, None))
         })
     }
 
@@ -106,7 +105,7 @@ impl ForeignChain {
         Some(Self {
             chain: IPTABLES_INPUT.to_owned(),
             is_input: true,
-            ..Self::read_legacy(IpFamily::V4, INPUT)?
+            ..Self::read_legacy(IpFamily::V4, NF_INET_LOCAL_IN)?
         })
     }
 
@@ -193,7 +192,7 @@ impl fmt::Display for ForeignChain {
 
 /// Returns the chains of other programs that forwarded packets of one family pass, in stable order.
 pub fn forward_chains(netfilter: &Netlink, family: IpFamily) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, family, FORWARD)?;
+    let mut chains = nftables_chains(netfilter, family, NF_INET_FORWARD)?;
     chains.extend(ForeignChain::find_legacy(family));
     chains.sort();
     Ok(chains)
@@ -201,7 +200,7 @@ pub fn forward_chains(netfilter: &Netlink, family: IpFamily) -> Result<Vec<Forei
 
 /// Returns the chains of other programs that IPv4 packets to this node pass, in stable order.
 pub fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, IpFamily::V4, INPUT)?;
+    let mut chains = nftables_chains(netfilter, IpFamily::V4, NF_INET_LOCAL_IN)?;
     chains.extend(ForeignChain::find_legacy_input());
     chains.sort();
     Ok(chains)
@@ -231,32 +230,27 @@ fn chain_of_hook(
     list: &[u8],
     all_chains: &[Object],
 ) -> Option<ForeignChain> {
-    // The attributes of a chain (`NFTA_CHAIN_…`), and the first one in `HOOK` (`NFTA_HOOK_HOOKNUM`).
-    const TABLE_NAME: u16 = 1;
-    const NAME: u16 = 3;
-    const HOOK: u16 = 4;
-    const POLICY: u16 = 5;
-    const USE: u16 = 6;
-    const HOOK_NUMBER: u16 = 1;
     let number = |list, kind| Some(u32::from_be_bytes(attribute(list, kind)?.try_into().ok()?));
     let text = |kind| Some(String::from_utf8_lossy(attribute(list, kind)?).trim_end_matches('\0').to_owned());
-    let table = text(TABLE_NAME)?;
+    let table = text(NFTA_CHAIN_TABLE)?;
     // The agent's other tables have names such as `weave_policy`.
-    if number(attribute(list, HOOK)?, HOOK_NUMBER)? != wanted || table.split('_').next() == Some(TABLE) {
+    if number(attribute(list, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)? != wanted
+        || table.split('_').next() == Some(TABLE)
+    {
         return None;
     }
-    let mut of_table = all_chains.iter().filter(|chain| chain.text(TABLE_NAME) == table);
+    let mut of_table = all_chains.iter().filter(|chain| chain.text(NFTA_CHAIN_TABLE) == table);
     let ufw = of_table.any(|chain| chain.name() == ufw_chain(family)).then_some(Manager::Ufw);
     Some(ForeignChain {
         family,
         table_family,
-        is_input: wanted == INPUT,
+        is_input: wanted == NF_INET_LOCAL_IN,
         manager: if table == FIREWALLD { Some(Manager::Firewalld) } else { ufw },
         table,
         rules_hash: None,
-        chain: text(NAME)?,
-        drops_by_policy: number(list, POLICY) == Some(DROP),
-        size: number(list, USE),
+        chain: text(NFTA_CHAIN_NAME)?,
+        drops_by_policy: number(list, NFTA_CHAIN_POLICY) == Some(NF_DROP),
+        size: number(list, NFTA_CHAIN_USE),
     })
 }
 

@@ -1,7 +1,8 @@
 //! Reads the agent's nftables tables from the kernel, for comparison with the desired ones. Also reads the counters of drops.
 
-use weave_kernel::nftables::{COUNTER_DATA, elements, list};
+use weave_kernel::nftables::{elements, list};
 use weave_kernel::{KernelError, Netlink};
+use weave_nftables::uapi::NFTA_OBJ_DATA;
 use weave_nftables::{Count, Element as RawElement, kind};
 
 use super::drop_reason::{Counters, DropReason};
@@ -43,7 +44,7 @@ pub(crate) fn counters(netfilter: &Netlink) -> Result<Counters, KernelError> {
     for table_family in TABLE_FAMILIES {
         for counter in list(netfilter, kind::COUNTER, table_family, &[TABLE])? {
             if let Some(reason) = DropReason::ALL.into_iter().find(|reason| reason.name() == counter.name()) {
-                let count = Count::decode(counter.value(COUNTER_DATA).unwrap_or_default());
+                let count = Count::decode(counter.value(NFTA_OBJ_DATA).unwrap_or_default());
                 counters.insert(reason, count);
             }
         }

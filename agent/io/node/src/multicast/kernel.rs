@@ -10,6 +10,7 @@ use netlink_packet_route::link::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL};
+use weave_kernel::uapi::{MDBA_MDB, MDBA_MDB_ENTRY, MDBA_MDB_ENTRY_INFO, RTM_GETMDB};
 use weave_kernel::{ChangeRequest, KernelError, Netlink, attributes, read_u32};
 use weave_nftables::Message;
 use weave_proto::Names;
@@ -18,10 +19,6 @@ use super::entries::ForwardingEntries;
 use crate::net::messages::{by_name, device_info, no_ipv6_addresses, tunnel, up, vxlan_settings};
 use crate::net::observe::{self, ObservedDevice};
 
-/// `RTM_GETMDB`.
-const GET_DATABASE: u16 = 86;
-/// The type of the attributes that lead to an entry: `MDBA_MDB`, `MDBA_MDB_ENTRY` and `MDBA_MDB_ENTRY_INFO`.
-const NESTED_ENTRY: u16 = 1;
 /// The largest possible MTU. The bridge drops frames above a port's MTU, and running pods keep their MTU when the node's
 /// shrinks. With this value, their frames still fit.
 const DEVICE_MTU: u32 = 65_535;
@@ -32,7 +29,7 @@ pub(super) fn groups_by_port(
     names: &Names,
     bridge: u32,
 ) -> Result<BTreeMap<String, BTreeSet<IpAddr>>, KernelError> {
-    let mut request = Message::new(GET_DATABASE, NLM_F_REQUEST | NLM_F_DUMP, AddressFamily::Bridge.into());
+    let mut request = Message::new(RTM_GETMDB, NLM_F_REQUEST | NLM_F_DUMP, AddressFamily::Bridge.into());
     // `struct br_port_msg` has the family, and then the index of a bridge. A request cannot select one.
     request.raw(&[0; 4]);
     let replies = netlink
@@ -45,7 +42,9 @@ pub(super) fn groups_by_port(
         if u32::from_ne_bytes(*index) != bridge {
             continue;
         }
-        let entries = nested(list).flat_map(nested).flat_map(nested);
+        let entries = nested(list, MDBA_MDB)
+            .flat_map(|database| nested(database, MDBA_MDB_ENTRY))
+            .flat_map(|entry| nested(entry, MDBA_MDB_ENTRY_INFO));
         for (port, group) in entries.filter_map(member) {
             groups.entry(port).or_default().insert(group);
         }
@@ -58,10 +57,14 @@ pub(super) fn groups_by_port(
     Ok(ports.filter_map(|(name, device)| Some((name, groups.remove(&device.index)?))).collect())
 }
 
-/// Returns the values of the attributes of the type `NESTED_ENTRY` in a list.
-fn nested(list: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Returns the values of the attributes of one type in a list.
+fn nested(list: &[u8], wanted: u16) -> impl Iterator<Item = &[u8]> {
     let mut found = Vec::new();
-    attributes(list, |kind, value| found.extend((kind == NESTED_ENTRY).then_some(value)));
+    attributes(list, |kind, value| {
+        if kind == wanted {
+            found.push(value);
+        }
+    });
     found.into_iter()
 }
 

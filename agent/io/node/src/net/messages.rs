@@ -23,6 +23,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
 use weave_kernel::netlink::route::{self, family_of};
+use weave_kernel::uapi::{RT_TABLE_LOCAL, RTAX_MTU};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
 
@@ -30,10 +31,10 @@ use super::state::{Device, DeviceKind, Route, RouteKey};
 use super::step::{DeviceChange, Step};
 
 /// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as well.
-pub(super) const LOCAL_TABLE: u32 = 255;
+pub(super) const LOCAL_TABLE: u32 = RT_TABLE_LOCAL as u32;
 
 /// The bit that locks the MTU of a route. Kernels before 5.14 ignore an unlocked one for forwarded IPv6 packets.
-const LOCK_MTU: u32 = 1 << 2;
+const LOCK_MTU: u32 = 1 << RTAX_MTU;
 
 /// The size of the bridge's multicast database. When it is full, the kernel switches snooping off. Half of it holds the groups of all
 /// ports. The rest is for the joins that a port's limit refuses: many kernels keep an entry for each until the bridge is deleted.

@@ -14,6 +14,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteMessage, RouteType};
 use weave_kernel::names::is_own_device;
 use weave_kernel::netlink::route::decode;
+use weave_kernel::uapi::RT_TABLE_MAIN;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
@@ -79,8 +80,7 @@ fn device_text(device: Option<&String>) -> String {
 }
 
 fn table_text(table: u32) -> String {
-    const MAIN: u32 = 254;
-    if table == MAIN { String::new() } else { format!(" in table {table}") }
+    if table == u32::from(RT_TABLE_MAIN) { String::new() } else { format!(" in table {table}") }
 }
 
 /// Returns the first route of another program that overlaps the mesh's range.

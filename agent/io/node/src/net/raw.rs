@@ -7,21 +7,10 @@ use std::net::IpAddr;
 
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::read_u32;
+use weave_kernel::uapi::{AF_BRIDGE, IFLA_IFNAME, IFLA_MTU, NUD_INCOMPLETE, RTA_DST, RTA_OIF};
 use weave_nftables::address_from;
 use weave_proto::Cidr;
 
-/// The destination of a route or the IP address of a neighbour (`RTA_DST`, `NDA_DST`).
-pub(super) const DESTINATION: u16 = 1;
-/// The MAC address of a neighbour or of a forwarding entry.
-pub(super) const NDA_LLADDR: u16 = 2;
-/// The ages of a neighbour or of a forwarding entry (`struct nda_cacheinfo`).
-pub(super) const NDA_CACHEINFO: u16 = 3;
-pub(super) const IFLA_IFNAME: u16 = 3;
-const IFLA_MTU: u16 = 4;
-const RTA_OIF: u16 = 4;
-const NUD_INCOMPLETE: u16 = 1;
-/// The value of the first byte of a message if it is about a forwarding entry, or about a device as a bridge's port.
-pub(super) const AF_BRIDGE: u8 = 7;
 /// Length of `struct rtmsg` and of `struct ndmsg`.
 const HEADER_LEN: usize = 12;
 /// Length of `struct ifinfomsg`.
@@ -39,7 +28,8 @@ pub(super) fn attribute(payload: &[u8], wanted: u16) -> Option<&[u8]> {
 
 /// Returns the first address of a route's destination, or the address of a neighbour.
 pub(super) fn destination(payload: &[u8]) -> Option<IpAddr> {
-    address_from(attribute(payload, DESTINATION)?)
+    // `NDA_DST` has the same value.
+    address_from(attribute(payload, RTA_DST)?)
 }
 
 pub(super) fn route_destination(payload: &[u8]) -> Option<Cidr> {
@@ -61,7 +51,7 @@ pub(super) fn device_index(payload: &[u8]) -> Option<u32> {
     read_u32(payload, INDEX_AT)
 }
 
-/// Returns whether a message begins with [`AF_BRIDGE`].
+/// Returns whether a message is about a forwarding entry, or about a device as a bridge's port.
 pub(super) fn is_about_bridging(payload: &[u8]) -> bool {
     payload.first() == Some(&AF_BRIDGE)
 }

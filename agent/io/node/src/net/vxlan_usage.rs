@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use weave_kernel::netlink::read_u32;
+use weave_kernel::uapi::{NDA_CACHEINFO, NDA_LLADDR};
 use weave_kernel::{KernelError, Netlink, sys};
 use weave_proto::PeerName;
 
@@ -42,8 +43,8 @@ impl VxlanUsage {
 /// Returns the peer of a forwarding entry that was used within `span` ticks. The kernel sets the time of the last use
 /// at creation, so an entry with the same age of use and of change was never used.
 fn recently_used_peer(entry: &[u8], span: u32) -> Option<PeerName> {
-    let mac = raw::attribute(entry, raw::NDA_LLADDR)?.try_into().ok()?;
-    let ages = raw::attribute(entry, raw::NDA_CACHEINFO)?;
+    let mac = raw::attribute(entry, NDA_LLADDR)?.try_into().ok()?;
+    let ages = raw::attribute(entry, NDA_CACHEINFO)?;
     // These are `ndm_used` and `ndm_updated` of `struct nda_cacheinfo`.
     let (used, updated) = (read_u32(ages, 4)?, read_u32(ages, 8)?);
     let peer = PeerName::from_bits(mac);

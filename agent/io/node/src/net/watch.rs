@@ -14,7 +14,6 @@ use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
 
-use libc::{NFT_MSG_DELRULE, NFT_MSG_DELSETELEM, NFT_MSG_NEWRULE, NFT_MSG_NEWSETELEM};
 use netlink_packet_core::NLM_F_REPLACE;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
@@ -24,6 +23,11 @@ use rustix::net::{RecvFlags, sockopt};
 use weave_kernel::KernelError;
 use weave_kernel::names::is_own_device;
 use weave_kernel::netlink::{FAMILY_HEADER, Header, Netlink, attribute, read_u32, split};
+use weave_kernel::uapi::*;
+use weave_nftables::uapi::{
+    NFNLGRP_NFTABLES, NFT_MSG_DELRULE, NFT_MSG_DELSETELEM, NFT_MSG_NEWRULE, NFT_MSG_NEWSETELEM,
+    NFTA_RULE_CHAIN, NFTA_TABLE_NAME,
+};
 use weave_nftables::{kind, octets};
 use weave_proto::ipv6::to_ipv4;
 use weave_proto::{Cidr, Ipv6Range, Names};
@@ -33,46 +37,31 @@ use super::raw;
 use super::step::Step;
 use crate::firewall::foreign::{ForeignChain, is_generated};
 
-/// Devices, neighbours, IPv4 addresses, IPv4 routes, rules and settings (`RTNLGRP_…` in linux/rtnetlink.h).
-const ROUTE_GROUPS: [u32; 6] = [1, 3, 5, 7, 8, 24];
+/// Devices, neighbours, IPv4 addresses, IPv4 routes, rules and settings.
+const ROUTE_GROUPS: [u32; 6] = [
+    RTNLGRP_LINK,
+    RTNLGRP_NEIGH,
+    RTNLGRP_IPV4_IFADDR,
+    RTNLGRP_IPV4_ROUTE,
+    RTNLGRP_IPV4_RULE,
+    RTNLGRP_IPV4_NETCONF,
+];
 
 /// IPv6 addresses, routes, rules and settings.
-const IPV6_GROUPS: [u32; 4] = [9, 11, 19, 25];
+const IPV6_GROUPS: [u32; 4] =
+    [RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE, RTNLGRP_IPV6_NETCONF];
 
 /// Devices, IPv4 and IPv6 addresses.
-const UNDERLAY_GROUPS: [u32; 3] = [1, 5, 9];
+const UNDERLAY_GROUPS: [u32; 3] = [RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR];
 
-/// The multicast database of bridges.
-const MDB_GROUP: u32 = 26;
-
-/// nftables (`NFNLGRP_NFTABLES` in linux/nfnetlink.h).
-const FIREWALL_GROUP: u32 = 7;
-
-// The types of notifications (`RTM_…` in linux/rtnetlink.h).
-const NEWLINK: u16 = 16;
-const DELLINK: u16 = 17;
-const NEWADDR: u16 = 20;
-const DELADDR: u16 = 21;
-const NEWROUTE: u16 = 24;
-const DELROUTE: u16 = 25;
-const NEWNEIGH: u16 = 28;
-const DELNEIGH: u16 = 29;
-const NEWRULE: u16 = 32;
-const DELRULE: u16 = 33;
-const NEWNETCONF: u16 = 80;
-
-/// The attribute with the device in a notification about settings.
-const NETCONFA_IFINDEX: u16 = 1;
 /// The attribute with the table's name. It is the same in all notifications about nftables objects.
-const TABLE_NAME: u16 = 1;
-/// The attribute with a rule's chain (`NFTA_RULE_CHAIN`), or with the set of elements (`NFTA_SET_ELEM_LIST_SET`).
-const CHAIN_OR_SET_NAME: u16 = 2;
+const TABLE_NAME: u16 = NFTA_TABLE_NAME;
+/// The attribute with a rule's chain, or with the set of elements (`NFTA_SET_ELEM_LIST_SET`).
+const CHAIN_OR_SET_NAME: u16 = NFTA_RULE_CHAIN;
 /// Larger than any datagram with notifications. One about a device has about 2 KiB.
 const RECEIVE_BUFFER: usize = 32 * 1024;
 /// Most bytes of queued notifications. The default holds about 200, and after an overflow all objects must be read.
 const MAX_QUEUED_BYTES: usize = 2 * 1024 * 1024;
-/// The interface index for "all devices" in a notification about settings.
-const ALL_DEVICES: u32 = u32::MAX;
 
 /// Which notifications [`RouteWatch`] reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -103,32 +92,34 @@ impl WatchFilter {
         let is_tunnel = index.is_some_and(|index| self.tunnels.contains(&index));
         let is_forwarding_entry = raw::is_about_bridging(payload);
         match header.kind {
-            NEWLINK | DELLINK => {
+            RTM_NEWLINK | RTM_DELLINK => {
                 let name = raw::device_name(payload).unwrap_or_default();
                 if name == self.names.bridge || self.names.is_port(name) {
                     return Some(Scope::Local);
                 }
                 (is_our_device || is_own_device(self.names, name)).then_some(Scope::Complete)
             }
-            NEWADDR | DELADDR if is_our_device => Some(Scope::Complete),
-            NEWROUTE | DELROUTE if raw::is_our_route(payload) || self.has_overlapping_route(payload) => {
+            RTM_NEWADDR | RTM_DELADDR if is_our_device => Some(Scope::Complete),
+            RTM_NEWROUTE | RTM_DELROUTE
+                if raw::is_our_route(payload) || self.has_overlapping_route(payload) =>
+            {
                 Some(Scope::Complete)
             }
             // If another program replaces a route of the agent, the kernel reports only the new one. Outside the
             // mesh's range, the agent has only routes to external pods.
-            NEWROUTE if header.flags & NLM_F_REPLACE != 0 => Some(Scope::Local),
-            NEWRULE | DELRULE => Some(Scope::Complete),
-            NEWNEIGH | DELNEIGH if is_tunnel => {
+            RTM_NEWROUTE if header.flags & NLM_F_REPLACE != 0 => Some(Scope::Local),
+            RTM_NEWRULE | RTM_DELRULE => Some(Scope::Complete),
+            RTM_NEWNEIGH | RTM_DELNEIGH if is_tunnel => {
                 let is_peer = raw::destination(payload).is_some_and(|address| self.can_be_next_hop(address));
                 (is_forwarding_entry || is_peer).then_some(Scope::Complete)
             }
             // Only the neighbours of pods count, because others change whenever a program scans the range.
-            NEWNEIGH | DELNEIGH if is_our_device => {
+            RTM_NEWNEIGH | RTM_DELNEIGH if is_our_device => {
                 let address = raw::destination(payload).map(|address| to_ipv4(self.ipv6, address));
                 let is_pod = address.is_some_and(|address| self.neighbours.contains(&address));
                 (is_forwarding_entry || is_pod).then_some(Scope::Local)
             }
-            NEWNETCONF if self.has_our_setting(payload) => Some(Scope::Local),
+            RTM_NEWNETCONF if self.has_our_setting(payload) => Some(Scope::Local),
             _ => None,
         }
     }
@@ -143,7 +134,7 @@ impl WatchFilter {
 
     fn has_our_setting(&self, payload: &[u8]) -> bool {
         let index = notified_attribute(payload, NETCONFA_IFINDEX).and_then(|value| read_u32(value, 0));
-        index.is_some_and(|index| index == ALL_DEVICES || self.devices.contains(&index))
+        index.is_some_and(|index| index == NETCONFA_IFINDEX_ALL || self.devices.contains(&index))
     }
 
     /// Returns whether a notification is about a route that overlaps the mesh's range.
@@ -191,7 +182,7 @@ impl RouteWatch {
 
 /// Returns whether a notification is about a route that the socket with this port number has changed.
 const fn is_own_route(own_port: u32, header: Header) -> bool {
-    matches!(header.kind, NEWROUTE | DELROUTE) && header.sender == own_port
+    matches!(header.kind, RTM_NEWROUTE | RTM_DELROUTE) && header.sender == own_port
 }
 
 /// Returns the IP address of the neighbour, or the MAC address of the forwarding entry, that a step changes. The
@@ -207,8 +198,8 @@ fn neighbour_key(step: &Step) -> Option<Vec<u8>> {
 
 /// Returns whether a notification is about a neighbour or a forwarding entry with one of these keys.
 fn is_about_neighbour(keys: &BTreeSet<Vec<u8>>, header: Header, payload: &[u8]) -> bool {
-    let key = if raw::is_about_bridging(payload) { raw::NDA_LLADDR } else { raw::DESTINATION };
-    matches!(header.kind, NEWNEIGH | DELNEIGH)
+    let key = if raw::is_about_bridging(payload) { NDA_LLADDR } else { NDA_DST };
+    matches!(header.kind, RTM_NEWNEIGH | RTM_DELNEIGH)
         && raw::attribute(payload, key).is_some_and(|key| keys.contains(key))
 }
 
@@ -233,14 +224,14 @@ impl UnderlayWatch {
         let classify = &mut |header: Header, payload: &[u8]| {
             let index = raw::device_index(payload)?;
             match header.kind {
-                NEWADDR | DELADDR => Some(()),
-                NEWLINK => {
+                RTM_NEWADDR | RTM_DELADDR => Some(()),
+                RTM_NEWLINK => {
                     let mtu = raw::device_mtu(payload)?;
                     let before = self.mtus.insert(index, mtu)?;
                     (before != mtu).then_some(())
                 }
                 // A device that has only left a bridge still exists.
-                DELLINK if !raw::is_about_bridging(payload) => {
+                RTM_DELLINK if !raw::is_about_bridging(payload) => {
                     self.mtus.remove(&index);
                     None
                 }
@@ -257,7 +248,7 @@ pub(crate) struct GroupWatch(Subscription);
 impl GroupWatch {
     /// Must be called in a tokio runtime.
     pub(crate) fn open() -> Result<Self, KernelError> {
-        Subscription::open(NETLINK_ROUTE, &[MDB_GROUP]).map(Self)
+        Subscription::open(NETLINK_ROUTE, &[RTNLGRP_MDB]).map(Self)
     }
 
     pub(crate) async fn changed(&mut self) {
@@ -276,7 +267,7 @@ pub(crate) struct FirewallWatch {
 impl FirewallWatch {
     /// `own` is the socket by which the agent changes its tables. Must be called in a tokio runtime.
     pub(crate) fn open(table: &'static str, own: &Netlink) -> Result<Self, KernelError> {
-        let subscription = Subscription::open(NETLINK_NETFILTER, &[FIREWALL_GROUP])?;
+        let subscription = Subscription::open(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
         Ok(Self { subscription, table, own_port: own.port()? })
     }
 
@@ -317,7 +308,7 @@ pub(super) struct ForeignRuleWatch {
 impl ForeignRuleWatch {
     /// `own` is the socket by which the agent adds its accept rules. Must be called in a tokio runtime.
     pub(super) fn open(own: &Netlink) -> Result<Self, KernelError> {
-        let subscription = Subscription::open(NETLINK_NETFILTER, &[FIREWALL_GROUP])?;
+        let subscription = Subscription::open(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
         Ok(Self { subscription, own_port: own.port()? })
     }
 
@@ -334,7 +325,7 @@ impl ForeignRuleWatch {
 
 /// Returns the table of a notification about a rule or about the elements of a set. `None` if these are generated.
 fn table_of_changed_rule(header: Header, payload: &[u8]) -> Option<&str> {
-    let message_type = i32::from(header.kind.checked_sub(kind::SUBSYSTEM)?);
+    let message_type = header.kind.checked_sub(kind::SUBSYSTEM)?;
     if !matches!(message_type, NFT_MSG_NEWRULE | NFT_MSG_DELRULE | NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM) {
         return None;
     }

@@ -2,27 +2,12 @@
 //!
 //! The kernel knows each kind of expression by a name, such as `cmp`, and has an enum with its attributes.
 
-use super::{
-    COUNTER, CT_LABELS, DATA_VALUE, Expression, Field, IpFamily, Layer, Register, Source, SourcePorts, octets,
-};
-use crate::message::{LIST_ELEM, Message};
+use super::{Expression, Field, IpFamily, Layer, Register, Source, SourcePorts, octets};
+use crate::message::Message;
+use crate::uapi::*;
 
-/// Flags of a translation (`NF_NAT_RANGE_…`). Later kernels add `MAP_IPS` themselves and list it, so it is set here for the
-/// comparison.
-const MAP_IPS: u32 = 0x1;
-/// The kinds of translation (`NFT_NAT_SNAT`, `NFT_NAT_DNAT`).
-const SOURCE_NAT: u32 = 0;
-const DESTINATION_NAT: u32 = 1;
-const PROTO_SPECIFIED: u32 = 0x2;
-const PROTO_RANDOM_FULLY: u32 = 0x10;
-/// Length of an iptables comment (`XT_MAX_COMMENT_LEN`).
-const IPTABLES_COMMENT_LEN: usize = 256;
-/// The kernel's numbers of the register for verdicts, and of the first one for values.
-const VERDICT_REGISTER: u32 = 0;
+/// The kernel's number of the first register for values.
 const FIRST_REGISTER: u32 = Register::FIRST.number();
-const NFT_CMP_EQ: u32 = 0;
-const NFT_CMP_NEQ: u32 = 1;
-const NFT_CMP_GTE: u32 = 5;
 
 impl Expression {
     pub(crate) fn encode(&self, list: &mut Message) {
@@ -31,54 +16,54 @@ impl Expression {
             Self::Equals(value) => compare(list, NFT_CMP_EQ, value),
             Self::Differs(value) => compare(list, NFT_CMP_NEQ, value),
             Self::AtLeast(value) => compare(list, NFT_CMP_GTE, value),
-            Self::Within(set) | Self::Outside(set) | Self::Map(set) => append(list, "lookup", |data| {
-                data.text(1, set); // NFTA_LOOKUP_SET
-                data.number(2, FIRST_REGISTER); // NFTA_LOOKUP_SREG
-                if matches!(self, Self::Map(_)) {
-                    data.number(3, VERDICT_REGISTER); // NFTA_LOOKUP_DREG
-                }
-                data.number(5, matches!(self, Self::Outside(_)).into()); // NFTA_LOOKUP_FLAGS: invert
-            }),
+            Self::Within(set) => look_up(list, set, None, 0),
+            Self::Outside(set) => look_up(list, set, None, NFT_LOOKUP_F_INV),
+            Self::Map(map) => look_up(list, map, Some(NFT_REG_VERDICT), 0),
             Self::AddToSet(set) => update_set(list, set, "counter", |_| {}),
             Self::RateAbove(set, per_second, burst) => update_set(list, set, "limit", |data| {
                 rate(data, (*per_second).into());
-                data.number(3, *burst); // NFTA_LIMIT_BURST
-                data.number(5, 1); // NFTA_LIMIT_FLAGS: invert
+                data.number(NFTA_LIMIT_BURST, *burst);
+                data.number(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
             }),
             Self::SetFrameDestination(mac) => set_frame_destination(list, *mac),
             Self::SetLabels(labels) => set_labels(list, labels),
             Self::ClampMss => clamp_mss(list),
             Self::Count(counter) => append(list, "objref", |data| {
-                data.number(1, COUNTER); // NFTA_OBJREF_IMM_TYPE
-                data.text(2, counter); // NFTA_OBJREF_IMM_NAME
+                data.number(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_COUNTER);
+                data.text(NFTA_OBJREF_IMM_NAME, counter);
             }),
             Self::CountHere => append(list, "counter", |_| {}),
             Self::Comment(text) => append(list, "match", |data| {
                 let mut comment = text.as_bytes().to_vec();
-                comment.resize(IPTABLES_COMMENT_LEN, 0);
-                data.text(1, "comment"); // NFTA_MATCH_NAME
-                data.number(2, 0); // NFTA_MATCH_REV
-                data.bytes(3, &comment); // NFTA_MATCH_INFO
+                comment.resize(XT_MAX_COMMENT_LEN, 0);
+                data.text(NFTA_MATCH_NAME, "comment");
+                data.number(NFTA_MATCH_REV, 0);
+                data.bytes(NFTA_MATCH_INFO, &comment);
             }),
-            Self::Untrack => list.nest(LIST_ELEM, |item| item.text(1, "notrack")), // NFTA_EXPR_NAME
+            Self::Untrack => list.nest(NFTA_LIST_ELEM, |item| item.text(NFTA_EXPR_NAME, "notrack")),
             Self::Limit(per_second) => append(list, "limit", |data| rate(data, *per_second)),
             Self::Trace => trace(list),
             Self::Queue(number) => queue(list, *number),
             Self::DestinationNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
-                nat(list, DESTINATION_NAT, IpFamily::of(*address), MAP_IPS);
+                nat(list, NFT_NAT_DNAT, IpFamily::of(*address), 0);
             }
-            Self::DestinationNatByMap(family, map) => destination_nat_by_map(list, *family, map),
+            Self::DestinationNatByMap(family, map) => {
+                look_up(list, map, Some(FIRST_REGISTER), 0);
+                nat(list, NFT_NAT_DNAT, *family, 0);
+            }
             Self::SourceNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
-                nat(list, SOURCE_NAT, IpFamily::of(*address), PROTO_RANDOM_FULLY | MAP_IPS);
+                nat(list, NFT_NAT_SNAT, IpFamily::of(*address), NF_NAT_RANGE_PROTO_RANDOM_FULLY);
             }
-            Self::SourceNatToRegister => nat(list, SOURCE_NAT, IpFamily::V4, MAP_IPS),
-            Self::Masquerade(ports) => append(list, "masq", |data| data.number(1, nat_flags(*ports))), // NFTA_MASQ_FLAGS
+            Self::SourceNatToRegister => nat(list, NFT_NAT_SNAT, IpFamily::V4, 0),
+            Self::Masquerade(ports) => {
+                append(list, "masq", |data| data.number(NFTA_MASQ_FLAGS, nat_flags(*ports)))
+            }
             Self::MasqueradeToPorts(ports, first, last) => masquerade_to_ports(list, *ports, *first, *last),
             Self::Verdict(verdict) => append(list, "immediate", |data| {
-                data.number(1, VERDICT_REGISTER); // NFTA_IMMEDIATE_DREG
-                data.nest(2, |data| verdict.encode(data)); // NFTA_IMMEDIATE_DATA
+                data.number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
+                data.nest(NFTA_IMMEDIATE_DATA, |data| verdict.encode(data));
             }),
         }
     }
@@ -86,13 +71,13 @@ impl Expression {
 
 /// Appends an expression of the kernel to a rule's list.
 fn append(list: &mut Message, name: &str, attributes: impl FnOnce(&mut Message)) {
-    list.expression(LIST_ELEM, name, attributes);
+    list.expression(NFTA_LIST_ELEM, name, attributes);
 }
 
 fn load_constant(list: &mut Message, register: Register, value: &[u8]) {
     append(list, "immediate", |data| {
-        data.number(1, register.number()); // NFTA_IMMEDIATE_DREG
-        data.nest(2, |data| data.bytes(DATA_VALUE, value)); // NFTA_IMMEDIATE_DATA
+        data.number(NFTA_IMMEDIATE_DREG, register.number());
+        data.nest(NFTA_IMMEDIATE_DATA, |data| data.bytes(NFTA_DATA_VALUE, value));
     });
 }
 
@@ -100,33 +85,33 @@ fn load(list: &mut Message, field: &Field, to: Register) {
     let register = to.number();
     match field.source {
         Source::Meta(key) => append(list, "meta", |data| {
-            data.number(1, register); // NFTA_META_DREG
-            data.number(2, key); // NFTA_META_KEY
+            data.number(NFTA_META_DREG, register);
+            data.number(NFTA_META_KEY, key);
         }),
         Source::Payload(layer, offset) => append(list, "payload", |data| {
-            data.number(1, register); // NFTA_PAYLOAD_DREG
-            data.number(2, layer as u32); // NFTA_PAYLOAD_BASE
-            data.number(3, offset); // NFTA_PAYLOAD_OFFSET
-            data.number(4, field.length); // NFTA_PAYLOAD_LEN
+            data.number(NFTA_PAYLOAD_DREG, register);
+            data.number(NFTA_PAYLOAD_BASE, layer as u32);
+            data.number(NFTA_PAYLOAD_OFFSET, offset);
+            data.number(NFTA_PAYLOAD_LEN, field.length);
         }),
         Source::DestinationType => append(list, "fib", |data| {
-            data.number(1, register); // NFTA_FIB_DREG
-            data.number(2, 3); // NFTA_FIB_RESULT: the type of the address
-            data.number(3, 2); // NFTA_FIB_FLAGS: look up the destination
+            data.number(NFTA_FIB_DREG, register);
+            data.number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
+            data.number(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
         }),
         Source::Connection(key) => append(list, "ct", |data| {
-            data.number(1, register); // NFTA_CT_DREG
-            data.number(2, key); // NFTA_CT_KEY
+            data.number(NFTA_CT_DREG, register);
+            data.number(NFTA_CT_KEY, key);
         }),
         Source::Zero => load_constant(list, to, &vec![0; field.length as usize]),
     }
     if let Some((mask, inverted)) = &field.mask {
         append(list, "bitwise", |data| {
-            data.number(1, register); // NFTA_BITWISE_SREG
-            data.number(2, register); // NFTA_BITWISE_DREG
-            data.number(3, field.length); // NFTA_BITWISE_LEN
-            data.nest(4, |data| data.bytes(DATA_VALUE, mask)); // NFTA_BITWISE_MASK
-            data.nest(5, |data| data.bytes(DATA_VALUE, inverted)); // NFTA_BITWISE_XOR
+            data.number(NFTA_BITWISE_SREG, register);
+            data.number(NFTA_BITWISE_DREG, register);
+            data.number(NFTA_BITWISE_LEN, field.length);
+            data.nest(NFTA_BITWISE_MASK, |data| data.bytes(NFTA_DATA_VALUE, mask));
+            data.nest(NFTA_BITWISE_XOR, |data| data.bytes(NFTA_DATA_VALUE, inverted));
         });
     }
 }
@@ -134,69 +119,69 @@ fn load(list: &mut Message, field: &Field, to: Register) {
 /// Adds the loaded value to a set, or lets its lifetime begin again. Each element has an expression of the kind `name`.
 fn update_set(list: &mut Message, set: &str, name: &str, attributes: impl FnOnce(&mut Message)) {
     append(list, "dynset", |data| {
-        data.text(1, set); // NFTA_DYNSET_SET_NAME
-        data.number(3, 1); // NFTA_DYNSET_OP: update
-        data.number(4, FIRST_REGISTER); // NFTA_DYNSET_SREG_KEY
-        data.expression(7, name, attributes); // NFTA_DYNSET_EXPR
+        data.text(NFTA_DYNSET_SET_NAME, set);
+        data.number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
+        data.number(NFTA_DYNSET_SREG_KEY, FIRST_REGISTER);
+        data.expression(NFTA_DYNSET_EXPR, name, attributes);
     });
 }
 
 fn rate(limit: &mut Message, per_second: u64) {
-    limit.bytes(1, &per_second.to_be_bytes()); // NFTA_LIMIT_RATE
-    limit.bytes(2, &1_u64.to_be_bytes()); // NFTA_LIMIT_UNIT: one second
+    limit.bytes(NFTA_LIMIT_RATE, &per_second.to_be_bytes());
+    limit.bytes(NFTA_LIMIT_UNIT, &1_u64.to_be_bytes()); // one second
 }
 
 fn set_labels(list: &mut Message, labels: &[u8; 16]) {
     load_constant(list, Register::FIRST, labels);
     append(list, "ct", |data| {
-        data.number(2, CT_LABELS); // NFTA_CT_KEY
-        data.number(4, FIRST_REGISTER); // NFTA_CT_SREG
+        data.number(NFTA_CT_KEY, NFT_CT_LABELS);
+        data.number(NFTA_CT_SREG, FIRST_REGISTER);
     });
 }
 
 fn clamp_mss(list: &mut Message) {
     append(list, "rt", |data| {
-        data.number(1, FIRST_REGISTER); // NFTA_RT_DREG
-        data.number(2, 3); // NFTA_RT_KEY: the MSS
+        data.number(NFTA_RT_DREG, FIRST_REGISTER);
+        data.number(NFTA_RT_KEY, NFT_RT_TCPMSS);
     });
     append(list, "byteorder", |data| {
-        data.number(1, FIRST_REGISTER); // NFTA_BYTEORDER_SREG
-        data.number(2, FIRST_REGISTER); // NFTA_BYTEORDER_DREG
-        data.number(3, 1); // NFTA_BYTEORDER_OP: to network byte order
-        data.number(4, 2); // NFTA_BYTEORDER_LEN
-        data.number(5, 2); // NFTA_BYTEORDER_SIZE
+        data.number(NFTA_BYTEORDER_SREG, FIRST_REGISTER);
+        data.number(NFTA_BYTEORDER_DREG, FIRST_REGISTER);
+        data.number(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
+        data.number(NFTA_BYTEORDER_LEN, 2);
+        data.number(NFTA_BYTEORDER_SIZE, 2);
     });
     append(list, "exthdr", |data| {
-        data.bytes(2, &[2]); // NFTA_EXTHDR_TYPE: the option MSS
-        data.number(3, 2); // NFTA_EXTHDR_OFFSET
-        data.number(4, 2); // NFTA_EXTHDR_LEN
-        data.number(6, 1); // NFTA_EXTHDR_OP: an option of TCP
-        data.number(7, FIRST_REGISTER); // NFTA_EXTHDR_SREG
+        data.bytes(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
+        data.number(NFTA_EXTHDR_OFFSET, 2);
+        data.number(NFTA_EXTHDR_LEN, 2);
+        data.number(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
+        data.number(NFTA_EXTHDR_SREG, FIRST_REGISTER);
     });
 }
 
 fn set_frame_destination(list: &mut Message, mac: [u8; 6]) {
     load_constant(list, Register::FIRST, &mac);
     append(list, "payload", |data| {
-        data.number(2, Layer::Link as u32); // NFTA_PAYLOAD_BASE
-        data.number(3, 0); // NFTA_PAYLOAD_OFFSET
-        data.number(4, 6); // NFTA_PAYLOAD_LEN
-        data.number(5, FIRST_REGISTER); // NFTA_PAYLOAD_SREG
+        data.number(NFTA_PAYLOAD_BASE, Layer::Link as u32);
+        data.number(NFTA_PAYLOAD_OFFSET, 0);
+        data.number(NFTA_PAYLOAD_LEN, 6);
+        data.number(NFTA_PAYLOAD_SREG, FIRST_REGISTER);
     });
 }
 
 fn compare(list: &mut Message, operator: u32, value: &[u8]) {
     append(list, "cmp", |data| {
-        data.number(1, FIRST_REGISTER); // NFTA_CMP_SREG
-        data.number(2, operator); // NFTA_CMP_OP
-        data.nest(3, |data| data.bytes(DATA_VALUE, value)); // NFTA_CMP_DATA
+        data.number(NFTA_CMP_SREG, FIRST_REGISTER);
+        data.number(NFTA_CMP_OP, operator);
+        data.nest(NFTA_CMP_DATA, |data| data.bytes(NFTA_DATA_VALUE, value));
     });
 }
 
 const fn nat_flags(ports: SourcePorts) -> u32 {
     match ports {
         SourcePorts::Keep => 0,
-        SourcePorts::Random => PROTO_RANDOM_FULLY,
+        SourcePorts::Random => NF_NAT_RANGE_PROTO_RANDOM_FULLY,
     }
 }
 
@@ -206,47 +191,50 @@ fn masquerade_to_ports(list: &mut Message, ports: SourcePorts, first: u16, last:
     load_constant(list, Register::FIRST, &first.to_be_bytes());
     load_constant(list, second, &last.to_be_bytes());
     append(list, "masq", |data| {
-        data.number(1, nat_flags(ports) | PROTO_SPECIFIED); // NFTA_MASQ_FLAGS
-        data.number(2, FIRST_REGISTER); // NFTA_MASQ_REG_PROTO_MIN
-        data.number(3, second.number()); // NFTA_MASQ_REG_PROTO_MAX
+        data.number(NFTA_MASQ_FLAGS, nat_flags(ports) | NF_NAT_RANGE_PROTO_SPECIFIED);
+        data.number(NFTA_MASQ_REG_PROTO_MIN, FIRST_REGISTER);
+        data.number(NFTA_MASQ_REG_PROTO_MAX, second.number());
     });
 }
 
 fn trace(list: &mut Message) {
     load_constant(list, Register::FIRST, &[1]);
     append(list, "meta", |data| {
-        data.number(2, 12); // NFTA_META_KEY: nftrace
-        data.number(3, FIRST_REGISTER); // NFTA_META_SREG
+        data.number(NFTA_META_KEY, NFT_META_NFTRACE);
+        data.number(NFTA_META_SREG, FIRST_REGISTER);
     });
 }
 
 /// Appends the target NFQUEUE of iptables. Some kernels have it although they lack the expression `queue`.
 fn queue(list: &mut Message, number: u16) {
-    const BYPASS: u16 = 1;
     // This is `struct xt_NFQ_info_v3`: the first queue, the number of queues, flags, and padding.
-    let options = [number, 1, BYPASS, 0].map(u16::to_ne_bytes).concat();
+    let options = [number, 1, NFQ_FLAG_BYPASS, 0].map(u16::to_ne_bytes).concat();
     append(list, "target", |data| {
-        data.text(1, "NFQUEUE"); // NFTA_TARGET_NAME
-        data.number(2, 3); // NFTA_TARGET_REV
-        data.bytes(3, &options); // NFTA_TARGET_INFO
+        data.text(NFTA_TARGET_NAME, "NFQUEUE");
+        data.number(NFTA_TARGET_REV, 3);
+        data.bytes(NFTA_TARGET_INFO, &options);
     });
 }
 
-fn destination_nat_by_map(list: &mut Message, family: IpFamily, map: &str) {
+/// Looks the loaded value up in a set. A map writes what it finds to the register `result`.
+fn look_up(list: &mut Message, set: &str, result: Option<u32>, flags: u32) {
     append(list, "lookup", |data| {
-        data.text(1, map); // NFTA_LOOKUP_SET
-        data.number(2, FIRST_REGISTER); // NFTA_LOOKUP_SREG
-        data.number(3, FIRST_REGISTER); // NFTA_LOOKUP_DREG
-        data.number(5, 0); // NFTA_LOOKUP_FLAGS
+        data.text(NFTA_LOOKUP_SET, set);
+        data.number(NFTA_LOOKUP_SREG, FIRST_REGISTER);
+        if let Some(register) = result {
+            data.number(NFTA_LOOKUP_DREG, register);
+        }
+        data.number(NFTA_LOOKUP_FLAGS, flags);
     });
-    nat(list, DESTINATION_NAT, family, MAP_IPS);
 }
 
+/// Translates to the address in the first register.
 fn nat(list: &mut Message, kind: u32, family: IpFamily, flags: u32) {
     append(list, "nat", |data| {
-        data.number(1, kind); // NFTA_NAT_TYPE
-        data.number(2, u32::from(family.number())); // NFTA_NAT_FAMILY
-        data.number(3, FIRST_REGISTER); // NFTA_NAT_REG_ADDR_MIN
-        data.number(7, flags); // NFTA_NAT_FLAGS
+        data.number(NFTA_NAT_TYPE, kind);
+        data.number(NFTA_NAT_FAMILY, u32::from(family.number()));
+        data.number(NFTA_NAT_REG_ADDR_MIN, FIRST_REGISTER);
+        // Later kernels add this flag themselves and list it, so the comparison needs it.
+        data.number(NFTA_NAT_FLAGS, flags | NF_NAT_RANGE_MAP_IPS);
     });
 }

@@ -50,6 +50,7 @@
 use std::net::Ipv6Addr;
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP};
+use weave_kernel::uapi::ARPHRD_ETHER;
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::{Cidr, Names};
 
@@ -77,8 +78,6 @@ const FRAME_SENDER: Field = Field::payload(Layer::Link, 6, 8);
 const INNER_TYPE: Field = Field::payload(Layer::Transport, 28, 2);
 /// The addresses to which neighbour solicitations go (RFC 4291 section 2.7.1): the first 104 bits of this one.
 const SOLICITED_NODE: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
-/// The hardware type of Ethernet devices (ARPHRD_ETHER).
-const ETHERNET: u16 = 1;
 
 impl SkeletonInputs {
     pub(super) fn routed_chains(&self) -> Vec<Chain> {
@@ -251,7 +250,7 @@ impl SkeletonInputs {
 
 /// Returns the rules that accept a VXLAN packet if its sender has `source` in a set like [`Set::Sources`], and drop the others.
 fn source_checks(mesh_range: Cidr, source: Field, set: Set) -> impl Iterator<Item = Rule> {
-    let frame = rule().equals(Field::INPUT_TYPE, ETHERNET.to_ne_bytes());
+    let frame = rule().equals(Field::INPUT_TYPE, ARPHRD_ETHER.to_ne_bytes());
     // One rule per prefix length: it looks up the first and last address of the network of that length around `source`.
     let from_network = move |prefix| {
         let hosts = host_mask(prefix);
