@@ -123,7 +123,8 @@ impl<'a> Admission<'a> {
     /// Runs until the other end of `stop_pipe` is closed, and then ends all permits.
     pub(crate) fn run(mut self, stop_pipe: &PipeReader) -> Result<()> {
         let mut ticked_at = Instant::now();
-        let (mut last_error, mut shown_until) = (None, Instant::now());
+        let mut last_error = None;
+        let mut shown_until = Instant::now();
         loop {
             let result = match self.wait(stop_pipe, ticked_at)? {
                 // Every permit expires within its lifetime.

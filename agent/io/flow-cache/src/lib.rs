@@ -115,7 +115,9 @@ impl FlowCache {
                 let reason = format!("{error:#}");
                 tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
                 published.send_modify(|Published { status, .. }| {
-                    (status.state, status.reason, status.flows) = (CacheState::Unavailable, Some(reason), 0);
+                    status.state = CacheState::Unavailable;
+                    status.reason = Some(reason);
+                    status.flows = 0;
                 });
             }
             drop(running);
@@ -171,7 +173,8 @@ fn run(
     while Instant::now() < load_at
         && !has_port_with(names, BUSY_PACKETS).context("cannot list the devices")?
     {
-        let (mut awaited, timeout) = ([PollFd::new(stop_pipe, PollFlags::IN)], Timespec::try_from(TICK)?);
+        let mut awaited = [PollFd::new(stop_pipe, PollFlags::IN)];
+        let timeout = Timespec::try_from(TICK)?;
         if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
             return Ok(());
         }

@@ -77,7 +77,8 @@ impl Programs {
             loaded.with_context(|| format!("the kernel refuses the program {}", program.name()))?;
         }
         let mut map = |name| object.take_map(name).with_context(|| format!("the map {name} is missing"));
-        let (flows, reports) = (map("weave_flows")?.try_into()?, map("weave_reports")?.try_into()?);
+        let flows = map("weave_flows")?.try_into()?;
+        let reports = map("weave_reports")?.try_into()?;
         let ports = map("weave_ports")?.try_into()?;
         let node = map(".data.weave")?.try_into()?;
         check_support()?;

@@ -168,7 +168,9 @@ pub fn set_label(
     mut is_labelled: impl FnMut(Tuple, Tuple) -> bool,
 ) -> io::Result<(usize, usize)> {
     // `deletions` has one request for each in `set`, for the case that it fails.
-    let (mut set, mut deletions, mut clear) = (Vec::new(), Vec::new(), Vec::new());
+    let mut set = Vec::new();
+    let mut deletions = Vec::new();
+    let mut clear = Vec::new();
     for_each_entry(netfilter, &list_all(family), |entry| {
         let Some((original, replies)) = tuples(entry) else { return };
         let needs_label = is_labelled(original, replies);

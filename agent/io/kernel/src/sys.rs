@@ -46,7 +46,8 @@ pub fn release_free_memory() {
 /// Asks the kernel to use huge pages for memory that is not written yet. That saves page faults and misses of the TLB.
 pub fn prefer_huge_pages<T>(memory: &mut [MaybeUninit<T>]) {
     const HUGE_PAGE: usize = 2 << 20;
-    let (start, len) = (memory.as_mut_ptr().cast::<u8>(), size_of_val(memory));
+    let start = memory.as_mut_ptr().cast::<u8>();
+    let len = size_of_val(memory);
     let skipped = start.align_offset(HUGE_PAGE);
     if skipped < len {
         // SAFETY: the advice changes no content. If it fails, the pages stay small.
@@ -101,7 +102,8 @@ pub fn steer_by_byte(fd: BorrowedFd<'_>, offset: u32, sockets: u32, is_after_qui
     let program =
         FilterProgram { len: program.len() as u16, padding: Default::default(), filter: program.as_ptr() };
     let len = size_of::<FilterProgram>() as libc::socklen_t;
-    let (level, name) = (libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF);
+    let level = libc::SOL_SOCKET;
+    let name = libc::SO_ATTACH_REUSEPORT_CBPF;
     // SAFETY: the kernel copies the program, whose length is stated, during the call.
     os_result(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const program).cast(), len) })
 }
@@ -196,7 +198,8 @@ fn ethtool_value(socket: BorrowedFd<'_>, name: &str, command: u32, data: u32) ->
 pub fn device_index(name: &str) -> io::Result<u32> {
     // The kernel would shorten a long name.
     request_for(name)?;
-    let (socket, mut index) = (Socket::new(Domain::IPV4, Type::DGRAM, None)?, [0; 4]);
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+    let mut index = [0; 4];
     socket.bind_device(Some(name.as_bytes()))?;
     get_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &mut index)?;
     Ok(u32::from_ne_bytes(index))

@@ -136,7 +136,8 @@ async fn peer_rows(node: &mut Node, peers: u32) -> Result<[Value; 4]> {
         let index = middle(list, round);
         let [mut giver, mut taker] = [index, index + 1].map(|at| list[at].ranges.to_vec());
         taker.splice(1..1, giver.pop());
-        (list[index].ranges, list[index + 1].ranges) = (giver.into(), taker.into());
+        list[index].ranges = giver.into();
+        list[index + 1].ranges = taker.into();
         Ok(())
     };
     let moved = node.change(move_range).await?;

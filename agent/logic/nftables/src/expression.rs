@@ -186,7 +186,8 @@ impl Field {
     /// Prepares a match of a prefix: returns the field and `value`, both reduced to their first `bits`. A prefix of whole bytes
     /// shortens the field, and any other masks it.
     pub fn leading(mut self, value: &[u8], bits: u8) -> (Self, Vec<u8>) {
-        let (whole, rest) = (usize::from(bits / 8), bits % 8);
+        let whole = usize::from(bits / 8);
+        let rest = bits % 8;
         if rest == 0 && whole > 0 {
             self.length = u32::from(bits / 8);
             return (self, value.iter().take(whole).copied().collect());
@@ -255,7 +256,8 @@ impl Verdict {
 
     /// Reads a verdict. `None` for the other kinds of verdicts.
     pub(crate) fn decode(list: &[u8]) -> Option<Self> {
-        let (mut code, mut chain) = (None, None);
+        let mut code = None;
+        let mut chain = None;
         for (kind, value) in each_attribute(list) {
             match kind {
                 NFTA_VERDICT_CODE => code = value.try_into().ok().map(u32::from_be_bytes),

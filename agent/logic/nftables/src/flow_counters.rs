@@ -149,7 +149,8 @@ impl CounterSet {
                 let (source, destination) = addresses.split_at(source_len);
                 counter.source = address_from(source);
                 counter.destination = Some(address_from(destination)?);
-                (counter.protocol, counter.port) = (Some(protocol), u16::from_be_bytes([high, low]));
+                counter.protocol = Some(protocol);
+                counter.port = u16::from_be_bytes([high, low]);
             }
         }
         Some(counter)
@@ -215,7 +216,8 @@ pub fn chains(families: &[IpFamily], packets: Packets) -> Vec<Chain> {
     with_ports.extend(count_key(families, &Field::DESTINATION_PORT, packets, PORT_EXCESS_CHAIN));
     // nft 1.0.6 cannot load a lookup with the constant 0, but can load one with a field that is masked to 0.
     let portless = count_key(families, &Field::DESTINATION_PORT.masked([0, 0]), Packets::First, EXCESS_CHAIN);
-    let (mut port_excess, mut excess) = (Vec::new(), Vec::new());
+    let mut port_excess = Vec::new();
+    let mut excess = Vec::new();
     for &family in families {
         let port = [family.destination(), Field::PROTOCOL, Field::DESTINATION_PORT];
         let count = from_elsewhere(family).add_to_set(port, &CounterSet::PortExcess.name(family));

@@ -98,7 +98,8 @@ impl std::fmt::Display for Object {
 
 /// Returns the first missing, changed or obsolete object. `None` if the kernel has exactly the desired ones.
 pub fn difference<'a>(desired: &'a [Object], found: &'a [Object]) -> Option<&'a Object> {
-    let (desired_groups, found_groups) = (grouped(desired), grouped(found));
+    let desired_groups = grouped(desired);
+    let found_groups = grouped(found);
     for (key, group) in &desired_groups {
         let mut in_kernel = found_groups.get(key).into_iter().flatten();
         for &object in group {
@@ -132,7 +133,8 @@ fn is_covered(desired: &[u8], found: &[u8]) -> bool {
     // The n-th desired attribute of a type is compared with the n-th found one.
     let mut counts = BTreeMap::<u16, usize>::new();
     for (flagged_kind, value) in flagged_attributes(desired) {
-        let (kind, is_nested) = (flagged_kind & !NLA_F_NESTED, flagged_kind & NLA_F_NESTED != 0);
+        let kind = flagged_kind & !NLA_F_NESTED;
+        let is_nested = flagged_kind & NLA_F_NESTED != 0;
         let count = counts.entry(kind).or_default();
         let is_same = match found_values.get(&kind).and_then(|values| values.get(*count)) {
             Some(other) if is_nested => is_covered(value, other),

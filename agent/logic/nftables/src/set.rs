@@ -287,7 +287,10 @@ impl Element {
     }
 
     fn decode(element: &[u8]) -> Option<Self> {
-        let (mut key, mut end, mut verdict, mut count) = (None, None, None, None);
+        let mut key = None;
+        let mut end = None;
+        let mut verdict = None;
+        let mut count = None;
         let mut mapped = None;
         for (field, data) in each_attribute(element) {
             for (kind, value) in each_attribute(data) {

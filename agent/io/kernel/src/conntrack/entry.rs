@@ -38,7 +38,8 @@ pub struct Tuple {
 
 impl Tuple {
     fn decode(tuple: &[u8]) -> Option<Self> {
-        let (addresses, transport) = (attribute(tuple, CTA_TUPLE_IP)?, attribute(tuple, CTA_TUPLE_PROTO)?);
+        let addresses = attribute(tuple, CTA_TUPLE_IP)?;
+        let transport = attribute(tuple, CTA_TUPLE_PROTO)?;
         let address = |v4, v6| address_from(attribute(addresses, v4).or_else(|| attribute(addresses, v6))?);
         let port =
             |kind| attribute(transport, kind).and_then(|it| it.try_into().ok()).map_or(0, u16::from_be_bytes);

@@ -76,7 +76,8 @@ fn setting(name: &str) -> io::Result<u32> {
 fn read(entry: &[u8], timeouts: &Timeouts) -> Option<OpenConnection> {
     let number = |kind| attribute(entry, kind)?.try_into().ok().map(u32::from_be_bytes);
     let (original, replies) = tuples(entry)?;
-    let (left, is_assured) = (number(CTA_TIMEOUT)?, number(CTA_STATUS)? & IPS_ASSURED != 0);
+    let left = number(CTA_TIMEOUT)?;
+    let is_assured = number(CTA_STATUS)? & IPS_ASSURED != 0;
     // Where the timeout is not known, the connection counts as in use now.
     let timeout = match Tcp::read(entry) {
         Some(tcp) if tcp.state != TCP_CONNTRACK_ESTABLISHED || !is_assured => return None,

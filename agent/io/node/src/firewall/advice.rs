@@ -138,7 +138,8 @@ pub fn open_ports(
     protocol: &str,
     ports: &RangeInclusive<u16>,
 ) -> String {
-    let (first, last) = (ports.start(), ports.end());
+    let first = ports.start();
+    let last = ports.end();
     let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
     let with_colon = ports.replace('-', ":");
     let ForeignChain { table_family, table, chain: name, .. } = chain;

@@ -105,7 +105,8 @@ pub(crate) fn guard_elements(
 
 /// Returns the elements by which the guard accepts a pod's packets. `gateway` is the bridge's MAC address.
 pub(super) fn pod_elements(pod: &PodPort, gateway: Mac) -> Vec<Element> {
-    let (port, mac) = (pod.host_interface.clone(), Mac(pod.mac));
+    let port = pod.host_interface.clone();
+    let mac = Mac(pod.mac);
     let IpAddr::V4(address) = pod.address else { return Vec::new() };
     vec![
         Element::Frame { port: port.clone(), gateway, mac, address },

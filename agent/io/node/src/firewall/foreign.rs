@@ -124,7 +124,8 @@ impl ForeignChain {
     }
 
     pub(crate) fn new_legacy(family: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {
-        let (table, chain) = (IPTABLES_TABLE.to_owned(), IPTABLES_FORWARD.to_owned());
+        let table = IPTABLES_TABLE.to_owned();
+        let chain = IPTABLES_FORWARD.to_owned();
         Self {
             family,
             table_family: legacy_program(family),
@@ -336,7 +337,8 @@ fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
     let from = |device: &str| DeviceMatch { is_input: true, is_negated: false, pattern: device.to_owned() };
     let to = |device: &str| DeviceMatch { is_input: false, ..from(device) };
     let not = |condition| DeviceMatch { is_negated: true, ..condition };
-    let (bridge, ports) = (names.bridge, &format!("{}+", names.port_prefix));
+    let bridge = names.bridge;
+    let ports = &format!("{}+", names.port_prefix);
     // The agent uses its second set of device names if Weave Net may have the usual ones.
     if !names.are_second() {
         return [vec![from(bridge)], vec![to(bridge)], vec![to(ports)]];
@@ -355,7 +357,8 @@ fn our_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
 }
 
 fn accept_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
-    let (program, mut changed) = (legacy_program(family), Vec::new());
+    let program = legacy_program(family);
+    let mut changed = Vec::new();
     for devices in accepted_devices(names) {
         let rule =
             format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
@@ -385,7 +388,8 @@ pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
 }
 
 fn remove_accepts_of(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<String>> {
-    let (program, table_family) = (legacy_program(family), TableFamily::from(family).name());
+    let program = legacy_program(family);
+    let table_family = TableFamily::from(family).name();
     let mut changed = Vec::new();
     let rules = our_rules(netfilter, family)?;
     if !rules.is_empty() {

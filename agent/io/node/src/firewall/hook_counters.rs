@@ -103,7 +103,8 @@ impl<const TESTS: usize> HookCounters<TESTS> {
 
     /// Waits for a packet of the last test, and returns [`Self::verdicts`].
     pub(crate) fn wait_for_verdicts(&self) -> io::Result<[Verdict; TESTS]> {
-        let ([early, _], deadline) = (COUNTERS[TESTS - 1], Instant::now() + TIMEOUT);
+        let [early, _] = COUNTERS[TESTS - 1];
+        let deadline = Instant::now() + TIMEOUT;
         while self.count(early)? == 0 && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
         }

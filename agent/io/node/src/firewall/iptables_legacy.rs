@@ -130,7 +130,9 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
     let mut info = [0; INFO_LEN];
     read(IPT_SO_GET_INFO, &mut info)?;
     let of_hook = |list: usize| word(&info, list + hook * 4);
-    let (first, policy, len) = (of_hook(HOOK_ENTRIES)?, of_hook(UNDERFLOWS)?, word(&info, SIZE)?);
+    let first = of_hook(HOOK_ENTRIES)?;
+    let policy = of_hook(UNDERFLOWS)?;
+    let len = word(&info, SIZE)?;
     if len as usize > MAX_TABLE_LEN {
         return Err(io::ErrorKind::FileTooLarge.into());
     }

@@ -42,7 +42,8 @@ impl VxlanTraffic {
     /// The first call adds nothing. The kernel's counts can be older than the agent, and Prometheus expects sums that start at 0.
     fn update(&mut self, elements: Vec<(Set, RawElement)>) {
         let before = self.last.take();
-        let (mut last, mut sums) = (HashMap::new(), BTreeMap::new());
+        let mut last = HashMap::new();
+        let mut sums = BTreeMap::new();
         for (set, element) in elements {
             let Some(&mac) = element.key.first_chunk() else { continue };
             let count = element.count.unwrap_or_default();

@@ -84,7 +84,8 @@ fn differences(
     observed: &ObservedRuleset,
     subtract: fn(&BTreeSet<RawElement>, &BTreeSet<RawElement>) -> BTreeSet<RawElement>,
 ) -> BTreeSet<(Set, RawElement)> {
-    let (mut selected, none) = (BTreeSet::new(), BTreeSet::new());
+    let mut selected = BTreeSet::new();
+    let none = BTreeSet::new();
     for &set in desired.sets.keys() {
         let elements = subtract(&desired.encoded(set).collect(), observed.sets.get(&set).unwrap_or(&none));
         selected.extend(elements.into_iter().map(|element| (set, element)));

@@ -22,7 +22,8 @@ pub(super) fn desired(
     remotes: &BTreeMap<PeerName, IpAddr>,
     earlier: Option<&ForwardingEntries>,
 ) -> ForwardingEntries {
-    let (mut entries, mut unlisted) = (ForwardingEntries::new(), BTreeSet::new());
+    let mut entries = ForwardingEntries::new();
+    let mut unlisted = BTreeSet::new();
     for (peer, &remote) in remotes {
         let Some(listed) = directory.get(peer) else {
             unlisted.insert(remote);

@@ -86,7 +86,8 @@ pub struct Multicast {
 impl Multicast {
     /// Runs until the channel `directory` or `remotes` closes. The kernel's state stays.
     pub async fn run(mut self) -> Result<(), KernelError> {
-        let (netlink, mut groups) = (Netlink::open_route()?, GroupWatch::open()?);
+        let netlink = Netlink::open_route()?;
+        let mut groups = GroupWatch::open()?;
         let keeps_earlier_until = Instant::now() + EARLIER_ENTRIES_LIFETIME;
         // The entries after the last update. With `None`, the next update reads them from the kernel.
         let mut applied = None;
@@ -94,7 +95,8 @@ impl Multicast {
         let mut excess = Excess::default();
         loop {
             if verify_at <= Instant::now() {
-                (applied, verify_at) = (None, Instant::now() + VERIFY_INTERVAL);
+                applied = None;
+                verify_at = Instant::now() + VERIFY_INTERVAL;
             }
             let keeps_earlier = Instant::now() < keeps_earlier_until;
             let result = block_in_place(|| self.update(&netlink, applied.take(), keeps_earlier, &mut excess));

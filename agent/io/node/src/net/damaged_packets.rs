@@ -20,7 +20,8 @@ fn drops(table: &str, vxlan_port: u16) -> u64 {
     let port = format!(":{vxlan_port:04X}");
     let of_socket = |line: &str| {
         let mut fields = line.split_whitespace();
-        let (local_address, drops) = (fields.nth(1)?, fields.next_back()?);
+        let local_address = fields.nth(1)?;
+        let drops = fields.next_back()?;
         if local_address.ends_with(&port) { drops.parse::<u64>().ok() } else { None }
     };
     table.lines().filter_map(of_socket).sum()

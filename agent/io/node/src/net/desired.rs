@@ -64,7 +64,8 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     let mut tunnels = BTreeMap::new();
     for peer in &spec.peers {
         let Some(underlay) = peer.underlay else { continue };
-        let (device, mac) = (vxlan_device(underlay), Mac(peer.peer.mac()));
+        let device = vxlan_device(underlay);
+        let mac = Mac(peer.peer.mac());
         neighbours.insert((device, peer.overlay), mac);
         tunnels.insert((device, mac), underlay);
         tunnels.insert((device, probe_mac(peer.peer)), underlay);

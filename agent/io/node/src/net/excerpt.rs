@@ -115,7 +115,8 @@ fn addresses(peer: &PeerSpec) -> impl Iterator<Item = IpAddr> {
 fn changed<'a, T: Ord>(mut before: &'a [T], mut after: &'a [T]) -> Vec<&'a T> {
     // The lists keep their order, so most items are in an equal start and an equal end.
     let start = before.iter().zip(after).take_while(|(one, other)| one == other).count();
-    (before, after) = (&before[start..], &after[start..]);
+    before = &before[start..];
+    after = &after[start..];
     let end = before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
     let [before, after] = [before, after].map(|list| BTreeSet::from_iter(&list[..list.len() - end]));
     before.symmetric_difference(&after).copied().collect()

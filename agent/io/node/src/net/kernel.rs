@@ -274,7 +274,8 @@ impl Kernel {
         source: Option<IpAddr>,
     ) -> Vec<Result<(), KernelError>> {
         // For each message, `origins` has the position of its pod, and its step.
-        let (mut messages, mut origins) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut origins = Vec::new();
         let mut results: Vec<_> = pods.iter().map(|_| Ok(())).collect();
         for (position, pod) in pods.iter().enumerate() {
             match self.port_messages(pod, source) {

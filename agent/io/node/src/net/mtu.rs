@@ -97,7 +97,8 @@ impl UnderlayLookup {
 
     /// Returns the smallest MTU of the devices that may lead to a peer.
     fn smallest_device_mtu(&self, names: &Names) -> Option<u32> {
-        let (socket, table) = (self.route.as_fd(), std::fs::read("/proc/thread-self/net/dev").ok()?);
+        let socket = self.route.as_fd();
+        let table = std::fs::read("/proc/thread-self/net/dev").ok()?;
         let table = String::from_utf8_lossy(&table);
         // A name has no colon.
         let all = table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim()));

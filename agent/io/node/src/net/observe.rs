@@ -325,7 +325,8 @@ fn is_plain(list: &[InfoBridge], has_multicast: bool) -> bool {
 /// Compares a VXLAN device with those of the agent. The kernel does not show whether the device uses IPv6. The agent
 /// relies on the device's name for that.
 fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
-    let (mut id, mut port) = (0, 0);
+    let mut id = 0;
+    let mut port = 0;
     for info in list {
         match info {
             InfoVxlan::Id(found) => id = *found,
@@ -429,7 +430,8 @@ fn neighbours(netlink: &Netlink, skipped: &[u32], family: IpFamily) -> Result<Ve
 }
 
 fn neighbour_addresses(message: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
-    let (mut address, mut found) = (None, None);
+    let mut address = None;
+    let mut found = None;
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::Destination(destination) => address = neighbour_address(destination),

@@ -102,7 +102,9 @@ pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Opt
 /// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the node's
 /// address.
 pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<IpAddr>) -> Vec<Step> {
-    let (port, mac, address) = (&pod.host_interface, Mac(pod.mac), pod.address);
+    let port = &pod.host_interface;
+    let mac = Mac(pod.mac);
+    let address = pod.address;
     let bridge = options.names.bridge;
     let mut steps = vec![
         Step::EnslavePort { port: port.clone(), bridge },
@@ -121,7 +123,9 @@ pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<I
 /// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If the
 /// interface is deleted, the kernel has removed most of it.
 pub(crate) fn detach_port(options: &HostOptions, pod: &PodPort) -> Vec<Step> {
-    let (port, address, bridge) = (&pod.host_interface, pod.address, options.names.bridge);
+    let port = &pod.host_interface;
+    let address = pod.address;
+    let bridge = options.names.bridge;
     let mut steps = vec![
         Step::DeleteRoute { key: RouteKey::host(address), route: Route::on_device(port, None) },
         Step::DeleteNeighbour { device: bridge, address },
@@ -382,7 +386,9 @@ impl<'a> Planner<'a> {
             let is_own = self.desired.mesh_range.contains(found.address)
                 || (found.address.is_ipv6() && found.has_our_form());
             if self.is_kept(found.device) && is_own && !wanted {
-                let (device, address, prefix) = (found.device, found.address, found.prefix);
+                let device = found.device;
+                let address = found.address;
+                let prefix = found.prefix;
                 self.push(Step::DeleteAddress { device, address, prefix });
             }
         }

@@ -221,7 +221,8 @@ impl Reconciler {
     }
 
     fn on_firewall_change(&mut self) {
-        (self.are_elements_known, self.generation) = (false, None);
+        self.are_elements_known = false;
+        self.generation = None;
         self.schedule.on_firewall_change(Instant::now());
     }
 
@@ -313,7 +314,8 @@ impl Reconciler {
 
     /// Returns the newest spec with the current pods, or as much of it as the scope needs.
     fn current_spec(&self, scope: Scope) -> Option<NodeSpec> {
-        let (spec, pods) = (self.spec.as_deref()?, self.current_pods());
+        let spec = self.spec.as_deref()?;
+        let pods = self.current_pods();
         Some(match scope {
             Scope::Local => excerpt::local(spec, pods),
             Scope::Complete => NodeSpec { pods, ..spec.clone() },
@@ -351,7 +353,8 @@ impl Reconciler {
             return;
         }
         self.complete_passes += 1;
-        (self.are_routes_known, self.are_elements_known) = (false, false);
+        self.are_routes_known = false;
+        self.are_elements_known = false;
         let _never_ends_early = self.run_pass(Scope::Complete);
         // The desired and the observed objects have taken 4 kB per peer.
         weave_kernel::sys::release_free_memory();
@@ -430,7 +433,8 @@ impl Reconciler {
                 // The peers' objects are right if no device is unusable, and only steps for pods' ports are left.
                 let is_known = plan.conflicts.is_empty()
                     && plan.steps.iter().all(|step| step.port(desired.names).is_some());
-                (self.are_routes_known, self.are_elements_known) = (is_known, is_known);
+                self.are_routes_known = is_known;
+                self.are_elements_known = is_known;
                 self.publish_bridge(desired, &observed);
                 return Ok(remaining_problems(errors, plan, desired));
             }

@@ -53,7 +53,9 @@ impl RoutingRules {
     }
 
     fn add(&mut self, message: &RuleMessage) {
-        let (mut destination, mut priority, mut is_own) = (None, 0, false);
+        let mut destination = None;
+        let mut priority = 0;
+        let mut is_own = false;
         for attribute in &message.attributes {
             match attribute {
                 RuleAttribute::Destination(first) => {

@@ -165,7 +165,8 @@ fn busiest_pod(
             return;
         }
         total += 1;
-        let (client, server) = (to_ipv4(ipv6, original.source), to_ipv4(ipv6, replies.source));
+        let client = to_ipv4(ipv6, original.source);
+        let server = to_ipv4(ipv6, replies.source);
         let user = if by_pod.contains_key(&client) { client } else { server };
         by_pod.entry(user).and_modify(|count| *count += 1);
     })?;

@@ -46,7 +46,8 @@ fn recently_used_peer(entry: &[u8], span: u32) -> Option<PeerName> {
     let mac = raw::attribute(entry, NDA_LLADDR)?.try_into().ok()?;
     let ages = raw::attribute(entry, NDA_CACHEINFO)?;
     // These are `ndm_used` and `ndm_updated` of `struct nda_cacheinfo`.
-    let (used, updated) = (read_u32(ages, 4)?, read_u32(ages, 8)?);
+    let used = read_u32(ages, 4)?;
+    let updated = read_u32(ages, 8)?;
     let peer = PeerName::from_bits(mac);
     // No peer has the MAC address of a probe entry.
     let is_probe_entry = peer.mac() != mac;

@@ -122,7 +122,8 @@ impl Domains {
     pub(super) fn follow(&mut self, ruleset: &Ruleset) {
         self.shared.assume(ruleset);
         if ruleset.domain_sets.is_empty() {
-            (self.reader, self.start_error) = (None, None);
+            self.reader = None;
+            self.start_error = None;
         } else if self.reader.is_none() && self.start_error.is_none() {
             match Reader::start(self.shared.clone(), &self.journal_file, self.options.min_ttl) {
                 Ok(reader) => self.reader = Some(reader),

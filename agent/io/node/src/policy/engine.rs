@@ -269,7 +269,8 @@ impl PolicyEngine {
         let cluster = cluster.map(|saved| ClusterState { container_ranges: None, ..saved });
         let now = Instant::now();
         let table = PolicyTable::open()?;
-        let (table_watch, has_earlier_rules) = (table.watch()?, table.exists()?);
+        let table_watch = table.watch()?;
+        let has_earlier_rules = table.exists()?;
         let table = Arc::new(Mutex::new(table));
         let engine = Self {
             requests,
@@ -460,12 +461,14 @@ impl PolicyEngine {
     /// that it already reports.
     fn announce(&self, pods: &[PodPort]) {
         let addresses = pods.iter().filter_map(|pod| {
-            let (name, address) = (name_of(pod)?, ipv4(pod.address)?);
+            let name = name_of(pod)?;
+            let address = ipv4(pod.address)?;
             // Skip a pod if the API server's pod of this name has another UID. An announcement has no UID, so the other nodes
             // would confuse the two.
             let is_needed =
                 !self.compiler.is_reported(address, &name) && !self.compiler.has_other_uid(address);
-            let (namespace, name) = (name.namespace.to_string(), name.name.to_string());
+            let namespace = name.namespace.to_string();
+            let name = name.name.to_string();
             is_needed.then_some(PodAddress { namespace, name, address })
         });
         let addresses: Vec<_> = addresses.collect();
@@ -603,7 +606,8 @@ impl PolicyEngine {
 
     /// Judges each tracked connection. Then forgets the expired resolutions that none of them needs.
     fn search_connections(&mut self) -> io::Result<CutResult> {
-        let (ruleset, resolutions) = (self.compiler.ruleset(), self.domains.resolutions());
+        let ruleset = self.compiler.ruleset();
+        let resolutions = self.domains.resolutions();
         let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
         let mut resolved_ends = BTreeSet::new();
         let result = cut_forbidden(&self.tracking, nftables::families(ruleset), |packet: &Packet| {

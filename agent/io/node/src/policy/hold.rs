@@ -63,8 +63,10 @@ impl PacketHold {
     pub fn set(&self, addresses: &BTreeSet<IpAddr>, delay: Duration, notes: &Notes) -> io::Result<()> {
         let mut table = lock(&self.0);
         if table.is_none() && !addresses.is_empty() {
-            let (queue, created) = (PacketQueue::bind(QUEUE, POLL_INTERVAL)?, HoldTable::create()?);
-            let (shared, notes) = (Arc::clone(&self.0), notes.clone());
+            let queue = PacketQueue::bind(QUEUE, POLL_INTERVAL)?;
+            let created = HoldTable::create()?;
+            let shared = Arc::clone(&self.0);
+            let notes = notes.clone();
             std::thread::Builder::new()
                 .name("packet-hold".to_owned())
                 .spawn(move || read_queue(queue, &shared, &notes))?;
@@ -145,7 +147,8 @@ impl HoldTable {
 
     /// Holds or releases a new packet, and releases those that are due.
     fn handle(&mut self, queue: &PacketQueue, packet: Option<HeldPacket>) -> io::Result<()> {
-        let (now, count_before) = (Instant::now(), self.sources.len());
+        let now = Instant::now();
+        let count_before = self.sources.len();
         if count_before > 0 {
             self.last_used = now;
         }

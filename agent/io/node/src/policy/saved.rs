@@ -90,7 +90,8 @@ impl SavedState {
             self.due = Some(Instant::now() + BUSY_INTERVAL);
             return;
         }
-        (self.due, self.last_write) = (None, Instant::now());
+        self.due = None;
+        self.last_write = Instant::now();
         *lock(&self.file.newest) = Some(snapshot());
         let file = Arc::clone(&self.file);
         drop(tokio::task::spawn_blocking(move || file.write_newest()));

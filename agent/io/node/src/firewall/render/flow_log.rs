@@ -81,7 +81,8 @@ pub(super) fn extend(table: &mut Table, names: &Names, families: &[IpFamily]) {
 fn note_requests(table: &mut Table, families: &[IpFamily]) {
     let mut rules = Vec::new();
     for &family in families {
-        let (name, address) = (set_name(FLOW_REQUESTS, family), KeyField::address(family));
+        let name = set_name(FLOW_REQUESTS, family);
+        let address = KeyField::address(family);
         let is_request = rule()
             .equals(Field::INPUT_NAME, DEVICE_PREFIX)
             .differs(client_bit(SOURCE_PORT), [0; 2])

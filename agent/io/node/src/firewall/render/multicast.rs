@@ -205,7 +205,8 @@ fn control_messages() -> impl Iterator<Item = Rule> {
 
 /// Matches packets to the groups of a family, and to the broadcast addresses: the limited one, and that of the range.
 fn to_groups(rule: Rule, family: &PodFamily) -> Vec<Rule> {
-    let (rule, (first, prefix)) = (rule.ip(family.ip), family.multicast);
+    let rule = rule.ip(family.ip);
+    let (first, prefix) = family.multicast;
     let mut rules = vec![equals_prefix(rule.clone(), family.ip.destination(), first, prefix)];
     if family.ip == IpFamily::V4 {
         let broadcasts = [BROADCAST.to_vec(), octets(family.range.last())];

@@ -139,7 +139,9 @@ impl SkeletonInputs {
 
     /// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
     fn by_origin(&self) -> Vec<Chain> {
-        let (mut from_bridge, mut from_tunnel, mut ipv6_chain) = (Vec::new(), Vec::new(), None);
+        let mut from_bridge = Vec::new();
+        let mut from_tunnel = Vec::new();
+        let mut ipv6_chain = None;
         if let Some(range) = self.ipv6 {
             let to_solicited_node = equals_prefix(rule().ipv6(), DESTINATION6, SOLICITED_NODE, 104);
             from_bridge.push(to_solicited_node.icmpv6(Icmpv6::NeighbourSolicitation).accept());

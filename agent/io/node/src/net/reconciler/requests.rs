@@ -31,7 +31,8 @@ impl Reconciler {
         if self.channels.spec.has_changed().unwrap_or(false) {
             self.on_new_spec();
         }
-        let (mut attach, mut detach) = (Vec::new(), Vec::new());
+        let mut attach = Vec::new();
+        let mut detach = Vec::new();
         for request in requests {
             // A request of another kind ends the group that was collected so far.
             if !matches!(request, Request::Attach(_)) {
@@ -90,7 +91,8 @@ impl Reconciler {
     }
 
     fn attach(&mut self, requests: Vec<AttachRequest>) {
-        let (mut pods, mut replies) = (Vec::new(), Vec::new());
+        let mut pods = Vec::new();
+        let mut replies = Vec::new();
         for AttachRequest { pod, reply } in requests {
             match self.validate(&pod) {
                 Ok(()) => {

@@ -149,11 +149,13 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
         return None;
     }
     let mut owner = &query.name;
-    let (mut aliases, mut alias_ttl) = (Vec::new(), 0);
+    let mut aliases = Vec::new();
+    let mut alias_ttl = 0;
     for _ in 0..MAX_ALIASES {
         let Some((alias, ttl)) = alias_of(owner, message) else { break };
         aliases.extend(DomainName::from_labels(alias.iter()));
-        (owner, alias_ttl) = (alias, ttl.max(alias_ttl));
+        owner = alias;
+        alias_ttl = ttl.max(alias_ttl);
     }
     let of_owner = message.answers.iter().filter(|record| record.name == *owner);
     let addresses = of_owner.filter_map(|record| Some((record.data.ip_addr()?, record.ttl))).collect();

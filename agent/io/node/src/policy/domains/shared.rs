@@ -47,7 +47,8 @@ impl Shared {
     pub(super) fn open(&self, learned: Vec<Resolution>) -> io::Result<()> {
         let mut table = lock(&self.table);
         let resolutions = lock(&self.resolutions);
-        let (openings, ipv6) = (resolutions.openings(learned), resolutions.ipv6());
+        let openings = resolutions.openings(learned);
+        let ipv6 = resolutions.ipv6();
         drop(resolutions);
         table.open_addresses(openings, ipv6)
     }
