@@ -63,12 +63,26 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
 const VERIFY_PAUSE: Pause = Pause { min: Duration::from_millis(100), cost_factor: 1 };
 /// Changes that are compiled together if they have queued up.
 const MAX_BATCH: usize = 1024;
-/// Why an ADD fails while no policies are known.
-const NO_LISTS: &str =
-    "the API server has not listed the network policies yet: `weave status` shows the reason";
-/// Why an ADD fails while the [`AttachGate`] is closed.
-const NO_PODS: &str = "the agent is still listing the pods that network policies select, which takes a while in a large \
-     cluster: the kubelet tries again, and `weave status` shows errors of the list";
+
+/// Why the kernel does not have the rules that a request has asked for.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EnforceError {
+    /// No policies are known.
+    #[error("the API server has not listed the network policies yet: `weave status` shows the reason")]
+    PoliciesNotListed,
+    /// The [`AttachGate`] is closed.
+    #[error(
+        "the agent is still listing the pods that network policies select, which takes a while in a large \
+         cluster: the kubelet tries again, and `weave status` shows errors of the list"
+    )]
+    PodsNotListed,
+    /// The kernel has refused the rules, for this reason.
+    #[error("cannot enforce network policies: {0}")]
+    Refused(String),
+    /// The task has ended, which it does only with the agent.
+    #[error("the agent is stopping")]
+    Stopping,
+}
 
 /// Access to the task that enforces network policies. Without a task, all functions do nothing.
 #[derive(Debug, Clone, Default)]
@@ -86,10 +100,10 @@ struct Connection {
 
 enum Request {
     /// A new pod and its UID.
-    Attach(PodPort, Option<String>, oneshot::Sender<Result<(), String>>),
+    Attach(PodPort, Option<String>, oneshot::Sender<Result<(), EnforceError>>),
     Detach(String),
     /// All objects of an agent without Kubernetes.
-    Containers(Box<ClusterState>, ContainerNames, oneshot::Sender<Result<(), String>>),
+    Containers(Box<ClusterState>, ContainerNames, oneshot::Sender<Result<(), EnforceError>>),
     /// All pods of this node, as of some moments ago.
     List(Vec<PodPort>),
     /// The IPv6 addresses of pods.
@@ -116,7 +130,7 @@ impl PolicyHandle {
     ///
     /// # Errors
     /// Returns an error if the policies are not known or the kernel refuses them. The pod must not start then.
-    pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), String> {
+    pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
         if pod.pod.is_none() {
             // The policies of a cluster apply only to its pods.
             return Ok(());
@@ -125,17 +139,15 @@ impl PolicyHandle {
     }
 
     /// Like [`Self::attach`], but also for a container that is no pod of Kubernetes.
-    pub async fn attach_container(&self, pod: PodPort, uid: Option<String>) -> Result<(), String> {
+    pub async fn attach_container(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
         let Some(Connection { requests, .. }) = &self.connection else { return Ok(()) };
         let deadline = Instant::now() + ATTACH_TIMEOUT;
-        timeout_at(deadline, self.gate.pass()).await.map_err(|_| NO_PODS.to_owned())?;
+        timeout_at(deadline, self.gate.pass()).await.map_err(|_| EnforceError::PodsNotListed)?;
         let (reply, committed) = oneshot::channel();
-        // The task ends only with the agent.
-        let stopping = || "the agent is stopping".to_owned();
-        requests.send(Request::Attach(pod, uid, reply)).await.map_err(|_| stopping())?;
+        requests.send(Request::Attach(pod, uid, reply)).await.map_err(|_| EnforceError::Stopping)?;
         match timeout_at(deadline, committed).await {
-            Ok(result) => result.map_err(|_| stopping())?,
-            Err(_) => Err(NO_LISTS.to_owned()),
+            Ok(result) => result.map_err(|_| EnforceError::Stopping)?,
+            Err(_) => Err(EnforceError::PoliciesNotListed),
         }
     }
 
@@ -144,10 +156,14 @@ impl PolicyHandle {
     ///
     /// # Errors
     /// Returns an error if the kernel refuses the rules. The task tries again by itself.
-    pub async fn set_containers(&self, cluster: ClusterState, names: ContainerNames) -> Result<(), String> {
+    pub async fn set_containers(
+        &self,
+        cluster: ClusterState,
+        names: ContainerNames,
+    ) -> Result<(), EnforceError> {
         let (reply, committed) = oneshot::channel();
         self.send(Request::Containers(Box::new(cluster), names, reply)).await;
-        committed.await.map_err(|_| "the agent is stopping".to_owned())?
+        committed.await.map_err(|_| EnforceError::Stopping)?
     }
 
     /// Returns the gate at which [`Self::attach`] waits.
@@ -201,7 +217,9 @@ impl PolicyHandle {
         let Some(connection) = &self.connection else { return BTreeMap::new() };
         let mut by_address = lock(&connection.resolutions).valid_by_pod();
         let boot_time = clock::boot_time();
-        by_address.values_mut().flatten().for_each(|resolution| resolution.expires += boot_time);
+        for resolution in by_address.values_mut().flatten() {
+            resolution.expires += boot_time;
+        }
         let name_pods = |compiler: &Compiler| {
             let named = by_address
                 .into_iter()
@@ -243,7 +261,7 @@ pub struct PolicyEngine {
     multicast_range: Option<Cidr>,
     startup: Startup,
     /// The ADDs that wait for a change of the kernel's rules.
-    waiting: Vec<oneshot::Sender<Result<(), String>>>,
+    waiting: Vec<oneshot::Sender<Result<(), EnforceError>>>,
     /// The search for existing connections that the policies forbid.
     cut_job: PacedJob,
     /// The comparison of the kernel's rules with the policies.
@@ -343,7 +361,7 @@ impl PolicyEngine {
 
     /// Returns when [`Self::work`] has something to do.
     fn next_work(&self) -> Instant {
-        let cut_due = self.cut_job.due().filter(|_| self.startup.may_enforce());
+        let cut_due = if self.startup.may_enforce() { self.cut_job.due() } else { None };
         let due = [self.startup.lists_due(), cut_due, self.saved.due(), self.verify_job.due()];
         due.into_iter().flatten().fold(self.denials_due, Instant::min)
     }
@@ -387,7 +405,9 @@ impl PolicyEngine {
             }
             Request::Containers(cluster, names, reply) => {
                 self.container_names = Some(names);
-                Change::to_reach(*cluster).into_iter().for_each(|change| self.update(change));
+                for change in Change::to_reach(*cluster) {
+                    self.update(change);
+                }
                 self.update_attached();
                 self.waiting.push(reply);
             }
@@ -417,17 +437,22 @@ impl PolicyEngine {
         if self.startup.has_pods() {
             self.domains.set_pods(&pods);
         }
-        let name = |pod: &PodPort| match &self.container_names {
+
+        let named =
+            pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, self.object_name(pod)?))).collect();
+        self.compiler.set_attached(named);
+
+        if let Some(range) = self.multicast_range {
+            let ports = pods.into_iter().filter_map(|pod| Some((ipv4(pod.address)?, pod.host_interface)));
+            self.compiler.cover_multicast(range, ports.collect());
+        }
+    }
+
+    /// Returns the name by which policies know a pod or a container.
+    fn object_name(&self, pod: &PodPort) -> Option<ObjectName> {
+        match &self.container_names {
             Some(names) => Some(names.get(pod)),
             None => name_of(pod),
-        };
-        self.compiler
-            .set_attached(pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, name(pod)?))).collect());
-        if let Some(range) = self.multicast_range {
-            self.compiler.cover_multicast(
-                range,
-                pods.into_iter().filter_map(|pod| Some((ipv4(pod.address)?, pod.host_interface))).collect(),
-            );
         }
     }
 
@@ -460,18 +485,22 @@ impl PolicyEngine {
     /// Announces these pods' addresses to the other nodes, because the API server may take seconds to report them. Skips those
     /// that it already reports.
     fn announce(&self, pods: &[PodPort]) {
-        let addresses = pods.iter().filter_map(|pod| {
-            let name = name_of(pod)?;
-            let address = ipv4(pod.address)?;
-            // Skip a pod if the API server's pod of this name has another UID. An announcement has no UID, so the other nodes
-            // would confuse the two.
-            let is_needed =
-                !self.compiler.is_reported(address, &name) && !self.compiler.has_other_uid(address);
-            let namespace = name.namespace.to_string();
-            let name = name.name.to_string();
-            is_needed.then_some(PodAddress { namespace, name, address })
-        });
-        let addresses: Vec<_> = addresses.collect();
+        let mut addresses = Vec::new();
+        for pod in pods {
+            let Some(name) = name_of(pod) else { continue };
+            let Some(address) = ipv4(pod.address) else { continue };
+            // Skip a pod if the API server's pod of this name has another UID. An announcement has no UID, so
+            // the other nodes would confuse the two.
+            if self.compiler.is_reported(address, &name) || self.compiler.has_other_uid(address) {
+                continue;
+            }
+            addresses.push(PodAddress {
+                namespace: name.namespace.to_string(),
+                name: name.name.to_string(),
+                address,
+            });
+        }
+
         if !self.compiler.cluster().policies.is_empty() && !addresses.is_empty() {
             // If the queue is full, the peers learn the addresses from the API server.
             let _ = self.inputs.new_pods.try_send(addresses);
@@ -503,22 +532,26 @@ impl PolicyEngine {
         }
         if self.denials_due <= now {
             self.denials_due = now + DENIALS_INTERVAL;
-            let denials = lock(&self.table).denials();
-            match denials {
-                Ok(denials) => {
-                    self.inputs
-                        .notes
-                        .set(ProblemKind::DeniedConnections, full_list_warning(&denials, &self.compiler));
-                    self.domains.handle_denials(&denials, &self.compiler);
-                    self.denials.update(denials, &self.compiler);
-                }
-                Err(error) => tracing::debug!(%error, "cannot read the denied connections"),
-            }
+            self.read_denials();
             self.publish();
             self.update_warnings(now);
         }
         if self.saved.due().is_some_and(|due| due <= now) {
             self.saved.write(|| self.compiler.small_snapshot());
+        }
+    }
+
+    fn read_denials(&mut self) {
+        let denials = lock(&self.table).denials();
+        match denials {
+            Ok(denials) => {
+                self.inputs
+                    .notes
+                    .set(ProblemKind::DeniedConnections, full_list_warning(&denials, &self.compiler));
+                self.domains.handle_denials(&denials, &self.compiler);
+                self.denials.update(denials, &self.compiler);
+            }
+            Err(error) => tracing::debug!(%error, "cannot read the denied connections"),
         }
     }
 
@@ -563,8 +596,10 @@ impl PolicyEngine {
     /// Brings the rules into the kernel, and answers the ADDs that wait for them.
     fn apply(&mut self, now: Instant) {
         let result = self.domains.apply(&mut self.compiler);
-        let error = result.as_ref().err().map(|error| format!("cannot enforce network policies: {error}"));
-        self.errors += u64::from(error.is_some());
+        let error = result.as_ref().err().map(|error| EnforceError::Refused(error.to_string()));
+        if error.is_some() {
+            self.errors += 1;
+        }
         if !matches!(result, Ok(false)) {
             self.cut_job.request(now);
             self.publish();
@@ -575,7 +610,7 @@ impl PolicyEngine {
                 let _ = reply.send(error.clone().map_or(Ok(()), Err));
             }
         }
-        self.inputs.notes.set(ProblemKind::RefusedRules, error);
+        self.inputs.notes.set(ProblemKind::RefusedRules, error.as_ref().map(ToString::to_string));
     }
 
     fn publish(&mut self) {

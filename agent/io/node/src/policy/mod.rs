@@ -18,7 +18,7 @@ mod warnings;
 pub use containers::ContainerNames;
 pub use denials::denied_by;
 pub use domains::DomainOptions;
-pub use engine::{Inputs, PolicyEngine, PolicyHandle};
+pub use engine::{EnforceError, Inputs, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
 pub use hold::PacketHold;
 pub use warnings::IPVS_PROBLEM;
