@@ -133,7 +133,10 @@ impl<'a> Admission<'a> {
                     ticked_at = Instant::now();
                     self.tick(ticked_at)
                 }
-                Wake::Ipsec => self.shortcut.as_ref().map_or(Ok(()), |it| it.suspend(&mut self.programs)),
+                Wake::Ipsec => match &self.shortcut {
+                    Some(shortcut) => shortcut.suspend(&mut self.programs),
+                    None => Ok(()),
+                },
                 Wake::Report => self.read_report(Instant::now()),
             };
             if let Err(error) = result {
@@ -151,12 +154,16 @@ impl<'a> Admission<'a> {
         let next_tick = ticked_at + if is_idle { IDLE_TICK } else { TICK };
         let until_tick = next_tick.saturating_duration_since(Instant::now());
         let takes_reports = self.report_counts.values().sum::<usize>() < MAX_REPORTS;
+
         let mut files = vec![PollFd::new(stop_pipe, PollFlags::IN)];
         let ipsec = self.shortcut.as_ref().and_then(Shortcut::ipsec);
-        files.extend(ipsec.map(|ipsec| PollFd::new(ipsec, PollFlags::IN)));
+        if let Some(ipsec) = ipsec {
+            files.push(PollFd::new(ipsec, PollFlags::IN));
+        }
         if takes_reports {
             files.push(PollFd::new(&self.programs.reports, PollFlags::IN));
         }
+
         let timeout = Timespec::try_from(until_tick)?;
         let ready_files = rustix::io::retry_on_intr(|| poll(&mut files, Some(&timeout)))?;
         if !files[0].revents().is_empty() {
@@ -268,6 +275,7 @@ impl<'a> Admission<'a> {
         let reports = self.report_counts.entry(flow.device).or_default();
         *reports += 1;
         ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
+
         let Some(input) = self.devices.towards(flow.tuple().source) else { return Ok(()) };
         if self.devices.qdiscs_of(&input)? == Qdiscs::Ingress {
             return Ok(());
@@ -279,6 +287,7 @@ impl<'a> Admission<'a> {
         if flow.device != input.index {
             return Ok(());
         }
+
         ensure!(self.permits.contains_key(&flow) || self.permits.len() < MAX_FLOWS, TOO_MANY);
         let Some(passage) = self.find_passage(flow)? else { return Ok(()) };
         self.grant_permit(flow, &input, &passage, now)
@@ -305,6 +314,7 @@ impl<'a> Admission<'a> {
         if self.permits.contains_key(&flow) && self.state_of(flow).is_cached() {
             return Ok(());
         }
+
         let skips_port =
             output.is_port && self.devices.qdiscs_of(output)? == Qdiscs::Default && output.has_only_witness();
         let mut entry = Entry::new(*translated, skips_port.then_some(output.index));
@@ -315,6 +325,7 @@ impl<'a> Admission<'a> {
             shortcut.review(uplink, &mut self.devices, &mut self.programs, now);
             entry.uplink = uplink;
         }
+
         self.programs.insert(flow, entry)?;
         let is_from_vxlan = input.is_vxlan();
         let expires_at = now + PERMIT_LIFETIME;

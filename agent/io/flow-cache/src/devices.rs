@@ -116,7 +116,7 @@ impl Devices {
             return self.towards([a, b, c, d].into()).filter(|device| device.is_port);
         }
         let is_port = self.names.is_port(&name);
-        (is_port || TUNNELS.contains(&name.as_str())).then_some(Device { index, name, is_port })
+        if is_port || TUNNELS.contains(&name.as_str()) { Some(Device { index, name, is_port }) } else { None }
     }
 
     pub(crate) const fn netlink(&self) -> &Netlink {

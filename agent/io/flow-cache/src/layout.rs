@@ -44,11 +44,19 @@ struct Ends {
 
 impl From<Tuple> for Ends {
     fn from(tuple: Tuple) -> Self {
-        let [source, destination] = [tuple.source, tuple.destination].map(|address| match address {
-            IpAddr::V4(address) => (u128::from(address.to_bits()) << 96).to_be_bytes(),
-            IpAddr::V6(address) => address.octets(),
-        });
-        Self { source, destination, ports: [tuple.source_port, tuple.destination_port].map(u16::to_be_bytes) }
+        Self {
+            source: padded_octets(tuple.source),
+            destination: padded_octets(tuple.destination),
+            ports: [tuple.source_port.to_be_bytes(), tuple.destination_port.to_be_bytes()],
+        }
+    }
+}
+
+/// Returns an address as the programs store it. Zeros follow an IPv4 address.
+fn padded_octets(address: IpAddr) -> [u8; 16] {
+    match address {
+        IpAddr::V4(address) => (u128::from(address.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(address) => address.octets(),
     }
 }
 

@@ -112,9 +112,11 @@ impl Shortcut {
         match underlay {
             Underlay::Ipv6 => Some("VXLAN to a peer uses IPv6"),
             Underlay::Unknown => Some("the uplink to a peer is unknown"),
-            Underlay::Uplink(index) => {
-                self.obstacles.get(&index)?.as_deref().or_else(|| (misses > MAX_MISSES).then_some(CHANGED))
-            }
+            Underlay::Uplink(index) => match self.obstacles.get(&index)? {
+                Some(obstacle) => Some(obstacle),
+                None if misses > MAX_MISSES => Some(CHANGED),
+                None => None,
+            },
         }
     }
 

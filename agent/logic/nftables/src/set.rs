@@ -81,7 +81,7 @@ impl KeyField {
         if let Self::Raw(layer, offset, length) = self {
             data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_PAYLOAD);
             data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
-                // Raw bytes have neither a protocol nor a field's name. nft counts layers from 1, and lengths in bits.
+                // Raw bytes have no protocol and no name. nft counts layers from 1, and lengths in bits.
                 data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_DESC, 0);
                 data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_TYPE, 0);
                 data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_BASE, layer as u32 + 1);

@@ -25,8 +25,8 @@ const SEQUENCE_OFFSETS: [u16; 2] = [CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY];
 const TCP_FLAGS: [u16; 2] = [CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, CTA_PROTOINFO_TCP_FLAGS_REPLY];
 /// The flags that harm a connection with gaps. The first shortens the timeout to five minutes, until the last
 /// data is acknowledged. The second makes a reset invalid if its sequence number is before the last
-/// acknowledgement that the kernel has seen. The numbers wrap around, so after a long gap that can hit a valid
-/// reset.
+/// acknowledgement that the kernel has seen. The numbers wrap around, so after a long gap that can hit a
+/// valid reset.
 const STRICT_FLAGS: u8 = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
 
 /// How the files with the timeouts of TCP's states begin.

@@ -131,8 +131,12 @@ impl Netlink {
 
 /// Returns the index of a route's output device.
 pub fn output_index_of(route: &RouteMessage) -> Option<u32> {
-    let index = |it: &RouteAttribute| if let RouteAttribute::Oif(index) = it { Some(*index) } else { None };
-    route.attributes.iter().find_map(index)
+    for attribute in &route.attributes {
+        if let RouteAttribute::Oif(index) = attribute {
+            return Some(*index);
+        }
+    }
+    None
 }
 
 /// Returns the IP address in an attribute of a route. `None` for another kind of address, such as an MPLS label.

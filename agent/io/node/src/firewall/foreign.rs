@@ -91,10 +91,11 @@ pub enum Manager {
 impl ForeignChain {
     /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
     pub(crate) fn find_legacy(family: IpFamily) -> Option<Self> {
-        iptables_legacy::has_filter_table(family).then(|| {
-            Self::read_legacy(family, NF_INET_FORWARD)
-                .unwrap_or_else(|| Self::new_legacy(family, false, None))
-        })
+        if !iptables_legacy::has_filter_table(family) {
+            return None;
+        }
+        let found = Self::read_legacy(family, NF_INET_FORWARD);
+        Some(found.unwrap_or_else(|| Self::new_legacy(family, false, None)))
     }
 
     /// Returns the chain of `iptables-legacy` for packets to this node, if the kernel has its filter table.
@@ -124,13 +125,11 @@ impl ForeignChain {
     }
 
     pub(crate) fn new_legacy(family: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {
-        let table = IPTABLES_TABLE.to_owned();
-        let chain = IPTABLES_FORWARD.to_owned();
         Self {
             family,
             table_family: legacy_program(family),
-            table,
-            chain,
+            table: IPTABLES_TABLE.to_owned(),
+            chain: IPTABLES_FORWARD.to_owned(),
             is_input: false,
             manager: None,
             drops_by_policy,
@@ -175,7 +174,10 @@ impl ForeignChain {
     pub(crate) fn list_if_opened(&self, netfilter: &Netlink) -> io::Result<Option<String>> {
         let may_be_opened =
             self.is_iptables() && (self.is_legacy() || !our_rules(netfilter, self.family)?.is_empty());
-        may_be_opened.then(|| run(self.program(), "-S", "")).transpose()
+        if !may_be_opened {
+            return Ok(None);
+        }
+        run(self.program(), "-S", "").map(Some)
     }
 
     /// Returns whether a later listing can reveal a change of the chain. It cannot if the chain's size is unknown.
@@ -231,28 +233,40 @@ fn chain_of_hook(
     list: &[u8],
     all_chains: &[Object],
 ) -> Option<ForeignChain> {
-    let number = |list, kind| Some(u32::from_be_bytes(attribute(list, kind)?.try_into().ok()?));
-    let text = |kind| Some(String::from_utf8_lossy(attribute(list, kind)?).trim_end_matches('\0').to_owned());
-    let table = text(NFTA_CHAIN_TABLE)?;
+    let table = read_text(list, NFTA_CHAIN_TABLE)?;
     // The agent's other tables have names such as `weave_policy`.
-    if number(attribute(list, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)? != wanted
+    if read_number(attribute(list, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)? != wanted
         || table.split('_').next() == Some(TABLE)
     {
         return None;
     }
     let mut of_table = all_chains.iter().filter(|chain| chain.text(NFTA_CHAIN_TABLE) == table);
-    let ufw = of_table.any(|chain| chain.name() == ufw_chain(family)).then_some(Manager::Ufw);
+    let manager = if table == FIREWALLD {
+        Some(Manager::Firewalld)
+    } else if of_table.any(|chain| chain.name() == ufw_chain(family)) {
+        Some(Manager::Ufw)
+    } else {
+        None
+    };
     Some(ForeignChain {
         family,
         table_family,
         is_input: wanted == NF_INET_LOCAL_IN,
-        manager: if table == FIREWALLD { Some(Manager::Firewalld) } else { ufw },
+        manager,
         table,
         rules_hash: None,
-        chain: text(NFTA_CHAIN_NAME)?,
-        drops_by_policy: number(list, NFTA_CHAIN_POLICY) == Some(NF_DROP),
-        size: number(list, NFTA_CHAIN_USE),
+        chain: read_text(list, NFTA_CHAIN_NAME)?,
+        drops_by_policy: read_number(list, NFTA_CHAIN_POLICY) == Some(NF_DROP),
+        size: read_number(list, NFTA_CHAIN_USE),
     })
+}
+
+fn read_number(list: &[u8], kind: u16) -> Option<u32> {
+    attribute(list, kind)?.try_into().ok().map(u32::from_be_bytes)
+}
+
+fn read_text(list: &[u8], kind: u16) -> Option<String> {
+    Some(String::from_utf8_lossy(attribute(list, kind)?).trim_end_matches('\0').to_owned())
 }
 
 /// Returns whether a container runtime or a network program writes this chain or table for itself. These change with each
@@ -273,13 +287,8 @@ pub(crate) fn insert_accept_rules(
     family: IpFamily,
     chains: &[ForeignChain],
 ) -> io::Result<Vec<String>> {
-    let has_forward_chain = |table_family| {
-        chains.iter().any(|it| {
-            it.table_family == table_family && it.table == IPTABLES_TABLE && it.chain == IPTABLES_FORWARD
-        })
-    };
     let mut changed = Vec::new();
-    if has_forward_chain(TableFamily::from(family).name()) {
+    if has_forward_chain(chains, TableFamily::from(family).name()) {
         let found = our_rules(netfilter, family)?;
         let missing = accept_rules(names, family)
             .filter(|(_, rule)| !found.iter().any(|found| rule.is_covered_by(found)));
@@ -292,10 +301,16 @@ pub(crate) fn insert_accept_rules(
             netfilter.transaction(&batch.finish())?;
         }
     }
-    if has_forward_chain(legacy_program(family)) {
+    if has_forward_chain(chains, legacy_program(family)) {
         changed.extend(accept_legacy(names, family)?);
     }
     Ok(changed)
+}
+
+fn has_forward_chain(chains: &[ForeignChain], table_family: &str) -> bool {
+    chains.iter().any(|it| {
+        it.table_family == table_family && it.table == IPTABLES_TABLE && it.chain == IPTABLES_FORWARD
+    })
 }
 
 /// Returns the accept rules, each with its text, as `iptables-nft` 1.8.9 to 1.8.13 writes them. The agent adds them by
@@ -317,6 +332,25 @@ struct DeviceMatch {
 }
 
 impl DeviceMatch {
+    fn input(pattern: &str) -> Self {
+        Self { is_input: true, is_negated: false, pattern: pattern.to_owned() }
+    }
+
+    fn output(pattern: &str) -> Self {
+        Self { is_input: false, is_negated: false, pattern: pattern.to_owned() }
+    }
+
+    fn negated(self) -> Self {
+        Self { is_negated: true, ..self }
+    }
+
+    /// Returns the condition as arguments of iptables.
+    fn arguments(&self) -> String {
+        let negation = if self.is_negated { "! " } else { "" };
+        let option = if self.is_input { "-i" } else { "-o" };
+        format!("{negation}{option} {}", self.pattern)
+    }
+
     fn add_to(&self, rule: Rule) -> Rule {
         let field = if self.is_input { Field::INPUT_NAME } else { Field::OUTPUT_NAME };
         let name =
@@ -326,26 +360,28 @@ impl DeviceMatch {
 }
 
 fn as_arguments(devices: &[DeviceMatch]) -> String {
-    let word = |DeviceMatch { is_input, is_negated, pattern }: &DeviceMatch| {
-        format!("{}{} {pattern}", if *is_negated { "! " } else { "" }, if *is_input { "-i" } else { "-o" })
-    };
-    devices.iter().map(word).collect::<Vec<_>>().join(" ")
+    devices.iter().map(DeviceMatch::arguments).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the conditions of each accept rule.
 fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
-    let from = |device: &str| DeviceMatch { is_input: true, is_negated: false, pattern: device.to_owned() };
-    let to = |device: &str| DeviceMatch { is_input: false, ..from(device) };
-    let not = |condition| DeviceMatch { is_negated: true, ..condition };
     let bridge = names.bridge;
     let ports = &format!("{}+", names.port_prefix);
     // The agent uses its second set of device names if Weave Net may have the usual ones.
     if !names.are_second() {
-        return [vec![from(bridge)], vec![to(bridge)], vec![to(ports)]];
+        return [
+            vec![DeviceMatch::input(bridge)],
+            vec![DeviceMatch::output(bridge)],
+            vec![DeviceMatch::output(ports)],
+        ];
     }
     // Weave Net's own rules and policies decide on the packets of its bridge.
     let old = USUAL.bridge;
-    [vec![from(bridge), not(to(old))], vec![not(from(old)), to(bridge)], vec![not(from(old)), to(ports)]]
+    [
+        vec![DeviceMatch::input(bridge), DeviceMatch::output(old).negated()],
+        vec![DeviceMatch::input(old).negated(), DeviceMatch::output(bridge)],
+        vec![DeviceMatch::input(old).negated(), DeviceMatch::output(ports)],
+    ]
 }
 
 /// Returns the rules in FORWARD with the agent's comment.
@@ -394,7 +430,9 @@ fn remove_accepts_of(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<St
     let rules = our_rules(netfilter, family)?;
     if !rules.is_empty() {
         let mut batch = Batch::new();
-        rules.iter().for_each(|rule| batch.delete_rule(rule));
+        for rule in &rules {
+            batch.delete_rule(rule);
+        }
         netfilter.transaction(&batch.finish())?;
         let count = rules.len();
         changed.push(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD"));

@@ -24,7 +24,8 @@ pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) 
     while let Some((rule, is_selected)) = pending.pop() {
         let is_selected = is_selected || SELECTORS.iter().any(|option| value(rule, option).is_some());
         let target = value(rule, "-j").or_else(|| value(rule, "-g"));
-        let chain = match target.filter(|_| can_match_pods(rule, names, range)) {
+        let target = if can_match_pods(rule, names, range) { target } else { None };
+        let chain = match target {
             Some("DROP" | "REJECT") if is_selected => return Some(rule),
             // Of ufw's chains, only this one has the rules of `ufw route`.
             Some("ufw-before-forward") => "ufw-user-forward",
@@ -44,28 +45,46 @@ fn value<'a>(rule: &'a str, option: &str) -> Option<&'a str> {
     rule.split('"').step_by(2).flat_map(str::split_whitespace).skip_while(|word| *word != option).nth(1)
 }
 
-/// Returns whether a pod can be the sender or the receiver of a packet that the rule matches.
-fn can_match_pods(rule: &str, names: &Names, range: Cidr) -> bool {
-    let is_negated = |option| rule.contains(&format!("! {option} "));
-    let fits_address = |option| match value(rule, option).and_then(|text| text.parse::<Cidr>().ok()) {
-        Some(network) if is_negated(option) => {
+fn is_negated(rule: &str, option: &str) -> bool {
+    rule.contains(&format!("! {option} "))
+}
+
+/// Returns whether an address of `range` can meet the rule's condition `-s` or `-d`.
+fn fits_address(rule: &str, option: &str, range: Cidr) -> bool {
+    match value(rule, option).and_then(|text| text.parse::<Cidr>().ok()) {
+        Some(network) if is_negated(rule, option) => {
             !(network.contains(range.first()) && network.contains(range.last()))
         }
         Some(network) => network.overlaps(range),
         None => true,
-    };
-    let is_ours = |pattern: &str| {
-        let matches =
-            |device: &str| pattern.strip_suffix('+').map_or(device == pattern, |it| device.starts_with(it));
-        names.is_port(pattern) || matches(names.port_prefix) || routed_devices(names).into_iter().any(matches)
-    };
-    let fits_device =
-        |option| value(rule, option).is_none_or(|pattern| is_ours(pattern) != is_negated(option));
+    }
+}
+
+/// Returns whether a device of the agent can meet the rule's condition `-i` or `-o`.
+fn fits_device(rule: &str, option: &str, names: &Names) -> bool {
+    let Some(pattern) = value(rule, option) else { return true };
+    let is_ours = names.is_port(pattern)
+        || matches_device(pattern, names.port_prefix)
+        || routed_devices(names).into_iter().any(|device| matches_device(pattern, device));
+    is_ours != is_negated(rule, option)
+}
+
+/// Compares a device's name with a pattern of iptables, in which a final `+` stands for any rest.
+fn matches_device(pattern: &str, device: &str) -> bool {
+    match pattern.strip_suffix('+') {
+        Some(prefix) => device.starts_with(prefix),
+        None => device == pattern,
+    }
+}
+
+/// Returns whether a pod can be the sender or the receiver of a packet that the rule matches.
+fn can_match_pods(rule: &str, names: &Names, range: Cidr) -> bool {
     // With second names, the agent's rules leave out the bridge of Weave Net.
     let is_for_weave_net =
         names.are_second() && ["-i", "-o"].iter().any(|it| value(rule, it) == Some(USUAL.bridge));
     !is_for_weave_net
-        && ((fits_address("-s") && fits_device("-i")) || (fits_address("-d") && fits_device("-o")))
+        && ((fits_address(rule, "-s", range) && fits_device(rule, "-i", names))
+            || (fits_address(rule, "-d", range) && fits_device(rule, "-o", names)))
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ mod old_network;
 mod routed;
 mod translations;
 
-use weave_nftables::{IpFamily, Table, TableFamily};
+use weave_nftables::{Chain, IpFamily, Table, TableFamily};
 
 pub use self::flow_log::{FIRST_CLIENT_PORT, FLOW_REQUESTS};
 pub(crate) use self::inputs::SkeletonInputs;
@@ -33,23 +33,9 @@ impl SkeletonInputs {
     /// Returns both tables without the elements of their sets.
     pub(crate) fn tables(&self) -> [Table; 2] {
         let has_ipv6 = self.ipv6.is_some();
-        let is_used = |set: &Set| {
-            (has_ipv6 || !Set::OF_IPV6.contains(set))
-                && (self.has_translations || !Set::OF_TRANSLATIONS.contains(set))
-                && !(self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(set))
-        };
-        let sets = || Set::ALL.into_iter().filter(is_used);
-        // The rules of these options add their counters themselves.
-        let optional = [DropReason::MulticastRate, DropReason::NoGateway];
-        let reasons = || DropReason::ALL.into_iter().filter(|reason| !optional.contains(reason));
-        let table = |table_family, chains| {
-            let counters = reasons().filter(|it| it.table_family() == table_family).map(DropReason::name);
-            let sets = sets().filter(|set| set.table_family() == table_family).map(Set::description);
-            Table { table_family, name: TABLE, counters: counters.collect(), sets: sets.collect(), chains }
-        };
-        let mut guard = table(TableFamily::Bridge, guard::chains(self.names, self.mac, has_ipv6));
+        let mut guard = self.table(TableFamily::Bridge, guard::chains(self.names, self.mac, has_ipv6));
         guard.sets.extend(DynamicSet::ALL.map(DynamicSet::description));
-        let mut routed = table(TableFamily::Inet, self.routed_chains());
+        let mut routed = self.table(TableFamily::Inet, self.routed_chains());
         if self.has_flow_log {
             flow_log::extend(&mut routed, self.names, IpFamily::enabled(has_ipv6));
         }
@@ -73,6 +59,32 @@ impl SkeletonInputs {
             old_network::extend(&mut routed, self.names, old, self.mesh_range);
         }
         [routed, guard]
+    }
+
+    /// Returns a table with these chains, and with the counters and sets of its family.
+    fn table(&self, table_family: TableFamily, chains: Vec<Chain>) -> Table {
+        let mut counters = Vec::new();
+        for reason in DropReason::ALL {
+            // The rules of these options add their counters themselves.
+            let is_optional = matches!(reason, DropReason::MulticastRate | DropReason::NoGateway);
+            if !is_optional && reason.table_family() == table_family {
+                counters.push(reason.name());
+            }
+        }
+
+        let mut sets = Vec::new();
+        for set in Set::ALL {
+            if self.uses(set) && set.table_family() == table_family {
+                sets.push(set.description());
+            }
+        }
+        Table { table_family, name: TABLE, counters, sets, chains }
+    }
+
+    fn uses(&self, set: Set) -> bool {
+        (self.ipv6.is_some() || !Set::OF_IPV6.contains(&set))
+            && (self.has_translations || !Set::OF_TRANSLATIONS.contains(&set))
+            && !(self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(&set))
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -
         let old = observed.sets.get(set).into_iter().flatten().find(|old| old.key == new.key);
         remove.extend(old.map(|old| (*set, old.clone())));
     }
-    (!add.is_empty()).then_some(Change::Elements { add, remove })
+    if add.is_empty() { None } else { Some(Change::Elements { add, remove }) }
 }
 
 /// Returns the change that must come after all other steps: the removal of elements.
@@ -67,7 +67,7 @@ pub(crate) fn removals_unless_replaced(desired: &Ruleset, observed: &ObservedRul
 /// Returns the elements to remove, for tables that differ at most in their elements.
 pub(crate) fn element_removals(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     let remove = differences(desired, observed, |wanted, found| found - wanted);
-    (!remove.is_empty()).then_some(Change::Elements { add: BTreeSet::new(), remove })
+    if remove.is_empty() { None } else { Some(Change::Elements { add: BTreeSet::new(), remove }) }
 }
 
 pub(super) fn reason_to_replace(desired: &Ruleset, observed: &ObservedRuleset) -> Option<String> {

@@ -89,7 +89,7 @@ impl Excess {
                 labels(&self.unlisted_ports, pods)
             ));
         }
-        (!parts.is_empty()).then(|| parts.join("; "))
+        if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 }
 

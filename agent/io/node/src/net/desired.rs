@@ -53,13 +53,16 @@ const MAX_NAME_LEN: usize = 15;
 pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     validate(spec)?;
     let (spec, skipped) = without_invalid(spec);
-    let (spec, names) = (&spec, spec.options.names);
+    let spec = &spec;
+    let names = spec.options.names;
+
     let devices = devices(spec);
     let mut addresses = BTreeSet::new();
     if let Some(own) = spec.address {
         addresses.extend(devices.keys().map(|&device| (device, own)));
     }
     addresses.extend(spec.extra_addresses.iter().map(|&address| (names.bridge, address)));
+
     let mut neighbours = BTreeMap::new();
     let mut tunnels = BTreeMap::new();
     for peer in &spec.peers {
@@ -70,11 +73,13 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
         tunnels.insert((device, mac), underlay);
         tunnels.insert((device, probe_mac(peer.peer)), underlay);
     }
+
     let mut ports = BTreeMap::new();
     for pod in &spec.pods {
         neighbours.insert((names.bridge, pod.address), Mac(pod.mac));
         ports.insert(pod.host_interface.clone(), PortPod::from(pod));
     }
+
     let mut state = DesiredState {
         names,
         sysctls: sysctl::desired(names.bridge, devices.keys().copied(), spec.options.ipv6.is_some()),
@@ -144,35 +149,46 @@ fn devices(spec: &NodeSpec) -> BTreeMap<&'static str, Device> {
 }
 
 fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
-    let key = |destination| RouteKey { destination, metric: 0 };
     let mut routes = BTreeMap::new();
     if let Some(source) = spec.address {
         for peer in &spec.peers {
-            // A route needs an MTU only if its path is narrower than the devices.
-            let mtu = peer.mtu.filter(|&mtu| mtu < spec.mtu).map(|mtu| mtu.max(MIN_MTU));
-            let route = match peer.underlay {
-                Some(underlay) if !peer.uses_tun => {
-                    let device = vxlan_device(underlay).to_owned();
-                    Route::Via { device, gateway: peer.overlay, source, mtu }
-                }
-                _ => Route::Direct { device: TUN.to_owned(), source: Some(source), mtu },
-            };
-            routes.extend(peer.ranges.iter().map(|&range| (key(range), route.clone())));
+            let route = route_to_peer(spec, peer, source);
+            for &destination in peer.ranges.iter() {
+                routes.insert(RouteKey { destination, metric: 0 }, route.clone());
+            }
         }
-        // With this route, the node's own queries have a source address that the DNS server accepts.
-        let dns = spec.options.serves_dns.then(|| Cidr::host(DNS_ADDRESS.into()));
-        for &range in spec.own_ranges.iter().chain(&dns) {
-            let device = spec.options.names.bridge.to_owned();
-            routes.insert(key(range), Route::Direct { device, source: Some(source), mtu: None });
+
+        let to_bridge = Route::on_device(spec.options.names.bridge, Some(source));
+        for &destination in &spec.own_ranges {
+            routes.insert(RouteKey { destination, metric: 0 }, to_bridge.clone());
+        }
+        if spec.options.serves_dns {
+            // With this route, the node's own queries have a source address that the DNS server accepts.
+            routes.insert(RouteKey::host(DNS_ADDRESS.into()), to_bridge);
         }
     }
+
     for pod in &spec.pods {
         routes.insert(RouteKey::host(pod.address), Route::on_device(&pod.host_interface, spec.address));
     }
+
     for destination in [spec.mesh_range].into_iter().chain(spec.options.unreachable_ipv6.iter().copied()) {
         routes.insert(RouteKey { destination, metric: UNREACHABLE_METRIC }, Route::Unreachable);
     }
     routes
+}
+
+/// Returns the route for a peer's ranges. `source` is this node's address.
+fn route_to_peer(spec: &NodeSpec, peer: &PeerSpec, source: IpAddr) -> Route {
+    // A route needs an MTU only if its path is narrower than the devices.
+    let mtu = peer.mtu.filter(|&mtu| mtu < spec.mtu).map(|mtu| mtu.max(MIN_MTU));
+    match peer.underlay {
+        Some(underlay) if !peer.uses_tun => {
+            let device = vxlan_device(underlay).to_owned();
+            Route::Via { device, gateway: peer.overlay, source, mtu }
+        }
+        _ => Route::Direct { device: TUN.to_owned(), source: Some(source), mtu },
+    }
 }
 
 /// Checks the node's own part of the spec.
@@ -214,8 +230,10 @@ pub(super) fn peer_problem(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> {
     if underlay.is_none() && !uses_tun {
         return Some(format!("peer {peer} has no underlay address"));
     }
-    let lacks_tun = *uses_tun && !spec.has_tun;
-    lacks_tun.then(|| format!("peer {peer} needs the device {TUN}, which this node does not have"))
+    if *uses_tun && !spec.has_tun {
+        return Some(format!("peer {peer} needs the device {TUN}, which this node does not have"));
+    }
+    None
 }
 
 /// Returns why a pod cannot be attached.

@@ -64,13 +64,14 @@ impl ChangedKeys {
 /// The VXLAN device for IPv6 is desired only while a peer needs it. If unselected peers need it, the one with the lowest name
 /// is added, so that the device stays. Both excerpts of a change have the same unselected peers, and so add the same one.
 fn select_peers(spec: &NodeSpec, is_wanted: impl Fn(&PeerSpec) -> bool) -> Vec<PeerSpec> {
-    let needs_ipv6 = |peer: &&PeerSpec| {
-        peer.underlay.is_some_and(|it| it.is_ipv6() && is_valid_underlay(spec, it))
-            && peer_problem(spec, peer).is_none()
-    };
     let (wanted, others): (Vec<_>, Vec<_>) = spec.peers.iter().partition(|peer| is_wanted(peer));
-    let keeps_ipv6_device = others.into_iter().filter(needs_ipv6).min();
+    let keeps_ipv6_device = others.into_iter().filter(|peer| needs_ipv6_device(spec, peer)).min();
     keeps_ipv6_device.into_iter().chain(wanted).cloned().collect()
+}
+
+fn needs_ipv6_device(spec: &NodeSpec, peer: &PeerSpec) -> bool {
+    peer.underlay.is_some_and(|it| it.is_ipv6() && is_valid_underlay(spec, it))
+        && peer_problem(spec, peer).is_none()
 }
 
 /// Returns the excerpt for the objects that do not belong to peers, with these pods. It keeps the invalid peers, so that the
@@ -88,10 +89,11 @@ pub(super) fn without_peers(spec: &NodeSpec, pods: Vec<PodPort>) -> NodeSpec {
 /// Returns the excerpts of two specs for the change between them, both with these pods. `None` if more than peers and
 /// ranges have changed.
 pub(super) fn of_change(before: &NodeSpec, after: &NodeSpec, pods: &[PodPort]) -> Option<[NodeSpec; 2]> {
-    (settings(before) == settings(after)).then(|| {
-        let keys = ChangedKeys::new(before, after);
-        [before, after].map(|spec| keys.excerpt(spec, pods))
-    })
+    if settings(before) != settings(after) {
+        return None;
+    }
+    let keys = ChangedKeys::new(before, after);
+    Some([keys.excerpt(before, pods), keys.excerpt(after, pods)])
 }
 
 /// Returns the spec without peers, ranges and pods.
@@ -118,7 +120,8 @@ fn changed<'a, T: Ord>(mut before: &'a [T], mut after: &'a [T]) -> Vec<&'a T> {
     before = &before[start..];
     after = &after[start..];
     let end = before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
-    let [before, after] = [before, after].map(|list| BTreeSet::from_iter(&list[..list.len() - end]));
+    let before = BTreeSet::from_iter(&before[..before.len() - end]);
+    let after = BTreeSet::from_iter(&after[..after.len() - end]);
     before.symmetric_difference(&after).copied().collect()
 }
 

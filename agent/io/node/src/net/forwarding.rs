@@ -115,10 +115,14 @@ impl ProbeResult {
                 .ok()?
                 .iter()
                 .any(ForeignChain::drops_by_default),
-            test_address: forward_probe::unused_address(spec).filter(|_| !untested.is_empty()),
+            test_address: if untested.is_empty() { None } else { forward_probe::unused_address(spec) },
             untested,
         };
-        (!self.is_inconclusive || self.blockages.iter().any(Blockage::separates_pods)).then_some(snapshot)
+        if !self.is_inconclusive || self.blockages.iter().any(Blockage::separates_pods) {
+            Some(snapshot)
+        } else {
+            None
+        }
     }
 
     fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>) {
@@ -170,8 +174,8 @@ impl ProbeResult {
             (_, Verdict::Dropped) => Some(Traffic::ToOutside),
             _ => None,
         };
-        for traffic in forwarded.into_iter().chain((verdicts.dns == Verdict::Dropped).then_some(Traffic::Dns))
-        {
+        let dns = if verdicts.dns == Verdict::Dropped { Some(Traffic::Dns) } else { None };
+        for traffic in forwarded.into_iter().chain(dns) {
             self.blockages.extend(self.blockage(spec, range, traffic));
         }
         Ok(())
@@ -182,7 +186,11 @@ impl ProbeResult {
         let place = (IpFamily::of(range.first()), traffic == Traffic::Dns);
         let passed = self.chains.iter().filter(|chain| (chain.family, chain.is_input) == place);
         let suspects: Vec<_> = passed.filter(|chain| chain.can_drop()).cloned().collect();
-        (!suspects.is_empty()).then_some(Blockage { traffic, range, names: spec.options.names, suspects })
+        if suspects.is_empty() {
+            None
+        } else {
+            Some(Blockage { traffic, range, names: spec.options.names, suspects })
+        }
     }
 }
 

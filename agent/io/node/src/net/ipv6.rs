@@ -29,31 +29,44 @@ const DEFAULT_METRIC: u32 = 1024;
 /// Adds the IPv6 twin of each address, neighbour and route.
 pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range, own_ranges: &[Cidr]) {
     let names = state.names;
-    let twin = |address: IpAddr| range.address(address).map(IpAddr::V6);
     for (device, address) in state.addresses.clone() {
-        state.addresses.extend(twin(address).map(|twin| (device, twin)));
+        if let Some(twin) = twin_address(range, address) {
+            state.addresses.insert((device, twin));
+        }
     }
     state.addresses.insert((names.bridge, IPV6_GATEWAY.into()));
+
     for ((device, address), mac) in state.neighbours.clone() {
         let is_pod = device == names.bridge;
-        let neighbour = if is_pod { twin(address) } else { next_hop(address).map(IpAddr::V6) };
-        state.neighbours.extend(neighbour.map(|neighbour| ((device, neighbour), mac)));
+        let neighbour = if is_pod { twin_address(range, address) } else { next_hop(address).map(IpAddr::V6) };
+        if let Some(neighbour) = neighbour {
+            state.neighbours.insert((device, neighbour), mac);
+        }
     }
+
     let mut routes = Vec::new();
     for (key, route) in &state.routes {
         let Some(destination) = range.part(key.destination) else { continue };
         // Metric 0 becomes the kernel's default. The unreachable route keeps its higher metric.
         let twin_key = RouteKey { destination, metric: key.metric.max(DEFAULT_METRIC) };
         let is_own_range = own_ranges.contains(&key.destination);
-        routes.extend(twin_route(names, route, range, is_own_range).map(|twin| (twin_key, twin)));
+        if let Some(twin) = twin_route(names, route, range, is_own_range) {
+            routes.push((twin_key, twin));
+        }
     }
     state.routes.extend(routes);
 }
 
+fn twin_address(range: Ipv6Range, address: IpAddr) -> Option<IpAddr> {
+    range.address(address).map(IpAddr::V6)
+}
+
+fn twin_mtu(mtu: Option<u32>) -> Option<u32> {
+    mtu.map(|mtu| mtu.max(IPV6_MIN_MTU))
+}
+
 /// Returns the IPv6 twin of a route. `None` for the route to a single pod, which the route for the own range replaces.
 fn twin_route(names: &Names, route: &Route, range: Ipv6Range, is_own_range: bool) -> Option<Route> {
-    let twin = |address: &IpAddr| range.address(*address).map(IpAddr::V6);
-    let at_least = |mtu: &Option<u32>| mtu.map(|mtu| mtu.max(IPV6_MIN_MTU));
     Some(match route {
         Route::Direct { device, .. } if names.is_port(device) && !is_own_range => return None,
         Route::Direct { device, source, mtu } => {
@@ -62,21 +75,21 @@ fn twin_route(names: &Names, route: &Route, range: Ipv6Range, is_own_range: bool
             let device = if is_own_range { names.bridge } else { device };
             Route::Direct {
                 device: device.to_owned(),
-                source: source.as_ref().and_then(twin),
-                mtu: at_least(mtu),
+                source: source.and_then(|source| twin_address(range, source)),
+                mtu: twin_mtu(*mtu),
             }
         }
         Route::Via { device, gateway, source, mtu } => Route::Via {
             device: device.clone(),
             gateway: next_hop(*gateway)?.into(),
-            source: twin(source)?,
-            mtu: at_least(mtu),
+            source: twin_address(range, *source)?,
+            mtu: twin_mtu(*mtu),
         },
         Route::Unreachable | Route::Other(_) => route.clone(),
     })
 }
 
-/// Returns why the node's kernel cannot carry IPv6 in an overlay with this MTU, and what helps.
+/// Returns why the node's kernel cannot carry IPv6 in an overlay with this MTU, and the fix.
 pub fn obstacle(sysctl_root: &Path, mtu: u32) -> Option<String> {
     let sysctls = Sysctls::new(sysctl_root);
     if !sysctls.has_ipv6() {
@@ -85,7 +98,10 @@ pub fn obstacle(sysctl_root: &Path, mtu: u32) -> Option<String> {
     if sysctls.read("net/ipv6/conf/all/disable_ipv6").ok().flatten().is_some_and(|value| value != "0") {
         return Some("IPv6 is disabled: set net.ipv6.conf.all.disable_ipv6 to 0".to_owned());
     }
-    (mtu < IPV6_MIN_MTU).then(|| {
-        format!("the MTU of pods is {mtu}, and IPv6 needs {IPV6_MIN_MTU}: raise --mtu {HOW_TO_SET} or the MTU between the nodes")
-    })
+    if mtu < IPV6_MIN_MTU {
+        return Some(format!(
+            "the MTU of pods is {mtu}, and IPv6 needs {IPV6_MIN_MTU}: raise --mtu {HOW_TO_SET} or the MTU between the nodes"
+        ));
+    }
+    None
 }

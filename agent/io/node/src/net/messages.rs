@@ -216,23 +216,27 @@ pub(crate) fn device_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind), LinkInfo::Data(data)])
 }
 
+/// Returns the request that creates a device with the settings of its kind, and sets it up.
+fn create_with(name: &str, device: &Device, info: LinkAttribute, mtu: u32) -> Vec<u8> {
+    let mac = LinkAttribute::Address(device.mac.0.to_vec());
+    let group = LinkAttribute::Group(device.kind.group());
+    create(NewLink(up(by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info]))))
+}
+
 fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
-    let create_with = |info, mtu| {
-        let mac = LinkAttribute::Address(device.mac.0.to_vec());
-        let group = LinkAttribute::Group(device.kind.group());
-        create(NewLink(up(by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info]))))
-    };
     match device.kind {
         // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation, or to the
         // current value, does not count. So create the bridge with another MTU, and then change it.
         DeviceKind::Bridge => {
             let info = device_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(device.has_multicast)));
             let set_mtu = modify_device(by_name(name, [LinkAttribute::Mtu(device.mtu)]));
-            vec![create_with(info, device.mtu - 1), set_mtu]
+            vec![create_with(name, device, info, device.mtu - 1), set_mtu]
         }
-        DeviceKind::Vxlan => vec![create_with(vxlan_info(names, None), device.mtu)],
+        DeviceKind::Vxlan => vec![create_with(name, device, vxlan_info(names, None), device.mtu)],
         // The local address `::` makes the device use an IPv6 socket.
-        DeviceKind::Vxlan6 => vec![create_with(vxlan_info(names, Some(Ipv6Addr::UNSPECIFIED)), device.mtu)],
+        DeviceKind::Vxlan6 => {
+            vec![create_with(name, device, vxlan_info(names, Some(Ipv6Addr::UNSPECIFIED)), device.mtu)]
+        }
         // The data plane creates it. A plan has no step for it.
         DeviceKind::Tun => Vec::new(),
     }
@@ -246,7 +250,9 @@ fn bridge_settings(has_multicast: bool) -> Vec<InfoBridge> {
         InfoBridge::MulticastSnooping(has_multicast),
         InfoBridge::MulticastQuerier(has_multicast),
     ];
-    settings.extend(has_multicast.then_some(InfoBridge::MulticastHashMax(MAX_BRIDGE_GROUPS)));
+    if has_multicast {
+        settings.push(InfoBridge::MulticastHashMax(MAX_BRIDGE_GROUPS));
+    }
     settings
 }
 
@@ -272,8 +278,11 @@ fn vxlan_info(names: &Names, local: Option<Ipv6Addr>) -> LinkAttribute {
 }
 
 fn change_device(index: u32, change: &DeviceChange) -> Vec<Vec<u8>> {
-    let tos = change.inherit_tos.then(|| inherit_tos(index));
-    std::iter::once(adjust_device(index, change)).chain(tos).collect()
+    let mut messages = vec![adjust_device(index, change)];
+    if change.inherit_tos {
+        messages.push(inherit_tos(index));
+    }
+    messages
 }
 
 /// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.
@@ -285,8 +294,11 @@ fn inherit_tos(index: u32) -> Vec<u8> {
 /// Changes attributes of an existing device, and sets it up.
 fn adjust_device(index: u32, change: &DeviceChange) -> Vec<u8> {
     let mut bridge = if change.resets_bridge { bridge_settings(change.has_multicast) } else { Vec::new() };
-    bridge.extend(change.stops_vlan_filter.then_some(InfoBridge::VlanFiltering(false)));
-    let info = (!bridge.is_empty()).then(|| device_info(InfoKind::Bridge, InfoData::Bridge(bridge)));
+    if change.stops_vlan_filter {
+        bridge.push(InfoBridge::VlanFiltering(false));
+    }
+    let info =
+        if bridge.is_empty() { None } else { Some(device_info(InfoKind::Bridge, InfoData::Bridge(bridge))) };
     let mut message = up(by_index(index, info));
     message.attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     message.attributes.extend(change.mtu.map(LinkAttribute::Mtu));
@@ -390,8 +402,11 @@ fn route_message(
         Route::Unreachable | Route::Other(_) => (None, None),
     };
     if let Some(mtu) = mtu {
-        let lock = key.destination.first().is_ipv6().then_some(RouteMetric::Lock(LOCK_MTU));
-        let metrics = lock.into_iter().chain([RouteMetric::Mtu(mtu)]).collect();
+        let mut metrics = Vec::new();
+        if key.destination.first().is_ipv6() {
+            metrics.push(RouteMetric::Lock(LOCK_MTU));
+        }
+        metrics.push(RouteMetric::Mtu(mtu));
         message.attributes.push(RouteAttribute::Metrics(metrics));
     }
     message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));

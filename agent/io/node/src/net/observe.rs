@@ -23,7 +23,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{Mac, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, routed_devices};
 use weave_kernel::netlink::route::{decode, ip_of};
 use weave_kernel::{KernelError, Netlink};
-use weave_nftables::IpFamily;
+use weave_nftables::{IpFamily, address_from};
 use weave_proto::{Cidr, Names};
 
 use super::messages::{self, Indices};
@@ -192,6 +192,7 @@ pub(super) fn observe(
     let mut observed =
         ObservedState { devices: devices(netlink)?, kernel_has_ipv6, ..ObservedState::default() };
     let by_index = names_by_index(&observed.devices);
+
     // If pods have no IPv6, it is disabled on the agent's devices, so these have no IPv6 addresses or neighbours. IPv6 routes
     // and rules can be left from an earlier run, and are read below.
     let families = IpFamily::enabled(kernel_has_ipv6 && desired.ipv6.is_some());
@@ -207,6 +208,7 @@ pub(super) fn observe(
             observed.tunnels.extend(entries.into_iter().map(|(mac, underlay)| ((name, mac), underlay)));
         }
     }
+
     // A local pass skips the routes and neighbours of the tunnel devices, because each peer has some.
     let skipped: Vec<u32> = match scope {
         Scope::Local => {
@@ -227,15 +229,20 @@ pub(super) fn observe(
     if scope == Scope::Local {
         observed.assume_peers(desired);
     }
+
     observed.rules = RoutingRules::observe(netlink, IpFamily::V4)?;
     if observed.kernel_has_ipv6 {
         observed.ipv6_rules = RoutingRules::observe(netlink, IpFamily::V6)?;
     }
+
     for key in desired.sysctls.keys().map(String::as_str).chain([sysctl::ALL_REVERSE_PATH]) {
         let value =
             sysctls.read(key).map_err(|error| KernelError::Observe { what: "kernel settings", error })?;
-        observed.sysctls.extend(value.map(|value| (key.to_owned(), value)));
+        if let Some(value) = value {
+            observed.sysctls.insert(key.to_owned(), value);
+        }
     }
+
     // A pod may have been deleted while these lists were read. Later lists then lack its routes and neighbours. Leave
     // out its device, too, or these would look like changes by another program.
     let remaining = devices(netlink)?;
@@ -275,7 +282,11 @@ fn parse_device(message: &LinkMessage) -> Option<(String, ObservedDevice)> {
             LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
             LinkAttribute::Group(group) => device.group = *group,
             LinkAttribute::Controller(index) => device.master = Some(*index),
-            LinkAttribute::LinkInfo(info) => info.iter().for_each(|info| add_device_info(&mut device, info)),
+            LinkAttribute::LinkInfo(list) => {
+                for info in list {
+                    add_device_info(&mut device, info);
+                }
+            }
             _ => {}
         }
     }
@@ -358,12 +369,12 @@ fn unwanted_vxlan_setting(info: &InfoVxlan) -> Option<&'static str> {
 
 /// Returns whether a port has the flags that [`messages`] gives the port of a pod.
 fn has_port_flags(list: &[InfoBridgePort], has_multicast: bool) -> bool {
-    let is_right = |info: &InfoBridgePort| match info {
+    let are_right = list.iter().all(|info| match info {
         InfoBridgePort::Learning(on) | InfoBridgePort::UnicastFlood(on) | InfoBridgePort::Isolated(on) => !on,
         InfoBridgePort::BroadcastFlood(on) => *on == has_multicast,
         _ => true,
-    };
-    list.contains(&InfoBridgePort::HairpinMode(true)) && list.iter().all(is_right)
+    });
+    list.contains(&InfoBridgePort::HairpinMode(true)) && are_right
 }
 
 /// Lists the addresses of the device with this name and index.
@@ -424,7 +435,7 @@ fn neighbours(netlink: &Netlink, skipped: &[u32], family: IpFamily) -> Result<Ve
         let index = raw::device_index(payload).filter(|index| !skipped.contains(index))?;
         let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
         let (address, mac) = neighbour_addresses(&message);
-        let mac = mac.filter(|_| message.header.state == NeighbourState::Permanent);
+        let mac = if message.header.state == NeighbourState::Permanent { mac } else { None };
         Some(Neighbour { index, address: address?, mac })
     })
 }
@@ -447,10 +458,7 @@ fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
         NeighbourAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
-        NeighbourAddress::Other(bytes) => {
-            let v4 = <[u8; 4]>::try_from(bytes.as_slice()).map(IpAddr::from);
-            v4.or_else(|_| <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from)).ok()
-        }
+        NeighbourAddress::Other(bytes) => address_from(bytes),
         _ => None,
     }
 }
@@ -460,7 +468,7 @@ pub(crate) fn tunnels(netlink: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)
     netlink.list_with("tunnel forwarding entries", messages::list_tunnels(index), |kind, payload| {
         let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
         let (address, mac) = neighbour_addresses(&message);
-        (message.header.ifindex == index).then_some((mac?, address?))
+        if message.header.ifindex == index { Some((mac?, address?)) } else { None }
     })
 }
 

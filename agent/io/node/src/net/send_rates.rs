@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weave_proto::Names;
 
@@ -31,29 +31,43 @@ impl SendRates {
     }
 
     fn update(&mut self, names: &Names, devices: &str, now: Instant) -> BTreeMap<String, u64> {
-        let of_port = |line: &str| {
-            let (name, counters) = line.trim_start().split_once(':')?;
-            let received = counters.split_whitespace().next()?.parse().ok()?;
-            name.starts_with(names.port_prefix).then(|| (name.to_owned(), received))
-        };
-        let before = std::mem::replace(&mut self.bytes, devices.lines().filter_map(of_port).collect());
+        let before = std::mem::take(&mut self.bytes);
+        for (name, received) in devices.lines().filter_map(received_bytes) {
+            if name.starts_with(names.port_prefix) {
+                self.bytes.insert(name.to_owned(), received);
+            }
+        }
         let Some(since) = self.measured_at.replace(now) else { return BTreeMap::new() };
-        let rate = |(port, bytes): (&String, &u64)| {
+
+        let mut rates = Vec::new();
+        for (port, bytes) in &self.bytes {
             let sent = bytes.saturating_sub(before.get(port).copied().unwrap_or(0));
-            let rate =
-                u64::try_from((u128::from(sent) * 8000).checked_div((now - since).as_millis())?).ok()?;
-            (rate >= MIN_BITS_PER_SECOND).then(|| (port.clone(), rate))
-        };
-        let mut rates: Vec<_> = self.bytes.iter().filter_map(rate).collect();
+            if let Some(rate) = bits_per_second(sent, now - since)
+                && rate >= MIN_BITS_PER_SECOND
+            {
+                rates.push((port.clone(), rate));
+            }
+        }
         rates.sort_by_key(|&(_, rate)| Reverse(rate));
         rates.into_iter().take(MAX_PORTS).collect()
     }
 }
 
+/// Reads a line of /proc/net/dev: the name of a device, and the bytes that it has received.
+fn received_bytes(line: &str) -> Option<(&str, u64)> {
+    let (name, counters) = line.trim_start().split_once(':')?;
+    let received = counters.split_whitespace().next()?.parse().ok()?;
+    Some((name, received))
+}
+
+/// Returns `None` if less than a millisecond has elapsed.
+fn bits_per_second(bytes: u64, elapsed: Duration) -> Option<u64> {
+    let rate = (u128::from(bytes) * 8000).checked_div(elapsed.as_millis())?;
+    u64::try_from(rate).ok()
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use weave_proto::names::USUAL;
 
     use super::*;

@@ -52,7 +52,7 @@ fn recently_used_peer(entry: &[u8], span: u32) -> Option<PeerName> {
     // No peer has the MAC address of a probe entry.
     let is_probe_entry = peer.mac() != mac;
     let was_used = used != updated && used <= span;
-    (was_used && !is_probe_entry).then_some(peer)
+    if was_used && !is_probe_entry { Some(peer) } else { None }
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ impl WatchFilter {
                 if name == self.names.bridge || self.names.is_port(name) {
                     return Some(Scope::Local);
                 }
-                (is_our_device || is_own_device(self.names, name)).then_some(Scope::Complete)
+                if is_our_device || is_own_device(self.names, name) { Some(Scope::Complete) } else { None }
             }
             RTM_NEWADDR | RTM_DELADDR if is_our_device => Some(Scope::Complete),
             RTM_NEWROUTE | RTM_DELROUTE
@@ -111,13 +111,13 @@ impl WatchFilter {
             RTM_NEWRULE | RTM_DELRULE => Some(Scope::Complete),
             RTM_NEWNEIGH | RTM_DELNEIGH if is_tunnel => {
                 let is_peer = raw::destination(payload).is_some_and(|address| self.can_be_next_hop(address));
-                (is_forwarding_entry || is_peer).then_some(Scope::Complete)
+                if is_forwarding_entry || is_peer { Some(Scope::Complete) } else { None }
             }
             // Only the neighbours of pods count, because others change whenever a program scans the range.
             RTM_NEWNEIGH | RTM_DELNEIGH if is_our_device => {
                 let address = raw::destination(payload).map(|address| to_ipv4(self.ipv6, address));
                 let is_pod = address.is_some_and(|address| self.neighbours.contains(&address));
-                (is_forwarding_entry || is_pod).then_some(Scope::Local)
+                if is_forwarding_entry || is_pod { Some(Scope::Local) } else { None }
             }
             RTM_NEWNETCONF if self.has_our_setting(payload) => Some(Scope::Local),
             _ => None,
@@ -221,24 +221,30 @@ impl UnderlayWatch {
 
     /// Waits until the MTU of an existing device changes, or an address is added or removed.
     pub async fn changed(&mut self) {
-        let classify = &mut |header: Header, payload: &[u8]| {
-            let index = raw::device_index(payload)?;
-            match header.kind {
-                RTM_NEWADDR | RTM_DELADDR => Some(()),
-                RTM_NEWLINK => {
-                    let mtu = raw::device_mtu(payload)?;
-                    let before = self.mtus.insert(index, mtu)?;
-                    (before != mtu).then_some(())
-                }
-                // A device that has only left a bridge still exists.
-                RTM_DELLINK if !raw::is_about_bridging(payload) => {
-                    self.mtus.remove(&index);
-                    None
-                }
-                _ => None,
-            }
-        };
-        self.subscription.wait((), classify).await;
+        self.subscription
+            .wait((), &mut |header, payload| {
+                is_underlay_change(&mut self.mtus, header, payload).then_some(())
+            })
+            .await;
+    }
+}
+
+/// Returns whether a notification is about an address, or a new MTU of a known device. Updates `mtus`.
+fn is_underlay_change(mtus: &mut BTreeMap<u32, u32>, header: Header, payload: &[u8]) -> bool {
+    let Some(index) = raw::device_index(payload) else { return false };
+    match header.kind {
+        RTM_NEWADDR | RTM_DELADDR => true,
+        RTM_NEWLINK => {
+            let Some(mtu) = raw::device_mtu(payload) else { return false };
+            let before = mtus.insert(index, mtu);
+            before.is_some_and(|before| before != mtu)
+        }
+        // A device that has only left a bridge still exists.
+        RTM_DELLINK if !raw::is_about_bridging(payload) => {
+            mtus.remove(&index);
+            false
+        }
+        _ => false,
     }
 }
 
@@ -317,7 +323,7 @@ impl ForeignRuleWatch {
         let found = self.subscription.drain((), &mut |header, payload| {
             let table = table_of_changed_rule(header, payload)?;
             let is_watched = chains.iter().any(|chain| chain.table == table);
-            (is_watched && header.sender != self.own_port).then_some(())
+            if is_watched && header.sender != self.own_port { Some(()) } else { None }
         });
         found.is_some()
     }
@@ -331,7 +337,7 @@ fn table_of_changed_rule(header: Header, payload: &[u8]) -> Option<&str> {
     }
     let table = notified_name(payload, TABLE_NAME)?;
     let chain_or_set = notified_name(payload, CHAIN_OR_SET_NAME)?;
-    (!is_generated(table) && !is_generated(chain_or_set)).then_some(table)
+    if !is_generated(table) && !is_generated(chain_or_set) { Some(table) } else { None }
 }
 
 fn notified_name(payload: &[u8], wanted: u16) -> Option<&str> {

@@ -54,7 +54,8 @@ impl DenialCounter {
             }
             let reason = reason(compiler, &denial);
             if before.is_none() && logged < MAX_LOGGED {
-                let [source, destination] = [source, destination].map(|address| name(compiler, address));
+                let source = name(compiler, source);
+                let destination = name(compiler, destination);
                 tracing::info!(%source, %destination, %protocol, port, %reason, "network policies denied a connection");
                 logged += 1;
             } else if before.is_none() {

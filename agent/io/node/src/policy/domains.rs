@@ -166,11 +166,12 @@ impl Domains {
                 && lock(&self.shared.resolutions).lacks_answers(denial.source)
         });
         self.unanswered_pod = unanswered.take(MAX_JUDGED_DENIALS).find_map(|denial| {
-            let [source, destination] = [denial.source, denial.destination].map(|it| compiler.endpoint(it));
+            let source = compiler.endpoint(denial.source);
+            let destination = compiler.endpoint(denial.destination);
             let connection = Connection { source, destination, protocol: denial.protocol, port: denial.port };
             let needs_name =
                 destination.pod.is_none() && !allowing_domains(compiler.cluster(), &connection).is_empty();
-            compiler.pod_name(denial.source).filter(|_| needs_name).map(ToString::to_string)
+            if needs_name { compiler.pod_name(denial.source).map(ToString::to_string) } else { None }
         });
     }
 
@@ -210,6 +211,6 @@ impl Domains {
                 full.join(", ")
             ));
         }
-        (!found.is_empty()).then(|| found.join("; "))
+        if found.is_empty() { None } else { Some(found.join("; ")) }
     }
 }

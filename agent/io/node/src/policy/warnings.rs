@@ -35,23 +35,24 @@ pub(super) struct Enforcement {
 
 impl Enforcement {
     pub(super) fn warning(&self, now: Instant) -> Option<String> {
-        let ipvs = self.has_ipvs.then(|| {
-            format!(
+        let mut found = Vec::new();
+        if self.has_ipvs {
+            found.push(format!(
                 "network policies are not enforced correctly: {IPVS_PROBLEM}; set its mode to nftables or iptables, \
                  and delete the device {IPVS_DEVICE}"
-            )
-        });
-        let restored = self.restored.filter(|at| now < *at + RESTORED_LIFETIME).map(|_| {
-            "another program has changed the table weave_policy, so network policies were not in force for a moment; \
-             the rules are restored: remove `flush ruleset` from the host's firewall configuration"
-                .to_owned()
-        });
-        let uncut = self
-            .cut_error
-            .as_ref()
-            .map(|error| format!("cannot stop existing connections that network policies forbid: {error}"));
-        let found: Vec<_> = [ipvs, restored, uncut].into_iter().flatten().collect();
-        (!found.is_empty()).then(|| found.join("; "))
+));
+        }
+        if self.restored.is_some_and(|at| now < at + RESTORED_LIFETIME) {
+            found.push(
+                "another program has changed the table weave_policy, so network policies were not in force for a moment; \
+                 the rules are restored: remove `flush ruleset` from the host's firewall configuration"
+                    .to_owned(),
+            );
+        }
+        if let Some(error) = &self.cut_error {
+            found.push(format!("cannot stop existing connections that network policies forbid: {error}"));
+        }
+        if found.is_empty() { None } else { Some(found.join("; ")) }
     }
 }
 
@@ -69,12 +70,13 @@ impl UnknownPods {
         self.0 = pods.map(|name| (name.clone(), self.0.get(name).copied().unwrap_or(now))).collect();
         let overdue = self.0.iter().filter(|(_, since)| **since + UNKNOWN_POD_TIMEOUT <= now);
         let names = abridged(overdue.map(|(name, _)| name), MAX_NAMED_PODS);
-        (!names.is_empty()).then(|| {
-            format!(
-                "network policies cut off pods for which the API server has no object with their name and UID: {names}; \
+        if names.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "network policies cut off pods for which the API server has no object with their name and UID: {names}; \
                  for a static pod, the kubelet's log says why it cannot create the mirror pod"
-            )
-        })
+        ))
     }
 }
 

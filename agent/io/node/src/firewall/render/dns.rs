@@ -19,8 +19,19 @@ const PRIORITY: i32 = DSTNAT - 5;
 pub(super) fn extend(table: &mut Table, names: &Names, server: IpAddr) {
     let to_address = rule().ipv4().equals(DESTINATION, DNS_ADDRESS.octets());
     let from_pods = to_address.clone().equals(Field::INPUT_NAME, device(names.bridge));
-    let translate = |rule: Rule| rule.equals(PORT, DNS_PORT.to_be_bytes()).destination_nat(server);
-    let rules = |queries: Rule| vec![translate(queries.clone().udp()), translate(queries.tcp())];
-    prepend(table, BEFORE_DNAT, rules(from_pods));
-    table.chains.push(base_chain("dns_of_node", BaseHook::nat(Hook::Output, PRIORITY), rules(to_address)));
+    prepend(table, BEFORE_DNAT, translate(from_pods, server));
+    table.chains.push(base_chain(
+        "dns_of_node",
+        BaseHook::nat(Hook::Output, PRIORITY),
+        translate(to_address, server),
+    ));
+}
+
+/// Returns the rules that lead the matching queries to `server`: one for UDP, and one for TCP.
+fn translate(queries: Rule, server: IpAddr) -> Vec<Rule> {
+    let port = DNS_PORT.to_be_bytes();
+    vec![
+        queries.clone().udp().equals(PORT, port).destination_nat(server),
+        queries.tcp().equals(PORT, port).destination_nat(server),
+    ]
 }

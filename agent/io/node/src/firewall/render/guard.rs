@@ -72,23 +72,23 @@ const GROUPS6: Ipv6Addr = Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0);
 pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> {
     let is_fragment = rule().differs(FRAGMENT.masked(FRAGMENT_BITS), [0, 0]).equals(FRAME_TYPE, IPV4);
     let is_fragment6 = rule().equals(NEXT_HEADER, FRAGMENT_HEADER).equals(FRAME_TYPE, IPV6);
-    // If fragments fill the node's memory for them, the status names their senders. Later hooks see only whole packets.
-    let note_sender = |rule: Rule| {
-        rule.equals(PORT, names.port_prefix).add_to_set([PORT], DynamicSet::FragmentingPorts.name())
-    };
     let mut prerouting = vec![
-        note_sender(is_fragment),
+        note_fragment(names, is_fragment),
         // The whole Ethernet header is one value. This costs half as much as separate comparisons.
         rule().within([PORT, FRAME_HEADER, SOURCE], Set::Frames.name()).accept(),
     ];
-    prerouting.extend(has_ipv6.then(|| note_sender(is_fragment6)));
+    if has_ipv6 {
+        prerouting.push(note_fragment(names, is_fragment6));
+    }
     prerouting.extend([
         rule().equals(PORT, names.port_prefix).goto("pod"),
         count_and_drop(rule().equals(FRAME_TO, gateway.0), DropReason::UnknownPort),
     ]);
+
     let from_elsewhere =
         rule().equals(Field::OUTPUT_NAME, names.port_prefix).differs(PORT, names.port_prefix);
     let forward = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
+
     vec![
         base_chain("prerouting", BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),
         chain("pod", pod_rules(gateway, has_ipv6)),
@@ -99,9 +99,9 @@ pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> 
 /// Returns the rules for all frames of pods except valid IPv4 packets.
 fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     let receivers = Set::Receivers.name();
-    let other_mac = |rule: Rule| rule.outside([PORT, FRAME_FROM], Set::PortMacs.name());
+
     // An *announcement* is ARP with the pod's IP address from a new MAC address.
-    let announcement = other_mac(of_type(ARP).within([PORT, ARP_ADDRESS], Set::PortAddresses.name()))
+    let announcement = from_other_mac(of_type(ARP).within([PORT, ARP_ADDRESS], Set::PortAddresses.name()))
         .outside([PORT], DynamicSet::NewMacPorts.name())
         .add_to_set([PORT], DynamicSet::NewMacPorts.name())
         .add_to_set([PORT, FRAME_FROM], DynamicSet::NewMacs.name());
@@ -109,6 +109,7 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     // Probes for a duplicate address have no sender. Link-local addresses are not meant for other pods.
     let other_address = of_type(ARP).outside([PORT, ARP_ADDRESS], Set::PortAddresses.name());
     let claim = differs_prefix(other_address.differs(ARP_ADDRESS, [0; 4]), ARP_ADDRESS, [169, 254, 0, 0], 16);
+
     let mut rules = vec![
         of_type(ARP)
             .within([FRAME_TO], receivers)
@@ -116,24 +117,26 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
             .within([PORT, ARP_MAC, ARP_ADDRESS], Set::Pods.name())
             .accept(),
     ];
-    rules.extend(if has_ipv6 {
-        ipv6_rules(gateway)
+    if has_ipv6 {
+        rules.extend(ipv6_rules(gateway));
     } else {
-        vec![count_and_drop(of_type(IPV6), DropReason::PodIpv6)]
-    });
+        rules.push(count_and_drop(of_type(IPV6), DropReason::PodIpv6));
+    }
     rules.extend([
         count_and_drop(rule().outside([PORT], Set::Ports.name()), DropReason::UnknownPort),
         // The status reports `ForgedMac` as a problem, but one announcement per pod is normal.
         count_and_drop(announcement, DropReason::ForgedArp),
         note_claim(claim, ARP_ADDRESS, DynamicSet::Claims),
         // If the set is full, adding fails and the rest of the rule is skipped. So the drop needs a rule of its own.
-        other_mac(rule()).add_to_set([PORT], DynamicSet::ForgedMacPorts.name()),
-        count_and_drop(other_mac(rule()), DropReason::ForgedMac),
+        from_other_mac(rule()).add_to_set([PORT], DynamicSet::ForgedMacPorts.name()),
+        count_and_drop(from_other_mac(rule()), DropReason::ForgedMac),
         count_and_drop(of_type(ARP).within([FRAME_TO], receivers), DropReason::ForgedArp),
         count_and_drop(rule().equals(FRAME_TO.masked(GROUP_BIT), GROUP_BIT), DropReason::Multicast),
         count_and_drop(rule().differs(FRAME_TO, gateway.0), DropReason::ToNeighbour),
     ]);
-    for kind in [IPV4].into_iter().chain(has_ipv6.then_some(IPV6)) {
+
+    let ip_types: &[[u8; 2]] = if has_ipv6 { &[IPV4, IPV6] } else { &[IPV4] };
+    for &kind in ip_types {
         rules.push(of_type(kind).add_to_set([PORT], DynamicSet::ForgedAddressPorts.name()));
         rules.push(count_and_drop(of_type(kind), DropReason::ForgedAddress));
     }
@@ -146,30 +149,51 @@ fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
     use Icmpv6::{
         NeighbourAdvertisement, NeighbourSolicitation, Redirect, RouterAdvertisement, RouterSolicitation,
     };
-    let to_mac = |start: &[u8]| {
-        let (field, value) = FRAME_TO.leading(start, 8 * u8::try_from(start.len()).unwrap_or(0));
-        rule().equals(field, value).equals(FRAME_TYPE, IPV6)
-    };
-    let accept_from_pod = |rule: Rule| rule.within([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name()).accept();
-    let refuse = |rule: Rule| count_and_drop(rule, DropReason::PodIpv6);
+
     let claim = differs_prefix(of_type(IPV6).icmpv6(NeighbourAdvertisement), SOURCE6, LINK_LOCAL6, 10)
         .within([PORT, FRAME_FROM], Set::PortMacs.name())
         .outside([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name());
     vec![
         note_claim(claim, SOURCE6, DynamicSet::Claims6),
-        refuse(of_type(IPV6).icmpv6(RouterSolicitation)),
-        refuse(of_type(IPV6).icmpv6(RouterAdvertisement)),
-        refuse(of_type(IPV6).icmpv6(NeighbourAdvertisement)),
-        refuse(of_type(IPV6).icmpv6(Redirect)),
-        accept_from_pod(to_mac(&gateway.0).icmpv6(NeighbourSolicitation)),
-        accept_from_pod(to_mac(&SOLICITED_NODE).icmpv6(NeighbourSolicitation)),
-        refuse(equals_prefix(of_type(IPV6), DESTINATION6, LINK_LOCAL6, 10)),
-        refuse(equals_prefix(of_type(IPV6), DESTINATION6, GROUPS6, 8)),
-        accept_from_pod(to_mac(&gateway.0)),
-        refuse(to_mac(&MULTICAST6)),
+        drop_ipv6(of_type(IPV6).icmpv6(RouterSolicitation)),
+        drop_ipv6(of_type(IPV6).icmpv6(RouterAdvertisement)),
+        drop_ipv6(of_type(IPV6).icmpv6(NeighbourAdvertisement)),
+        drop_ipv6(of_type(IPV6).icmpv6(Redirect)),
+        accept_ipv6_from_pod(ipv6_to_mac(&gateway.0).icmpv6(NeighbourSolicitation)),
+        accept_ipv6_from_pod(ipv6_to_mac(&SOLICITED_NODE).icmpv6(NeighbourSolicitation)),
+        drop_ipv6(equals_prefix(of_type(IPV6), DESTINATION6, LINK_LOCAL6, 10)),
+        drop_ipv6(equals_prefix(of_type(IPV6), DESTINATION6, GROUPS6, 8)),
+        accept_ipv6_from_pod(ipv6_to_mac(&gateway.0)),
+        drop_ipv6(ipv6_to_mac(&MULTICAST6)),
         // Docker leaves a container its link-local address, from which the kernel probes the gateway.
-        refuse(equals_prefix(of_type(IPV6), SOURCE6, LINK_LOCAL6, 10)),
+        drop_ipv6(equals_prefix(of_type(IPV6), SOURCE6, LINK_LOCAL6, 10)),
     ]
+}
+
+/// Matches IPv6 frames whose destination begins with `start`.
+fn ipv6_to_mac(start: &[u8]) -> Rule {
+    let (field, value) = FRAME_TO.leading(start, 8 * u8::try_from(start.len()).unwrap_or(0));
+    rule().equals(field, value).equals(FRAME_TYPE, IPV6)
+}
+
+/// Accepts a matching frame if its MAC and IPv6 source addresses belong to its port.
+fn accept_ipv6_from_pod(rule: Rule) -> Rule {
+    rule.within([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name()).accept()
+}
+
+fn drop_ipv6(rule: Rule) -> Rule {
+    count_and_drop(rule, DropReason::PodIpv6)
+}
+
+/// Matches frames whose source MAC address does not belong to their port.
+fn from_other_mac(rule: Rule) -> Rule {
+    rule.outside([PORT, FRAME_FROM], Set::PortMacs.name())
+}
+
+/// Notes the port of a fragment. If fragments fill the node's memory for them, the status names their
+/// senders. Later hooks see only whole packets.
+fn note_fragment(names: &Names, is_fragment: Rule) -> Rule {
+    is_fragment.equals(PORT, names.port_prefix).add_to_set([PORT], DynamicSet::FragmentingPorts.name())
 }
 
 /// Notes the address that a matching frame announces, unless one is noted for the port already.

@@ -11,6 +11,7 @@
 //! underlay address, where it would lower the MTU between the two nodes. Other hosts get it, because a pod may run a VPN.
 
 use weave_kernel::names::DEVICE_PREFIX;
+use weave_nftables::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_TCP};
 use weave_nftables::{Chain, Field, IpFamily, Layer, Rule, Table, Verdict};
 use weave_proto::Ipv6Range;
 
@@ -23,14 +24,14 @@ use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::Set;
 use crate::firewall::narrow_paths::{self, ERRORS_PER_SECOND, PACKET_TOO_BIG, RATES};
 
-const ICMP: [u8; 1] = [1];
-const ICMPV6: [u8; 1] = [58];
+const ICMP: [u8; 1] = [IPPROTO_ICMP];
+const ICMPV6: [u8; 1] = [IPPROTO_ICMPV6];
 const UNREACHABLE: u8 = 3;
 const SOURCE_QUENCH: u8 = 4;
 const TIME_EXCEEDED: u8 = 11;
 const PARAMETER_PROBLEM: u8 = 12;
 const FRAGMENTATION_NEEDED: u8 = 4;
-const TCP: [u8; 1] = [6];
+const TCP: [u8; 1] = [IPPROTO_TCP];
 /// The flag in the state of a connection for errors about it.
 const RELATED: [u8; 4] = 4_u32.to_ne_bytes();
 /// The bit that is set in all types of ICMPv6 except errors.
@@ -53,28 +54,38 @@ pub(super) fn is_other_protocol(rule: Rule, has_ipv6: bool) -> Rule {
 
 /// Returns the last rules of the chain `from_bridge`, and the chains to which they lead.
 pub(super) fn from_pods(ipv6: Option<Ipv6Range>) -> (Vec<Rule>, Vec<Chain>) {
-    let refuse = |rule| count_and_drop(rule, DropReason::ForgedIcmp);
-    // This chain accepts an error whose source and quoted destination, the `fields`, are the same address of a pod.
-    let quote_check = |name, fields: [Field; 2]| {
-        chain(name, vec![rule().within(fields, Set::OwnQuotes.name()).accept(), refuse(rule())])
-    };
-    let of_type = |kind| rule().ipv4().icmp().equals(ICMP_TYPE, [kind]);
-    let mut rules =
-        [UNREACHABLE, TIME_EXCEEDED, PARAMETER_PROBLEM].map(|kind| of_type(kind).goto("icmp_error")).to_vec();
-    rules.extend([SOURCE_QUENCH, REDIRECT].map(of_type).map(refuse));
+    let icmp = rule().ipv4().icmp();
+    let mut rules = Vec::new();
+    for kind in [UNREACHABLE, TIME_EXCEEDED, PARAMETER_PROBLEM] {
+        rules.push(icmp.clone().equals(ICMP_TYPE, [kind]).goto("icmp_error"));
+    }
+    for kind in [SOURCE_QUENCH, REDIRECT] {
+        rules.push(refuse(icmp.clone().equals(ICMP_TYPE, [kind])));
+    }
     let mut chains = vec![quote_check("icmp_error", [SOURCE, QUOTED_DESTINATION])];
+
     if let Some(range) = ipv6 {
-        let icmpv6 = || rule().ipv6().equals(Field::PROTOCOL, ICMPV6);
+        let icmpv6 = rule().ipv6().equals(Field::PROTOCOL, ICMPV6);
         rules.extend([
             rule().differs(Field::PROTOCOL, ICMPV6).accept(),
-            icmpv6().equals(ICMP_TYPE.masked(INFORMATIONAL), INFORMATIONAL).accept(),
-            equals_network(icmpv6(), QUOTED_DESTINATION6, range.cidr()).goto("icmpv6_error"),
+            icmpv6.clone().equals(ICMP_TYPE.masked(INFORMATIONAL), INFORMATIONAL).accept(),
+            equals_network(icmpv6, QUOTED_DESTINATION6, range.cidr()).goto("icmpv6_error"),
             // This includes fragments inside of fragments, which can hide the protocol or the type.
             refuse(rule().ipv6()),
         ]);
         chains.push(quote_check("icmpv6_error", [EMBEDDED_SOURCE, EMBEDDED_QUOTED_DESTINATION]));
     }
     (rules, chains)
+}
+
+/// Returns a chain that accepts an error whose source and quoted destination, the `fields`, are the same
+/// address of a pod.
+fn quote_check(name: &'static str, fields: [Field; 2]) -> Chain {
+    chain(name, vec![rule().within(fields, Set::OwnQuotes.name()).accept(), refuse(rule())])
+}
+
+fn refuse(rule: Rule) -> Rule {
+    count_and_drop(rule, DropReason::ForgedIcmp)
 }
 
 /// Returns the rule that drops "too big" on its way from the overlay to a peer's underlay address.

@@ -89,7 +89,7 @@ impl SkeletonInputs {
             mac: spec.bridge_mac,
             mesh_range: spec.mesh_range,
             address: spec.address,
-            dns_server: spec.address.filter(|_| spec.options.serves_dns),
+            dns_server: if spec.options.serves_dns { spec.address } else { None },
             has_translations: spec.options.translations.is_some(),
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),

@@ -97,7 +97,6 @@ impl SkeletonInputs {
 
     /// Returns the first chain of each arriving packet. It accepts the common cases, and sorts the others by their device.
     fn arriving(&self) -> Chain {
-        let from_group = |group: u32| rule().equals(Field::INPUT_GROUP, group.to_ne_bytes());
         let block = SOURCE.masked(block_netmask(self.mesh_range).octets());
         let our_groups = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
         let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, TO_HOST);
@@ -148,13 +147,13 @@ impl SkeletonInputs {
             from_tunnel.push(equals_network(rule().ipv6(), SOURCE6, range.cidr()).goto("from_tunnel6"));
             let block = EMBEDDED_SOURCE.masked(block_netmask(self.mesh_range).octets());
             let in_block = rule().within([FRAME_SENDER, block], Set::Blocks6.name()).accept();
-            let others = source_checks(self.mesh_range, EMBEDDED_SOURCE, Set::Sources6);
+            let others = source_checks(self.mesh_range, &EMBEDDED_SOURCE, Set::Sources6);
             ipv6_chain = Some(chain("from_tunnel6", [in_block].into_iter().chain(others).collect()));
         }
         from_bridge.push(count_and_drop(rule().differs(Field::PACKET_TYPE, TO_HOST), DropReason::NotUnicast));
         let (icmp_rules, icmp_chains) = icmp::from_pods(self.ipv6);
         from_bridge.extend(icmp_rules);
-        from_tunnel.extend(source_checks(self.mesh_range, SOURCE, Set::Sources));
+        from_tunnel.extend(source_checks(self.mesh_range, &SOURCE, Set::Sources));
         let chains = [chain("from_bridge", from_bridge), chain("from_tunnel", from_tunnel), vxlan_in()];
         chains.into_iter().chain(ipv6_chain).chain(icmp_chains).collect()
     }
@@ -162,8 +161,10 @@ impl SkeletonInputs {
     /// Drops packets from pods to the agent of this node, and to a hidden node's address.
     fn to_agent(&self) -> Chain {
         let mut rules = vec![count_and_drop(to_agent_port(rule()), DropReason::PodToAgent)];
-        let to_tcp_port = self.tcp_port.map(|port| rule().tcp().equals(PORT, port.to_be_bytes()));
-        rules.extend(to_tcp_port.map(|rule| count_and_drop(rule, DropReason::PodToAgent)));
+        if let Some(port) = self.tcp_port {
+            let to_tcp_port = rule().tcp().equals(PORT, port.to_be_bytes());
+            rules.push(count_and_drop(to_tcp_port, DropReason::PodToAgent));
+        }
         for PodFamily { ip, loopback, hidden, nodes, .. } in self.families() {
             if !self.http_ports.is_empty() {
                 let (first, prefix) = loopback;
@@ -198,29 +199,37 @@ impl SkeletonInputs {
     /// Drops packets from pods to the agents of other nodes, which would arrive there with this node's address.
     fn to_other_agents(&self) -> Chain {
         let families = self.families();
-        let from_range = families.iter().map(|family| family.sent_from_range(rule()));
         // Matches external pods.
         let from_bridge = rule().equals(Field::INPUT_NAME, device(self.names.bridge));
-        let from_pods = from_range.chain([from_bridge.clone()]);
-        let mut rules: Vec<_> =
-            from_pods.map(|rule| leaving_overlay(self.names, to_agent_port(rule))).collect();
-        let mut to_listeners = Vec::new();
+        let mut rules = Vec::new();
+
+        // TCP: the addresses and ports at which agents listen.
         for family in &families {
             for from_pod in [family.sent_from_range(rule()), from_bridge.clone().ip(family.ip)] {
-                to_listeners
-                    .push(from_pod.tcp().within([family.ip.destination(), PORT], family.listeners.name()));
+                let to_listener =
+                    from_pod.tcp().within([family.ip.destination(), PORT], family.listeners.name());
+                rules.push(count_and_drop(to_listener, DropReason::PodToAgent));
             }
         }
+        rules.push(rule().tcp().accept());
+
+        // UDP: the agents' ports at any address outside the overlay.
+        let from_range = families.iter().map(|family| family.sent_from_range(rule()));
+        for from_pod in from_range.chain([from_bridge]) {
+            let to_agent = leaving_overlay(self.names, to_agent_port(from_pod));
+            rules.push(count_and_drop(to_agent, DropReason::PodToAgent));
+        }
+
+        // A pod's replies to these clients would reach a peer's agent.
         for PodFamily { ip, peers, .. } in families {
             for prefix in [DEVICE_PREFIX, self.names.port_prefix] {
                 let from_peer =
                     rule().equals(Field::OUTPUT_NAME, prefix).ip(ip).within([ip.source()], peers.name());
-                rules.push(from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name()));
+                let from_agent_port = from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name());
+                rules.push(count_and_drop(from_agent_port, DropReason::PodToAgent));
             }
         }
-        let drops =
-            |rules: Vec<Rule>| rules.into_iter().map(|rule| count_and_drop(rule, DropReason::PodToAgent));
-        let rules = drops(to_listeners).chain([rule().tcp().accept()]).chain(drops(rules)).collect();
+
         base_chain("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
     }
 
@@ -251,23 +260,31 @@ impl SkeletonInputs {
 }
 
 /// Returns the rules that accept a VXLAN packet if its sender has `source` in a set like [`Set::Sources`], and drop the others.
-fn source_checks(mesh_range: Cidr, source: Field, set: Set) -> impl Iterator<Item = Rule> {
+fn source_checks(mesh_range: Cidr, source: &Field, set: Set) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    // One rule per prefix length: it looks up the first and last address of the network of that length around
+    // `source`.
+    for prefix in source_prefixes(mesh_range) {
+        let mut first = source.clone();
+        let mut last = source.clone();
+        if prefix < 32 {
+            let hosts = host_mask(prefix);
+            first = first.masked((!hosts).octets());
+            last = last.filled(&hosts.octets());
+        }
+        rules.push(rule().within([FRAME_SENDER, first, last], set.name()).accept());
+    }
+
+    // The lookup counts the packet for its peer.
     let frame = rule().equals(Field::INPUT_TYPE, ARPHRD_ETHER.to_ne_bytes());
-    // One rule per prefix length: it looks up the first and last address of the network of that length around `source`.
-    let from_network = move |prefix| {
-        let hosts = host_mask(prefix);
-        let [first, last] = if prefix < 32 {
-            [source.clone().masked((!hosts).octets()), source.clone().filled(&hosts.octets())]
-        } else {
-            [source.clone(), source.clone()]
-        };
-        rule().within([FRAME_SENDER, first, last], set.name()).accept()
-    };
-    source_prefixes(mesh_range).map(from_network).chain([
-        // The lookup counts the packet for its peer.
-        count_and_drop(frame.within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource),
-        count_and_drop(rule(), DropReason::ForgedSource),
-    ])
+    rules.push(count_and_drop(frame.within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource));
+    rules.push(count_and_drop(rule(), DropReason::ForgedSource));
+    rules
+}
+
+/// Matches packets that arrive by a device of this group.
+fn from_group(group: u32) -> Rule {
+    rule().equals(Field::INPUT_GROUP, group.to_ne_bytes())
 }
 
 /// Returns the chain for VXLAN packets themselves.

@@ -21,7 +21,7 @@ pub(super) fn read(file: &DataFile, boot_time: u64) -> impl Iterator<Item = Reso
     let this_boot = boot_id();
     file.load(Ok).into_iter().flat_map(lines).filter_map(move |line| {
         let line: Value = serde_json::from_slice(&line).ok()?;
-        let uptime = line["expires_uptime"].as_u64().filter(|_| line["boot_id"] == this_boot);
+        let uptime = if line["boot_id"] == this_boot { line["expires_uptime"].as_u64() } else { None };
         let resolution: Resolution = serde_json::from_value(line).ok()?;
         let expires = uptime.unwrap_or_else(|| resolution.expires.saturating_sub(boot_time));
         Some(Resolution { expires, ..resolution })
