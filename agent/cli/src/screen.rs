@@ -194,6 +194,14 @@ impl Screen {
     }
 }
 
+/// Returns a table that fits the screen. Without one, as for a pipe, each row is one line.
+pub(crate) fn lay_out(table: &Table, screen: Option<Screen>) -> String {
+    match screen {
+        Some(screen) => screen.plain_table(table),
+        None => table.to_string(),
+    }
+}
+
 #[derive(Clone, Copy, Default)]
 struct Column {
     width: usize,

@@ -256,5 +256,5 @@ fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> Comm
         let value = shown_value(status, &values, setting).unwrap_or_else(|| unset.to_owned());
         table.row([setting.name.to_owned(), value]);
     }
-    Ok(write!(terminal.out, "{table}")?)
+    terminal.print_table(&table)
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use weave_status::render::{Table, clean_lines};
 
 use super::error::{CommandError, CommandResult};
-use super::screen::Screen;
+use super::screen::{Screen, lay_out};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
@@ -48,10 +48,7 @@ impl Terminal<'_> {
 
     /// Prints a table. On a terminal, it fits the window.
     pub(super) fn print_table(&mut self, table: &Table) -> CommandResult {
-        let text = match self.screen() {
-            Some(screen) => screen.plain_table(table),
-            None => table.to_string(),
-        };
+        let text = lay_out(table, self.screen());
         Ok(self.out.write_all(text.as_bytes())?)
     }
 

@@ -106,6 +106,7 @@ pub(super) fn check(
         plaintext: status.router.plaintext_peers,
         ports,
         is_locked,
+        screen: terminal.screen(),
     };
     if args.output.json {
         terminal.print_json(&summary.to_json())?;

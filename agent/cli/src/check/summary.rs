@@ -23,6 +23,7 @@ use weave_status::selection::MAX_ALL_PAIRS;
 
 use super::plan::{CheckPlan, SAMPLE_GROUP};
 use crate::health::{self, MeshHealth};
+use crate::screen::{Screen, lay_out};
 
 /// The most nodes that one line names.
 pub(super) const MAX_NAMES: usize = 4;
@@ -47,6 +48,7 @@ pub(super) struct Summary {
     /// The ports that advice names.
     pub(super) ports: &'static Names,
     pub(super) is_locked: bool,
+    pub(super) screen: Option<Screen>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -385,7 +387,7 @@ fn explain(problem: PathProblem, ports: &Names, is_locked: bool) -> (&'static st
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(table) = self.limited_paths() {
-            writeln!(f, "{table}")?;
+            writeln!(f, "{}", lay_out(&table, self.screen))?;
         }
         let lines = self.lines();
         if !lines.is_empty() {
@@ -396,7 +398,7 @@ impl fmt::Display for Summary {
                 let cells = [severity, &line.nodes, line.problem, &line.reason, &line.help];
                 table.row(cells.map(str::to_owned));
             }
-            writeln!(f, "{table}")?;
+            writeln!(f, "{}", lay_out(&table, self.screen))?;
         }
         let tested: usize = self.reports().map(|(_, report)| report.tested).sum();
         let encrypted: usize = self.reports().map(|(_, report)| report.encrypted).sum();

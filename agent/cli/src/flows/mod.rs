@@ -136,7 +136,8 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
         }
     } else if report.answered > 0 && (unknown_names.is_empty() || !report.flows.is_empty()) {
         report = report.by_workload();
-        write!(terminal.out, "{}", text::table(&report, unix_time()))?;
+        let table = text::table(&report, terminal.screen(), unix_time());
+        write!(terminal.out, "{table}")?;
     }
     terminal.out.flush()?;
     for warning in report.warnings() {

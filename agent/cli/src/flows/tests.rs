@@ -39,7 +39,7 @@ x??[2J node a      UDP 53 7           3d ago 2h ago denied by NetworkPolicy shop
 
 The logs of 2 nodes reach back between 90s and 7d.
 ";
-    assert_eq!(text::table(&report, NOW), expected);
+    assert_eq!(text::table(&report, None, NOW), expected);
 }
 
 #[test]

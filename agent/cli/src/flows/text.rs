@@ -5,11 +5,13 @@ use weave_flow_log::{Flow, FlowKey, FlowReport, period};
 use weave_os::time::timestamp;
 use weave_status::render::{Table, clean_lines};
 
+use crate::screen::{Screen, lay_out};
+
 /// Logs that began within this many seconds count as equally long. The agents of a new cluster do not start together.
 const MAX_START_SPREAD: u64 = 60;
 
 /// Returns the table of a report's flows, and a sentence on how far the log reaches back.
-pub(super) fn table(report: &FlowReport, now: u64) -> String {
+pub(super) fn table(report: &FlowReport, screen: Option<Screen>, now: u64) -> String {
     let ago = |time: u64| format!("{} ago", period(now.saturating_sub(time)));
     let mut table = Table::default();
     table
@@ -26,7 +28,7 @@ pub(super) fn table(report: &FlowReport, now: u64) -> String {
             verdict(key),
         ]);
     }
-    let flows = if report.flows.is_empty() { "No flows.".to_owned() } else { table.to_string() };
+    let flows = if report.flows.is_empty() { "No flows.".to_owned() } else { lay_out(&table, screen) };
     format!("{flows}\n{}\n", coverage(report, now))
 }
 

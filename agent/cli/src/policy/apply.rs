@@ -135,7 +135,8 @@ fn try_out(
             }
             let trial = Trial::of_replacement(&report, &cluster, manifests);
             terminal.print_notes(&trial.notes);
-            let _ = writeln!(terminal.out, "{}", to_text(&trial, &report, "These policies"));
+            let text = to_text(&trial, &report, "These policies", terminal.screen());
+            let _ = writeln!(terminal.out, "{text}");
             if args.fail_on_opening && !trial.replay.opened.is_empty() {
                 return Err(refusal());
             } else if args.dry_run && isolates && !comparison.had_policies {

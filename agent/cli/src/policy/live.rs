@@ -27,6 +27,7 @@ use crate::client::AgentClient;
 use crate::destination::Destination;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::resolver::Resolver;
+use crate::screen::{Screen, lay_out};
 use crate::terminal::Terminal;
 
 const NO_POLICIES: &str = "There are no network policies, so all connections are allowed.";
@@ -311,7 +312,7 @@ pub(crate) fn status(
     }
     let mut text = match selected {
         _ if !has_policies => format!("{NO_POLICIES}\n"),
-        None => overview(&cluster, &status),
+        None => overview(&cluster, &status, terminal.screen()),
         Some((pod, connectivity)) => one_pod(&cluster, pod, connectivity),
     };
     if let Some(resolutions) = resolutions {
@@ -444,7 +445,7 @@ fn described(cluster: &ClusterState, pod: &Pod) -> PodPolicies {
     }
 }
 
-fn overview(cluster: &ClusterState, status: &Status) -> String {
+fn overview(cluster: &ClusterState, status: &Status, screen: Option<Screen>) -> String {
     let PolicyStatus { denied, .. } = status.node.policies.clone().unwrap_or_default();
     // The figures in the status can be older than the table.
     let count = cluster.policies.len();
@@ -466,7 +467,7 @@ fn overview(cluster: &ClusterState, status: &Status) -> String {
         let (ingress, egress) = (shown(Direction::Ingress), shown(Direction::Egress));
         table.row([pod.object_name().to_string(), ingress, egress]);
     }
-    let _ = write!(out, "\n{table}");
+    let _ = write!(out, "\n{}", lay_out(&table, screen));
     if !denied.is_empty() {
         let mut table = Table::default();
         table.row(["DENIED PACKETS", "DIRECTION", "PORT", "BY"].map(str::to_owned));
@@ -475,7 +476,7 @@ fn overview(cluster: &ClusterState, status: &Status) -> String {
             let port = if it.port == 0 { it.protocol } else { format!("{} {}", it.protocol, it.port) };
             table.row([it.packets.to_string(), it.direction, port, it.policy]);
         }
-        let _ = write!(out, "\n{table}");
+        let _ = write!(out, "\n{}", lay_out(&table, screen));
     }
     out
 }

@@ -16,6 +16,7 @@ use super::args::CheckArgs;
 use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::flows::{coverage, gather, period};
+use crate::screen::{Screen, lay_out};
 use crate::terminal::Terminal;
 
 /// The most namespaces whose pods are requested one by one. Beyond that, one list of all pods is quicker.
@@ -43,7 +44,7 @@ pub(super) fn check(
     let text = if args.output.json {
         serde_json::to_string_pretty(&TrialDocument::new(&trial, &report)).map_err(std::io::Error::from)?
     } else {
-        to_text(&trial, &report, "These manifests")
+        to_text(&trial, &report, "These manifests", terminal.screen())
     };
     // A closed pipe must not hide the exit status.
     let printed = writeln!(terminal.out, "{text}");
@@ -149,25 +150,25 @@ pub(super) fn to_result(trial: &Trial, doubts: &str) -> CommandResult {
 }
 
 /// Returns the flows that would be denied, and a summary. `subject` names the manifests, in the plural.
-pub(super) fn to_text(trial: &Trial, report: &FlowReport, subject: &str) -> String {
+pub(super) fn to_text(trial: &Trial, report: &FlowReport, subject: &str, screen: Option<Screen>) -> String {
     let now = unix_time();
     let Replay { flows, denied, uncertain, opened } = &trial.replay;
     let mut text = String::new();
     if !opened.is_empty() {
         text += &format!(
             "{subject} would allow these denied flows:\n{}\n",
-            table(opened, "DENIED TODAY BY", now)
+            lay_out(&table(opened, "DENIED TODAY BY", now), screen)
         );
         if !denied.is_empty() {
             text += &format!("{subject} would deny these allowed flows:\n");
         }
     }
     if !denied.is_empty() {
-        text += &format!("{}\n", table(denied, WOULD_DENY, now));
+        text += &format!("{}\n", lay_out(&table(denied, WOULD_DENY, now), screen));
     }
     if !uncertain.is_empty() {
         let heading = "An end of these flows is unknown. Whether they would be denied depends on that end:";
-        text += &format!("{heading}\n{}\n", table(uncertain, WOULD_DENY, now));
+        text += &format!("{heading}\n{}\n", lay_out(&table(uncertain, WOULD_DENY, now), screen));
     }
     let count = if denied.is_empty() { "none".to_owned() } else { denied.len().to_string() };
     text += &format!("{subject} would deny {count} of {flows} observed flows.\n");

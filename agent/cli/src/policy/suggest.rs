@@ -41,7 +41,8 @@ pub(crate) fn suggest(agent: &AgentClient, args: &SuggestArgs, terminal: &mut Te
     trial.try_older_flows(&whole_log, &cluster, &manifests.cluster);
     terminal.out.write_all(text.as_bytes())?;
     terminal.print_notes(&trial.notes);
-    let _ = writeln!(terminal.err, "{}", to_text(&trial, &report, "These policies"));
+    let text = to_text(&trial, &report, "These policies", terminal.error_screen());
+    let _ = writeln!(terminal.err, "{text}");
     to_result(&trial, &place_of_doubts(&suggestion, &trial))
 }
 

@@ -101,7 +101,8 @@ pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal
     if args.output.json {
         terminal.print_json(&steps::TraceDocument { answered: evidence.is_answered(), steps: &steps })?;
     } else {
-        terminal.out.write_all(steps::text(&steps, evidence.is_answered()).as_bytes())?;
+        let text = steps::text(&steps, evidence.is_answered(), terminal.screen());
+        terminal.out.write_all(text.as_bytes())?;
     }
     if evidence.is_answered() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
 }

@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use weave_status::render::{self, Table};
 
+use crate::screen::{Screen, lay_out};
+
 /// A step on the path of the packet.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct TraceStep {
@@ -48,7 +50,7 @@ pub(super) struct TraceDocument<'a> {
 }
 
 /// Returns the steps for the terminal. The last line is the result.
-pub(super) fn text(steps: &[TraceStep], is_answered: bool) -> String {
+pub(super) fn text(steps: &[TraceStep], is_answered: bool, screen: Option<Screen>) -> String {
     let mut table = Table::default();
     for step in steps {
         let result = match step.result {
@@ -59,9 +61,9 @@ pub(super) fn text(steps: &[TraceStep], is_answered: bool) -> String {
         let time = step.round_trip_us.map(milliseconds).unwrap_or_default();
         table.row([result, step.step, &step.text, &time].map(str::to_owned));
     }
-    let mut out = format!("{table}\n");
+    let mut out = lay_out(&table, screen) + "\n";
     let failed = steps.iter().filter(|step| step.result == StepResult::Failed);
-    let cause = failed.min_by_key(|step| step.proof).filter(|_| !is_answered);
+    let cause = if is_answered { None } else { failed.min_by_key(|step| step.proof) };
     let Some(lost) = cause else { return out + "The packet arrives, and the answer comes back.\n" };
     let _ = writeln!(out, "The packet is lost or refused at the step \"{}\".", lost.step);
     if let Some(next) = &lost.next {

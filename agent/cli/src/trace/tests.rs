@@ -41,7 +41,7 @@ fn evidence(whole: TraceAnswer) -> Evidence {
 }
 
 fn printed(evidence: &Evidence) -> String {
-    steps::text(&evidence::steps(evidence), evidence.is_answered())
+    steps::text(&evidence::steps(evidence), evidence.is_answered(), None)
 }
 
 #[test]

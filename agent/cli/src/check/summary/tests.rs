@@ -24,6 +24,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
         (peer(number), failure.map_or_else(|| Ok(report(number)), |(_, failure)| Err(failure.clone())))
     };
     Summary {
+        screen: None,
         plaintext: None,
         health: MeshHealth::new(),
         ports: &USUAL,
