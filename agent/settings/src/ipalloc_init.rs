@@ -49,7 +49,9 @@ fn parse_names(text: &str) -> Result<BTreeSet<PeerName>, String> {
     let mut names = BTreeSet::new();
     for name in list_items(text) {
         let name = name.parse::<PeerName>().map_err(|error| {
-            format!("{error}; write the name that `weave status` prints on that node, not its host name")
+            format!(
+                "{error}; write the name that `weave status --verbose` prints on that node, not its host name"
+            )
         })?;
         if !names.insert(name) {
             return Err(format!("{name} is listed twice"));

@@ -153,7 +153,7 @@ fn loss_step(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceSte
         ),
         PacketOutcome::Dropped(rule) if rule.table == TABLE => (
             format!("{node} drops {what} by the agent's own {}", rule_name(rule)),
-            format!("`weave status` on {node} has the reason in the line Drops"),
+            format!("`weave status --verbose` on {node} has the reason in the line Drops"),
         ),
         PacketOutcome::Dropped(rule) if is_of_kube_proxy(rule) => (
             format!("{node} drops {what} by kube-proxy's {}", rule_name(rule)),

@@ -170,6 +170,7 @@ fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
     answers.insert(name(7), Err(unreachable(7).1));
     let labels = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
     let lines = Summary {
+        screen: None,
         labels,
         answers,
         health: MeshHealth::new(),
