@@ -207,6 +207,8 @@ pub struct Driver {
     /// The probes without a reply by their nonce.
     pending_probes: BTreeMap<u64, PendingProbe>,
     offload_tests: OffloadTests,
+    /// How many tests have turned UDP segmentation off, and have not reverted that.
+    udp_turn_offs: u32,
     reported_transports: BTreeMap<(PeerName, weave_paths::Transport), TransportEvent>,
     reported_vxlan: publish::ReportedVxlan,
     engine_peers: Vec<PeerConfig>,
@@ -267,6 +269,7 @@ impl Driver {
                 u64::from_ne_bytes(weave_os::random::random_bytes()),
                 Instant::now(),
             ),
+            udp_turn_offs: 0,
             reported_transports: BTreeMap::new(),
             reported_vxlan: publish::ReportedVxlan::default(),
             engine_peers: Vec::new(),
@@ -526,6 +529,7 @@ impl Driver {
         if let Err(error) = &self.tunnel {
             tracing::error!(reason = error.to_string(), "encrypted tunnels are disabled");
         }
+        self.apply_udp_offload();
         let now = Instant::now();
         for link in self.links.ids() {
             self.links.assign_index(link, &self.sessions, random_index, now);

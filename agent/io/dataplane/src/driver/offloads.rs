@@ -29,23 +29,20 @@ pub(super) struct OffloadFixes {
     vxlan: OffloadSwitch,
     /// The file that keeps UDP segmentation off through a restart.
     udp_file: PathBuf,
-    /// How many tests have turned UDP segmentation off, and have not reverted that.
-    udp_turn_offs: u32,
     reported_failure: Option<TestedPath>,
 }
 
 impl Driver {
     /// Restores the changes of an earlier agent. Needs a tokio runtime.
-    pub(super) fn start_offload_fixes(&self, notes: &Notes) -> OffloadFixes {
-        let mut fixes = OffloadFixes {
+    pub(super) fn start_offload_fixes(&mut self, notes: &Notes) -> OffloadFixes {
+        let fixes = OffloadFixes {
             notes: notes.clone(),
             vxlan: OffloadSwitch::start(notes.clone()),
             udp_file: self.settings.run_dir.join(NO_UDP_OFFLOAD),
-            udp_turn_offs: 0,
             reported_failure: None,
         };
         if let Ok(nic) = fs::read_to_string(&fixes.udp_file) {
-            self.turn_udp_offload_off(&nic, &mut fixes);
+            self.turn_udp_offload_off(&nic, &fixes);
         }
         fixes
     }
@@ -91,7 +88,7 @@ impl Driver {
         }
     }
 
-    fn run_udp_action(&self, path: TestedPath, action: OffloadAction, fixes: &mut OffloadFixes) {
+    fn run_udp_action(&mut self, path: TestedPath, action: OffloadAction, fixes: &OffloadFixes) {
         match action {
             OffloadAction::SendRound { nonce } if path.method == Method::Quic => {
                 self.send_quic_round(path.peer, nonce);
@@ -106,11 +103,11 @@ impl Driver {
                 self.turn_udp_offload_off(&nic, fixes);
             }
             OffloadAction::Revert => {
-                fixes.udp_turn_offs = fixes.udp_turn_offs.saturating_sub(1);
-                if fixes.udp_turn_offs == 0 {
+                self.udp_turn_offs = self.udp_turn_offs.saturating_sub(1);
+                if self.udp_turn_offs == 0 {
                     // Fails only if the file could not be written.
                     let _ = fs::remove_file(&fixes.udp_file);
-                    self.set_gso(true);
+                    self.apply_udp_offload();
                     fixes.notes.set(ProblemKind::UdpOffload, None);
                 }
             }
@@ -140,9 +137,9 @@ impl Driver {
         }
     }
 
-    fn turn_udp_offload_off(&self, nic: &str, fixes: &mut OffloadFixes) {
-        self.set_gso(false);
-        fixes.udp_turn_offs += 1;
+    fn turn_udp_offload_off(&mut self, nic: &str, fixes: &OffloadFixes) {
+        self.udp_turn_offs += 1;
+        self.apply_udp_offload();
         let warning = format!(
             "{nic} damages UDP packets that it segments, so the agent sends encrypted packets one by one, which costs \
              throughput: upgrade the NIC's driver or firmware, then remove {} and restart the agent",
@@ -151,7 +148,9 @@ impl Driver {
         fixes.notes.set(ProblemKind::UdpOffload, Some(warning));
     }
 
-    fn set_gso(&self, uses_gso: bool) {
+    /// Makes all sockets use UDP segmentation, unless a test has turned it off.
+    pub(super) fn apply_udp_offload(&self) {
+        let uses_gso = self.udp_turn_offs == 0;
         if let Ok(tunnel) = &self.tunnel {
             tunnel.engine.set_gso(uses_gso);
         }
