@@ -25,7 +25,7 @@ NEEDS_demo = $(NEEDS_build) $(NETWORK) $(if $(filter 1,$(KEEP)),root)
 NEEDS_demo-clean = $(COMPILER) root
 
 NEEDS_test = $(NEEDS_build) $(NETWORK) $(NETWORK_TOOLS) root disk=10 \
-             $(addprefix kernel=,tun ipv6 xt_NFQUEUE iptable_filter ip_set br_netfilter sch_ingress sch_tbf)
+             $(addprefix kernel=,tun ipv6 xt_NFQUEUE iptable_filter iptable_nat ip_set br_netfilter sch_ingress sch_tbf)
 NEEDS_test-programs = $(COMPILER)
 NEEDS_test-cargo = $(COMPILER) namespaces disk=7
 NEEDS_downloads = root debian

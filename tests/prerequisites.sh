@@ -33,6 +33,7 @@ declare -rA KERNEL_TESTS=(
     [nft_masq]='nft "table inet t { chain c { type nat hook postrouting priority 0; ct state new masquerade; }; }"'
     [xt_NFQUEUE]='iptables-nft --append INPUT --jump NFQUEUE'
     [iptable_filter]='iptables-legacy --wait --list-rules'
+    [iptable_nat]='iptables-legacy --wait --table nat --list-rules'
     [ip_set]='ipset create test hash:ip'
     [br_netfilter]='ls /proc/sys/net/bridge'
     [sch_ingress]='tc qdisc add dev lo clsact'

@@ -35,15 +35,29 @@ pub(super) fn entry_address(resolver: &Resolver<'_>, via: &str, from: &str) -> C
     address.ok_or_else(|| CommandError::not_ready(format!("{via} has no address of this family in the mesh")))
 }
 
-/// Returns whether the node routes packets of outside hosts to pods. Its own agent knows which setting is in force.
-pub(super) fn is_gateway(resolver: &Resolver<'_>, via: &str) -> CommandResult<bool> {
+/// Whether a node routes packets of outside hosts to pods.
+pub(super) enum Routing {
+    Gateway,
+    Closed,
+    /// The node is offline, or shows its settings only to the admin node and the flow readers.
+    Unknown {
+        reason: String,
+    },
+}
+
+/// Asks the node's own agent, which knows the setting that is in force.
+pub(super) fn routing(resolver: &Resolver<'_>, via: &str) -> CommandResult<Routing> {
     let node = resolver.node(via)?;
     let answer = crate::settings::ask(resolver.agent, vec![node])?.remove(&node);
     let answer = answer.ok_or_else(|| resolver.agent.malformed("it sent no answer"))?;
-    let settings = answer.map_err(|reason| {
-        CommandError::not_ready(format!("cannot ask {via} whether it is a gateway: {reason}"))
-    })?;
-    Ok(settings.get(NO_GATEWAY.name).is_none_or(|setting| setting.decision.chosen.value != "true"))
+    let settings = match answer {
+        Ok(settings) => settings,
+        Err(reason) => return Ok(Routing::Unknown { reason }),
+    };
+    match settings.get(NO_GATEWAY.name) {
+        Some(setting) if setting.decision.chosen.value == "true" => Ok(Routing::Closed),
+        Some(_) | None => Ok(Routing::Gateway),
+    }
 }
 
 /// Returns whether the destination's policies see the address `entry` in place of the client's.
@@ -94,7 +108,7 @@ pub(super) fn note_about_other_nodes(
     }
     Ok(Some(format!(
         "this answer holds only if the host enters by the container's own node. Through a gateway or a forwarded port on {}, it has \
-         that node's address, and the connection is {}. Ask with --via NODE",
+         that node's address, and the connection is {}. Ask with --via NODE, and for a port also with --forwarded",
         abridged(differing, MAX_NAMED),
         if is_allowed { "denied" } else { "ALLOWED" }
     )))

@@ -20,7 +20,7 @@ use weave_status::render::{self, Table};
 use super::args::WhyArgs;
 use super::domains::resolutions_text;
 use super::ends::{Objects, is_kubernetes, named_pods};
-use super::gateways;
+use super::gateways::{self, Routing};
 use super::published::Bypass;
 use super::question::{AnswerDocument, Question, answer};
 use crate::client::AgentClient;
@@ -174,23 +174,24 @@ fn unrestricted<'a>(args: &'a WhyArgs, to: &'a str, port: PortArg) -> AnswerDocu
     }
 }
 
-/// Returns a published port that leads around the policies of one of the destination's containers.
-fn find_bypass(
+/// Returns the published ports that lead around the policies of the destination's containers.
+fn find_bypasses(
     agent: &AgentClient,
     objects: &Objects<'_>,
     to: &str,
     port: PortArg,
-) -> CommandResult<Option<Bypass>> {
-    let destinations = objects.destinations(to, None, port)?;
-    Ok(destinations.iter().find_map(|end| {
+) -> CommandResult<Vec<Bypass>> {
+    let mut bypasses = Vec::new();
+    for end in objects.destinations(to, None, port)? {
         let connection = Connection {
             source: Endpoint::default(),
             destination: end.endpoint,
             protocol: port.protocol,
             port: end.port,
         };
-        Bypass::find(agent, objects.cluster, &connection)
-    }))
+        bypasses.extend(Bypass::find(agent, objects.cluster, &connection));
+    }
+    Ok(bypasses)
 }
 
 /// Explains the decision about one connection.
@@ -202,10 +203,17 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
     let entry = args.via.as_ref().map(|via| gateways::entry_address(&resolver, via, &from)).transpose()?;
     if let Some(via) = &args.via
         && !args.forwarded
-        && !gateways::is_gateway(&resolver, via)?
     {
-        let reason = format!("denied, {via} is no gateway; if it forwards a port, add --forwarded");
-        return answer_by_entry(args, &target, port, Entry::Closed(reason), terminal);
+        match gateways::routing(&resolver, via)? {
+            Routing::Gateway => {}
+            Routing::Closed => {
+                let reason = format!("denied, {via} is no gateway; if it forwards a port, add --forwarded");
+                return answer_by_entry(args, &target, port, Entry::Closed(reason), terminal);
+            }
+            Routing::Unknown { reason } => terminal.print_notes([format!(
+                "this answer holds only if {via} is a gateway. This node cannot ask it: {reason}"
+            )]),
+        }
     }
 
     let entry_text = entry.map(|address| address.to_string());
@@ -234,16 +242,17 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
         }
     }
 
-    if let Some(bypass) = find_bypass(agent, &objects, &to, port)? {
-        if args.forwarded
-            && let Some(via) = &args.via
-            && resolver.node(via)? == bypass.peer
-        {
+    let bypasses = find_bypasses(agent, &objects, &to, port)?;
+    if args.forwarded
+        && let Some(via) = &args.via
+    {
+        let node = resolver.node(via)?;
+        if let Some(bypass) = bypasses.iter().find(|bypass| bypass.peer == node) {
             let entry = Entry::BypassesPolicies(format!("allowed, {bypass}"));
             return answer_by_entry(args, &target, port, entry, terminal);
         }
-        terminal.print_notes([bypass.to_string()]);
     }
+    terminal.print_notes(bypasses.iter().map(ToString::to_string));
 
     let mut question = Question { from: &from, to: &to, port, mesh_name: mesh_name.as_ref() };
     match entry.zip(entry_text.as_deref()) {

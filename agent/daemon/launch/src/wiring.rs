@@ -626,7 +626,11 @@ impl Wiring {
         if let Some(port) = settings.network.tcp_port
             && !settings.kubernetes.kubernetes
         {
-            let task = weave_controllers::network::diverted_port::watch(port.get(), self.notes.clone());
+            let task = weave_controllers::network::diverted_port::watch(
+                port.get(),
+                settings.names,
+                self.notes.clone(),
+            );
             self.spawn_endless("the watch of the TCP port", "it has ended", task);
         }
         self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));

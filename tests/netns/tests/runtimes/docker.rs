@@ -431,7 +431,7 @@ fn published_port_of_an_isolated_container_is_reported() {
         let scene = Scene::new(lab, &[&format!("--policy-dir={}", policies.display())])?;
         scene.docker.run(&format!("{CREATE} weave"))?;
         scene.docker.run(&format!(
-            "{RUN} --detach --network weave --publish 8080:80 --publish 8081:81 --name db {IMAGE}"
+            "{RUN} --detach --network weave --publish 8080:80 --publish 8081:81 --name db --entrypoint httpd {IMAGE} -f"
         ))?;
         for (ingress, is_reported) in [
             (json!([]), true),
@@ -457,10 +457,11 @@ fn published_port_of_an_isolated_container_is_reported() {
         let via = format!("--via={}", scene.host.status(&[])?["name"].as_str().unwrap_or_default());
         scene.host.weave(&["policy", "why", &via, "--forwarded", "203.0.113.7", "default/db:80"])?;
         let published = std::net::SocketAddr::from((scene.host.address(), 8080));
-        // A refusal also shows that the packet has reached the container. A policy would drop it.
-        let connected =
-            lab.underlay().enter(|| std::net::TcpStream::connect_timeout(&published, TIMEOUT).map(drop))?;
-        ensure!(!connected.is_err_and(|error| error.kind() == std::io::ErrorKind::TimedOut));
+        lab.underlay().enter(|| std::net::TcpStream::connect_timeout(&published, TIMEOUT).map(drop))??;
+
+        scene.docker.run(&format!("{RUN} --detach --network weave --name client {IMAGE}"))?;
+        let traced = scene.host.try_weave(&["trace", "client", "db:80"])?;
+        ensure!(!traced.success() && traced.stdout.contains("publishes this port as TCP 8080"), "{traced:?}");
         Ok(())
     });
 }

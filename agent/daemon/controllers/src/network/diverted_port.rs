@@ -2,7 +2,7 @@
 //!
 //! The agent can still listen then, and open connections go on. A node without UDP is cut off only at its next start.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 use std::time::Duration;
 
@@ -10,14 +10,13 @@ use tokio::task::spawn_blocking;
 use weave_kernel::Netlink;
 use weave_kernel::nftables::generation;
 use weave_node::net::own;
-use weave_proto::Cidr;
-use weave_proto::names::USUAL;
+use weave_proto::{Cidr, Names};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the warning up to date. Never returns.
-pub async fn watch(port: u16, notes: Notes) {
+pub async fn watch(port: u16, names: &'static Names, notes: Notes) {
     let mut checked_generation = None;
     loop {
         let current =
@@ -25,7 +24,7 @@ pub async fn watch(port: u16, notes: Notes) {
         // The legacy iptables have no generation. The warning must also end when the node's addresses change.
         if current != checked_generation || has_legacy_nat() || notes.has(ProblemKind::DivertedTcpPort) {
             checked_generation = current;
-            let rule = spawn_blocking(move || find_rule(port)).await.unwrap_or_default();
+            let rule = spawn_blocking(move || find_rule(port, names)).await.unwrap_or_default();
             let warning = rule.map(|rule| {
                 format!(
                     "a rule of DNAT takes TCP port {port}, at which nodes without UDP connect: publish the service on another port or \
@@ -45,8 +44,8 @@ fn has_legacy_nat() -> bool {
 }
 
 /// Asks the tools with which an operator writes such rules. A node without one has no rules of it.
-fn find_rule(port: u16) -> Option<String> {
-    let own_addresses = own::addresses(&USUAL).unwrap_or_default();
+fn find_rule(port: u16, names: &Names) -> Option<String> {
+    let own_addresses = own::addresses(names).unwrap_or_default();
     let mut commands = vec![["iptables-save", "-t", "nat"], ["nft", "--terse", "list ruleset"]];
     if has_legacy_nat() {
         commands.push(["iptables-legacy-save", "-t", "nat"]);
@@ -101,11 +100,16 @@ fn parse_network(word: &str) -> Option<Cidr> {
     word.parse().or_else(|_| format!("{word}/32").parse()).ok()
 }
 
-/// Returns whether peers that reach `lost` probably reach `other`: both are public, or in the same /24.
+/// Returns whether peers that reach `lost` probably reach `other`: it is public, or in the same /24.
 fn is_alternative(lost: IpAddr, other: IpAddr) -> bool {
     let (IpAddr::V4(lost), IpAddr::V4(other)) = (lost, other) else { return false };
-    let are_public = !lost.is_private() && !other.is_private() && !other.is_link_local();
-    are_public || lost.octets()[..3] == other.octets()[..3]
+    is_public(other) || lost.octets()[..3] == other.octets()[..3]
+}
+
+fn is_public(address: Ipv4Addr) -> bool {
+    // Carrier-grade NAT and Tailscale use 100.64.0.0/10 (RFC 6598).
+    let is_shared = matches!(address.octets(), [100, 64..=127, ..]);
+    !(address.is_private() || address.is_link_local() || address.is_loopback() || is_shared)
 }
 
 #[cfg(test)]
@@ -137,5 +141,12 @@ mod tests {
     fn second_public_address_lets_two_services_share_the_port() {
         let own = [[192, 0, 2, 1].into(), [198, 51, 100, 1].into()];
         assert!(!diverts("ip daddr 192.0.2.1 tcp dport 443 dnat to 10.32.0.2", 443, &own));
+    }
+
+    #[test]
+    fn only_a_public_address_replaces_one_of_another_network() {
+        let own = [[192, 0, 2, 1].into(), [172, 17, 0, 1].into(), [100, 101, 0, 1].into()];
+        assert!(!diverts("ip daddr 172.17.0.1 tcp dport 443 dnat to 10.32.0.2", 443, &own));
+        assert!(diverts("ip daddr 192.0.2.1 tcp dport 443 dnat to 10.32.0.2", 443, &own));
     }
 }

@@ -31,13 +31,14 @@ pub(super) async fn watch(
     names: &watch::Sender<Vec<String>>,
     changed: &Notify,
 ) {
+    let mut known_older = BTreeSet::new();
     loop {
         let mut current = BTreeSet::from([me]);
         for _ in 0..CHECKS_PER_ROUND {
             weave_os::tick::sleep(CHECK_INTERVAL).await;
             let mut older = Vec::new();
             if engine.read(selects_nodes).await.unwrap_or_default() {
-                older = find_older(event_loop, &mut current).await;
+                older = find_older(event_loop, &mut current, &mut known_older).await;
             }
             if *names.borrow() != older {
                 names.send_replace(older);
@@ -52,19 +53,26 @@ fn selects_nodes(compiler: &Compiler) -> bool {
 }
 
 /// Returns the host names of the older agents that enforce policies. Skips the peers in `current`, and adds to them.
-async fn find_older(event_loop: &EventLoopHandle, current: &mut BTreeSet<PeerName>) -> Vec<String> {
+/// A peer in `known_older` stays there while it does not answer.
+async fn find_older(
+    event_loop: &EventLoopHandle,
+    current: &mut BTreeSet<PeerName>,
+    known_older: &mut BTreeSet<PeerName>,
+) -> Vec<String> {
     let mut peers = event_loop.read(enforcing_peers).await.unwrap_or_default();
     peers.retain(|(peer, _)| !current.contains(peer));
     let mut answers = stream::iter(peers)
         .map(|(peer, name)| async move { (peer, name, is_older(event_loop, peer).await) })
         .buffered(MAX_PARALLEL_QUERIES);
 
+    let before = std::mem::take(known_older);
     let mut older = Vec::new();
     while let Some((peer, name, answer)) = answers.next().await {
-        match answer {
-            Some(true) => older.push(name),
-            Some(false) => _ = current.insert(peer),
-            None => {}
+        if answer == Some(false) {
+            current.insert(peer);
+        } else if answer == Some(true) || before.contains(&peer) {
+            known_older.insert(peer);
+            older.push(name);
         }
     }
     older

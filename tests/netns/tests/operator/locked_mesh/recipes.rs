@@ -64,6 +64,13 @@ fn recipes_connect_the_mesh_to_other_networks() {
         let seen = wait_answer(&web, "10.47.250.2:443", "partner")?.client;
         ensure!(seen.ip() == hub.address(), "the partner sees {seen}");
 
+        let status = hub.weave(&["status"])?;
+        ensure!(!status.contains("a rule of DNAT"), "{status}");
+        // Only the admin node may read the settings of others.
+        let via_hub =
+            site.node.try_weave(&["policy", "why", "--via=hub", "203.0.113.7", "10.47.250.1:9100"])?;
+        ensure!(via_hub.success() && via_hub.stderr.contains("only if hub is a gateway"), "{via_hub:?}");
+
         // These are the two obvious mistakes next to the recipes.
         hub.ensure_fails(&["dns-remove", "10.47.250.1", "-h", "printer"], "run the command on shop")?;
         let absent = hub.try_weave(&["dns-remove", "10.47.250.9", "-h", "scanner"])?;
