@@ -36,7 +36,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("weave-sleeve", &["aws-lc-rs", "bitflags", "etherparse", "thiserror", "weave-proto", "zeroize"]),
-    ("weave-sessions", &["tracing", "weave-proto", "weave-sleeve", "weave-topology", "zeroize"]),
+    ("weave-sessions", &["thiserror", "tracing", "weave-proto", "weave-sleeve", "weave-topology", "zeroize"]),
     (
         "weave-router",
         &["serde", "tracing", "weave-ipam", "weave-members", "weave-paths", "weave-proto", "weave-topology"],

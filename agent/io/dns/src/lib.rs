@@ -26,7 +26,7 @@ mod zone;
 
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, NameError};
-pub use host::{HostDns, RESOLV_CONF, ROUTING_MARKER, set_resolv_conf_entry};
+pub use host::{HostDns, ROUTING_MARKER, set_resolv_conf_entry};
 pub use namespaces::shared_service;
 pub use registry::NameRegistry;
 pub use scope::{ClientNetworks, HOST_NAME_SUFFIX, NodeNames, node_name, node_names};
@@ -34,6 +34,9 @@ pub use server::{Network, Server, ServerInputs};
 pub use service_registry::ServiceRegistry;
 pub use services::is_announcement;
 pub use zone::Zone;
+
+/// The file from which the node's programs get their DNS servers.
+pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// The port of DNS, for UDP and TCP.
 pub const PORT: u16 = weave_proto::ports::DNS_PORT;

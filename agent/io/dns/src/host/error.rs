@@ -6,10 +6,9 @@ use std::path::PathBuf;
 
 use weave_kernel::names::VXLAN;
 
-use super::resolv_conf::RESOLV_CONF;
-use crate::PORT;
 use crate::client::HOST_ADDRESS;
 use crate::domain::Domain;
+use crate::{PORT, RESOLV_CONF};
 
 /// A failure of `--host-dns`. It becomes a warning in the status.
 #[derive(Debug, thiserror::Error)]

@@ -17,8 +17,8 @@ use weave_os::task::TaskGroup;
 use weave_reporting::notes::Notes;
 
 use super::error::HostDnsError;
-use super::resolv_conf::RESOLV_CONF;
 use crate::PORT;
+use crate::RESOLV_CONF;
 use crate::client::{HOST_ADDRESS, Transport, exchange, query, read_message, write_message};
 use crate::domain::Domain;
 use crate::forwarder::Forwarder;

@@ -27,7 +27,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::error::HostDnsError;
 use self::listener::Listener;
-pub use self::resolv_conf::{RESOLV_CONF, set_resolv_conf_entry};
+pub use self::resolv_conf::set_resolv_conf_entry;
 pub use self::resolved::ROUTING_MARKER;
 use self::resolved::RoutingDomain;
 use crate::domain::Domain;

@@ -11,10 +11,9 @@ use resolv_conf::Config;
 use super::error::HostDnsError;
 use super::program;
 use crate::PORT;
+use crate::RESOLV_CONF;
 use crate::client::HOST_ADDRESS;
 
-/// The file from which the node's programs get their DNS servers.
-pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The first line of the entry.
 const COMMENT: &str = "# weave adds the next server while it runs with --host-dns.";
 
