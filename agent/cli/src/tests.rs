@@ -578,7 +578,7 @@ fn short_help_of_launch_has_only_the_common_options() {
 }
 
 #[test]
-fn long_help_of_launch_has_two_lines_per_option() {
+fn full_help_of_launch_has_two_lines_per_option() {
     let help = weave(&FakeBackend::default(), &["launch", "--help"]).out;
     let command = command();
     let options = command.find_subcommand("launch").unwrap().get_opts().filter(|it| !it.is_hide_set());

@@ -17,7 +17,7 @@ fn width_follows_the_window_up_to_100_columns() {
 }
 
 #[test]
-fn long_error_has_its_fix_on_a_separate_line() {
+fn wrapped_error_has_its_fix_on_a_separate_line() {
     let error = "weave: cannot reach the agent at its socket in time: run `systemctl start weave`";
     let expected = "weave: cannot reach the agent at its\n  socket in time:\n  run `systemctl start weave`\n";
     assert_eq!(NARROW.message(error), expected);
