@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | trusting | `too_large` is `None`, and `max_packet` is in use | they verify it at intervals |
 //! | raising | `too_large` is `None`, and a smaller size is in use | they confirm that size, and then try `max_packet` |
-//! | searching | sizes are left between `confirmed` and `too_large` | they narrow that gap |
+//! | searching | sizes are left between `confirmed` and `too_large` | they narrow that gap. With traffic, they verify the size in use after each loss |
 //! | settled | no size is left between the two | they verify the confirmed size at intervals |
 //!
 //! At first `max_packet` is used, the size that the devices allow. If probes of that size are lost while small ones are answered,
@@ -61,6 +61,8 @@ pub(crate) struct Pmtu {
     confirmed: Option<u32>,
     /// The smallest size that was lost.
     too_large: Option<u32>,
+    /// Whether to test `confirmed` before the search continues. A lost size can also mean that the path has shrunk again.
+    needs_confirmation: bool,
     test: Option<SizeTest>,
     next_probe_at: Instant,
     /// Whether the path had no traffic when its last test ended. The next one is then far away.
@@ -81,6 +83,7 @@ impl Pmtu {
             last_result: current,
             confirmed: None,
             too_large: None,
+            needs_confirmation: false,
             test: None,
             next_probe_at: now,
             was_idle: false,
@@ -182,6 +185,7 @@ impl Pmtu {
         let sent = *test.sent.get(&nonce)?;
         if len >= size {
             self.test = None;
+            self.needs_confirmation = false;
             self.confirmed = self.confirmed.max(Some(size));
             self.too_large = self.too_large.filter(|too_large| *too_large > size);
             self.current = self.confirmed.unwrap_or(size).min(self.max_packet);
@@ -196,6 +200,7 @@ impl Pmtu {
         self.too_large = Some(self.too_large.map_or(test.size, |old| old.min(test.size)));
         // If this size was confirmed earlier, the path has shrunk.
         self.confirmed = self.confirmed.filter(|confirmed| *confirmed < test.size);
+        self.needs_confirmation = in_use && self.confirmed.is_some();
         let fallback = if test.size > BASE { BASE } else { MIN_PLPMTU };
         self.current = self.confirmed.unwrap_or(fallback).min(self.max_packet);
         self.schedule_next_test(in_use, nonce, now);
@@ -231,7 +236,7 @@ impl Pmtu {
         let Some(high) = self.too_large else {
             return if self.confirmed.is_some() { self.max_packet } else { self.current };
         };
-        if !self.is_searching() {
+        if !self.is_searching() || self.needs_confirmation {
             return self.current;
         }
         let low = self.confirmed.unwrap_or(0);

@@ -476,6 +476,21 @@ fn mtu_follows_a_path_that_shrinks_and_grows() {
 }
 
 #[test]
+fn mtu_follows_a_path_that_shrinks_again_during_the_search() {
+    for delay in 0..20 {
+        let mut sim = Simulation::with(&[FASTDP]);
+        // Each lost size takes longer to notice on a slow path.
+        sim.delay = Duration::from_millis(100);
+        sim.run(secs(10));
+        sim.open.insert((PEER, FASTDP), 1240);
+        sim.run(secs(delay));
+        sim.open.insert((PEER, FASTDP), 940);
+        sim.run(secs(10));
+        assert!(sim.mtu() <= Some(940), "after {delay} s: {:?}", sim.mtu());
+    }
+}
+
+#[test]
 fn mtu_follows_a_path_that_shrinks_soon_after_its_selection() {
     let mut sim = Simulation::with(&[SLEEVE]);
     sim.run(secs(10));
