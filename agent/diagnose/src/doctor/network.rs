@@ -129,6 +129,9 @@ fn iptables_variants(family: IpFamily) -> Finding {
     Finding::ok(CHECK, format!("at most one of {legacy} and {nft} has rules for forwarded packets"))
 }
 
+/// What fits through VXLAN on the smallest path that QUIC accepts: 1200 bytes of UDP payload (RFC 9000, section 14).
+const MIN_ADVISED_MTU: u32 = 1178;
+
 /// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a delay.
 pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "mtu";
@@ -151,6 +154,12 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     let text = format!(
         "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
     );
+    // A new MTU restarts the agents, which could not connect again. A running search can also show such a size for some seconds.
+    if smallest < MIN_ADVISED_MTU {
+        let remedy = "raise the MTU of the network between the nodes to at least 1280 bytes, and do not restart agents before: they \
+                      cannot connect over less than 1228. If it has that MTU, the agent is still measuring, so check again";
+        return vec![Finding::warning(CHECK, text, remedy)];
+    }
     let set_mtu = MTU.advice_for_all(&smallest.to_string(), locked_membership(status).is_some());
     let remedy = format!("raise the MTU of the network between the nodes, or {set_mtu}");
     vec![Finding::warning(CHECK, text, remedy)]

@@ -259,6 +259,7 @@ fn doctor_finds_a_network_that_loses_large_packets() {
         let mut options = Vec::new();
         eventually(TIMEOUT, "the lost packets are noticed", || {
             options = advice(&hosts[0], "mtu", "the network carries only")?;
+            ensure!(!options.is_empty(), "the agent is still measuring");
             Ok(())
         })?;
         let options: Vec<_> = options.iter().flat_map(|option| option.split(' ')).collect();
@@ -269,6 +270,23 @@ fn doctor_finds_a_network_that_loses_large_packets() {
         hosts[0].wait_connected(&[&hosts[1]])?;
         eventually(TIMEOUT, "the network carries the packets", || ensure_mended(&hosts[0], "mtu"))?;
         Pair::from_hosts(hosts)?.transfer(1 << 20)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn doctor_advises_no_restart_on_a_path_that_is_too_small_for_quic() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let host = &pair.hosts[0];
+        host.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
+        let _traffic = probe::Flow::udp(pair.one.ns(), pair.other.service(), Duration::from_millis(20))?;
+        lab.add_rules("hole", &format!("ip saddr {} ip length > 1200 drop", host.address()))?;
+        let commands = eventually(TIMEOUT, "the lost packets are noticed", || {
+            advice(host, "mtu", "the network carries only 11")
+        })?;
+        ensure!(commands.is_empty(), "{commands:?}");
+        pair.transfer(1 << 20)
     });
 }
 
