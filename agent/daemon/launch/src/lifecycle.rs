@@ -54,7 +54,10 @@ pub fn launch(own: Invocation) -> Result<()> {
     // After an upgrade has replaced the file, the kernel would append " (deleted)" to this path.
     let installed_binary = std::env::current_exe();
 
-    let mut next_agent = match runtime.block_on(run(own)) {
+    let ended = runtime.block_on(run(own));
+    park_threads_that_panic();
+
+    let mut next_agent = match ended {
         Ok(Exit::Stop) => {
             runtime.shutdown_background();
             return Ok(());
@@ -81,6 +84,24 @@ pub fn launch(own: Invocation) -> Result<()> {
 
     // `exec` returns only if it fails.
     Err(next_agent.exec()).context("cannot start this program again")
+}
+
+/// Keeps other threads from aborting the process while the runtime shuts down.
+///
+/// tokio cannot cancel a task inside `block_in_place`. Such a task continues afterwards, and panics at its next timer. An abort would
+/// leave the node without the next agent.
+fn park_threads_that_panic() {
+    let main_thread = std::thread::current().id();
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        if std::thread::current().id() == main_thread {
+            return default_hook(info);
+        }
+        tracing::debug!(%info, "a task has outlived the runtime");
+        loop {
+            std::thread::park();
+        }
+    }));
 }
 
 /// Returns this process's command with one more variable. An upgrade of the file on the disk has no effect on it.
