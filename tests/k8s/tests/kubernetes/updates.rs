@@ -268,9 +268,11 @@ fn upgrade(cluster: &KubeadmCluster, values: &str) -> Result<String> {
 /// Waits until each node has a new agent, and no other.
 fn wait_for_rollout(cluster: &KubeadmCluster) -> Result<()> {
     kubectl(cluster, "rollout status daemonset/weave-net --timeout=300s")?;
-    eventually(CLUSTER_TIMEOUT, "the other pods have ended", || {
+    // A Node that registers late is no part of that rollout. Kubernetes would replace its unready pod outside of `maxSurge`.
+    eventually(CLUSTER_TIMEOUT, "each node has one pod, which is ready", || {
         let pods = kubectl(cluster, "get pods -l name=weave-net --no-headers")?;
         ensure!(pods.lines().count() == cluster.machines.len(), "{pods}");
+        ensure!(pods.lines().all(|pod| pod.contains(" 1/1 ")), "{pods}");
         Ok(())
     })
 }
