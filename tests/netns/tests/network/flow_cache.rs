@@ -597,7 +597,7 @@ fn vm_kernels_of_debian_12_and_13_accept_the_programs() {
         send() {{ ping -q -A -c 70 -w 2 $(echo $1 | cut -d/ -f1) || true; }}
         for second in $(seq 40); do address=$(weave attach $!) && send $address && is_decided && echo DECIDED && break; sleep 1; done
         ifconfig missing
-        weave status",
+        weave status | cat",
         SHIPPED_CAPABILITIES.join(",+")
     );
     run_in_lab(|lab| {
