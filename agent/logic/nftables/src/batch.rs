@@ -1,8 +1,9 @@
-//! Builds transactions: messages of which the kernel applies all or none. [`crate::message`] shows their header.
+//! Builds transactions: messages of which the kernel applies all or none. [`crate::message`] shows their
+//! header.
 
+use crate::element::Element;
 use crate::message::{FLAGS, KIND, Message, SUBSYSTEM_HEADER};
 use crate::object::{Object, TABLE_NAME, kind};
-use crate::set::Element;
 use crate::table::{SetId, Table, TableFamily};
 use crate::uapi::{
     NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE,
@@ -18,7 +19,8 @@ const DELETE_SET: u16 = kind::SUBSYSTEM | NFT_MSG_DELSET;
 const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | NFT_MSG_DELSETELEM;
 /// Without `NLM_F_APPEND`, a rule becomes the first of its chain.
 const PREPEND: u16 = 0;
-/// Most elements in one message. The length of a list is a 16-bit number, and an element has at most 120 bytes.
+/// Most elements in one message. The length of a list is a 16-bit number, and an element has at most 120
+/// bytes.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
 /// A transaction under construction.
@@ -48,7 +50,8 @@ impl Batch {
         self.delete_table(table_family, name);
     }
 
-    /// Creates a table, and deletes an existing one with the same name. `elements` returns the elements of a set.
+    /// Creates a table, and deletes an existing one with the same name. `elements` returns the elements of a
+    /// set.
     pub fn replace_table<'a, I>(&mut self, table: &Table, elements: impl Fn(&str) -> I)
     where
         I: IntoIterator<Item = &'a Element>,
@@ -57,7 +60,8 @@ impl Batch {
         self.extend_table(table, elements);
     }
 
-    /// Creates sets, chains and rules, and the table if it does not exist. `elements` returns the elements of a set.
+    /// Creates sets, chains and rules, and the table if it does not exist. `elements` returns the elements of
+    /// a set.
     pub fn extend_table<'a, I>(&mut self, table: &Table, elements: impl Fn(&str) -> I)
     where
         I: IntoIterator<Item = &'a Element>,
@@ -76,8 +80,8 @@ impl Batch {
         }
     }
 
-    /// Creates a table that belongs to the sending socket (Linux 5.12). The kernel deletes it when the socket is closed, also
-    /// after a crash. Its sets are empty.
+    /// Creates a table that belongs to the sending socket (Linux 5.12). The kernel deletes it when the socket
+    /// is closed, also after a crash. Its sets are empty.
     pub fn create_owned_table(&mut self, table: &Table) {
         self.push(kind::TABLE, table.table_family, table.name, |message| {
             message.number(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
@@ -116,7 +120,8 @@ impl Batch {
         self.push(DELETE_SET, table_family, table, |message| message.text(NFTA_SET_NAME, set));
     }
 
-    /// Appends a message about a table, or about an object in it. `attributes` appends what follows the table's name.
+    /// Appends a message about a table, or about an object in it. `attributes` appends what follows the
+    /// table's name.
     fn push(&mut self, kind: u16, family: TableFamily, table: &str, attributes: impl FnOnce(&mut Message)) {
         let flags = if matches!(kind, kind::TABLE | kind::ELEMENTS) {
             NLM_F_REQUEST | NLM_F_CREATE
@@ -171,19 +176,22 @@ impl Batch {
             self.push(kind, table_family, table, |message| {
                 message.text(NFTA_SET_ELEM_LIST_SET, set);
                 message.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                    portion.for_each(|element| element.encode(list))
+                    for element in portion {
+                        element.encode(list);
+                    }
                 });
             });
         }
     }
 
-    /// Returns the messages of the whole transaction. Only the last change asks for an acknowledgement. The kernel
-    /// reports errors of all of them.
+    /// Returns the messages of the whole transaction. Only the last change asks for an acknowledgement. The
+    /// kernel reports errors of all of them.
     pub fn finish(mut self) -> Vec<Vec<u8>> {
         if let Some(flags) = self.0.last_mut().and_then(|last| last.get_mut(FLAGS)) {
             let with_ack = u16::from_ne_bytes([flags[0], flags[1]]) | NLM_F_ACK;
             flags.copy_from_slice(&with_ack.to_ne_bytes());
         }
+
         // The subsystem of the transaction, in network byte order.
         let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
         let delimiter = |kind| Message::with_header(kind, NLM_F_REQUEST, [0, 0, high, low]).finish();
@@ -204,6 +212,7 @@ pub fn describe(message: &[u8]) -> Object {
         DELETE_ELEMENTS => kind::ELEMENTS,
         other => other,
     };
+
     let table_family = message.get(SUBSYSTEM_HEADER.start).copied().unwrap_or_default();
     let attributes = message.get(SUBSYSTEM_HEADER.end..).unwrap_or_default().to_vec();
     Object { table_family, kind, attributes }

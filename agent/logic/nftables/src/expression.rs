@@ -1,74 +1,20 @@
 //! Builds nftables rules as lists of expressions, such as `Rule::new().ipv4().udp().accept()`.
 //!
-//! Each match loads fields of a packet into registers, and compares them with a value or looks them up in a set. The
-//! kernel ends the rule at the first match that fails. [`encode`] writes expressions as netlink attributes.
+//! Each match loads fields of a packet into registers, and compares them with a value or looks them up in a
+//! set. The kernel ends the rule at the first match that fails. [`encode`] writes expressions as netlink
+//! attributes.
 
-use std::cmp::Ordering;
 use std::net::IpAddr;
 
-use crate::message::{Message, each_attribute};
+pub use self::family::{IpFamily, address_from, octets};
+pub use self::field::{Field, Layer};
+pub use self::verdict::Verdict;
 use crate::uapi::*;
 
 mod encode;
-
-/// A version of IP. Rules that apply to both are written once, in a loop over the versions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum IpFamily {
-    /// IPv4.
-    V4,
-    /// IPv6.
-    V6,
-}
-
-impl IpFamily {
-    /// Returns the family of an address.
-    pub const fn of(address: IpAddr) -> Self {
-        if address.is_ipv4() { Self::V4 } else { Self::V6 }
-    }
-
-    /// Returns IPv4, and then IPv6 if it is wanted.
-    pub const fn enabled(has_ipv6: bool) -> &'static [Self] {
-        if has_ipv6 { &[Self::V4, Self::V6] } else { &[Self::V4] }
-    }
-
-    /// Returns the kernel's number (`NFPROTO_…`, which equals `AF_…`).
-    pub const fn number(self) -> u8 {
-        match self {
-            Self::V4 => NFPROTO_IPV4,
-            Self::V6 => NFPROTO_IPV6,
-        }
-    }
-
-    /// Returns the source address of a packet.
-    pub const fn source(self) -> Field {
-        match self {
-            Self::V4 => Field::IPV4_SOURCE,
-            Self::V6 => Field::IPV6_SOURCE,
-        }
-    }
-
-    /// Returns the destination address of a packet.
-    pub const fn destination(self) -> Field {
-        match self {
-            Self::V4 => Field::IPV4_DESTINATION,
-            Self::V6 => Field::IPV6_DESTINATION,
-        }
-    }
-}
-
-/// Returns an address as packets and sets have it.
-pub fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    }
-}
-
-/// Reads what [`octets`] returns. `None` for other lengths.
-pub fn address_from(octets: &[u8]) -> Option<IpAddr> {
-    let ipv4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    ipv4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
-}
+mod family;
+mod field;
+mod verdict;
 
 /// The messages of neighbour discovery (RFC 4861).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,128 +25,6 @@ pub enum Icmpv6 {
     NeighbourSolicitation = 135,
     NeighbourAdvertisement = 136,
     Redirect = 137,
-}
-
-/// A part of a packet, or metadata of the packet.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[must_use]
-pub struct Field {
-    source: Source,
-    length: u32,
-    /// The bits to keep, and the bits to invert after that.
-    mask: Option<(Vec<u8>, Vec<u8>)>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
-    /// A `meta` key (`NFT_META_…`).
-    Meta(u32),
-    Payload(Layer, u32),
-    /// The type of the destination address in the routing table.
-    DestinationType,
-    /// A property of the packet's connection (`NFT_CT_…`).
-    Connection(u32),
-    Zero,
-}
-
-/// The header from which a payload's offset counts (`NFT_PAYLOAD_…`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u32)]
-pub enum Layer {
-    /// The Ethernet header.
-    Link = NFT_PAYLOAD_LL_HEADER,
-    /// The IP or ARP header.
-    Network = NFT_PAYLOAD_NETWORK_HEADER,
-    /// The UDP, TCP or ICMP header.
-    Transport = NFT_PAYLOAD_TRANSPORT_HEADER,
-}
-
-#[expect(missing_docs, reason = "the names explain the other fields")]
-impl Field {
-    /// The packet's mark (host byte order).
-    pub const MARK: Self = Self::meta(NFT_META_MARK, 4);
-    /// The index of the input device (host byte order). 0 for the node's own packets.
-    pub const INPUT_INDEX: Self = Self::meta(NFT_META_IIF, 4);
-    /// The name of the input device, padded to 16 bytes.
-    pub const INPUT_NAME: Self = Self::meta(NFT_META_IIFNAME, 16);
-    /// The name of the output device, padded to 16 bytes.
-    pub const OUTPUT_NAME: Self = Self::meta(NFT_META_OIFNAME, 16);
-    /// The hardware type of the input device (host byte order).
-    pub const INPUT_TYPE: Self = Self::meta(NFT_META_IIFTYPE, 2);
-    pub const IPV4_SOURCE: Self = Self::payload(Layer::Network, 12, 4);
-    pub const IPV4_DESTINATION: Self = Self::payload(Layer::Network, 16, 4);
-    pub const IPV6_SOURCE: Self = Self::payload(Layer::Network, 8, 16);
-    pub const IPV6_DESTINATION: Self = Self::payload(Layer::Network, 24, 16);
-    /// The source port of TCP, UDP and SCTP.
-    pub const SOURCE_PORT: Self = Self::payload(Layer::Transport, 0, 2);
-    /// The destination port of TCP, UDP and SCTP.
-    pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
-    pub(crate) const TCP_FLAGS: Self = Self::payload(Layer::Transport, 13, 1);
-    /// The protocol family (IPv4 or IPv6).
-    pub const FAMILY: Self = Self::meta(NFT_META_NFPROTO, 1);
-    pub const PROTOCOL: Self = Self::meta(NFT_META_L4PROTO, 1);
-    /// The type of the frame's destination (`PACKET_…`). 0 is a unicast frame to this host.
-    pub const PACKET_TYPE: Self = Self::meta(NFT_META_PKTTYPE, 1);
-    /// The group of the input device (host byte order).
-    pub const INPUT_GROUP: Self = Self::meta(NFT_META_IIFGROUP, 4);
-    /// The group of the output device (host byte order).
-    pub const OUTPUT_GROUP: Self = Self::meta(NFT_META_OIFGROUP, 4);
-    /// The type of the destination address (`RTN_…`, host byte order).
-    pub const DESTINATION_TYPE: Self = Self { source: Source::DestinationType, length: 4, mask: None };
-    /// Flags for the state of the packet's connection (host byte order).
-    pub const CONNECTION_STATE: Self =
-        Self { source: Source::Connection(NFT_CT_STATE), length: 4, mask: None };
-    /// 0 for a packet of the connection's client, 1 for a reply. The rule ends if the packet is not tracked.
-    pub const CONNECTION_DIRECTION: Self =
-        Self { source: Source::Connection(NFT_CT_DIRECTION), length: 1, mask: None };
-    /// Flags for what has happened to the connection (`IPS_…`, host byte order). The rule ends if the packet is not tracked.
-    pub const CONNECTION_STATUS: Self =
-        Self { source: Source::Connection(NFT_CT_STATUS), length: 4, mask: None };
-    /// The labels of the packet's connection, one bit each (host byte order).
-    pub const CONNECTION_LABELS: Self =
-        Self { source: Source::Connection(NFT_CT_LABELS), length: 16, mask: None };
-    /// The port 0, for packets without ports.
-    pub const NO_PORT: Self = Self { source: Source::Zero, length: 2, mask: None };
-
-    const fn meta(key: u32, length: u32) -> Self {
-        Self { source: Source::Meta(key), length, mask: None }
-    }
-
-    /// Returns a field of `length` bytes in the packet.
-    pub const fn payload(layer: Layer, offset: u32, length: u32) -> Self {
-        Self { source: Source::Payload(layer, offset), length, mask: None }
-    }
-
-    /// Clears the bits that are not in `mask`, which is as long as the field.
-    pub fn masked(mut self, mask: impl AsRef<[u8]>) -> Self {
-        self.mask = Some((mask.as_ref().to_vec(), vec![0; mask.as_ref().len()]));
-        self
-    }
-
-    /// Sets the bits that are in `bits`, which is as long as the field.
-    pub fn filled(mut self, bits: &[u8]) -> Self {
-        self.mask = Some((bits.iter().map(|byte| !byte).collect(), bits.to_vec()));
-        self
-    }
-
-    /// Prepares a match of a prefix: returns the field and `value`, both reduced to their first `bits`. A prefix of whole bytes
-    /// shortens the field, and any other masks it.
-    pub fn leading(mut self, value: &[u8], bits: u8) -> (Self, Vec<u8>) {
-        let whole = usize::from(bits / 8);
-        let rest = bits % 8;
-        if rest == 0 && whole > 0 {
-            self.length = u32::from(bits / 8);
-            return (self, value.iter().take(whole).copied().collect());
-        }
-        let mask = (0..value.len()).map(|index| match index.cmp(&whole) {
-            Ordering::Less => u8::MAX,
-            Ordering::Equal => !(u8::MAX >> rest),
-            Ordering::Greater => 0,
-        });
-        let mask: Vec<u8> = mask.collect();
-        let value = value.iter().zip(&mask).map(|(byte, mask)| byte & mask).collect();
-        (self.masked(mask), value)
-    }
 }
 
 /// The number of a 32-bit register, from 0. Longer values use several.
@@ -215,66 +39,10 @@ impl Register {
         Self(self.0 + length.div_ceil(4))
     }
 
-    /// Returns the kernel's number. The 32-bit registers begin at 8. Every fourth also starts one of the 128-bit registers 1 to
-    /// 4, and the kernel lists it by that number.
+    /// Returns the kernel's number. The 32-bit registers begin at 8. Every fourth also starts one of the
+    /// 128-bit registers 1 to 4, and the kernel lists it by that number.
     const fn number(self) -> u32 {
         if self.0.is_multiple_of(4) { NFT_REG_1 + self.0 / 4 } else { NFT_REG32_00 + self.0 }
-    }
-}
-
-/// The decision about a packet.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
-    /// The packet passes this base chain.
-    Accept,
-    /// The packet is dropped.
-    Drop,
-    /// Another chain decides.
-    Goto(String),
-    /// Another chain decides. If it does not, the next rule follows.
-    Jump(String),
-    /// The packet returns to the chain that jumped to this one.
-    Return,
-}
-
-impl Verdict {
-    pub(crate) fn encode(&self, data: &mut Message) {
-        let (code, chain) = match self {
-            Self::Accept => (NF_ACCEPT, None),
-            Self::Drop => (NF_DROP, None),
-            Self::Goto(chain) => (NFT_GOTO, Some(chain)),
-            Self::Jump(chain) => (NFT_JUMP, Some(chain)),
-            Self::Return => (NFT_RETURN, None),
-        };
-        data.nest(NFTA_DATA_VERDICT, |verdict| {
-            verdict.number(NFTA_VERDICT_CODE, code);
-            if let Some(chain) = chain {
-                verdict.text(NFTA_VERDICT_CHAIN, chain);
-            }
-        });
-    }
-
-    /// Reads a verdict. `None` for the other kinds of verdicts.
-    pub(crate) fn decode(list: &[u8]) -> Option<Self> {
-        let mut code = None;
-        let mut chain = None;
-        for (kind, value) in each_attribute(list) {
-            match kind {
-                NFTA_VERDICT_CODE => code = value.try_into().ok().map(u32::from_be_bytes),
-                NFTA_VERDICT_CHAIN => {
-                    chain = Some(String::from_utf8_lossy(value).trim_end_matches('\0').to_owned())
-                }
-                _ => {}
-            }
-        }
-        match code? {
-            NF_ACCEPT => Some(Self::Accept),
-            NF_DROP => Some(Self::Drop),
-            NFT_GOTO => chain.map(Self::Goto),
-            NFT_JUMP => chain.map(Self::Jump),
-            NFT_RETURN => Some(Self::Return),
-            _ => None,
-        }
     }
 }
 
@@ -295,10 +63,11 @@ pub enum Expression {
     Outside(String),
     /// Looks the value up in a map, and applies the verdict if there is one.
     Map(String),
-    /// Adds the value to a set with a lifetime, and counts the packet there. Ends the rule if the set is full.
+    /// Adds the value to a set with a lifetime, and counts the packet there. Ends the rule if the set is
+    /// full.
     AddToSet(String),
-    /// Matches if the value has had more than the first number of packets per second, after a burst of the second number. A set
-    /// with a lifetime counts them.
+    /// Matches if the value has had more than the first number of packets per second, after a burst of the
+    /// second number. A set with a lifetime counts them.
     RateAbove(String, u32, u32),
     /// Replaces the first bytes of the frame: its destination.
     SetFrameDestination([u8; 6]),
@@ -436,7 +205,8 @@ impl Rule {
         self.load(fields).with(Expression::AddToSet(set.to_owned()))
     }
 
-    /// Matches packets whose field has had more than `per_second` packets per second, after `burst` packets at once.
+    /// Matches packets whose field has had more than `per_second` packets per second, after `burst` packets
+    /// at once.
     pub fn rate_above(self, field: Field, set: &str, per_second: u32, burst: u32) -> Self {
         self.load([field]).with(Expression::RateAbove(set.to_owned(), per_second, burst))
     }
@@ -445,7 +215,8 @@ impl Rule {
         self.with(Expression::SetFrameDestination(mac))
     }
 
-    /// Returns the rule for the table family `bridge`. There, the EtherType of the frame shows the version of IP.
+    /// Returns the rule for the table family `bridge`. There, the EtherType of the frame shows the version of
+    /// IP.
     pub fn for_frames(mut self) -> Self {
         const ETHER_TYPE: Field = Field::payload(Layer::Link, 12, 2);
         let mut follows_family = false;

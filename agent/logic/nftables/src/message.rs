@@ -1,22 +1,29 @@
 //! Builds netlink messages, and reads their attributes. An attribute can contain further attributes.
 //!
-//! A message begins with 20 bytes: its length (0..4), type (4..6), flags (6..8), sequence number and port (8..16), and the
-//! header of its subsystem (16..20). An attribute has its length and its type in two bytes each, and is padded to four bytes.
+//! A message begins with 20 bytes: its length (0..4), type (4..6), flags (6..8), sequence number and port
+//! (8..16), and the header of its subsystem (16..20). An attribute has its length and its type in two bytes
+//! each, and is padded to four bytes.
 
-use crate::uapi::{NFTA_EXPR_DATA, NFTA_EXPR_NAME, NLA_F_NESTED, NLA_TYPE_MASK};
 use std::ops::Range;
 
+use crate::uapi::{NFTA_EXPR_DATA, NFTA_EXPR_NAME, NLA_F_NESTED, NLA_TYPE_MASK};
+
 /// Positions in a message.
+const LENGTH: Range<usize> = 0..4;
 pub(crate) const KIND: Range<usize> = 4..6;
 pub(crate) const FLAGS: Range<usize> = 6..8;
 pub(crate) const SUBSYSTEM_HEADER: Range<usize> = 16..20;
+/// The length of an attribute's header, and the alignment of attributes.
+const NLA_HDRLEN: usize = 4;
+const NLA_ALIGNTO: usize = 4;
 
 /// A message under construction.
 #[derive(Debug, Clone)]
 pub struct Message(Vec<u8>);
 
 impl Message {
-    /// Starts a netfilter message for a table family, or for IPv4 or IPv6. The socket's code fills in the sequence number.
+    /// Starts a netfilter message for a table family, or for IPv4 or IPv6. The socket's code fills in the
+    /// sequence number.
     pub fn new(kind: u16, flags: u16, family: u8) -> Self {
         Self::with_header(kind, flags, [family, 0, 0, 0])
     }
@@ -83,13 +90,13 @@ impl Message {
         // `batch::ELEMENTS_PER_MESSAGE` keeps lists short enough.
         let length = u16::try_from(self.0.len() - start).unwrap_or(u16::MAX);
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
-        self.0.resize(self.0.len().next_multiple_of(4), 0);
+        self.0.resize(self.0.len().next_multiple_of(NLA_ALIGNTO), 0);
     }
 
     /// Returns the whole message.
     pub fn finish(mut self) -> Vec<u8> {
         let length = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
-        self.0[..4].copy_from_slice(&length.to_ne_bytes());
+        self.0[LENGTH].copy_from_slice(&length.to_ne_bytes());
         self.0
     }
 
@@ -98,10 +105,12 @@ impl Message {
     }
 }
 
-/// Calls `attribute` with the type (without flags) and the value of each attribute of a list. Ignores the rest after a
-/// malformed attribute.
+/// Calls `attribute` with the type (without flags) and the value of each attribute of a list. Ignores the
+/// rest after a malformed attribute.
 pub fn attributes<'a>(list: &'a [u8], mut attribute: impl FnMut(u16, &'a [u8])) {
-    each_attribute(list).for_each(|(kind, value)| attribute(kind, value));
+    for (kind, value) in each_attribute(list) {
+        attribute(kind, value);
+    }
 }
 
 /// Returns the value of the last attribute with this type.
@@ -119,8 +128,8 @@ pub(crate) fn flagged_attributes(mut list: &[u8]) -> impl Iterator<Item = (u16, 
     std::iter::from_fn(move || {
         let &[l0, l1, k0, k1] = list.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
-        let value = list.get(4..length)?;
-        list = list.get(length.next_multiple_of(4)..).unwrap_or_default();
+        let value = list.get(NLA_HDRLEN..length)?;
+        list = list.get(length.next_multiple_of(NLA_ALIGNTO)..).unwrap_or_default();
         Some((u16::from_ne_bytes([k0, k1]), value))
     })
 }

@@ -1,4 +1,5 @@
-//! Tables, chains, rules, sets and counters as netlink messages describe them, and their comparison with the kernel's.
+//! Tables, chains, rules, sets and counters as netlink messages describe them, and their comparison with the
+//! kernel's.
 
 use std::collections::BTreeMap;
 
@@ -101,35 +102,50 @@ pub fn difference<'a>(desired: &'a [Object], found: &'a [Object]) -> Option<&'a 
     let desired_groups = grouped(desired);
     let found_groups = grouped(found);
     for (key, group) in &desired_groups {
-        let mut in_kernel = found_groups.get(key).into_iter().flatten();
-        for &object in group {
-            if !in_kernel.next().is_some_and(|other| object.is_covered_by(other)) {
+        let in_kernel = found_groups.get(key).map(Vec::as_slice).unwrap_or_default();
+        for (position, &object) in group.iter().enumerate() {
+            if !in_kernel.get(position).is_some_and(|other| object.is_covered_by(other)) {
                 return Some(object);
             }
         }
     }
+
     // If the kernel has more objects in a group than are desired, the first extra one is obsolete.
-    found_groups
-        .iter()
-        .find_map(|(key, group)| group.get(desired_groups.get(key).map_or(0, Vec::len)).copied())
+    for (key, group) in &found_groups {
+        let desired_len = desired_groups.get(key).map_or(0, Vec::len);
+        if let Some(&obsolete) = group.get(desired_len) {
+            return Some(obsolete);
+        }
+    }
+    None
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'a> {
+    table_family: u8,
+    kind: u16,
+    name: &'a str,
 }
 
 /// Groups objects by table family, type and name. The order matters only for rules of the same chain.
-fn grouped(objects: &[Object]) -> BTreeMap<(u8, u16, &str), Vec<&Object>> {
+fn grouped(objects: &[Object]) -> BTreeMap<GroupKey<'_>, Vec<&Object>> {
     let mut groups: BTreeMap<_, Vec<&Object>> = BTreeMap::new();
     for object in objects {
-        groups.entry((object.table_family, object.kind, object.name())).or_default().push(object);
+        let key = GroupKey { table_family: object.table_family, kind: object.kind, name: object.name() };
+        groups.entry(key).or_default().push(object);
     }
     groups
 }
 
-/// Returns whether `found` has each attribute of `desired` with the same value. It may have more, because later kernels
-/// report more. A repeated attribute is a list, whose length must be equal. A missing attribute equals zero.
+/// Returns whether `found` has each attribute of `desired` with the same value. It may have more, because
+/// later kernels report more. A repeated attribute is a list, whose length must be equal. A missing attribute
+/// equals zero.
 fn is_covered(desired: &[u8], found: &[u8]) -> bool {
     let mut found_values = BTreeMap::<u16, Vec<&[u8]>>::new();
     for (kind, value) in each_attribute(found) {
         found_values.entry(kind).or_default().push(value);
     }
+
     // The n-th desired attribute of a type is compared with the n-th found one.
     let mut counts = BTreeMap::<u16, usize>::new();
     for (flagged_kind, value) in flagged_attributes(desired) {
@@ -146,5 +162,6 @@ fn is_covered(desired: &[u8], found: &[u8]) -> bool {
         }
         *count += 1;
     }
+
     counts.iter().all(|(kind, &count)| found_values.get(kind).map_or(0, Vec::len) <= count)
 }

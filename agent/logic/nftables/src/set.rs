@@ -1,12 +1,13 @@
-//! Describes nftables sets and maps, and encodes and decodes their elements.
+//! Describes nftables sets and maps.
 //!
-//! A set's *user data* is stored by the kernel and read only by the program `nft`, which needs it to print some keys.
+//! A set's *user data* is stored by the kernel and read only by the program `nft`, which needs it to print
+//! some keys.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::expression::{IpFamily, Layer, Verdict};
-use crate::message::{Message, each_attribute};
+use crate::expression::{IpFamily, Layer};
+use crate::message::Message;
 use crate::uapi::*;
 
 /// Bits per field in the type number of a key with several fields.
@@ -27,6 +28,16 @@ const BYTEORDER_HOST_ENDIAN: u32 = 1;
 const EXPR_PAYLOAD: u32 = 7;
 const EXPR_META: u32 = 9;
 const EXPR_CONCAT: u32 = 13;
+const BYTEORDER_INVALID: u32 = 0;
+
+// The types of nft (`enum datatypes`).
+const TYPE_INTEGER: u32 = 4;
+const TYPE_IPADDR: u32 = 7;
+const TYPE_IP6ADDR: u32 = 8;
+const TYPE_ETHERADDR: u32 = 9;
+const TYPE_INET_PROTOCOL: u32 = 12;
+const TYPE_INET_SERVICE: u32 = 13;
+const TYPE_IFNAME: u32 = 41;
 
 /// One field of a set's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,13 +66,13 @@ impl KeyField {
     /// Returns nft's number for the field's type (`enum datatypes`).
     const fn type_number(self) -> u32 {
         match self {
-            Self::Ipv4 => 7,
-            Self::Ipv6 => 8,
-            Self::Mac => 9,
-            Self::Protocol => 12,
-            Self::Port => 13,
-            Self::Device => 41,
-            Self::Raw(..) => 4,
+            Self::Ipv4 => TYPE_IPADDR,
+            Self::Ipv6 => TYPE_IP6ADDR,
+            Self::Mac => TYPE_ETHERADDR,
+            Self::Protocol => TYPE_INET_PROTOCOL,
+            Self::Port => TYPE_INET_SERVICE,
+            Self::Device => TYPE_IFNAME,
+            Self::Raw(..) => TYPE_INTEGER,
         }
     }
 
@@ -168,6 +179,7 @@ impl Set {
             set.number(NFTA_SET_DATA_TYPE, value.type_number());
             set.number(NFTA_SET_DATA_LEN, value.length());
         }
+
         set.nest(NFTA_SET_DESC, |description| {
             if let Some(size) = self.size {
                 description.number(NFTA_SET_DESC_SIZE, size);
@@ -180,6 +192,7 @@ impl Set {
                 });
             }
         });
+
         if let Some(lifetime) = self.lifetime {
             let milliseconds = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
             set.bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
@@ -192,8 +205,9 @@ impl Set {
         }
     }
 
-    /// Returns the user data that nft needs to print the set, in the format of nft 1.0.6. For keys with raw bytes this
-    /// is `typeof FIELD . FIELD`, for a key that is only a device name the byte order. `None` for other sets.
+    /// Returns the user data that nft needs to print the set, in the format of nft 1.0.6. For keys with raw
+    /// bytes this is `typeof FIELD . FIELD`, for a key that is only a device name the byte order. `None` for
+    /// other sets.
     fn user_data(&self) -> Option<Vec<u8>> {
         let mut data = UserData(Vec::new());
         if self.key == [KeyField::Device] {
@@ -203,7 +217,8 @@ impl Set {
         if !self.key.iter().any(|field| matches!(field, KeyField::Raw(..))) {
             return None;
         }
-        data.number(NFTNL_UDATA_SET_KEYBYTEORDER, 0);
+
+        data.number(NFTNL_UDATA_SET_KEYBYTEORDER, BYTEORDER_INVALID);
         data.nest(NFTNL_UDATA_SET_KEY_TYPEOF, |data| {
             data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_CONCAT);
             data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
@@ -216,8 +231,8 @@ impl Set {
     }
 }
 
-/// A list of attributes in nft's format for user data: one byte for the type, one for the length, numbers in host byte
-/// order.
+/// A list of attributes in nft's format for user data: one byte for the type, one for the length, numbers in
+/// host byte order.
 struct UserData(Vec<u8>);
 
 impl UserData {
@@ -232,104 +247,5 @@ impl UserData {
         inside(self);
         // Up to four fields fit, and no key has more.
         self.0[start - 1] = u8::try_from(self.0.len() - start).unwrap_or(u8::MAX);
-    }
-}
-
-/// An element as the kernel stores it. A key with several fields is their concatenation, each padded to four bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Element {
-    /// The key, or the first key of a range.
-    pub key: Vec<u8>,
-    /// The last key of a range. Equal to `key` for a single key.
-    pub end: Vec<u8>,
-    /// The verdict of a map.
-    pub verdict: Option<Verdict>,
-    /// The value of a map without verdicts.
-    pub value: Option<Box<[u8]>>,
-    /// What the kernel has counted for this element, if it counts.
-    pub count: Option<Count>,
-}
-
-/// The packets that matched an element.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Count {
-    /// Their number. Packets that the kernel has joined (GRO) count as one.
-    pub packets: u64,
-    /// Their length in bytes, from the IP header on.
-    pub bytes: u64,
-}
-
-impl Element {
-    /// Creates an element with a single key and no verdict.
-    pub fn new(key: Vec<u8>) -> Self {
-        Self { end: key.clone(), key, verdict: None, value: None, count: None }
-    }
-
-    pub(crate) fn encode(&self, list: &mut Message) {
-        list.nest(NFTA_LIST_ELEM, |item| {
-            item.nest(NFTA_SET_ELEM_KEY, |key| key.bytes(NFTA_DATA_VALUE, &self.key));
-            if let Some(verdict) = &self.verdict {
-                item.nest(NFTA_SET_ELEM_DATA, |data| verdict.encode(data));
-            } else if let Some(value) = &self.value {
-                item.nest(NFTA_SET_ELEM_DATA, |data| data.bytes(NFTA_DATA_VALUE, value));
-            }
-            if self.end != self.key {
-                item.nest(NFTA_SET_ELEM_KEY_END, |end| end.bytes(NFTA_DATA_VALUE, &self.end));
-            }
-        });
-    }
-
-    /// Calls `found` with each element in a reply to a request for a set's elements.
-    pub fn decode_all(reply: &[u8], mut found: impl FnMut(Self)) {
-        for (_, list) in each_attribute(reply).filter(|(kind, _)| *kind == NFTA_SET_ELEM_LIST_ELEMENTS) {
-            each_attribute(list).filter_map(|(_, element)| Self::decode(element)).for_each(&mut found);
-        }
-    }
-
-    fn decode(element: &[u8]) -> Option<Self> {
-        let mut key = None;
-        let mut end = None;
-        let mut verdict = None;
-        let mut count = None;
-        let mut mapped = None;
-        for (field, data) in each_attribute(element) {
-            for (kind, value) in each_attribute(data) {
-                match (field, kind) {
-                    (NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE) => key = Some(value.to_vec()),
-                    (NFTA_SET_ELEM_KEY_END, NFTA_DATA_VALUE) => end = Some(value.to_vec()),
-                    (NFTA_SET_ELEM_DATA, NFTA_DATA_VERDICT) => verdict = Verdict::decode(value),
-                    (NFTA_SET_ELEM_DATA, NFTA_DATA_VALUE) => mapped = Some(value.into()),
-                    (NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA) => count = Some(Count::decode(value)),
-                    _ => {}
-                }
-            }
-        }
-        let key = key?;
-        Some(Self { end: end.unwrap_or_else(|| key.clone()), key, verdict, value: mapped, count })
-    }
-}
-
-impl Count {
-    /// Reads the attributes of a counter.
-    pub fn decode(data: &[u8]) -> Self {
-        let mut count = Self::default();
-        for (kind, value) in each_attribute(data) {
-            let number = value.try_into().map_or(0, u64::from_be_bytes);
-            match kind {
-                NFTA_COUNTER_BYTES => count.bytes = number,
-                NFTA_COUNTER_PACKETS => count.packets = number,
-                _ => {}
-            }
-        }
-        count
-    }
-}
-
-impl std::fmt::Debug for Element {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        write!(f, "{}-{}", hex(&self.key), hex(&self.end))?;
-        self.value.iter().try_for_each(|value| write!(f, ": {}", hex(value)))?;
-        self.verdict.iter().try_for_each(|verdict| write!(f, ": {verdict:?}"))
     }
 }

@@ -2,12 +2,19 @@
 //!
 //! The kernel knows each kind of expression by a name, such as `cmp`, and has an enum with its attributes.
 
-use super::{Expression, Field, IpFamily, Layer, Register, Source, SourcePorts, octets};
+use super::field::{Mask, Source};
+use super::{Expression, Field, IpFamily, Layer, Register, SourcePorts, octets};
 use crate::message::Message;
 use crate::uapi::*;
 
 /// The kernel's number of the first register for values.
 const FIRST_REGISTER: u32 = Register::FIRST.number();
+/// The MSS has two bytes, and follows the kind and the length of its TCP option (RFC 9293).
+const MSS_OFFSET: u32 = 2;
+const MSS_LEN: u32 = 2;
+const MAC_LEN: u32 = 6;
+/// The revision of the target NFQUEUE that takes a `struct xt_NFQ_info_v3`.
+const NFQUEUE_REVISION: u32 = 3;
 
 impl Expression {
     pub(crate) fn encode(&self, list: &mut Message) {
@@ -105,18 +112,20 @@ fn load(list: &mut Message, field: &Field, to: Register) {
         }),
         Source::Zero => load_constant(list, to, &vec![0; field.length as usize]),
     }
-    if let Some((mask, inverted)) = &field.mask {
+
+    if let Some(Mask { keep, invert }) = &field.mask {
         append(list, "bitwise", |data| {
             data.number(NFTA_BITWISE_SREG, register);
             data.number(NFTA_BITWISE_DREG, register);
             data.number(NFTA_BITWISE_LEN, field.length);
-            data.nest(NFTA_BITWISE_MASK, |data| data.bytes(NFTA_DATA_VALUE, mask));
-            data.nest(NFTA_BITWISE_XOR, |data| data.bytes(NFTA_DATA_VALUE, inverted));
+            data.nest(NFTA_BITWISE_MASK, |data| data.bytes(NFTA_DATA_VALUE, keep));
+            data.nest(NFTA_BITWISE_XOR, |data| data.bytes(NFTA_DATA_VALUE, invert));
         });
     }
 }
 
-/// Adds the loaded value to a set, or lets its lifetime begin again. Each element has an expression of the kind `name`.
+/// Adds the loaded value to a set, or lets its lifetime begin again. Each element has an expression of the
+/// kind `name`.
 fn update_set(list: &mut Message, set: &str, name: &str, attributes: impl FnOnce(&mut Message)) {
     append(list, "dynset", |data| {
         data.text(NFTA_DYNSET_SET_NAME, set);
@@ -148,13 +157,13 @@ fn clamp_mss(list: &mut Message) {
         data.number(NFTA_BYTEORDER_SREG, FIRST_REGISTER);
         data.number(NFTA_BYTEORDER_DREG, FIRST_REGISTER);
         data.number(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
-        data.number(NFTA_BYTEORDER_LEN, 2);
-        data.number(NFTA_BYTEORDER_SIZE, 2);
+        data.number(NFTA_BYTEORDER_LEN, MSS_LEN);
+        data.number(NFTA_BYTEORDER_SIZE, MSS_LEN);
     });
     append(list, "exthdr", |data| {
         data.bytes(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
-        data.number(NFTA_EXTHDR_OFFSET, 2);
-        data.number(NFTA_EXTHDR_LEN, 2);
+        data.number(NFTA_EXTHDR_OFFSET, MSS_OFFSET);
+        data.number(NFTA_EXTHDR_LEN, MSS_LEN);
         data.number(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
         data.number(NFTA_EXTHDR_SREG, FIRST_REGISTER);
     });
@@ -165,7 +174,7 @@ fn set_frame_destination(list: &mut Message, mac: [u8; 6]) {
     append(list, "payload", |data| {
         data.number(NFTA_PAYLOAD_BASE, Layer::Link as u32);
         data.number(NFTA_PAYLOAD_OFFSET, 0);
-        data.number(NFTA_PAYLOAD_LEN, 6);
+        data.number(NFTA_PAYLOAD_LEN, MAC_LEN);
         data.number(NFTA_PAYLOAD_SREG, FIRST_REGISTER);
     });
 }
@@ -211,7 +220,7 @@ fn queue(list: &mut Message, number: u16) {
     let options = [number, 1, NFQ_FLAG_BYPASS, 0].map(u16::to_ne_bytes).concat();
     append(list, "target", |data| {
         data.text(NFTA_TARGET_NAME, "NFQUEUE");
-        data.number(NFTA_TARGET_REV, 3);
+        data.number(NFTA_TARGET_REV, NFQUEUE_REVISION);
         data.bytes(NFTA_TARGET_INFO, &options);
     });
 }

@@ -1,0 +1,137 @@
+//! The fields of a packet and its metadata that a rule can load.
+
+use std::cmp::Ordering;
+
+use crate::uapi::*;
+
+/// A part of a packet, or metadata of the packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct Field {
+    pub(super) source: Source,
+    pub(super) length: u32,
+    pub(super) mask: Option<Mask>,
+}
+
+/// Turns a loaded value into `value & keep ^ invert`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Mask {
+    pub(super) keep: Vec<u8>,
+    pub(super) invert: Vec<u8>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// A `meta` key (`NFT_META_…`).
+    Meta(u32),
+    Payload(Layer, u32),
+    /// The type of the destination address in the routing table.
+    DestinationType,
+    /// A property of the packet's connection (`NFT_CT_…`).
+    Connection(u32),
+    Zero,
+}
+
+/// The header from which a payload's offset counts (`NFT_PAYLOAD_…`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Layer {
+    /// The Ethernet header.
+    Link = NFT_PAYLOAD_LL_HEADER,
+    /// The IP or ARP header.
+    Network = NFT_PAYLOAD_NETWORK_HEADER,
+    /// The UDP, TCP or ICMP header.
+    Transport = NFT_PAYLOAD_TRANSPORT_HEADER,
+}
+
+#[expect(missing_docs, reason = "the names explain the other fields")]
+impl Field {
+    /// The packet's mark (host byte order).
+    pub const MARK: Self = Self::meta(NFT_META_MARK, 4);
+    /// The index of the input device (host byte order). 0 for the node's own packets.
+    pub const INPUT_INDEX: Self = Self::meta(NFT_META_IIF, 4);
+    /// The name of the input device, padded to 16 bytes.
+    pub const INPUT_NAME: Self = Self::meta(NFT_META_IIFNAME, 16);
+    /// The name of the output device, padded to 16 bytes.
+    pub const OUTPUT_NAME: Self = Self::meta(NFT_META_OIFNAME, 16);
+    /// The hardware type of the input device (host byte order).
+    pub const INPUT_TYPE: Self = Self::meta(NFT_META_IIFTYPE, 2);
+    pub const IPV4_SOURCE: Self = Self::payload(Layer::Network, 12, 4);
+    pub const IPV4_DESTINATION: Self = Self::payload(Layer::Network, 16, 4);
+    pub const IPV6_SOURCE: Self = Self::payload(Layer::Network, 8, 16);
+    pub const IPV6_DESTINATION: Self = Self::payload(Layer::Network, 24, 16);
+    /// The source port of TCP, UDP and SCTP.
+    pub const SOURCE_PORT: Self = Self::payload(Layer::Transport, 0, 2);
+    /// The destination port of TCP, UDP and SCTP.
+    pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
+    pub(crate) const TCP_FLAGS: Self = Self::payload(Layer::Transport, 13, 1);
+    /// The protocol family (IPv4 or IPv6).
+    pub const FAMILY: Self = Self::meta(NFT_META_NFPROTO, 1);
+    pub const PROTOCOL: Self = Self::meta(NFT_META_L4PROTO, 1);
+    /// The type of the frame's destination (`PACKET_…`). 0 is a unicast frame to this host.
+    pub const PACKET_TYPE: Self = Self::meta(NFT_META_PKTTYPE, 1);
+    /// The group of the input device (host byte order).
+    pub const INPUT_GROUP: Self = Self::meta(NFT_META_IIFGROUP, 4);
+    /// The group of the output device (host byte order).
+    pub const OUTPUT_GROUP: Self = Self::meta(NFT_META_OIFGROUP, 4);
+    /// The type of the destination address (`RTN_…`, host byte order).
+    pub const DESTINATION_TYPE: Self = Self { source: Source::DestinationType, length: 4, mask: None };
+    /// Flags for the state of the packet's connection (host byte order).
+    pub const CONNECTION_STATE: Self =
+        Self { source: Source::Connection(NFT_CT_STATE), length: 4, mask: None };
+    /// 0 for a packet of the connection's client, 1 for a reply. The rule ends if the packet is not tracked.
+    pub const CONNECTION_DIRECTION: Self =
+        Self { source: Source::Connection(NFT_CT_DIRECTION), length: 1, mask: None };
+    /// Flags for what has happened to the connection (`IPS_…`, host byte order). The rule ends if the packet
+    /// is not tracked.
+    pub const CONNECTION_STATUS: Self =
+        Self { source: Source::Connection(NFT_CT_STATUS), length: 4, mask: None };
+    /// The labels of the packet's connection, one bit each (host byte order).
+    pub const CONNECTION_LABELS: Self =
+        Self { source: Source::Connection(NFT_CT_LABELS), length: 16, mask: None };
+    /// The port 0, for packets without ports.
+    pub const NO_PORT: Self = Self { source: Source::Zero, length: 2, mask: None };
+
+    const fn meta(key: u32, length: u32) -> Self {
+        Self { source: Source::Meta(key), length, mask: None }
+    }
+
+    /// Returns a field of `length` bytes in the packet.
+    pub const fn payload(layer: Layer, offset: u32, length: u32) -> Self {
+        Self { source: Source::Payload(layer, offset), length, mask: None }
+    }
+
+    /// Clears the bits that are not in `mask`, which is as long as the field.
+    pub fn masked(mut self, mask: impl AsRef<[u8]>) -> Self {
+        let mask = mask.as_ref();
+        self.mask = Some(Mask { keep: mask.to_vec(), invert: vec![0; mask.len()] });
+        self
+    }
+
+    /// Sets the bits that are in `bits`, which is as long as the field.
+    pub fn filled(mut self, bits: &[u8]) -> Self {
+        let keep = bits.iter().map(|byte| !byte).collect();
+        self.mask = Some(Mask { keep, invert: bits.to_vec() });
+        self
+    }
+
+    /// Prepares a match of a prefix: returns the field and `value`, both reduced to their first `bits`. A
+    /// prefix of whole bytes shortens the field, and any other masks it.
+    pub fn leading(mut self, value: &[u8], bits: u8) -> (Self, Vec<u8>) {
+        let whole = usize::from(bits / 8);
+        let rest = bits % 8;
+        if rest == 0 && whole > 0 {
+            self.length = u32::from(bits / 8);
+            return (self, value.iter().take(whole).copied().collect());
+        }
+
+        let mask = (0..value.len()).map(|index| match index.cmp(&whole) {
+            Ordering::Less => u8::MAX,
+            Ordering::Equal => !(u8::MAX >> rest),
+            Ordering::Greater => 0,
+        });
+        let mask: Vec<u8> = mask.collect();
+        let value = value.iter().zip(&mask).map(|(byte, mask)| byte & mask).collect();
+        (self.masked(mask), value)
+    }
+}
