@@ -1,4 +1,5 @@
-//! Decodes the text that operators write: files in the encodings of their editors, and values with blanks around them.
+//! Decodes the text that operators write: files in the encodings of their editors, and values with blanks
+//! around them.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -9,6 +10,8 @@ pub const BOM: char = '\u{feff}';
 
 /// Maximum size of a file with secrets, a token or settings, in MiB. Such files have a few lines.
 pub const MAX_SETTINGS_MIB: usize = 1;
+
+const MIB: usize = 1024 * 1024;
 
 /// Returns the text without the blanks, line ends and byte order marks around it.
 pub fn trim(text: &str) -> &str {
@@ -22,8 +25,11 @@ pub fn read_file(path: &Path, max_mib: usize) -> io::Result<String> {
 
 /// Reads at most `max_mib` MiB. Returns an error if there is more.
 pub fn read_bytes(source: impl Read, max_mib: usize) -> io::Result<Vec<u8>> {
-    let (mut bytes, limit) = (Vec::new(), max_mib << 20);
-    if source.take(limit as u64 + 1).read_to_end(&mut bytes)? > limit {
+    let limit = max_mib * MIB;
+    let mut bytes = Vec::new();
+    // One more byte shows whether the source exceeds the limit.
+    source.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > limit {
         return Err(io::Error::new(
             ErrorKind::FileTooLarge,
             format!("it exceeds the limit of {max_mib} MiB"),
@@ -32,8 +38,8 @@ pub fn read_bytes(source: impl Read, max_mib: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark. The mark of UTF-8 stays in the text, because the keys that are
-/// derived from a file of secrets depend on it (`weave_peer::Secrets`). [`trim`] removes it.
+/// Decodes UTF-8, or UTF-16 with a byte order mark. The mark of UTF-8 stays in the text, because the keys
+/// that are derived from a file of secrets depend on it (`weave_peer::Secrets`). [`trim`] removes it.
 pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let text = match &bytes[..] {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
@@ -41,10 +47,13 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
         _ => String::from_utf8(bytes).ok(),
     };
     // UTF-16 without a mark can be valid UTF-8, with a NUL next to each letter.
-    text.filter(|text| !text.contains('\0')).ok_or_else(|| {
-        let message = "it is neither UTF-8 text nor UTF-16 with a byte order mark: save it as UTF-8";
-        io::Error::new(ErrorKind::InvalidData, message)
-    })
+    match text {
+        Some(text) if !text.contains('\0') => Ok(text),
+        _ => {
+            let message = "it is neither UTF-8 text nor UTF-16 with a byte order mark: save it as UTF-8";
+            Err(io::Error::new(ErrorKind::InvalidData, message))
+        }
+    }
 }
 
 fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Option<String> {
@@ -52,7 +61,8 @@ fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Option<String> {
     char::decode_utf16(pairs.iter().copied().map(to_unit)).map(Result::ok).collect()
 }
 
-/// Returns the text as editors save it: in UTF-8, and with CRLF and a byte order mark in UTF-8 and both kinds of UTF-16.
+/// Returns the text as editors save it: in UTF-8, and with CRLF and a byte order mark in UTF-8 and both kinds
+/// of UTF-16.
 #[cfg(any(test, feature = "testing"))]
 pub fn encodings(text: &str) -> [Vec<u8>; 4] {
     let marked = format!("{BOM}{}", text.replace('\n', "\r\n"));
