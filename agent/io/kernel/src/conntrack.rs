@@ -1,14 +1,15 @@
 //! Deletes connection tracking entries of removed pods, and labels entries.
 //!
-//! The kernel keeps an entry for minutes (UDP) or days (established TCP). If another pod gets the address in this time,
-//! packets of the old connections count as replies. They bypass network policies, and address translations for the old
-//! pod apply to the new one. So the agent deletes the entries when it removes a pod.
+//! The kernel keeps an entry for minutes (UDP) or days (established TCP). If another pod gets the address in
+//! this time, packets of the old connections count as replies. They bypass network policies, and address
+//! translations for the old pod apply to the new one. So the agent deletes the entries when it removes a pod.
 //!
-//! An entry belongs to a pod if the pod's address is the source in one of its two directions. In the reply direction
-//! this is also true if a Service's address was translated to the pod's.
+//! An entry belongs to a pod if the pod's address is the source in one of its two directions. In the reply
+//! direction this is also true if a Service's address was translated to the pod's.
 //!
-//! The rules that close the agents' ports to pods see only the first packet of a connection. So the agent deletes
-//! connections to these ports when it adds the rules, and the next packet of such a connection counts as the first one.
+//! The rules that close the agents' ports to pods see only the first packet of a connection. So the agent
+//! deletes connections to these ports when it adds the rules, and the next packet of such a connection counts
+//! as the first one.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -39,8 +40,8 @@ mod open;
 /// The flag in a filter to compare the source address. Only net/netfilter/nf_internals.h defines it.
 const CTA_FILTER_F_CTA_IP_SRC: u32 = 1;
 
-/// For up to this number of addresses, the kernel filters the entries, and searches its table twice per address. For
-/// more addresses, the agent requests all entries once.
+/// For up to this number of addresses, the kernel filters the entries, and searches its table twice per
+/// address. For more addresses, the agent requests all entries once.
 const MAX_FILTERED_ADDRESSES: usize = 2;
 
 /// Deletes the entries of these addresses, and returns their number.
@@ -52,6 +53,7 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::
             ipv4.push(*address);
         }
     }
+
     if ipv4.len() <= MAX_FILTERED_ADDRESSES {
         for &address in &ipv4 {
             requests.push(list_from(CTA_TUPLE_ORIG, CTA_FILTER_ORIG_FLAGS, address));
@@ -60,23 +62,27 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::
     } else {
         requests.push(list_all(IpFamily::V4));
     }
-    // The filter of some kernels inverts the comparison of IPv6 addresses, so these entries are listed without one.
+
+    // The filter of some kernels inverts the comparison of IPv6 addresses, so these entries are listed
+    // without one.
     if addresses.iter().any(IpAddr::is_ipv6) {
         requests.push(list_all(IpFamily::V6));
     }
+
     // Kernels before 5.8 ignore the filter and list all entries.
     delete_matching(netfilter, &requests, |direction| addresses.contains(&direction.source))
 }
 
 /// Deletes the entries of UDP with one of these ports, and returns their number.
 pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Result<usize> {
-    delete_matching(netfilter, &[list_all(IpFamily::V4), list_all(IpFamily::V6)], |it| {
-        it.protocol == IPPROTO_UDP
-            && (ports.contains(&it.source_port) || ports.contains(&it.destination_port))
+    delete_matching(netfilter, &[list_all(IpFamily::V4), list_all(IpFamily::V6)], |direction| {
+        direction.protocol == IPPROTO_UDP
+            && (ports.contains(&direction.source_port) || ports.contains(&direction.destination_port))
     })
 }
 
-/// Deletes the entries that have had neither source NAT nor a reply, if `needs_nat` returns true for their client and their server.
+/// Deletes the entries that have had neither source NAT nor a reply, if `needs_nat` returns true for their
+/// client and their server.
 pub fn delete_untranslated(
     netfilter: &Netlink,
     needs_nat: impl Fn(IpAddr, IpAddr) -> bool,
@@ -108,7 +114,8 @@ pub fn for_each_connection(netfilter: &Netlink, mut on_entry: impl FnMut(Tuple, 
     Ok(())
 }
 
-/// Requests lists of entries, and deletes those for which `matches` returns true in one of the two directions.
+/// Requests lists of entries, and deletes those for which `matches` returns true in one of the two
+/// directions.
 fn delete_matching(
     netfilter: &Netlink,
     requests: &[Vec<u8>],
@@ -129,16 +136,14 @@ fn delete_matching(
 
 /// Sends a request without an effect. It fails if the kernel cannot list connections by netlink.
 pub fn probe(netfilter: &Netlink) -> io::Result<()> {
-    netfilter
-        .get(
-            &Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET_STATS, NLM_F_REQUEST | NLM_F_ACK, NFPROTO_IPV4)
-                .finish(),
-        )
-        .map(drop)
+    let request = Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET_STATS, NLM_F_REQUEST | NLM_F_ACK, NFPROTO_IPV4);
+    netfilter.get(&request.finish())?;
+    Ok(())
 }
 
-/// Returns the address and port to which the destination of a connection was translated. `None` if it was not translated, or the
-/// kernel does not know the connection. The kernel keeps a connection only if its first packet is not dropped on this node.
+/// Returns the address and port to which the destination of a connection was translated. `None` if it was not
+/// translated, or the kernel does not know the connection. The kernel keeps a connection only if its first
+/// packet is not dropped on this node.
 pub fn translated_destination(
     protocol: u8,
     source: SocketAddr,
@@ -151,22 +156,33 @@ pub fn translated_destination(
         source_port: source.port(),
         destination_port: destination.port(),
     };
-    let replies = Connection::find(&Netlink::open_netfilter().ok()?, tuple).ok()??.replies;
+    let netfilter = Netlink::open_netfilter().ok()?;
+    let Ok(Some(Connection { replies, .. })) = Connection::find(&netfilter, tuple) else { return None };
+
     let translated = SocketAddr::new(replies.source, replies.source_port);
-    (translated != destination).then_some(translated)
+    if translated == destination { None } else { Some(translated) }
 }
 
-/// Sets a label on the connections for which `is_labelled` returns true, and clears it on all others. `is_labelled` gets
-/// the original direction and that of the replies. Returns how many connections got the label, and how many lost it.
+/// The result of [`set_label`].
+#[derive(Debug, Clone, Copy)]
+pub struct LabelChanges {
+    /// The number of connections that got the label.
+    pub labelled: usize,
+    /// The number of connections that lost it.
+    pub cleared: usize,
+}
+
+/// Sets a label on the connections for which `is_labelled` returns true, and clears it on all others.
+/// `is_labelled` gets the original direction and that of the replies.
 ///
-/// An entry that needs the label but has no room for it is deleted. An entry has room only if a rule that uses labels existed
-/// when its connection began.
+/// An entry that needs the label but has no room for it is deleted. An entry has room only if a rule that
+/// uses labels existed when its connection began.
 pub fn set_label(
     netfilter: &Netlink,
     family: IpFamily,
     label: [u8; 16],
     mut is_labelled: impl FnMut(Tuple, Tuple) -> bool,
-) -> io::Result<(usize, usize)> {
+) -> io::Result<LabelChanges> {
     // `deletions` has one request for each in `set`, for the case that it fails.
     let mut set = Vec::new();
     let mut deletions = Vec::new();
@@ -181,7 +197,9 @@ pub fn set_label(
             clear.push(label_change(entry, [0; 16], label));
         }
     })?;
+
     change(netfilter, &clear)?;
+
     let mut without_room = Vec::new();
     for (result, deletion) in netfilter.requests(&set)?.into_iter().zip(deletions) {
         match result {
@@ -190,7 +208,7 @@ pub fn set_label(
         }
     }
     change(netfilter, &without_room)?;
-    Ok((set.len(), clear.len()))
+    Ok(LabelChanges { labelled: set.len(), cleared: clear.len() })
 }
 
 /// Requests the entries that have this source address in one direction.

@@ -1,10 +1,11 @@
 //! A netlink socket: sends requests to the kernel and returns its replies.
 //!
-//! The kernel processes a request within `send`: when `send` returns, the replies are queued on the socket. So several
-//! requests can share one `send`, and a read waits only if there is a bug. A receive timeout turns that into an error.
+//! The kernel processes a request within `send`: when `send` returns, the replies are queued on the socket.
+//! So several requests can share one `send`, and a read waits only if there is a bug. A receive timeout turns
+//! that into an error.
 //!
-//! This file knows what all netlink protocols have in common: the message header and the kernel's error message. For
-//! requests about devices, addresses, routes and neighbours see [`route`].
+//! This file knows what all netlink protocols have in common: the message header and the kernel's error
+//! message. For requests about devices, addresses, routes and neighbours see [`route`].
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -32,20 +33,28 @@ pub mod route;
 
 /// Length of a message's header.
 pub(crate) const HEADER: usize = 16;
-/// Where the sequence number is in that header.
-const SEQUENCE: usize = 8;
+/// Where the fields of `struct nlmsghdr` are.
+const LENGTH_AT: usize = 0;
+const KIND_AT: usize = 4;
+const FLAGS_AT: usize = 6;
+const SEQUENCE_AT: usize = 8;
+const SENDER_AT: usize = 12;
+/// Messages are padded to a multiple of this length.
+const NLMSG_ALIGNTO: usize = 4;
 /// Length of the header that netfilter and generic netlink put before the attributes.
 pub const FAMILY_HEADER: usize = 4;
 /// Larger than any datagram of the kernel: it divides lists into datagrams of at most 32 KiB.
 const RECEIVE_BUFFER: usize = 64 * 1024;
-/// Requests per `send`. Each causes a reply of about 1 KiB, and all must fit into the socket's receive buffer (208 KiB
-/// by default).
+/// Requests per `send`. Each causes a reply of about 1 KiB, and all must fit into the socket's receive buffer
+/// (208 KiB by default).
 const REQUESTS_PER_SEND: usize = 48;
-/// Longest datagram that fits into the default send buffer. That has 208 KiB, of which the kernel needs a part.
+/// Longest datagram that fits into the default send buffer. That has 208 KiB, of which the kernel needs a
+/// part.
 const SEND_BUFFER: usize = 128 * 1024;
 /// The kernel replies before `send` returns. So a reply that takes this long will never arrive.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// For how long a list is requested again if it keeps changing while it is read, as that of devices does when a node is drained.
+/// For how long a list is requested again if it keeps changing while it is read, as that of devices does when
+/// a node is drained.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two such requests. The changes need the same lock in the kernel.
 const DUMP_RETRY_INTERVAL: Duration = Duration::from_millis(2);
@@ -82,12 +91,14 @@ struct Exchange {
 }
 
 impl Netlink {
-    /// Opens a socket of `protocol` (`netlink_sys::protocols`) in the network namespace of the calling thread.
+    /// Opens a socket of `protocol` (`netlink_sys::protocols`) in the network namespace of the calling
+    /// thread.
     pub fn open(protocol: isize) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // Newer kernels have error texts and filters in dumps. Without them errors lack a text, and dumps are longer.
+        // Newer kernels have error texts and filters in dumps. Without them errors lack a text, and dumps are
+        // longer.
         let _unsupported = socket.set_ext_ack(true);
         let _unsupported = socket.set_cap_ack(true);
         let _unsupported = socket.set_netlink_get_strict_chk(true);
@@ -113,14 +124,16 @@ impl Netlink {
         Ok(address.map_err(|error| KernelError::Socket { what: "netlink", error: error.into() })?.pid())
     }
 
-    /// Sends requests and returns the result of each, in order. Each request is a whole message that asks for an
-    /// acknowledgement. This function fills in the sequence numbers. A failed request does not stop the later ones.
+    /// Sends requests and returns the result of each, in order. Each request is a whole message that asks for
+    /// an acknowledgement. This function fills in the sequence numbers. A failed request does not stop the
+    /// later ones.
     pub fn requests(&self, messages: &[Vec<u8>]) -> io::Result<Vec<io::Result<()>>> {
         let mut exchange = self.exchange();
         let mut results = Vec::with_capacity(messages.len());
         for chunk in messages.chunks(REQUESTS_PER_SEND) {
             let first = exchange.sequence.wrapping_add(1);
             self.send(&exchange.next_datagram(chunk))?;
+
             let mut replies: Vec<Option<io::Result<()>>> = chunk.iter().map(|_| None).collect();
             while replies.iter().any(Option::is_none) {
                 self.receive(&mut exchange, |header, payload| {
@@ -138,18 +151,20 @@ impl Netlink {
         Ok(results)
     }
 
-    /// Sends messages that form one transaction, as one datagram. Only one of them asks for an acknowledgement, so the
-    /// first reply is the result of all. An error names the object of the message that failed.
+    /// Sends messages that form one transaction, as one datagram. Only one of them asks for an
+    /// acknowledgement, so the first reply is the result of all. An error names the object of the message
+    /// that failed.
     pub fn transaction(&self, messages: &[Vec<u8>]) -> io::Result<()> {
         let mut exchange = self.exchange();
         let first = exchange.sequence.wrapping_add(1);
         let datagram = exchange.next_datagram(messages);
         if datagram.len() > SEND_BUFFER {
-            // Needs CAP_NET_ADMIN, as do changes of the tables. Without it, `send` reports that the message is too
-            // long.
+            // Needs CAP_NET_ADMIN, as do changes of the tables. Without it, `send` reports that the message
+            // is too long.
             let _not_permitted = sockopt::set_socket_send_buffer_size_force(&self.socket, datagram.len() * 2);
         }
         self.send(&datagram)?;
+
         let mut result = None;
         while result.is_none() {
             let received = self.receive(&mut exchange, |header, payload| {
@@ -169,6 +184,7 @@ impl Netlink {
                 return Err(error);
             }
         }
+
         // After an overflow, the kernel drops all replies until the queue is empty.
         while self.read_datagram(&mut exchange.buffer, RecvFlags::DONTWAIT).is_ok() {}
         result.unwrap_or(Ok(()))
@@ -200,8 +216,8 @@ impl Netlink {
         found.pop().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the kernel's reply is empty"))
     }
 
-    /// Sends a request and calls `on_reply` with the type and payload of each message of the reply. So a long list needs
-    /// little memory. Returns whether the list is complete, because a change can interrupt it.
+    /// Sends a request and calls `on_reply` with the type and payload of each message of the reply. So a long
+    /// list needs little memory. Returns whether the list is complete, because a change can interrupt it.
     pub(crate) fn for_each_reply(
         &self,
         message: &[u8],
@@ -210,6 +226,7 @@ impl Netlink {
         let mut exchange = self.exchange();
         self.send(&exchange.next_datagram(&[message]))?;
         let sequence = exchange.sequence;
+
         let mut interrupted = false;
         let mut end: Option<io::Result<()>> = None;
         while end.is_none() {
@@ -267,8 +284,8 @@ impl Exchange {
             self.sequence = self.sequence.wrapping_add(1);
             let start = datagram.len();
             datagram.extend_from_slice(message.as_ref());
-            datagram[start + SEQUENCE..][..4].copy_from_slice(&self.sequence.to_ne_bytes());
-            datagram.resize(datagram.len().next_multiple_of(4), 0);
+            datagram[start + SEQUENCE_AT..][..4].copy_from_slice(&self.sequence.to_ne_bytes());
+            datagram.resize(datagram.len().next_multiple_of(NLMSG_ALIGNTO), 0);
         }
         datagram
     }
@@ -293,19 +310,25 @@ pub struct Header {
     pub sender: u32,
 }
 
+impl Header {
+    fn read(message: &[u8]) -> Option<Self> {
+        Some(Self {
+            kind: read_u16(message, KIND_AT)?,
+            flags: read_u16(message, FLAGS_AT)?,
+            sequence: read_u32(message, SEQUENCE_AT)?,
+            sender: read_u32(message, SENDER_AT)?,
+        })
+    }
+}
+
 /// Calls `on_message` with each whole message of a datagram. Ignores the rest after a malformed one.
 pub fn split(mut datagram: &[u8], on_message: &mut impl FnMut(Header, &[u8])) {
-    // These are the fields of `struct nlmsghdr`.
-    while let (Some(length), Some(kind), Some(flags), Some(sequence), Some(sender)) = (
-        read_u32(datagram, 0),
-        read_u16(datagram, 4),
-        read_u16(datagram, 6),
-        read_u32(datagram, SEQUENCE),
-        read_u32(datagram, 12),
-    ) {
-        let Some(payload) = datagram.get(HEADER..length as usize) else { return };
-        on_message(Header { kind, flags, sequence, sender }, payload);
-        datagram = datagram.get((length as usize).next_multiple_of(4)..).unwrap_or_default();
+    while let Some(header) = Header::read(datagram) {
+        let Some(length) = read_u32(datagram, LENGTH_AT) else { return };
+        let length = length as usize;
+        let Some(payload) = datagram.get(HEADER..length) else { return };
+        on_message(header, payload);
+        datagram = datagram.get(length.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
     }
 }
 
@@ -334,9 +357,10 @@ fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
     if flags & NLM_F_ACK_TLVS == 0 {
         return Err(error);
     }
+
     let request_len =
         if flags & NLM_F_CAPPED != 0 { HEADER } else { read_u32(payload, CODE).unwrap_or(0) as usize };
-    let list = payload.get(CODE + request_len.next_multiple_of(4)..).unwrap_or_default();
+    let list = payload.get(CODE + request_len.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
     match attribute(list, NLMSGERR_ATTR_MSG).and_then(|value| std::str::from_utf8(value).ok()) {
         Some(text) => Err(with_text(error, text.trim_end_matches('\0').to_owned())),
         None => Err(error),

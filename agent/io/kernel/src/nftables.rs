@@ -22,12 +22,16 @@ const PARENT_NAMES: [u16; 2] = [NFTA_RULE_TABLE, NFTA_RULE_CHAIN];
 
 /// Returns the number of the last nftables transaction in this network namespace.
 pub fn generation(netfilter: &Netlink) -> Result<u32, KernelError> {
-    let observe = |error| KernelError::Observe { what: "the nftables generation", error };
-    let reply = netfilter
-        .get(&Message::new(kind::SUBSYSTEM | NFT_MSG_GETGEN, NLM_F_REQUEST, 0).finish())
-        .map_err(observe)?;
-    let number = attribute(reply.attributes(), NFTA_GEN_ID).and_then(|value| value.try_into().ok());
-    number.map(u32::from_be_bytes).ok_or_else(|| observe(io::ErrorKind::InvalidData.into()))
+    read_generation(netfilter)
+        .map_err(|error| KernelError::Observe { what: "the nftables generation", error })
+}
+
+fn read_generation(netfilter: &Netlink) -> io::Result<u32> {
+    let request = Message::new(kind::SUBSYSTEM | NFT_MSG_GETGEN, NLM_F_REQUEST, 0);
+    let reply = netfilter.get(&request.finish())?;
+    let value = attribute(reply.attributes(), NFTA_GEN_ID).unwrap_or_default();
+    let bytes = value.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+    Ok(u32::from_be_bytes(bytes))
 }
 
 /// Returns the number of packets of a counter in an inet table. 0 if it does not exist.
@@ -60,42 +64,49 @@ pub fn unsorted_elements(netfilter: &Netlink, id: SetId<'_>) -> Result<Vec<Eleme
     Ok(elements)
 }
 
-/// Calls `on_list` with the attributes of each reply that lists elements of a set. So a large set needs little memory. A set that
-/// does not exist has none.
+/// Calls `on_list` with the attributes of each reply that lists elements of a set. So a large set needs
+/// little memory. A set that does not exist has none.
 pub fn for_each_element_list(
     netfilter: &Netlink,
     id: SetId<'_>,
     mut on_list: impl FnMut(&[u8]),
 ) -> Result<(), KernelError> {
     let request = dump_request(kind::ELEMENTS, id.table_family, &[id.table, id.set]);
-    match netfilter
-        .for_each_reply(&request, |_, payload| on_list(payload.get(FAMILY_HEADER..).unwrap_or_default()))
-    {
-        Err(error) if errno(&error) != Some(Errno::NOENT) => {
-            Err(KernelError::Observe { what: "an nftables set", error })
-        }
-        Ok(_) | Err(_) => Ok(()),
+    let result = netfilter.for_each_reply(&request, |_, payload| {
+        on_list(payload.get(FAMILY_HEADER..).unwrap_or_default());
+    });
+    match result {
+        Ok(_) => Ok(()),
+        Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(()),
+        Err(error) => Err(KernelError::Observe { what: "an nftables set", error }),
     }
 }
 
-/// Lists the objects of one kind. `within` is empty for all of the table family, or names a table, or a table and the chain of
-/// rules. The result is empty if that does not exist.
+/// Lists the objects of one kind. `within` is empty for all of the table family, or names a table, or a table
+/// and the chain of rules. The result is empty if that does not exist.
 pub fn list(
     netfilter: &Netlink,
     kind: u16,
     table_family: TableFamily,
     within: &[&str],
 ) -> Result<Vec<Object>, KernelError> {
-    let replies = dump(netfilter, kind, table_family, within)?.into_iter().filter(|reply| reply.kind == kind);
-    let objects = replies.map(|reply| Object {
-        table_family: table_family.number(),
-        kind,
-        attributes: reply.attributes().to_vec(),
-    });
-    // The kernel filters only some lists.
-    Ok(objects
-        .filter(|object| PARENT_NAMES.into_iter().zip(within).all(|(at, name)| object.text(at) == *name))
-        .collect())
+    let mut objects = Vec::new();
+    for reply in dump(netfilter, kind, table_family, within)? {
+        if reply.kind != kind {
+            continue;
+        }
+        let object =
+            Object { table_family: table_family.number(), kind, attributes: reply.attributes().to_vec() };
+        // The kernel filters only some lists.
+        if is_within(&object, within) {
+            objects.push(object);
+        }
+    }
+    Ok(objects)
+}
+
+fn is_within(object: &Object, parents: &[&str]) -> bool {
+    PARENT_NAMES.into_iter().zip(parents).all(|(attribute, name)| object.text(attribute) == *name)
 }
 
 fn dump(

@@ -1,6 +1,7 @@
 //! Reads the packets that firewall rules pass to a queue of netfilter (linux/netfilter/nfnetlink_queue.h).
 //!
-//! The kernel holds each packet until the reader releases it. If the socket has no room for a packet, that packet passes at once.
+//! The kernel holds each packet until the reader releases it. If the socket has no room for a packet, that
+//! packet passes at once.
 
 use std::io;
 use std::time::Duration;
@@ -28,7 +29,8 @@ const BIND: [u8; 4] = [NFQNL_CFG_CMD_BIND, 0, 0, 0];
 /// A `struct nfqnl_msg_config_params`: copy up to 65,535 bytes of each packet.
 const WHOLE_PACKETS: [u8; 5] = [0, 0, 0xff, 0xff, NFQNL_COPY_PACKET];
 
-/// The memory for packets that wait. This limits the queue, because the kernel reports an overflow of the socket.
+/// The memory for packets that wait. This limits the queue, because the kernel reports an overflow of the
+/// socket.
 const SOCKET_BUFFER: usize = 16 * 1024 * 1024;
 
 /// The reader's end of a queue. When it is dropped, the kernel drops the packets that it still holds.
@@ -61,13 +63,17 @@ impl PacketQueue {
         let queue = Self { socket: Netlink::open(NETLINK_NETFILTER)?, number };
         // Needs CAP_NET_ADMIN in the first user namespace. Without it, the socket overflows earlier.
         let _not_permitted = sockopt::set_socket_recv_buffer_size_force(&queue.socket, SOCKET_BUFFER);
+
         let mut message = queue.message(NFQNL_MSG_CONFIG, NLM_F_REQUEST | NLM_F_ACK);
         message.bytes(NFQA_CFG_CMD, &BIND);
         message.bytes(NFQA_CFG_PARAMS, &WHOLE_PACKETS);
         message.number(NFQA_CFG_QUEUE_MAXLEN, u32::MAX);
         message.number(NFQA_CFG_MASK, NFQA_CFG_F_FAIL_OPEN);
         message.number(NFQA_CFG_FLAGS, NFQA_CFG_F_FAIL_OPEN);
-        queue.socket.requests(&[message.finish()])?.into_iter().collect::<io::Result<()>>()?;
+        for result in queue.socket.requests(&[message.finish()])? {
+            result?;
+        }
+
         sockopt::set_socket_timeout(&queue.socket, sockopt::Timeout::Recv, Some(timeout))?;
         Ok(queue)
     }
@@ -77,13 +83,14 @@ impl PacketQueue {
     /// # Errors
     /// Returns the error ENOBUFS once after packets have passed unread.
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<HeldPacket>> {
-        let length = match rustix::io::retry_on_intr(|| {
-            rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty())
-        }) {
+        let received =
+            rustix::io::retry_on_intr(|| rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty()));
+        let length = match received {
             Ok((length, _)) => length,
             Err(Errno::AGAIN) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
+
         // A datagram has only one message.
         let mut packet = None;
         split(&buffer[..length], &mut |header, payload| {
@@ -110,7 +117,8 @@ impl PacketQueue {
         self.send(message)
     }
 
-    /// Makes all further packets pass at once. The kernel's acknowledgement ends a [`Self::receive`] that waits.
+    /// Makes all further packets pass at once. The kernel's acknowledgement ends a [`Self::receive`] that
+    /// waits.
     pub fn close(&self) -> io::Result<()> {
         let mut message = self.message(NFQNL_MSG_CONFIG, NLM_F_REQUEST | NLM_F_ACK);
         message.number(NFQA_CFG_QUEUE_MAXLEN, 0);

@@ -54,7 +54,7 @@ impl Socket {
         let group: Vec<Self> =
             (0..queues.max(1)).map(|queue| Self::bind(listen, queue)).collect::<io::Result<_>>()?;
         if let [first, _, ..] = &group[..] {
-            sys::steer_by_byte(first.fd(Port::Sleeve), QUEUE_OFFSET as u32, u32::from(queues), false)?;
+            sys::steer_by_byte(first.fd(Port::Sleeve), QUEUE_OFFSET as u32, u32::from(queues))?;
         }
         Ok(group)
     }
@@ -109,7 +109,7 @@ impl Socket {
             sys::set_option(fd, libc::IPPROTO_IPV6, libc::IPV6_UNICAST_HOPS, LINK_PORT_TTL)?;
         }
         rustix::net::bind(fd, &listen)?;
-        sys::steer_by_byte(fd, QUEUE_OFFSET as u32, queues, true)
+        sys::steer_by_byte_after_quic(fd, QUEUE_OFFSET as u32, queues)
     }
 
     #[inline]

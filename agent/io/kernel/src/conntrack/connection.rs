@@ -1,7 +1,7 @@
 //! Reads single connections, and prepares them for packets that bypass the tracking.
 //!
-//! The flow cache forwards most packets of a busy connection past connection tracking. The kernel then finds *gaps* in TCP's
-//! sequence numbers, and would treat the next packets as invalid.
+//! The flow cache forwards most packets of a busy connection past connection tracking. The kernel then finds
+//! *gaps* in TCP's sequence numbers, and would treat the next packets as invalid.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use weave_nftables::uapi::IPPROTO_UDP;
 use weave_nftables::{IpFamily, Message};
 
-use super::entry::{SUBSYSTEM, Tuple, change, for_each_entry, list_all, request_for, tuples};
+use super::entry::{SUBSYSTEM, Tuple, change, for_each_entry, list_all, read_number, request_for, tuples};
 use crate::uapi::{
     CTA_HELP, CTA_LABELS, CTA_MARK, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL,
     CTA_PROTOINFO_TCP_FLAGS_REPLY, CTA_PROTOINFO_TCP_STATE, CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY, CTA_TIMEOUT,
@@ -55,8 +55,7 @@ impl Tcp {
         let first_byte = |kind| attribute(list, kind)?.first().copied();
         let of_original = first_byte(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL).unwrap_or(0);
         let of_replies = first_byte(CTA_PROTOINFO_TCP_FLAGS_REPLY).unwrap_or(0);
-        let timeout =
-            attribute(entry, CTA_TIMEOUT).and_then(|it| it.try_into().ok()).map_or(0, u32::from_be_bytes);
+        let timeout = read_number(entry, CTA_TIMEOUT).unwrap_or(0);
         Some(Self { state: first_byte(CTA_PROTOINFO_TCP_STATE)?, flags: of_original | of_replies, timeout })
     }
 }
@@ -77,7 +76,8 @@ pub struct Connection {
 impl Connection {
     /// Returns the connection that has these packets in one of its directions.
     pub fn find(netfilter: &Netlink, packets: Tuple) -> io::Result<Option<Self>> {
-        // The kernel marks the entry as a part of a list that it does not end. So the acknowledgement marks the end.
+        // The kernel marks the entry as a part of a list that it does not end. So the acknowledgement marks
+        // the end.
         let mut request = Message::new(
             SUBSYSTEM | IPCTNL_MSG_CT_GET,
             NLM_F_REQUEST | NLM_F_ACK,
@@ -96,7 +96,11 @@ impl Connection {
         let mut found = Vec::new();
         for family in [IpFamily::V4, IpFamily::V6] {
             for_each_entry(netfilter, &list_all(family), |entry| {
-                found.extend(Self::read(entry).filter(|it| it.tcp.is_some_and(Tcp::has_gaps)));
+                if let Some(connection) = Self::read(entry)
+                    && connection.tcp.is_some_and(Tcp::has_gaps)
+                {
+                    found.push(connection);
+                }
             })?;
         }
         Ok(found)
@@ -104,18 +108,15 @@ impl Connection {
 
     fn read(entry: &[u8]) -> Option<Self> {
         let (original, replies) = tuples(entry)?;
-        let is_set = |kind| attribute(entry, kind).is_some_and(|value| value.iter().any(|&byte| byte != 0));
-        let has_offsets = SEQUENCE_OFFSETS.into_iter().any(|kind| attribute(entry, kind).is_some());
-        let is_used_by_others =
-            has_offsets || [CTA_MARK, CTA_LABELS, CTA_HELP, CTA_ZONE].into_iter().any(is_set);
         let tcp = Tcp::read(entry);
-        let is_plain = !is_used_by_others
+        let is_plain = !is_used_by_others(entry)
             && (original.protocol == IPPROTO_UDP
                 || tcp.is_some_and(|tcp| tcp.state == TCP_CONNTRACK_ESTABLISHED));
         Some(Self { original, replies, is_plain, tcp, entry: entry.to_vec() })
     }
 
-    /// Returns the addresses and ports that the packets of one direction have after NAT: the other direction, reversed.
+    /// Returns the addresses and ports that the packets of one direction have after NAT: the other direction,
+    /// reversed.
     pub fn translate(&self, packets: Tuple) -> Tuple {
         let other = if packets == self.original { self.replies } else { self.original };
         Tuple {
@@ -127,13 +128,14 @@ impl Connection {
         }
     }
 
-    /// Makes the kernel accept the packets of a TCP connection of which it sees only some. Later packets can undo a part of this. So
-    /// repeat it after each gibibyte, and call [`Self::end_gaps`] after the last gap.
+    /// Makes the kernel accept the packets of a TCP connection of which it sees only some. Later packets can
+    /// undo a part of this. So repeat it after each gibibyte, and call [`Self::end_gaps`] after the last gap.
     pub fn tolerate_gaps(&self, netfilter: &Netlink) -> io::Result<()> {
         if self.tcp.is_some() { self.change_tcp(netfilter, None, None) } else { Ok(()) }
     }
 
-    /// Gives an open TCP connection the state and the timeout that it would have if the kernel had seen all packets.
+    /// Gives an open TCP connection the state and the timeout that it would have if the kernel had seen all
+    /// packets.
     pub fn end_gaps(&self, netfilter: &Netlink) -> io::Result<()> {
         let Some(tcp) = self.tcp else { return Ok(()) };
         match tcp.state {
@@ -163,8 +165,9 @@ impl Connection {
         }
     }
 
-    /// Lets the kernel forget a TCP connection soon, unless another packet follows. After a gap, a reset has an unexpected sequence
-    /// number. The connection then stays established, and newer kernels give it the same timeout as an open one with gaps.
+    /// Lets the kernel forget a TCP connection soon, unless another packet follows. After a gap, a reset has
+    /// an unexpected sequence number. The connection then stays established, and newer kernels give it the
+    /// same timeout as an open one with gaps.
     pub fn end_after_reset(&self, netfilter: &Netlink) -> io::Result<()> {
         self.change_tcp(netfilter, None, Some(RESET_TIMEOUT))
     }
@@ -191,6 +194,20 @@ impl Connection {
         });
         change(netfilter, &[request.finish()])
     }
+}
+
+/// Returns whether a connection has offsets of sequence numbers, a mark, a label, a helper or a zone.
+fn is_used_by_others(entry: &[u8]) -> bool {
+    if SEQUENCE_OFFSETS.into_iter().any(|kind| attribute(entry, kind).is_some()) {
+        return true;
+    }
+    for kind in [CTA_MARK, CTA_LABELS, CTA_HELP, CTA_ZONE] {
+        let value = attribute(entry, kind).unwrap_or_default();
+        if value.iter().any(|&byte| byte != 0) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns for how many idle seconds the node tracks a TCP connection in the state with this name.

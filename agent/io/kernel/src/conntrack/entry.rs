@@ -40,15 +40,12 @@ impl Tuple {
     fn decode(tuple: &[u8]) -> Option<Self> {
         let addresses = attribute(tuple, CTA_TUPLE_IP)?;
         let transport = attribute(tuple, CTA_TUPLE_PROTO)?;
-        let address = |v4, v6| address_from(attribute(addresses, v4).or_else(|| attribute(addresses, v6))?);
-        let port =
-            |kind| attribute(transport, kind).and_then(|it| it.try_into().ok()).map_or(0, u16::from_be_bytes);
         Some(Self {
-            source: address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-            destination: address(CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+            source: read_address(addresses, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+            destination: read_address(addresses, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
             protocol: *attribute(transport, CTA_PROTO_NUM)?.first()?,
-            source_port: port(CTA_PROTO_SRC_PORT),
-            destination_port: port(CTA_PROTO_DST_PORT),
+            source_port: read_port(transport, CTA_PROTO_SRC_PORT),
+            destination_port: read_port(transport, CTA_PROTO_DST_PORT),
         })
     }
 
@@ -70,10 +67,31 @@ impl Tuple {
     }
 }
 
+/// Reads whichever of the attributes for IPv4 and IPv6 the list has.
+fn read_address(addresses: &[u8], ipv4: u16, ipv6: u16) -> Option<IpAddr> {
+    let octets = attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?;
+    address_from(octets)
+}
+
+/// Returns 0 if the protocol has no ports.
+fn read_port(transport: &[u8], kind: u16) -> u16 {
+    match attribute(transport, kind) {
+        Some(&[high, low]) => u16::from_be_bytes([high, low]),
+        _ => 0,
+    }
+}
+
+/// Reads an attribute of 32 bits in network byte order.
+pub(super) fn read_number(entry: &[u8], kind: u16) -> Option<u32> {
+    let bytes = attribute(entry, kind)?.try_into().ok()?;
+    Some(u32::from_be_bytes(bytes))
+}
+
 /// Reads the original direction of an entry, and that of the replies.
 pub(super) fn tuples(entry: &[u8]) -> Option<(Tuple, Tuple)> {
-    let direction = |kind| Tuple::decode(attribute(entry, kind)?);
-    Some((direction(CTA_TUPLE_ORIG)?, direction(CTA_TUPLE_REPLY)?))
+    let original = Tuple::decode(attribute(entry, CTA_TUPLE_ORIG)?)?;
+    let replies = Tuple::decode(attribute(entry, CTA_TUPLE_REPLY)?)?;
+    Some((original, replies))
 }
 
 pub(super) fn has_label(entry: &[u8], label: [u8; 16]) -> bool {
@@ -86,7 +104,8 @@ pub(super) fn list_all(family: IpFamily) -> Vec<u8> {
     Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, family.number()).finish()
 }
 
-/// Requests a list of entries, and calls `on_entry` with the attributes of each. There can be a million of them.
+/// Requests a list of entries, and calls `on_entry` with the attributes of each. There can be a million of
+/// them.
 pub(super) fn for_each_entry(
     netfilter: &Netlink,
     request: &[u8],

@@ -1,7 +1,8 @@
 //! Lists the connections that are open, and says when each had its last packet.
 //!
-//! The kernel reports only the time until it forgets a connection. Each packet sets that to a *timeout*, which depends on the
-//! protocol and the state. So the difference between the two is the time since the last packet.
+//! The kernel reports only the time until it forgets a connection. Each packet sets that to a *timeout*,
+//! which depends on the protocol and the state. So the difference between the two is the time since the last
+//! packet.
 
 use std::io;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use weave_nftables::IpFamily;
 use weave_nftables::uapi::IPPROTO_UDP;
 
 use super::connection::Tcp;
-use super::entry::{Tuple, for_each_entry, has_label, list_all, tuples};
+use super::entry::{Tuple, for_each_entry, has_label, list_all, read_number, tuples};
+use crate::Netlink;
 use crate::uapi::{
     CTA_STATUS, CTA_TIMEOUT, IP_CT_TCP_FLAG_BE_LIBERAL, IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED,
     IP_CT_TCP_FLAG_WINDOW_SCALE, IPS_ASSURED, TCP_CONNTRACK_ESTABLISHED,
 };
-use crate::{Netlink, attribute};
 
 /// The timeout of a TCP connection whose last data the kernel has not seen acknowledged, in seconds.
 const UNACKNOWLEDGED_TIMEOUT: u32 = 300;
@@ -31,7 +32,8 @@ pub struct OpenConnection {
     pub idle: Duration,
     /// Whether both ends use it.
     pub is_assured: bool,
-    /// Whether the kernel has missed the handshake of TCP. It then takes the end that has sent first for the client.
+    /// Whether the kernel has missed the handshake of TCP. It then takes the end that has sent first for the
+    /// client.
     pub is_picked_up: bool,
 }
 
@@ -74,10 +76,10 @@ fn setting(name: &str) -> io::Result<u32> {
 
 /// Returns `None` for a connection that is not established, or has ended.
 fn read(entry: &[u8], timeouts: &Timeouts) -> Option<OpenConnection> {
-    let number = |kind| attribute(entry, kind)?.try_into().ok().map(u32::from_be_bytes);
     let (original, replies) = tuples(entry)?;
-    let left = number(CTA_TIMEOUT)?;
-    let is_assured = number(CTA_STATUS)? & IPS_ASSURED != 0;
+    let left = read_number(entry, CTA_TIMEOUT)?;
+    let is_assured = read_number(entry, CTA_STATUS)? & IPS_ASSURED != 0;
+
     // Where the timeout is not known, the connection counts as in use now.
     let timeout = match Tcp::read(entry) {
         Some(tcp) if tcp.state != TCP_CONNTRACK_ESTABLISHED || !is_assured => return None,
@@ -93,8 +95,11 @@ fn read(entry: &[u8], timeouts: &Timeouts) -> Option<OpenConnection> {
         None if is_assured => left,
         None => return None,
     };
-    // The kernel rounds the time that is left down. A packet must not seem older than it is, or than the pod that sent it.
+
+    // The kernel rounds the time that is left down. A packet must not seem older than it is, or than the pod
+    // that sent it.
     let idle = Duration::from_secs(timeout.saturating_sub(left).saturating_sub(1).into());
+
     // All of today's systems send the window scale option in their handshake.
     let is_picked_up = Tcp::read(entry).is_some_and(|tcp| {
         tcp.flags & (IP_CT_TCP_FLAG_BE_LIBERAL | IP_CT_TCP_FLAG_WINDOW_SCALE) == IP_CT_TCP_FLAG_BE_LIBERAL

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{socket_domain, socket_protocol};
 use weave_proto::addr::family_bits;
 
-use super::{HEADER, Netlink, errno};
+use super::{FLAGS_AT, HEADER, KIND_AT, LENGTH_AT, Netlink, errno};
 use crate::KernelError;
 
 /// A change of one kernel object. Errors name it by the text `step`.
@@ -59,7 +59,8 @@ impl Netlink {
         Self::from_fd(socket)
     }
 
-    /// Applies changes in order, and returns the first error. The kernel applies the later changes nevertheless.
+    /// Applies changes in order, and returns the first error. The kernel applies the later changes
+    /// nevertheless.
     pub fn apply(&self, changes: Vec<ChangeRequest>) -> Result<(), KernelError> {
         let (steps, messages): (Vec<_>, Vec<_>) =
             changes.into_iter().map(|change| (change.step, change.message)).unzip();
@@ -72,8 +73,8 @@ impl Netlink {
         Ok(())
     }
 
-    /// Returns the objects of a list. Leaves out messages that this program cannot decode: they describe unusual
-    /// objects of other programs.
+    /// Returns the objects of a list. Leaves out messages that this program cannot decode: they describe
+    /// unusual objects of other programs.
     pub fn list_objects(
         &self,
         what: &'static str,
@@ -82,8 +83,8 @@ impl Netlink {
         self.list_with(what, request, decode)
     }
 
-    /// Returns what `parse` makes of the type and payload of each message of a list. The lists of a large mesh have
-    /// thousands of messages, and `parse` need not [`decode`] or keep all of them.
+    /// Returns what `parse` makes of the type and payload of each message of a list. The lists of a large
+    /// mesh have thousands of messages, and `parse` need not [`decode`] or keep all of them.
     pub fn list_with<T>(
         &self,
         what: &'static str,
@@ -100,7 +101,8 @@ impl Netlink {
         decode(reply.kind, &reply.payload).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Returns the index of the device by which packets to `to` leave. Without a route, the kernel answers with an error.
+    /// Returns the index of the device by which packets to `to` leave. Without a route, the kernel answers
+    /// with an error.
     pub fn output_index(&self, from: Option<IpAddr>, to: IpAddr) -> io::Result<Option<u32>> {
         let mut request = RouteMessage::default();
         request.header.address_family = family_of(to);
@@ -110,6 +112,7 @@ impl Netlink {
             request.header.source_prefix_length = family_bits(from);
             request.attributes.push(RouteAttribute::Source(from.into()));
         }
+
         let reply = self.find(RouteNetlinkMessage::GetRoute(request))?;
         let RouteNetlinkMessage::NewRoute(route) = reply else { return Ok(None) };
         Ok(output_index_of(&route))
@@ -139,7 +142,8 @@ pub fn output_index_of(route: &RouteMessage) -> Option<u32> {
     None
 }
 
-/// Returns the IP address in an attribute of a route. `None` for another kind of address, such as an MPLS label.
+/// Returns the IP address in an attribute of a route. `None` for another kind of address, such as an MPLS
+/// label.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the library adds kinds of addresses")]
 pub fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
     match *address {
@@ -168,8 +172,8 @@ pub fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
 pub fn decode(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
     let length = u32::try_from(HEADER + payload.len()).ok()?;
     let mut bytes = [&[0; HEADER], payload].concat();
-    bytes[..4].copy_from_slice(&length.to_ne_bytes());
-    bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
+    bytes[LENGTH_AT..KIND_AT].copy_from_slice(&length.to_ne_bytes());
+    bytes[KIND_AT..FLAGS_AT].copy_from_slice(&kind.to_ne_bytes());
     let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(&bytes).ok()?.payload else {
         return None;
     };

@@ -1,5 +1,9 @@
+use std::io;
+use std::mem::zeroed;
 use std::os::fd::AsFd as _;
+use std::time::Duration;
 
+use super::call::os_result;
 use super::*;
 
 #[test]

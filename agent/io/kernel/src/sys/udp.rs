@@ -1,7 +1,8 @@
 //! Sends and receives several runs of UDP datagrams with one system call.
 //!
-//! A run is a buffer with datagrams of the same length. The kernel splits it when sending (GSO, `UDP_SEGMENT`), and
-//! joins datagrams to a run when receiving (GRO, `UDP_GRO`). A run that is sent has the type `Batch`.
+//! A run is a buffer with datagrams of the same length. The kernel splits it when sending (GSO,
+//! `UDP_SEGMENT`), and joins datagrams to a run when receiving (GRO, `UDP_GRO`). A run that is sent has the
+//! type `Batch`.
 
 use std::io;
 use std::mem::{size_of, zeroed};
@@ -16,14 +17,18 @@ pub const MAX_RUNS: usize = 64;
 /// Maximum length of a received run in bytes.
 const RUN_LEN: usize = 65_536;
 
-/// Distance between two receive buffers in bytes. It is not a power of two. Otherwise the starts of all buffers would
-/// use the same lines of the processor's caches.
+/// Distance between two receive buffers in bytes. It is not a power of two. Otherwise the starts of all
+/// buffers would use the same lines of the processor's caches.
 const STRIDE: usize = RUN_LEN + 1536 + 64;
+
+/// Room for the control messages of one run. Those for the segment length and the traffic class have 24 bytes
+/// each.
+const CONTROL_LEN: usize = 128;
 
 /// A buffer for the control messages of one run, aligned as the kernel requires.
 #[repr(C, align(8))]
 #[derive(Clone, Copy)]
-struct Control([u8; 128]);
+struct Control([u8; CONTROL_LEN]);
 
 /// The metadata of a received run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,16 +45,17 @@ pub struct Received {
     pub truncated: bool,
 }
 
-/// Sends batches in order with one system call, and returns how many the kernel has accepted. If it refuses a batch,
-/// the error is returned by the next call, which starts with that batch.
+/// Sends batches in order with one system call, and returns how many the kernel has accepted. If it refuses a
+/// batch, the error is returned by the next call, which starts with that batch.
 pub fn send(fd: BorrowedFd<'_>, to: &SocketAddr, batches: &[Batch<'_>]) -> io::Result<usize> {
-    // SAFETY: all-zero is a valid value of these plain C structures.
-    let (mut messages, mut parts, mut storage): (
-        [libc::mmsghdr; MAX_BATCHES],
-        [libc::iovec; MAX_BATCHES],
-        libc::sockaddr_storage,
-    ) = unsafe { (zeroed(), zeroed(), zeroed()) };
-    let mut control = [Control([0; 128]); MAX_BATCHES];
+    // SAFETY: all-zero is a valid value of this plain C structure.
+    let mut messages: [libc::mmsghdr; MAX_BATCHES] = unsafe { zeroed() };
+    // SAFETY: as above.
+    let mut parts: [libc::iovec; MAX_BATCHES] = unsafe { zeroed() };
+    // SAFETY: as above.
+    let mut storage: libc::sockaddr_storage = unsafe { zeroed() };
+    let mut control = [Control([0; CONTROL_LEN]); MAX_BATCHES];
+
     let name_len = write_address(&mut storage, to);
     let count = batches.len().min(MAX_BATCHES);
     for (((message, part), control), batch) in
@@ -64,9 +70,10 @@ pub fn send(fd: BorrowedFd<'_>, to: &SocketAddr, batches: &[Batch<'_>]) -> io::R
         message.msg_iovlen = 1;
         put_controls(message, control, to, batch);
     }
+
     let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-    // SAFETY: the first `count` messages are filled in, and everything that they point to lives until the call returns
-    // and is only read.
+    // SAFETY: the first `count` messages are filled in, and everything that they point to lives until the
+    // call returns and is only read.
     let sent = unsafe { libc::sendmmsg(fd.as_raw_fd(), messages.as_mut_ptr(), count as libc::c_uint, flags) };
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
@@ -76,8 +83,9 @@ fn put_controls(message: &mut libc::msghdr, control: &mut Control, to: &SocketAd
     message.msg_control = control.0.as_mut_ptr().cast();
     message.msg_controllen = control.0.len();
     let mut used = 0;
-    // SAFETY: `message` describes `control`, which has room for both messages (CMSG_SPACE of each is at most 24);
-    // the pointers that CMSG_FIRSTHDR and CMSG_NXTHDR give lie in it or are null, and null is not written to.
+    // SAFETY: `message` describes `control`, which has room for both messages (CMSG_SPACE of each is at most
+    // 24); the pointers that CMSG_FIRSTHDR and CMSG_NXTHDR give lie in it or are null, and null is not
+    // written to.
     unsafe {
         let mut at = libc::CMSG_FIRSTHDR(message);
         if batch.segment < batch.datagrams.len() && !at.is_null() {
@@ -115,7 +123,8 @@ unsafe fn put_control(at: *mut libc::cmsghdr, level: i32, kind: i32, data: &[u8]
     }
 }
 
-/// The buffers for received runs. They are allocated once. The kernel provides memory pages only when they are written.
+/// The buffers for received runs. They are allocated once. The kernel provides memory pages only when they
+/// are written.
 pub struct ReceiveBuffers {
     bytes: Box<[u8]>,
     max_run_len: usize,
@@ -140,19 +149,22 @@ impl ReceiveBuffers {
     fn with_room(max_run_len: usize) -> Self {
         // SAFETY: all-zero is a valid value of this plain C structure.
         let name: libc::sockaddr_storage = unsafe { zeroed() };
-        let slots =
-            (0..MAX_RUNS).map(|_| ReceiveSlot { control: Control([0; 128]), name, received: None }).collect();
+        let slots = (0..MAX_RUNS)
+            .map(|_| ReceiveSlot { control: Control([0; CONTROL_LEN]), name, received: None })
+            .collect();
         let bytes = vec![0; STRIDE * MAX_RUNS].into_boxed_slice();
         Self { bytes, max_run_len: max_run_len.min(STRIDE), slots }
     }
 
-    /// Receives up to `max` runs with one call, and returns their number. If it is less than `max`, the socket is
-    /// empty.
+    /// Receives up to `max` runs with one call, and returns their number. If it is less than `max`, the
+    /// socket is empty.
     pub fn receive(&mut self, fd: BorrowedFd<'_>, max: usize) -> io::Result<usize> {
         let max = max.clamp(1, MAX_RUNS);
-        // SAFETY: all-zero is a valid value of these plain C structures.
-        let (mut messages, mut parts): ([libc::mmsghdr; MAX_RUNS], [libc::iovec; MAX_RUNS]) =
-            unsafe { (zeroed(), zeroed()) };
+        // SAFETY: all-zero is a valid value of this plain C structure.
+        let mut messages: [libc::mmsghdr; MAX_RUNS] = unsafe { zeroed() };
+        // SAFETY: as above.
+        let mut parts: [libc::iovec; MAX_RUNS] = unsafe { zeroed() };
+
         let buffers = self.bytes.chunks_exact_mut(STRIDE).zip(&mut self.slots);
         for ((message, part), (bytes, slot)) in messages.iter_mut().zip(&mut parts).zip(buffers).take(max) {
             let message = &mut message.msg_hdr;
@@ -165,8 +177,9 @@ impl ReceiveBuffers {
             message.msg_control = slot.control.0.as_mut_ptr().cast();
             message.msg_controllen = slot.control.0.len();
         }
-        // SAFETY: the first `max` messages are filled in, and everything that they point to lives until the call
-        // returns and may be written.
+
+        // SAFETY: the first `max` messages are filled in, and everything that they point to lives until the
+        // call returns and may be written.
         let filled = unsafe {
             let count = max as libc::c_uint;
             libc::recvmmsg(
@@ -178,6 +191,7 @@ impl ReceiveBuffers {
             )
         };
         let filled = usize::try_from(filled).map_err(|_| io::Error::last_os_error())?;
+
         for (message, slot) in messages.iter().zip(&mut self.slots).take(filled) {
             slot.received = read_message(message, &slot.name);
         }
@@ -204,8 +218,8 @@ fn read_message(message: &libc::mmsghdr, name: &libc::sockaddr_storage) -> Optio
         traffic_class: 0,
         truncated: message.msg_flags & libc::MSG_TRUNC != 0,
     };
-    // SAFETY: the kernel has set msg_controllen to what it wrote; the macros stay within it. Each value is read
-    // unaligned and only as many bytes as its kind has.
+    // SAFETY: the kernel has set msg_controllen to what it wrote; the macros stay within it. Each value is
+    // read unaligned and only as many bytes as its kind has.
     unsafe {
         let mut at = libc::CMSG_FIRSTHDR(message);
         while let Some(head) = at.as_ref() {

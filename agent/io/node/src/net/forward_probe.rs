@@ -4,9 +4,10 @@
 //!   packet socket ─ weaveprobe ══ vethweprobe ─ weave ─┬─ forward hook: to a pod, to other nodes, to another network
 //!                                                      └─ input hook: to the agent's DNS server
 //! ```
-//! A temporary veth pair takes the place of a pod. One end is a port of the bridge, with the usual elements in the
-//! guard's sets. The packets are sent from the other end, and their source is an unused address of the node's ranges.
-//! An address for documentation, with a temporary route, stands for other networks. [`HookCounters`] counts and drops the packets.
+//! A temporary veth pair takes the place of a pod. One end is a port of the bridge, with the usual elements
+//! in the guard's sets. The packets are sent from the other end, and their source is an unused address of the
+//! node's ranges. An address for documentation, with a temporary route, stands for other networks.
+//! [`HookCounters`] counts and drops the packets.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -60,30 +61,50 @@ struct Addresses {
     outside: IpAddr,
 }
 
-/// Sends the test packets of one family. One is addressed to each peer of the spec.
-pub(super) fn probe(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> Result<Verdicts, NetError> {
-    let pod = stand_in_pod(kernel.options.names, unused_address(spec).ok_or(NetError::NotReady)?.into());
-    let in_family = |address: IpAddr| match family {
+impl Addresses {
+    /// `source` is the IPv4 address of the stand-in pod. Returns `None` if it or the node has no address of
+    /// the family.
+    fn new(spec: &NodeSpec, source: IpAddr, family: IpFamily) -> Option<Self> {
+        let source = in_family(spec, source, family)?;
+        let node = in_family(spec, spec.address?, family)?;
+        let mut pods: Vec<_> =
+            spec.peers.iter().filter_map(|peer| in_family(spec, peer.overlay, family)).collect();
+        pods.push(source);
+        let outside = match family {
+            IpFamily::V4 => OUTSIDE.into(),
+            IpFamily::V6 => OUTSIDE6.into(),
+        };
+        Some(Self { source, node, pods, outside })
+    }
+}
+
+/// Returns an IPv4 address of the overlay, or its IPv6 twin.
+fn in_family(spec: &NodeSpec, address: IpAddr, family: IpFamily) -> Option<IpAddr> {
+    match family {
         IpFamily::V4 => Some(address),
         IpFamily::V6 => spec.options.ipv6?.address(address).map(IpAddr::V6),
-    };
-    let addresses = Addresses {
-        source: in_family(pod.address).ok_or(NetError::NotReady)?,
-        node: spec.address.and_then(in_family).ok_or(NetError::NotReady)?,
-        pods: spec.peers.iter().map(|peer| peer.overlay).chain([pod.address]).filter_map(in_family).collect(),
-        outside: if family == IpFamily::V4 { OUTSIDE.into() } else { OUTSIDE6.into() },
-    };
+    }
+}
+
+/// Sends the test packets of one family. One is addressed to each peer of the spec.
+pub(super) fn probe(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> Result<Verdicts, NetError> {
+    let address = unused_address(spec).ok_or(NetError::NotReady)?;
+    let pod = stand_in_pod(kernel.options.names, address.into());
+    let addresses = Addresses::new(spec, pod.address, family).ok_or(NetError::NotReady)?;
     let bridge = observe::device_by_name(&kernel.route, kernel.options.names.bridge)?;
     let gateway = bridge.and_then(|bridge| bridge.mac).ok_or(NetError::NotReady)?;
-    let failed = |error| KernelError::Step { step: format!("send a probe from {}", addresses.source), error };
-    let verdicts = connect(kernel, &pod, gateway, addresses.outside)
-        .and_then(|()| send_and_count(&addresses, gateway).map_err(failed));
-    let removals =
-        [kernel.remove_pods(&[pod], gateway), kernel.delete_device(kernel.options.names.probe_port)];
-    for error in removals.into_iter().filter_map(Result::err) {
+
+    let verdicts = connect_and_send(kernel, &pod, gateway, &addresses);
+
+    log_cleanup_error(kernel.remove_pods(&[pod], gateway));
+    log_cleanup_error(kernel.delete_device(kernel.options.names.probe_port));
+    Ok(verdicts?)
+}
+
+fn log_cleanup_error(result: Result<(), KernelError>) {
+    if let Err(error) = result {
         tracing::debug!(%error, "cannot clean up after a forwarding probe");
     }
-    Ok(verdicts?)
 }
 
 /// Returns the pod that the temporary veth pair stands for.
@@ -103,15 +124,27 @@ pub(super) fn unused_address(spec: &NodeSpec) -> Option<Ipv4Addr> {
     })
 }
 
-/// Creates the veth pair, and the route to `outside`.
-fn connect(kernel: &mut Kernel, pod: &PodPort, gateway: Mac, outside: IpAddr) -> Result<(), KernelError> {
+/// Creates the veth pair and the route to other networks, and sends the packets. The caller removes these
+/// objects.
+fn connect_and_send(
+    kernel: &mut Kernel,
+    pod: &PodPort,
+    gateway: Mac,
+    addresses: &Addresses,
+) -> Result<Verdicts, KernelError> {
+    let pods = std::slice::from_ref(pod);
     kernel.create_veth(kernel.options.names.probe_port, SENDING_END)?;
-    kernel.add_pod_elements(std::slice::from_ref(pod), gateway)?;
-    kernel.configure_ports(std::slice::from_ref(pod), None).into_iter().collect::<Result<Vec<()>, _>>()?;
+    kernel.add_pod_elements(pods, gateway)?;
+    for result in kernel.configure_ports(pods, None) {
+        result?;
+    }
     kernel.execute_step(&Step::AddRoute {
-        key: RouteKey::host(outside),
+        key: RouteKey::host(addresses.outside),
         route: Route::on_device(SENDING_END, None),
-    })
+    })?;
+
+    send_and_count(addresses, gateway)
+        .map_err(|error| KernelError::Step { step: format!("send a probe from {}", addresses.source), error })
 }
 
 fn send_and_count(addresses: &Addresses, gateway: Mac) -> io::Result<Verdicts> {
@@ -125,8 +158,12 @@ fn send_and_count(addresses: &Addresses, gateway: Mac) -> io::Result<Verdicts> {
         HookTest::Forward(packets_to(outside, PROTOCOL).equals(family.source(), octets(source))),
     ];
     let counters = HookCounters::new(PROBE_TABLE, tests)?;
-    let socket = sys::sending_packet_socket(sys::device_index(SENDING_END)?, 0)?;
-    for &destination in [&node].into_iter().chain(&addresses.pods).chain([&outside]) {
+
+    let socket = sys::sending_packet_socket(sys::device_index(SENDING_END)?)?;
+    let mut destinations = vec![node];
+    destinations.extend(&addresses.pods);
+    destinations.push(outside);
+    for destination in destinations {
         let (kind, header) = match (source, destination) {
             (IpAddr::V4(from), IpAddr::V4(to)) => {
                 (IPV4, PacketBuilder::ipv4(from.octets(), to.octets(), TTL))
@@ -145,6 +182,7 @@ fn send_and_count(addresses: &Addresses, gateway: Mac) -> io::Result<Verdicts> {
         written.map_err(io::Error::other)?;
         rustix::net::send(&socket, &frame, SendFlags::empty())?;
     }
+
     let [dns, between_pods, to_outside] = counters.wait_for_verdicts()?;
     Ok(Verdicts { dns, between_pods, to_outside })
 }

@@ -1,4 +1,5 @@
-//! *Cuts* (stops) the existing connections that the policies forbid. The table itself judges only the first packet of each.
+//! *Cuts* (stops) the existing connections that the policies forbid. The table itself judges only the first
+//! packet of each.
 
 use std::io;
 
@@ -16,10 +17,10 @@ pub(super) struct CutResult {
 
 /// Stops the existing connections whose first packet `is_allowed` refuses, and lets the others continue.
 ///
-/// Forbidden connections get a label, and the table drops their packets in both directions. Deleting their tracking
-/// entries would not stop them: the next packet from the server creates the entry again with the roles reversed, and
-/// the policies may allow a connection from the server to the client. Only connections from before the table existed
-/// have no room for a label, so their entries are deleted.
+/// Forbidden connections get a label, and the table drops their packets in both directions. Deleting their
+/// tracking entries would not stop them: the next packet from the server creates the entry again with the
+/// roles reversed, and the policies may allow a connection from the server to the client. Only connections
+/// from before the table existed have no room for a label, so their entries are deleted.
 ///
 /// # Errors
 /// Returns an error if the connections cannot be listed or changed.
@@ -39,10 +40,9 @@ pub(super) fn cut_forbidden(
     };
     let mut result = CutResult::default();
     for &family in families {
-        let (stopped, resumed) =
-            conntrack::set_label(netfilter, family, nftables::FORBIDDEN, &mut is_forbidden)?;
-        result.stopped += stopped;
-        result.resumed += resumed;
+        let changes = conntrack::set_label(netfilter, family, nftables::FORBIDDEN, &mut is_forbidden)?;
+        result.stopped += changes.labelled;
+        result.resumed += changes.cleared;
     }
     Ok(result)
 }

@@ -1,0 +1,166 @@
+//! Opens packet sockets (packet(7)), and filters what they receive with classic BPF.
+
+use std::io;
+use std::mem::{size_of, zeroed};
+use std::net::IpAddr;
+use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+
+use socket2::{SockFilter, SockRef};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::call::{os_result, set_option};
+
+/// Offsets in an Ethernet frame.
+const ETHERTYPE_AT: u32 = 12;
+const IPV4_PROTOCOL_AT: u32 = 23;
+const IPV4_SOURCE_AT: u32 = 26;
+const IPV6_NEXT_HEADER_AT: u32 = 20;
+/// The last four bytes of the IPv6 source address.
+const IPV6_SOURCE_END_AT: u32 = 34;
+/// The length of the end of a packet that [`accept_packets_with`] examines.
+const TRAILER_LEN: u32 = 16;
+
+/// Opens a packet socket for Ethernet frames of one type on one interface. Needs a tokio runtime.
+pub fn packet_socket(device: u32, ethertype: u16) -> io::Result<AsyncFd<OwnedFd>> {
+    register_for_reading(bind_packet_socket(unbound_packet_socket()?, device, ethertype)?)
+}
+
+/// Opens a packet socket that sends Ethernet frames on one interface, and receives none.
+pub fn sending_packet_socket(device: u32) -> io::Result<OwnedFd> {
+    // No frame has the type 0.
+    bind_packet_socket(unbound_packet_socket()?, device, 0)
+}
+
+/// Opens a packet socket that receives the frames to one MAC address. In both directions, a virtio header
+/// precedes each frame.
+pub fn packet_socket_for_mac(device: u32, mac: [u8; 6]) -> io::Result<AsyncFd<OwnedFd>> {
+    let fd = unbound_packet_socket()?;
+    let [first, second, rest @ ..] = mac;
+    SockRef::from(&fd).attach_filter(&[
+        instruction(libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, 0),
+        equals(u16::from_be_bytes([first, second]).into(), 0, 3),
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 2),
+        equals(u32::from_be_bytes(rest), 0, 1),
+        ACCEPT,
+        DROP,
+    ])?;
+    set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
+    // The kernel would clone each sent frame without this option, and each received one for a socket of the
+    // type ETH_P_IP.
+    set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)?;
+    register_for_reading(bind_packet_socket(fd, device, libc::ETH_P_ALL as u16)?)
+}
+
+fn unbound_packet_socket() -> io::Result<OwnedFd> {
+    let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
+    // With protocol 0, the socket receives nothing before it is bound to the interface.
+    // SAFETY: takes no pointers.
+    let fd = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
+    os_result(fd)?;
+    // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+fn bind_packet_socket(fd: OwnedFd, device: u32, ethertype: u16) -> io::Result<OwnedFd> {
+    // SAFETY: all-zero is a valid value of this plain C structure.
+    let mut address: libc::sockaddr_ll = unsafe { zeroed() };
+    address.sll_family = libc::AF_PACKET as libc::c_ushort;
+    address.sll_protocol = ethertype.to_be();
+    address.sll_ifindex = i32::try_from(device).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    let len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+    // SAFETY: the kernel reads `len` bytes of `address`, which lives until the call returns.
+    os_result(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), len) })?;
+    Ok(fd)
+}
+
+/// Registers a socket with the runtime, only for reading. Otherwise the kernel would wake the task after each
+/// sent packet.
+pub fn register_for_reading(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: an `OwnedFd` refers to the same open descriptor during its entire life.
+    unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.map_err(|error| error.into_parts().1)
+}
+
+/// Lets a packet socket receive only packets whose last 16 bytes start with `word`. It gets none from the
+/// interfaces `except`.
+pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io::Result<()> {
+    let device = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32;
+    let mut program = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, device)];
+    for (position, &index) in except.iter().enumerate() {
+        // Jump to `DROP`: over the following comparisons, and over the six instructions before it.
+        let later_comparisons = except.len() - position - 1;
+        program.push(equals(index, (later_comparisons + 6) as u8, 0));
+    }
+    program.extend([
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_LEN, 0),
+        instruction(libc::BPF_ALU | libc::BPF_SUB | libc::BPF_K, TRAILER_LEN),
+        instruction(libc::BPF_MISC | libc::BPF_TAX, 0),
+        // In a shorter packet, the kernel stops here and drops it.
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_IND, 0),
+        equals(word, 0, 1),
+        ACCEPT,
+        DROP,
+    ]);
+    SockRef::from(&fd).attach_filter(&program)
+}
+
+/// Lets a packet socket receive only ICMP messages, and packets from addresses that end like `source`.
+pub fn accept_packets_from(fd: BorrowedFd<'_>, source: IpAddr) -> io::Result<()> {
+    let filter = SourceFilter::new(source);
+    let program = [
+        instruction(libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, ETHERTYPE_AT),
+        equals(filter.ethertype, 0, 5), // Another family goes to `DROP`.
+        instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, filter.protocol_at),
+        equals(filter.icmp, 2, 0), // ICMP goes to `ACCEPT`.
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, filter.source_end_at),
+        equals(filter.source_end, 0, 1),
+        ACCEPT,
+        DROP,
+    ];
+    SockRef::from(&fd).attach_filter(&program)
+}
+
+/// What [`accept_packets_from`] compares, and where that is in a frame.
+struct SourceFilter {
+    ethertype: u32,
+    icmp: u32,
+    protocol_at: u32,
+    /// The last four bytes of the source address.
+    source_end: u32,
+    source_end_at: u32,
+}
+
+impl SourceFilter {
+    const fn new(source: IpAddr) -> Self {
+        match source {
+            IpAddr::V4(source) => Self {
+                ethertype: libc::ETH_P_IP as u32,
+                icmp: libc::IPPROTO_ICMP as u32,
+                protocol_at: IPV4_PROTOCOL_AT,
+                source_end: source.to_bits(),
+                source_end_at: IPV4_SOURCE_AT,
+            },
+            IpAddr::V6(source) => Self {
+                ethertype: libc::ETH_P_IPV6 as u32,
+                icmp: libc::IPPROTO_ICMPV6 as u32,
+                protocol_at: IPV6_NEXT_HEADER_AT,
+                source_end: source.to_bits() as u32,
+                source_end_at: IPV6_SOURCE_END_AT,
+            },
+        }
+    }
+}
+
+/// The instructions that end a filter. Each returns how many bytes of the packet the socket gets.
+const ACCEPT: SockFilter = instruction(libc::BPF_RET | libc::BPF_K, u32::MAX);
+const DROP: SockFilter = instruction(libc::BPF_RET | libc::BPF_K, 0);
+
+/// Returns a BPF instruction that does not jump.
+const fn instruction(code: u32, k: u32) -> SockFilter {
+    SockFilter::new(code as u16, 0, 0, k)
+}
+
+/// Returns a BPF instruction that skips `jt` instructions if the accumulator is `k`, and `jf` otherwise.
+const fn equals(k: u32, jt: u8, jf: u8) -> SockFilter {
+    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, jt, jf, k)
+}
