@@ -1,7 +1,8 @@
 //! Says what another firewall drops, and with which command the operator lets it pass.
 //!
-//! firewalld and ufw get their own commands, because they forget other rules at a reload or a boot. The commands match pods by
-//! their source address. That is safe, because the agent's table drops packets from other networks with such a source.
+//! firewalld and ufw get their own commands, because they forget other rules at a reload or a boot. The
+//! commands match pods by their source address. That is safe, because the agent's table drops packets from
+//! other networks with such a source.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -67,7 +68,9 @@ impl Blockage {
             Traffic::BetweenPods => format!("accept connections within {range} there"),
             Traffic::Dns => format!("accept UDP and TCP from {range} to port 53 there"),
         };
-        for manager in self.suspects.iter().filter_map(ForeignChain::manager).collect::<BTreeSet<_>>() {
+
+        let managers: BTreeSet<_> = self.suspects.iter().filter_map(ForeignChain::manager).collect();
+        for manager in managers {
             text += &match manager {
                 Manager::Firewalld => format!(". With firewalld, run `{}`", self.firewalld_command()),
                 Manager::Ufw => format!(". With ufw, run `{}`", self.ufw_command()),
@@ -85,7 +88,8 @@ impl Blockage {
         }
     }
 
-    /// Leaves pods in the bridge's zone, which decides on the node's ports. A policy from ANY to ANY excludes the node.
+    /// Leaves pods in the bridge's zone, which decides on the node's ports. A policy from ANY to ANY excludes
+    /// the node.
     fn firewalld_command(&self) -> String {
         let range = self.range;
         let family = if range.first().is_ipv4() { "ipv4" } else { "ipv6" };
@@ -99,6 +103,7 @@ impl Blockage {
         if self.traffic == Traffic::Dns {
             return firewall_cmd(&[format!("{} {rule}", zone_of(self.names.bridge))]);
         }
+
         let from_outside = format!("source not address={range} destination address={range}");
         firewall_cmd(&[
             // firewalld 2.3 applies no policy between two devices that are bound to no zone.
@@ -107,8 +112,8 @@ impl Blockage {
             format!("--policy=weave-{family} --add-ingress-zone=ANY"),
             format!("--policy=weave-{family} --add-egress-zone=ANY"),
             format!("--policy=weave-{family} {rule}"),
-            // A zone forwards from its devices to its sources, which would let other hosts in. firewalld accepts replies and
-            // published ports before any policy.
+            // A zone forwards from its devices to its sources, which would let other hosts in. firewalld
+            // accepts replies and published ports before any policy.
             format!("--policy=weave-{family} --add-rich-rule='rule family={family} {from_outside} reject'"),
         ])
     }
@@ -120,18 +125,25 @@ impl fmt::Display for Blockage {
     }
 }
 
-/// Returns the commands that save and apply changes. They go on after an error, because a policy may exist already.
+/// Returns the commands that save and apply changes. They go on after an error, because a policy may exist
+/// already.
 fn firewall_cmd(changes: &[String]) -> String {
-    let commands = changes.iter().map(|change| format!("firewall-cmd --permanent {change}"));
-    commands.chain(["firewall-cmd --reload".to_owned()]).collect::<Vec<_>>().join("; ")
+    let mut commands = Vec::new();
+    for change in changes {
+        commands.push(format!("firewall-cmd --permanent {change}"));
+    }
+    commands.push("firewall-cmd --reload".to_owned());
+    commands.join("; ")
 }
 
-/// Returns the option for a device's zone. If the device has none, the value is empty, which means the default zone.
+/// Returns the option for a device's zone. If the device has none, the value is empty, which means the
+/// default zone.
 fn zone_of(device: &str) -> String {
     format!("--zone=$(firewall-cmd --get-zone-of-interface={device} 2>/dev/null)")
 }
 
-/// Returns the command that makes a chain accept packets to these ports. Other nodes are behind the device `uplink`.
+/// Returns the command that makes a chain accept packets to these ports. Other nodes are behind the device
+/// `uplink`.
 pub fn open_ports(
     chain: &ForeignChain,
     uplink: Option<&str>,
@@ -142,6 +154,7 @@ pub fn open_ports(
     let last = ports.end();
     let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
     let with_colon = ports.replace('-', ":");
+
     let ForeignChain { table_family, table, chain: name, .. } = chain;
     match chain.manager() {
         Some(Manager::Firewalld) => {
@@ -156,7 +169,8 @@ pub fn open_ports(
     }
 }
 
-/// Returns the warning that the agent's accept rules precede `rule`. Without them, the firewall would cause the `blockages`.
+/// Returns the warning that the agent's accept rules precede `rule`. Without them, the firewall would cause
+/// the `blockages`.
 pub(crate) fn override_warning(rule: &str, blockages: &[Blockage]) -> String {
     format!(
         "the agent's rules weave-forward-accept let packets of pods pass before the firewall's rule \"{rule}\" can deny them. To \

@@ -1,6 +1,7 @@
 //! Probes whether this node's firewalls forward packets from other nodes to its pods, for `weave check`.
 //!
-//! Only another node can make a packet arrive by a tunnel device. So peers send test packets to an unused address of this node.
+//! Only another node can make a packet arrive by a tunnel device. So peers send test packets to an unused
+//! address of this node.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -25,9 +26,9 @@ impl ArrivalProbe {
     /// # Errors
     /// Returns an error if the kernel refuses the table.
     pub fn start(address: Ipv4Addr, ipv6: Option<Ipv6Range>) -> io::Result<Self> {
+        // Without IPv6, the second test waits for an address to which no packet is forwarded.
         let twin = ipv6.and_then(|range| range.address(address)).unwrap_or(Ipv6Addr::UNSPECIFIED);
-        let tests = [address.into(), twin.into()]
-            .map(|to| HookTest::Forward(packets_to(to, PROTOCOL).equals(Field::INPUT_NAME, TUNNEL_PREFIX)));
+        let tests = [arrival_test(address.into()), arrival_test(twin.into())];
         HookCounters::new(CHECK_TABLE, tests).map(Self)
     }
 
@@ -36,19 +37,37 @@ impl ArrivalProbe {
     /// # Errors
     /// Returns an error if the counters cannot be read.
     pub fn finish(self) -> io::Result<Vec<IpFamily>> {
-        let verdicts = [IpFamily::V4, IpFamily::V6].into_iter().zip(self.0.verdicts()?);
-        Ok(verdicts.filter(|(_, verdict)| *verdict == Verdict::Dropped).map(|(family, _)| family).collect())
+        let [ipv4, ipv6] = self.0.verdicts()?;
+        let mut dropped = Vec::new();
+        if ipv4 == Verdict::Dropped {
+            dropped.push(IpFamily::V4);
+        }
+        if ipv6 == Verdict::Dropped {
+            dropped.push(IpFamily::V6);
+        }
+        Ok(dropped)
     }
 }
 
-/// Sends a test packet from this node's overlay address to an address of a peer, and another one between their IPv6 twins.
+/// Returns the test for packets to `address` that arrive by a tunnel device.
+fn arrival_test(address: IpAddr) -> HookTest {
+    HookTest::Forward(packets_to(address, PROTOCOL).equals(Field::INPUT_NAME, TUNNEL_PREFIX))
+}
+
+/// Sends a test packet from this node's overlay address to an address of a peer, and another one between
+/// their IPv6 twins.
 ///
 /// # Errors
 /// Returns an error if CAP_NET_RAW or a route is missing.
 pub fn send(from: Ipv4Addr, to: Ipv4Addr, ipv6: Option<Ipv6Range>) -> io::Result<()> {
     send_packet(AddressFamily::INET, from.into(), to.into())?;
-    let twins = ipv6.and_then(|range| range.address(from).zip(range.address(to)));
-    twins.map_or(Ok(()), |(from, to)| send_packet(AddressFamily::INET6, from.into(), to.into()))
+    if let Some(range) = ipv6
+        && let Some(from) = range.address(from)
+        && let Some(to) = range.address(to)
+    {
+        send_packet(AddressFamily::INET6, from.into(), to.into())?;
+    }
+    Ok(())
 }
 
 fn send_packet(domain: AddressFamily, from: IpAddr, to: IpAddr) -> io::Result<()> {

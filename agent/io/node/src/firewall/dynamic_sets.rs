@@ -1,10 +1,12 @@
-//! The guard's dynamic sets, to which its own rules add elements: which pods announce a new address, and whose packets are dropped.
+//! The guard's dynamic sets, to which its own rules add elements: which pods announce a new address, and
+//! whose packets are dropped.
 //!
-//! An *announcement* is ARP with the pod's IP address from a new MAC address, which the agent may then accept. A *claim* is ARP
-//! or a neighbour advertisement from an IP address that is not the pod's. The status reports claims and drops.
+//! An *announcement* is ARP with the pod's IP address from a new MAC address, which the agent may then
+//! accept. A *claim* is ARP or a neighbour advertisement from an IP address that is not the pod's. The status
+//! reports claims and drops.
 //!
-//! The elements expire, and are no part of the desired state. A pod has at most one element in each set, so it cannot
-//! fill a set and hide the others.
+//! The elements expire, and are no part of the desired state. A pod has at most one element in each set, so
+//! it cannot fill a set and hide the others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,21 +19,25 @@ use weave_nftables::{KeyField, SetId, TableFamily, address_from};
 use super::drop_reason::DropReason;
 use super::elements::TABLE;
 
-/// How long an announcement stays, and thus the least time between two of one pod. The agent reads them every second.
+/// How long an announcement stays, and thus the least time between two of one pod. The agent reads them every
+/// second.
 const ANNOUNCEMENT_LIFETIME: Duration = Duration::from_secs(5);
 /// How long a port stays after its last dropped packet: as long as the status reports the drops.
 const DROP_LIFETIME: Duration = Duration::from_secs(60);
-/// How long the status names a pod that has announced another IP address. keepalived announces it only after an election.
+/// How long the status names a pod that has announced another IP address. keepalived announces it only after
+/// an election.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(3600);
-/// How long a port stays after its last fragment. The kernel counts an incomplete IPv6 packet after a minute, and the status then
-/// warns for up to a minute and a half.
+/// How long a port stays after its last fragment. The kernel counts an incomplete IPv6 packet after a minute,
+/// and the status then warns for up to a minute and a half.
 const FRAGMENT_LIFETIME: Duration = Duration::from_secs(180);
-/// Most elements of a set: one per port of the bridge, and room for expired ones that the kernel has not yet removed.
+/// Most elements of a set: one per port of the bridge, and room for expired ones that the kernel has not yet
+/// removed.
 const MAX_ELEMENTS: u32 = 4096;
 /// Length of a device's name in a key.
 const NAME_LEN: usize = 16;
 
-/// The ports whose packets were dropped recently, by reason. Each has the IP address that its pod has claimed, if any.
+/// The ports whose packets were dropped recently, by reason. Each has the IP address that its pod has
+/// claimed, if any.
 pub(crate) type DroppedPorts = BTreeMap<DropReason, BTreeMap<String, Option<IpAddr>>>;
 
 /// A set to which the guard adds elements.
@@ -112,17 +118,25 @@ impl DynamicSet {
     /// Returns the port of each element, and the rest of its key.
     fn read(self, netfilter: &Netlink) -> Result<BTreeMap<String, Vec<u8>>, KernelError> {
         let id = SetId { table_family: TableFamily::Bridge, table: TABLE, set: self.name() };
-        let elements = nftables::elements(netfilter, id)?;
-        let keys = elements.iter().filter_map(|element| element.key.split_at_checked(NAME_LEN));
-        let port = |name| String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
-        Ok(keys.map(|(name, rest)| (port(name), rest.to_vec())).collect())
+        let mut by_port = BTreeMap::new();
+        for element in nftables::elements(netfilter, id)? {
+            let Some((name, rest)) = element.key.split_at_checked(NAME_LEN) else { continue };
+            let port = String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
+            by_port.insert(port, rest.to_vec());
+        }
+        Ok(by_port)
     }
 }
 
 /// Returns the new MAC addresses that pods have announced in the last seconds, by port.
 pub(crate) fn announced_macs(netfilter: &Netlink) -> Result<BTreeMap<String, Mac>, KernelError> {
-    let elements = DynamicSet::NewMacs.read(netfilter)?.into_iter();
-    Ok(elements.filter_map(|(port, rest)| Some((port, Mac(*rest.first_chunk()?)))).collect())
+    let mut macs = BTreeMap::new();
+    for (port, rest) in DynamicSet::NewMacs.read(netfilter)? {
+        if let Some(&mac) = rest.first_chunk() {
+            macs.insert(port, Mac(mac));
+        }
+    }
+    Ok(macs)
 }
 
 /// Returns the ports that have sent fragments in the last minutes.

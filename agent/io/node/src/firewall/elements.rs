@@ -1,7 +1,8 @@
 //! The sets of the nftables tables `inet weave` and `bridge weave`, and the encoding of their elements.
 //!
-//! The rules (`render.rs`) look packets up in these sets, and `desired.rs` fills them. A *block* is one of 256 equal parts of the
-//! pods' range. The *quote* of an ICMP error is the start of the packet that caused the error.
+//! The rules (`render.rs`) look packets up in these sets, and `desired.rs` fills them. A *block* is one of
+//! 256 equal parts of the pods' range. The *quote* of an ICMP error is the start of the packet that caused
+//! the error.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,6 +24,22 @@ pub(crate) const IPV4: [u8; 2] = [8, 0];
 /// The type of a frame that carries an IPv6 packet (RFC 2464).
 pub(crate) const IPV6: [u8; 2] = [0x86, 0xdd];
 
+/// Where the source address is in an IPv4 header, and where its last four bytes are in an IPv6 header.
+const IPV4_SOURCE_AT: u32 = 12;
+const IPV6_SOURCE_END_AT: u32 = 20;
+
+// The sizes of sets. With a size, the kernel uses a faster hash table, but a full set refuses elements.
+/// More than the largest mesh has.
+const MAX_PEERS: u32 = 8192;
+/// Leaves room for new blocks before old ones are removed.
+const MAX_BLOCKS: u32 = 1024;
+/// The bridge and both VXLAN devices.
+const ORIGIN_DEVICES: u32 = 3;
+/// The bridge's address and the broadcast address.
+const ARP_RECEIVERS: u32 = 2;
+/// The agent has only a few ports of each protocol.
+const MAX_AGENT_PORTS: u32 = 8;
+
 /// A set of the agent's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Set {
@@ -33,28 +50,31 @@ pub enum Set {
     /// Port and MAC address of each pod. With it, the guard distinguishes forged MAC addresses from forged IP
     /// addresses.
     PortMacs,
-    /// Port and IP address of each pod. With it, the guard recognises a pod's ARP messages from a new MAC address.
+    /// Port and IP address of each pod. With it, the guard recognises a pod's ARP messages from a new MAC
+    /// address.
     PortAddresses,
     /// The ports of pods. With it, the guard distinguishes unknown ports from forged MAC addresses.
     Ports,
-    /// The address of each pod twice: as the source of an ICMP error, and as the destination of the packet that it quotes. A
-    /// rule cannot compare two fields in another way. IPv6 uses the last 32 bits of both.
+    /// The address of each pod twice: as the source of an ICMP error, and as the destination of the packet
+    /// that it quotes. A rule cannot compare two fields in another way. IPv6 uses the last 32 bits of both.
     OwnQuotes,
     /// IPv4 underlay addresses of peers.
     Peers4,
     /// IPv6 underlay addresses of peers.
     Peers6,
-    /// IPv4 underlay addresses of peers in the networks of `--no-masquerade`, also of those that may send no VXLAN.
+    /// IPv4 underlay addresses of peers in the networks of `--no-masquerade`, also of those that may send no
+    /// VXLAN.
     Masqueraded4,
     /// [`Set::Masqueraded4`] for IPv6.
     Masqueraded6,
-    /// MAC address of each peer, and the first and last address of each network (see `sources.rs`) in its ranges,
-    /// for the inner source addresses of VXLAN packets.
+    /// MAC address of each peer, and the first and last address of each network (see `sources.rs`) in its
+    /// ranges, for the inner source addresses of VXLAN packets.
     Sources,
     /// MAC address of each peer and the first address of each whole block in its ranges. These
     /// addresses are also in [`Set::Sources`], but one lookup finds them here.
     Blocks,
-    /// MAC address of each peer. The elements count the VXLAN packets that are dropped for not being in [`Set::Sources`].
+    /// MAC address of each peer. The elements count the VXLAN packets that are dropped for not being in
+    /// [`Set::Sources`].
     Senders,
     /// Addresses of this node's external pods.
     ExternalPods,
@@ -70,7 +90,8 @@ pub enum Set {
     Listeners,
     /// The node's own address in the overlay, after `weave hide`.
     Hidden,
-    /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is hidden.
+    /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is
+    /// hidden.
     Nodes,
     /// A map from further addresses of containers to those of their interfaces.
     Translations,
@@ -207,8 +228,7 @@ impl Set {
         }
     }
 
-    /// Describes the set for the kernel. A full set refuses elements. So the sizes are larger than the largest mesh,
-    /// and leave room for new blocks before old ones are removed.
+    /// Describes the set for the kernel.
     pub fn description(self) -> weave_nftables::Set {
         use KeyField::{Device, Ipv4, Ipv6, Mac, Port, Raw};
         // `Raw` has the offset and the length of a field in a header.
@@ -216,8 +236,10 @@ impl Set {
         // This is a frame's source and its type.
         let sender = Raw(Layer::Link, 6, 8);
         // This is the IPv4 source address, or the end of the IPv6 one.
-        let address = Raw(Layer::Network, if Self::OF_IPV6.contains(&self) { 20 } else { 12 }, 4);
+        let address_offset = if Self::OF_IPV6.contains(&self) { IPV6_SOURCE_END_AT } else { IPV4_SOURCE_AT };
+        let address = Raw(Layer::Network, address_offset, 4);
         let quoted_destination = Raw(Layer::Transport, 24, 4);
+
         let (key, size) = match self {
             Self::Frames => (vec![Device, ethernet_header, address], None),
             Self::Pods => (vec![Device, Mac, Ipv4], None),
@@ -225,7 +247,7 @@ impl Set {
             Self::PortAddresses => (vec![Device, Ipv4], None),
             Self::Ports => (vec![Device], None),
             Self::OwnQuotes => (vec![address, quoted_destination], None),
-            Self::Peers4 => (vec![Ipv4], Some(8192)),
+            Self::Peers4 => (vec![Ipv4], Some(MAX_PEERS)),
             Self::ExternalPods | Self::Hidden | Self::Nodes | Self::Masqueraded4 | Self::Translations => {
                 (vec![Ipv4], None)
             }
@@ -234,20 +256,22 @@ impl Set {
             }
             Self::Pods6 => (vec![Device, Mac, Ipv6], None),
             Self::Sources | Self::Sources6 => (vec![sender, address, address], None),
-            Self::Blocks | Self::Blocks6 => (vec![sender, address], Some(1024)),
+            Self::Blocks | Self::Blocks6 => (vec![sender, address], Some(MAX_BLOCKS)),
             Self::Listeners => (vec![Ipv4, Port], None),
             Self::Listeners6 => (vec![Ipv6, Port], None),
             Self::Hairpins => (vec![Ipv4, Ipv4], None),
             Self::Hairpins6 => (vec![Ipv6, Ipv6], None),
             Self::Senders => (vec![Mac], None),
-            Self::Origins => (vec![Device], Some(3)),
-            Self::Receivers => (vec![Mac], Some(2)),
-            Self::AgentPorts | Self::HttpPorts => (vec![Port], Some(8)),
+            Self::Origins => (vec![Device], Some(ORIGIN_DEVICES)),
+            Self::Receivers => (vec![Mac], Some(ARP_RECEIVERS)),
+            Self::AgentPorts | Self::HttpPorts => (vec![Port], Some(MAX_AGENT_PORTS)),
         };
+
+        let is_address_map = matches!(self, Self::Translations | Self::Translations6);
         weave_nftables::Set {
             size,
             has_verdicts: self == Self::Origins,
-            value: matches!(self, Self::Translations | Self::Translations6).then_some(key[0]),
+            value: if is_address_map { Some(key[0]) } else { None },
             has_counters: Self::COUNTED.contains(&self),
             ..weave_nftables::Set::new(self.name(), key)
         }
@@ -359,7 +383,8 @@ impl Element {
         }
     }
 
-    /// Returns the same element for the IPv6 addresses. `None` if IPv6 needs none, or they are not in the range.
+    /// Returns the same element for the IPv6 addresses. `None` if IPv6 needs none, or they are not in the
+    /// range.
     #[expect(clippy::wildcard_enum_match_arm, reason = "only these sets have a twin")]
     pub(crate) fn ipv6_twin(&self, range: Ipv6Range) -> Option<Self> {
         let twin = |address: &IpAddr| range.address(*address).map(IpAddr::V6);
@@ -454,10 +479,13 @@ impl Element {
     }
 }
 
-/// Returns the value that matches exactly this device name. Without the zeros it would match longer names, too.
+/// Returns the value that matches exactly this device name. Without the zeros it would match longer names,
+/// too.
 pub(crate) fn device(name: &str) -> [u8; 16] {
     let mut field = [0; 16];
-    field.iter_mut().zip(name.bytes()).for_each(|(to, from)| *to = from);
+    for (to, from) in field.iter_mut().zip(name.bytes()) {
+        *to = from;
+    }
     field
 }
 

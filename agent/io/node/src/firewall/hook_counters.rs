@@ -24,15 +24,27 @@ pub(crate) const PROTOCOL: u8 = 253;
 /// The content of all test packets.
 pub(crate) const PAYLOAD: &[u8; 12] = b"weave probe.";
 /// The counters of each test.
-const COUNTERS: [[&str; 2]; 3] = [["early0", "late0"], ["early1", "late1"], ["early2", "late2"]];
+const COUNTERS: [CounterPair; 3] = [
+    CounterPair { early: "early0", late: "late0" },
+    CounterPair { early: "early1", late: "late1" },
+    CounterPair { early: "early2", late: "late2" },
+];
 /// A priority before the chains of other programs.
 const FIRST: i32 = -500;
-/// A priority after their filters. It precedes address translation, where the flow log would count the packet.
+/// A priority after their filters. It precedes address translation, where the flow log would count the
+/// packet.
 const AFTER_FILTERS: i32 = 99;
 /// Longest time to wait for a packet that does not leave the machine.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the counters.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The names of the counters before and after the other programs' chains. The chains that count have the same
+/// names.
+struct CounterPair {
+    early: &'static str,
+    late: &'static str,
+}
 
 /// What has happened to the packets of a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +61,20 @@ pub enum Verdict {
 pub(crate) enum HookTest {
     Forward(Rule),
     Input(Rule),
+}
+
+impl HookTest {
+    /// Returns the hooks of the chains before and after those of other programs.
+    const fn hooks(&self) -> (BaseHook, BaseHook) {
+        match self {
+            Self::Forward(_) => {
+                (BaseHook::filter(Hook::Forward, FIRST), BaseHook::filter(Hook::Postrouting, FIRST))
+            }
+            Self::Input(_) => {
+                (BaseHook::filter(Hook::Input, FIRST), BaseHook::filter(Hook::Input, AFTER_FILTERS))
+            }
+        }
+    }
 }
 
 /// Matches the packets of a protocol to an address.
@@ -70,13 +96,13 @@ impl<const TESTS: usize> HookCounters<TESTS> {
     /// Creates the table. Replaces one that a killed process has left.
     pub(crate) fn new(name: &'static str, tests: [HookTest; TESTS]) -> io::Result<Self> {
         const { assert!(TESTS <= COUNTERS.len()) };
+
+        let mut counters = Vec::new();
         let mut chains = Vec::new();
-        for (test, [early, late]) in tests.into_iter().zip(COUNTERS) {
-            let (packets, hook, after) = match test {
-                HookTest::Forward(rule) => (rule, Hook::Forward, BaseHook::filter(Hook::Postrouting, FIRST)),
-                HookTest::Input(rule) => (rule, Hook::Input, BaseHook::filter(Hook::Input, AFTER_FILTERS)),
-            };
-            let before = BaseHook::filter(hook, FIRST);
+        for (test, CounterPair { early, late }) in tests.into_iter().zip(COUNTERS) {
+            let (before, after) = test.hooks();
+            let (HookTest::Forward(packets) | HookTest::Input(packets)) = test;
+            counters.extend([early, late]);
             chains.push(Chain {
                 name: early.into(),
                 hook: Some(before),
@@ -88,10 +114,11 @@ impl<const TESTS: usize> HookCounters<TESTS> {
                 rules: vec![packets.count(late).drop()],
             });
         }
-        let counters = COUNTERS[..TESTS].concat();
+
         let table = Table { table_family: TableFamily::Inet, name, counters, sets: Vec::new(), chains };
         let mut batch = Batch::new();
         batch.replace_table(&table, |_| std::iter::empty::<&Element>());
+
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
         netfilter.transaction(&batch.finish())?;
         Ok(Self { netfilter, name })
@@ -103,7 +130,7 @@ impl<const TESTS: usize> HookCounters<TESTS> {
 
     /// Waits for a packet of the last test, and returns [`Self::verdicts`].
     pub(crate) fn wait_for_verdicts(&self) -> io::Result<[Verdict; TESTS]> {
-        let [early, _] = COUNTERS[TESTS - 1];
+        let early = COUNTERS[TESTS - 1].early;
         let deadline = Instant::now() + TIMEOUT;
         while self.count(early)? == 0 && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
@@ -114,7 +141,7 @@ impl<const TESTS: usize> HookCounters<TESTS> {
     /// Returns the verdict of each test on the packets that have arrived.
     pub(crate) fn verdicts(&self) -> io::Result<[Verdict; TESTS]> {
         let mut verdicts = [Verdict::Lost; TESTS];
-        for (verdict, [early, late]) in verdicts.iter_mut().zip(COUNTERS) {
+        for (verdict, CounterPair { early, late }) in verdicts.iter_mut().zip(COUNTERS) {
             let arrived = self.count(early)?;
             if self.count(late)? < arrived {
                 // A packet may be between the two counters.

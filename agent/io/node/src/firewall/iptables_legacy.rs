@@ -1,7 +1,7 @@
 //! Reads the chains INPUT and FORWARD of `iptables-legacy` and `ip6tables-legacy`.
 //!
-//! Netlink shows neither these tables nor their changes. So the agent reads them once per second by the socket options
-//! that iptables itself uses (`linux/netfilter_ipv4/ip_tables.h`):
+//! Netlink shows neither these tables nor their changes. So the agent reads them once per second by the
+//! socket options that iptables itself uses (`linux/netfilter_ipv4/ip_tables.h`):
 //!
 //! ```text
 //!   IPT_SO_GET_INFO     name[32] hooks:u32 hook_entry[5]:u32 underflow[5]:u32 num_entries:u32 size:u32
@@ -9,13 +9,14 @@
 //!   rule (ipt_entry)    selector[88 or 140] target_offset:u16 next_offset:u16 kernel_state[20 or 24] matches target
 //!   target              size:u16 name[29] revision:u8 data
 //! ```
-//! `hook_entry` is the offset of the first rule of a hook's chain. `underflow` is that of the last rule, which is the
-//! policy. The data of a target without a name is a verdict (i32), or the offset of the rule to jump to. Each chain of the user
-//! starts with a rule whose target is `ERROR`, and has the chain's name as its data.
+//! `hook_entry` is the offset of the first rule of a hook's chain. `underflow` is that of the last rule,
+//! which is the policy. The data of a target without a name is a verdict (i32), or the offset of the rule to
+//! jump to. Each chain of the user starts with a rule whose target is `ERROR`, and has the chain's name as
+//! its data.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, BorrowedFd};
 
 use rustix::net::{AddressFamily, SocketType};
 use weave_kernel::{read_u32, sys};
@@ -33,6 +34,11 @@ const SIZE: usize = 80;
 /// Offsets in the request and the reply of `IPT_SO_GET_ENTRIES`.
 const REQUESTED_SIZE: usize = 32;
 const RULES: usize = 40;
+/// The lengths of `ipt_entry` and `ip6t_entry`, and of their parts before `target_offset`.
+const IPV4_ENTRY_LEN: usize = 112;
+const IPV4_SELECTOR_LEN: usize = 88;
+const IPV6_ENTRY_LEN: usize = 168;
+const IPV6_SELECTOR_LEN: usize = 140;
 /// Offsets in a target.
 const TARGET_NAME: usize = 2;
 const TARGET_DATA: usize = 32;
@@ -40,8 +46,8 @@ const XT_STANDARD_TARGET: &str = "";
 const XT_ERROR_TARGET: &str = "ERROR";
 /// The verdict that drops (`-NF_DROP - 1`).
 const DROP: i32 = -1;
-/// Maximum size of a table that is read: about 300 rules, which take half a millisecond. The kernel returns only whole
-/// tables.
+/// Maximum size of a table that is read: about 300 rules, which take half a millisecond. The kernel returns
+/// only whole tables.
 const MAX_TABLE_LEN: usize = 128 * 1024;
 
 pub(super) struct LegacyChain {
@@ -52,7 +58,8 @@ pub(super) struct LegacyChain {
     pub(super) table: Vec<LegacyRule>,
 }
 
-/// A rule, without the parts that packets or the rules of other chains change: its counters, and the offset of a jump.
+/// A rule, without the parts that packets or the rules of other chains change: its counters, and the offset
+/// of a jump.
 #[derive(Hash)]
 pub(super) struct LegacyRule {
     /// Empty for the built-in chains.
@@ -81,8 +88,8 @@ impl<'a> Entry<'a> {
     /// Reads the entry at the start of `bytes`.
     fn read(family: IpFamily, bytes: &'a [u8]) -> Option<Self> {
         let (selector_len, header_len) = match family {
-            IpFamily::V4 => (88, 112),
-            IpFamily::V6 => (140, 168),
+            IpFamily::V4 => (IPV4_SELECTOR_LEN, IPV4_ENTRY_LEN),
+            IpFamily::V6 => (IPV6_SELECTOR_LEN, IPV6_ENTRY_LEN),
         };
         let target_offset = read_offset(bytes, selector_len)?;
         let next_offset = read_offset(bytes, selector_len + 2)?;
@@ -113,7 +120,8 @@ pub(super) fn has_filter_table(family: IpFamily) -> bool {
     tables.lines().any(|table| table == FILTER)
 }
 
-/// Reads the chain of the hook with this number (`NF_INET_…`). This creates the filter table if it does not exist.
+/// Reads the chain of the hook with this number (`NF_INET_…`). This creates the filter table if it does not
+/// exist.
 ///
 /// # Errors
 /// Returns an error if the kernel refuses, or if the table is longer than [`MAX_TABLE_LEN`].
@@ -123,22 +131,20 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
         IpFamily::V6 => (AddressFamily::INET6, libc::IPPROTO_IPV6),
     };
     let socket = rustix::net::socket(domain, SocketType::DGRAM, None)?;
-    let read = |option, request: &mut [u8]| {
-        request[..FILTER.len()].copy_from_slice(FILTER.as_bytes());
-        sys::get_option(socket.as_fd(), level, option, request)
-    };
+
     let mut info = [0; INFO_LEN];
-    read(IPT_SO_GET_INFO, &mut info)?;
-    let of_hook = |list: usize| word(&info, list + hook * 4);
-    let first = of_hook(HOOK_ENTRIES)?;
-    let policy = of_hook(UNDERFLOWS)?;
+    read_filter_option(socket.as_fd(), level, IPT_SO_GET_INFO, &mut info)?;
+    let first = word(&info, HOOK_ENTRIES + hook * size_of::<u32>())?;
+    let policy = word(&info, UNDERFLOWS + hook * size_of::<u32>())?;
     let len = word(&info, SIZE)?;
     if len as usize > MAX_TABLE_LEN {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
+
     let mut table = vec![0; RULES + len as usize];
     table[REQUESTED_SIZE..][..4].copy_from_slice(&len.to_ne_bytes());
-    read(IPT_SO_GET_ENTRIES, &mut table)?;
+    read_filter_option(socket.as_fd(), level, IPT_SO_GET_ENTRIES, &mut table)?;
+
     let entries = read_entries(family, &table[RULES..]).ok_or(io::ErrorKind::InvalidData)?;
     let last_rule = entries.get(&(policy as usize)).ok_or(io::ErrorKind::InvalidData)?;
     Ok(LegacyChain {
@@ -146,6 +152,13 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
         size: policy.saturating_sub(first),
         table: rules(&entries),
     })
+}
+
+/// Reads a socket option about the filter table. `buffer` has the request, which starts with the table's
+/// name, and gets the reply.
+fn read_filter_option(socket: BorrowedFd<'_>, level: i32, option: i32, buffer: &mut [u8]) -> io::Result<()> {
+    buffer[..FILTER.len()].copy_from_slice(FILTER.as_bytes());
+    sys::get_option(socket, level, option, buffer)
 }
 
 /// Returns the entries of a table by their offsets.
@@ -168,6 +181,7 @@ fn rules(entries: &BTreeMap<usize, Entry<'_>>) -> Vec<LegacyRule> {
             chain_starts.insert(offset, String::from_utf8_lossy(until_nul(name)).into_owned());
         }
     }
+
     let mut rules = Vec::new();
     for (&offset, entry) in entries {
         let target = match entry.verdict().map(usize::try_from) {

@@ -1,26 +1,28 @@
-//! The agent's nftables tables: `inet weave` for routed packets, and `bridge weave`, the guard at the pods' ports.
+//! The agent's nftables tables: `inet weave` for routed packets, and `bridge weave`, the guard at the pods'
+//! ports.
 //!
-//! This module reads and writes only these two tables, with the exceptions in [`foreign`] and `hook_counters`. Network policies
-//! have their own table ([`crate::policy::table`]).
+//! This module reads and writes only these two tables, with the exceptions in `accept_rules` and
+//! `hook_counters`. Network policies have their own table ([`crate::policy::table`]).
 //!
 //! # Skeleton and elements
 //!
-//! The *skeleton* is all of a table except the elements of its sets: chains, rules, counters and sets. It changes only
-//! with the node's address and the operator's settings. [`render`] has its rules. It is replaced as a whole in one
-//! transaction.
+//! The *skeleton* is all of a table except the elements of its sets: chains, rules, counters and sets. It
+//! changes only with the node's address and the operator's settings. [`render`] has its rules. It is replaced
+//! as a whole in one transaction.
 //!
-//! The *elements* describe pods, peers and their ranges, and change often. [`mod@desired`] derives them from the
-//! `NodeSpec`, the desired network of this node. One transaction adds and removes single elements.
+//! The *elements* describe pods, peers and their ranges, and change often. [`mod@desired`] derives them from
+//! the `NodeSpec`, the desired network of this node. One transaction adds and removes single elements.
 //!
-//! The agent sends both as netlink messages ([`weave_nftables`]). It does not use the program `nft`, because old
-//! versions cannot read tables of newer ones (docs/adr/0012).
+//! The agent sends both as netlink messages ([`weave_nftables`]). It does not use the program `nft`, because
+//! old versions cannot read tables of newer ones (docs/adr/0012).
 //!
 //! # Changes by other programs
 //!
-//! The kernel reports each change of the tables, and when reports were lost. Then the agent compares the kernel's
-//! objects with the desired ones, attribute by attribute ([`observe`]). A restarted agent does the same, and changes
-//! nothing if they are equal.
+//! The kernel reports each change of the tables, and when reports were lost. Then the agent compares the
+//! kernel's objects with the desired ones, attribute by attribute ([`observe`]). A restarted agent does the
+//! same, and changes nothing if they are equal.
 
+pub(crate) mod accept_rules;
 pub mod advice;
 pub mod arrival_probe;
 pub(crate) mod dynamic_sets;
@@ -34,6 +36,7 @@ pub(crate) mod render;
 
 mod desired;
 mod drop_reason;
+mod iptables;
 mod iptables_legacy;
 mod port_probe;
 mod received;

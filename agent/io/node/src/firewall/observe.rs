@@ -1,4 +1,5 @@
-//! Reads the agent's nftables tables from the kernel, for comparison with the desired ones. Also reads the counters of drops.
+//! Reads the agent's nftables tables from the kernel, for comparison with the desired ones. Also reads the
+//! counters of drops.
 
 use weave_kernel::nftables::{elements, list};
 use weave_kernel::{KernelError, Netlink};
@@ -14,10 +15,13 @@ pub(crate) fn observe(netfilter: &Netlink) -> Result<ObservedRuleset, KernelErro
     observe_except(netfilter, &[])
 }
 
-/// Reads the agent's tables, but assumes that the sets [`Set::OF_PEERS`] are as `desired`. They are long in a large mesh.
+/// Reads the agent's tables, but assumes that the sets [`Set::OF_PEERS`] are as `desired`. They are long in a
+/// large mesh.
 pub(crate) fn observe_local(netfilter: &Netlink, desired: &Ruleset) -> Result<ObservedRuleset, KernelError> {
     let mut observed = observe_except(netfilter, &Set::OF_PEERS)?;
-    observed.sets.extend(Set::OF_PEERS.map(|set| (set, desired.encoded(set).collect())));
+    for set in Set::OF_PEERS {
+        observed.sets.insert(set, desired.encoded(set).collect());
+    }
     Ok(observed)
 }
 
@@ -28,6 +32,7 @@ fn observe_except(netfilter: &Netlink, skipped: &[Set]) -> Result<ObservedRulese
             observed.objects.extend(list(netfilter, kind, table_family, &[TABLE])?);
         }
     }
+
     if !observed.objects.is_empty() {
         for set in Set::ALL.into_iter().filter(|set| !skipped.contains(set)) {
             let without_count = |element| RawElement { count: None, ..element };

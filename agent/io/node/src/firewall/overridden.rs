@@ -1,7 +1,9 @@
-//! Finds a rule of the operator that would deny packets of pods, if the agent's accept rules did not precede it.
+//! Finds a rule of the operator that would deny packets of pods, if the agent's accept rules did not precede
+//! it.
 //!
-//! The input is the output of `iptables -S`. The search starts behind the agent's rules in FORWARD, and follows jumps. It skips
-//! the chains that other programs write for themselves, and rules that deny everything: the agent's rules exist to override these.
+//! The input is the output of `iptables -S`. The search starts behind the agent's rules in FORWARD, and
+//! follows jumps. It skips the chains that other programs write for themselves, and rules that deny
+//! everything: the agent's rules exist to override these.
 
 use std::collections::BTreeSet;
 
@@ -9,40 +11,60 @@ use weave_kernel::names::routed_devices;
 use weave_proto::names::USUAL;
 use weave_proto::{Cidr, Names};
 
-use super::foreign::{has_our_comment, is_generated};
+use super::foreign::is_generated;
+use super::iptables::has_our_comment;
 
 /// The options that select certain packets.
 const SELECTORS: [&str; 6] = ["-s", "-d", "-i", "-o", "-p", "--match-set"];
 
+/// Which packets a rule applies to, together with the jumps to its chain.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    AllPackets,
+    SelectedPackets,
+}
+
 /// Returns such a rule. `range` has the addresses of pods.
 pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) -> Option<&'a str> {
-    let rules_of = |chain| listing.lines().filter(move |rule| value(rule, "-A") == Some(chain));
-    // Each rule comes with whether a jump to its chain has selected certain packets.
-    let mut pending: Vec<_> =
-        rules_of("FORWARD").skip_while(|rule| !has_our_comment(rule)).map(|rule| (rule, false)).collect();
+    let mut pending = Vec::new();
+    for rule in rules_of(listing, "FORWARD").skip_while(|rule| !has_our_comment(rule)) {
+        pending.push((rule, Reach::AllPackets));
+    }
+
     let mut visited = BTreeSet::new();
-    while let Some((rule, is_selected)) = pending.pop() {
-        let is_selected = is_selected || SELECTORS.iter().any(|option| value(rule, option).is_some());
+    while let Some((rule, mut reach)) = pending.pop() {
+        if !can_match_pods(rule, names, range) {
+            continue;
+        }
+        if SELECTORS.iter().any(|option| value(rule, option).is_some()) {
+            reach = Reach::SelectedPackets;
+        }
+
         let target = value(rule, "-j").or_else(|| value(rule, "-g"));
-        let target = if can_match_pods(rule, names, range) { target } else { None };
         let chain = match target {
-            Some("DROP" | "REJECT") if is_selected => return Some(rule),
+            Some("DROP" | "REJECT") if reach == Reach::SelectedPackets => return Some(rule),
             // Of ufw's chains, only this one has the rules of `ufw route`.
             Some("ufw-before-forward") => "ufw-user-forward",
             Some("ufw6-before-forward") => "ufw6-user-forward",
             Some(chain) if !chain.starts_with("ufw") && !is_generated(chain) => chain,
             _ => continue,
         };
-        if visited.insert((chain, is_selected)) {
-            pending.extend(rules_of(chain).map(|rule| (rule, is_selected)));
+        if visited.insert((chain, reach)) {
+            pending.extend(rules_of(listing, chain).map(|rule| (rule, reach)));
         }
     }
     None
 }
 
+fn rules_of<'a>(listing: &'a str, chain: &'a str) -> impl Iterator<Item = &'a str> {
+    listing.lines().filter(move |rule| value(rule, "-A") == Some(chain))
+}
+
 /// Returns the word after an option. Skips comments, which are in quotes.
 fn value<'a>(rule: &'a str, option: &str) -> Option<&'a str> {
-    rule.split('"').step_by(2).flat_map(str::split_whitespace).skip_while(|word| *word != option).nth(1)
+    let unquoted = rule.split('"').step_by(2);
+    let words = unquoted.flat_map(str::split_whitespace);
+    words.skip_while(|word| *word != option).nth(1)
 }
 
 fn is_negated(rule: &str, option: &str) -> bool {
@@ -80,11 +102,14 @@ fn matches_device(pattern: &str, device: &str) -> bool {
 /// Returns whether a pod can be the sender or the receiver of a packet that the rule matches.
 fn can_match_pods(rule: &str, names: &Names, range: Cidr) -> bool {
     // With second names, the agent's rules leave out the bridge of Weave Net.
-    let is_for_weave_net =
-        names.are_second() && ["-i", "-o"].iter().any(|it| value(rule, it) == Some(USUAL.bridge));
-    !is_for_weave_net
-        && ((fits_address(rule, "-s", range) && fits_device(rule, "-i", names))
-            || (fits_address(rule, "-d", range) && fits_device(rule, "-o", names)))
+    let names_weave_net = value(rule, "-i") == Some(USUAL.bridge) || value(rule, "-o") == Some(USUAL.bridge);
+    if names.are_second() && names_weave_net {
+        return false;
+    }
+
+    let fits_sender = fits_address(rule, "-s", range) && fits_device(rule, "-i", names);
+    let fits_receiver = fits_address(rule, "-d", range) && fits_device(rule, "-o", names);
+    fits_sender || fits_receiver
 }
 
 #[cfg(test)]

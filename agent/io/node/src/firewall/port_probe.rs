@@ -1,7 +1,8 @@
 //! Probes whether this node's firewalls accept UDP packets from its network, for `weave doctor`.
 //!
-//! Firewalls accept everything that a node sends to its own address, because it arrives by `lo`. But the kernel delivers the
-//! node's own multicast as if it had arrived by the sending device. With a TTL of 0, it never leaves the node.
+//! Firewalls accept everything that a node sends to its own address, because it arrives by `lo`. But the
+//! kernel delivers the node's own multicast as if it had arrived by the sending device. With a TTL of 0, it
+//! never leaves the node.
 //!
 //! Rules for certain addresses can treat the packets of other nodes differently.
 
@@ -27,11 +28,14 @@ pub fn probe_ports(device: &str, ports: impl IntoIterator<Item = u16>) -> io::Re
     let socket = UdpSocket::bind((any, 0))?;
     socket.set_multicast_ttl_v4(0)?;
     sockopt::set_ip_multicast_if_with_ifindex(&socket, &any, &any, sys::device_index(device)?)?;
+
     let source_port = socket.local_addr()?.port().to_be_bytes();
     let packets = packets_to(ALL_HOSTS.into(), IpNumber::UDP.0).equals(Field::SOURCE_PORT, source_port);
     let counters = HookCounters::new(DOCTOR_TABLE, [HookTest::Input(packets)])?;
+
     for port in ports {
         socket.send_to(PAYLOAD, (ALL_HOSTS, port))?;
     }
-    counters.wait_for_verdicts().map(|[verdict]| verdict)
+    let [verdict] = counters.wait_for_verdicts()?;
+    Ok(verdict)
 }

@@ -1,12 +1,13 @@
 //! The rules of both nftables tables.
 //!
-//! `render/golden.nft` has the same rules in nft's language, as `nft list` shows them. A test loads that file with nft
-//! and compares the result in the kernel with the rules of this module. So change a rule in both places.
+//! `render/golden.nft` has the same rules in nft's language, as `nft list` shows them. A test loads that file
+//! with nft and compares the result in the kernel with the rules of this module. So change a rule in both
+//! places.
 //!
-//! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With `--multicast`,
-//! [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds some to the first. So does
-//! [`flow_log`], unless the log is off, [`dns`] if the agent has a DNS server, and [`no_gateway`] with the option of that name.
-//! Without Kubernetes, that table also has [`translations`].
+//! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With
+//! `--multicast`, [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds
+//! some to the first. So does [`flow_log`], unless the log is off, [`dns`] if the agent has a DNS server, and
+//! [`no_gateway`] with the option of that name. Without Kubernetes, that table also has [`translations`].
 
 mod common;
 mod dns;
@@ -35,6 +36,7 @@ impl SkeletonInputs {
         let has_ipv6 = self.ipv6.is_some();
         let mut guard = self.table(TableFamily::Bridge, guard::chains(self.names, self.mac, has_ipv6));
         guard.sets.extend(DynamicSet::ALL.map(DynamicSet::description));
+
         let mut routed = self.table(TableFamily::Inet, self.routed_chains());
         if self.has_flow_log {
             flow_log::extend(&mut routed, self.names, IpFamily::enabled(has_ipv6));
@@ -51,6 +53,7 @@ impl SkeletonInputs {
         if let Some(range) = self.ipv6 {
             icmp::note_narrow_paths(&mut routed, range);
         }
+
         if let Some(rate) = self.multicast_rate {
             multicast::extend_routed(&mut routed, self);
             multicast::extend_guard(&mut guard, self, rate);
@@ -82,9 +85,16 @@ impl SkeletonInputs {
     }
 
     fn uses(&self, set: Set) -> bool {
-        (self.ipv6.is_some() || !Set::OF_IPV6.contains(&set))
-            && (self.has_translations || !Set::OF_TRANSLATIONS.contains(&set))
-            && !(self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(&set))
+        if self.ipv6.is_none() && Set::OF_IPV6.contains(&set) {
+            return false;
+        }
+        if !self.has_translations && Set::OF_TRANSLATIONS.contains(&set) {
+            return false;
+        }
+        if self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(&set) {
+            return false;
+        }
+        true
     }
 }
 

@@ -1,9 +1,9 @@
-//! The content of the tables `inet weave` and `bridge weave` as a value, and the changes from the observed content to the
-//! desired one.
+//! The content of the tables `inet weave` and `bridge weave` as a value, and the changes from the observed
+//! content to the desired one.
 //!
-//! The *skeleton* is all of a table except the elements of its sets. If it differs, both tables are replaced. Otherwise only
-//! elements are added and removed. `net::plan` puts the additions before its steps for devices and peers, and the removals
-//! last.
+//! The *skeleton* is all of a table except the elements of its sets. If it differs, both tables are replaced.
+//! Otherwise only elements are added and removed. `net::plan` puts the additions before its steps for devices
+//! and peers, and the removals last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,8 +36,8 @@ pub(crate) enum Change {
     Elements { add: BTreeSet<(Set, RawElement)>, remove: BTreeSet<(Set, RawElement)> },
 }
 
-/// Returns the change that replaces the tables or adds the missing elements. It must precede the steps for ports and for routes
-/// to peers, because the firewall accepts their packets by these elements.
+/// Returns the change that replaces the tables or adds the missing elements. It must precede the steps for
+/// ports and for routes to peers, because the firewall accepts their packets by these elements.
 pub(crate) fn replacement_or_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     match reason_to_replace(desired, observed) {
         Some(reason) => Some(Change::Replace { desired: Box::new(desired.clone()), reason }),
@@ -45,14 +45,18 @@ pub(crate) fn replacement_or_additions(desired: &Ruleset, observed: &ObservedRul
     }
 }
 
-/// Returns the elements to add, for tables that differ at most in their elements. Comparing the other objects takes much longer.
+/// Returns the elements to add, for tables that differ at most in their elements. Comparing the other objects
+/// takes much longer.
 pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     let add = differences(desired, observed, |wanted, found| wanted - found);
+
     // The kernel refuses a second value for the key of a map.
     let mut remove = BTreeSet::new();
     for (set, new) in add.iter().filter(|(_, new)| new.value.is_some()) {
-        let old = observed.sets.get(set).into_iter().flatten().find(|old| old.key == new.key);
-        remove.extend(old.map(|old| (*set, old.clone())));
+        let Some(found) = observed.sets.get(set) else { continue };
+        if let Some(old) = found.iter().find(|old| old.key == new.key) {
+            remove.insert((*set, old.clone()));
+        }
     }
     if add.is_empty() { None } else { Some(Change::Elements { add, remove }) }
 }
@@ -61,7 +65,7 @@ pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -
 pub(crate) fn removals_unless_replaced(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     let removal = element_removals(desired, observed)?;
     // New tables have no obsolete elements.
-    reason_to_replace(desired, observed).is_none().then_some(removal)
+    if reason_to_replace(desired, observed).is_some() { None } else { Some(removal) }
 }
 
 /// Returns the elements to remove, for tables that differ at most in their elements.
@@ -103,9 +107,13 @@ impl Ruleset {
         self.sets.get(&Set::Ports).is_some_and(|ports| !ports.is_empty())
     }
 
-    /// Returns the set elements that the agent would read from a kernel with these tables. `objects` stays empty.
+    /// Returns the set elements that the agent would read from a kernel with these tables. `objects` stays
+    /// empty.
     pub(crate) fn observed_elements(&self) -> ObservedRuleset {
-        let sets = Set::ALL.map(|set| (set, self.encoded(set).collect())).into();
+        let mut sets = BTreeMap::new();
+        for set in Set::ALL {
+            sets.insert(set, self.encoded(set).collect());
+        }
         ObservedRuleset { objects: Vec::new(), sets }
     }
 
@@ -120,8 +128,11 @@ impl Ruleset {
 
     /// Returns the messages of the transaction that replaces both tables and all elements.
     pub(crate) fn transaction(&self) -> Vec<Vec<u8>> {
-        let elements: BTreeMap<&str, Vec<RawElement>> =
-            Set::ALL.map(|set| (set.name(), self.encoded(set).collect())).into();
+        let mut elements: BTreeMap<&str, Vec<RawElement>> = BTreeMap::new();
+        for set in Set::ALL {
+            elements.insert(set.name(), self.encoded(set).collect());
+        }
+
         let mut batch = Batch::new();
         for table in self.inputs.tables() {
             batch.replace_table(&table, |set| elements.get(set).into_iter().flatten());

@@ -1,7 +1,7 @@
 //! Derives which nodes get a copy of each multicast or broadcast frame.
 //!
-//! A peer's *listing* is its part of the directory, and names the groups that its pods have joined. A peer with multicast gets
-//! all broadcasts, and the frames of these groups.
+//! A peer's *listing* is its part of the directory, and names the groups that its pods have joined. A peer
+//! with multicast gets all broadcasts, and the frames of these groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,11 +12,12 @@ use weave_proto::{Cidr, PeerName};
 
 const BROADCAST: Mac = Mac([0xff; 6]);
 
-/// The forwarding entries of the VXLAN device: a frame to the MAC address is sent to the IP address. A frame without an entry is dropped.
+/// The forwarding entries of the VXLAN device: a frame to the MAC address is sent to the IP address. A frame
+/// without an entry is dropped.
 pub(super) type ForwardingEntries = BTreeSet<(Mac, IpAddr)>;
 
-/// Returns the entries for all peers with multicast. `remotes` has the address to which each peer's VXLAN packets go. A peer
-/// whose listing has not arrived keeps its `earlier` entries.
+/// Returns the entries for all peers with multicast. `remotes` has the address to which each peer's VXLAN
+/// packets go. A peer whose listing has not arrived keeps its `earlier` entries.
 pub(super) fn desired(
     directory: &Directory,
     remotes: &BTreeMap<PeerName, IpAddr>,
@@ -34,11 +35,15 @@ pub(super) fn desired(
         entries.insert((BROADCAST, remote));
         entries.extend(groups.iter().map(|&group| (mac(group), remote)));
     }
-    entries.extend(earlier.into_iter().flatten().filter(|(_, remote)| unlisted.contains(remote)));
+
+    if let Some(earlier) = earlier {
+        entries.extend(earlier.iter().filter(|(_, remote)| unlisted.contains(remote)));
+    }
     entries
 }
 
-/// Returns whether a group is link-local. Its packets reach all nodes like broadcasts, so no listing names it.
+/// Returns whether a group is link-local. Its packets reach all nodes like broadcasts, so no listing names
+/// it.
 pub(super) fn is_link_local(group: IpAddr) -> bool {
     LINK_LOCAL_GROUPS
         .iter()

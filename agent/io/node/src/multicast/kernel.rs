@@ -16,12 +16,16 @@ use weave_nftables::Message;
 use weave_proto::Names;
 
 use super::entries::ForwardingEntries;
+use crate::firewall::elements::{IPV4, IPV6};
 use crate::net::messages::{by_name, device_info, no_ipv6_addresses, tunnel, up, vxlan_settings};
-use crate::net::observe::{self, ObservedDevice};
+use crate::net::observe;
 
-/// The largest possible MTU. The bridge drops frames above a port's MTU, and running pods keep their MTU when the node's
-/// shrinks. With this value, their frames still fit.
+/// The largest possible MTU. The bridge drops frames above a port's MTU, and running pods keep their MTU when
+/// the node's shrinks. With this value, their frames still fit.
 const DEVICE_MTU: u32 = 65_535;
+/// Where the address is in `struct br_mdb_entry`: after the index of the port, the state, the flags and the
+/// VLAN.
+const MDB_ADDRESS_AT: usize = 8;
 
 /// Returns the groups that each pod's port has joined.
 pub(super) fn groups_by_port(
@@ -35,6 +39,7 @@ pub(super) fn groups_by_port(
     let replies = netlink
         .dump(&request.finish())
         .map_err(|error| KernelError::Observe { what: "multicast groups", error })?;
+
     let mut groups: BTreeMap<u32, BTreeSet<IpAddr>> = BTreeMap::new();
     for reply in &replies {
         // A reply has the index of its bridge, and then the attributes.
@@ -49,12 +54,21 @@ pub(super) fn groups_by_port(
             groups.entry(port).or_default().insert(group);
         }
     }
+
     // Listing all devices is not worth it while only the bridge itself has groups.
     if groups.keys().all(|&port| port == bridge) {
         return Ok(BTreeMap::new());
     }
-    let ports = observe::devices(netlink)?.into_iter().filter(|(name, _)| names.is_port(name));
-    Ok(ports.filter_map(|(name, device)| Some((name, groups.remove(&device.index)?))).collect())
+
+    let mut by_name = BTreeMap::new();
+    for (name, device) in observe::devices(netlink)? {
+        if names.is_port(&name)
+            && let Some(joined) = groups.remove(&device.index)
+        {
+            by_name.insert(name, joined);
+        }
+    }
+    Ok(by_name)
 }
 
 /// Returns the values of the attributes of one type in a list.
@@ -70,28 +84,39 @@ fn nested(list: &[u8], wanted: u16) -> impl Iterator<Item = &[u8]> {
 
 /// Reads the port and the group of a `struct br_mdb_entry`.
 fn member(entry: &[u8]) -> Option<(u32, IpAddr)> {
-    // The address follows the index of the port, the state, the flags and the VLAN. Its EtherType comes after it.
-    let (address, protocol) = entry.get(8..)?.split_first_chunk::<16>()?;
-    let group = match protocol.first_chunk()? {
-        [0x08, 0x00] => IpAddr::from(*address.first_chunk::<4>()?),
-        [0x86, 0xdd] => IpAddr::from(*address),
+    // The EtherType follows the address.
+    let (address, protocol) = entry.get(MDB_ADDRESS_AT..)?.split_first_chunk::<16>()?;
+    let group = match *protocol.first_chunk()? {
+        IPV4 => IpAddr::from(*address.first_chunk::<4>()?),
+        IPV6 => IpAddr::from(*address),
         _ => return None,
     };
-    group.is_multicast().then_some((read_u32(entry, 0)?, group))
+    let port = read_u32(entry, 0)?;
+    if group.is_multicast() { Some((port, group)) } else { None }
 }
 
-/// Creates the device or repairs its settings. Returns its index, and whether it has changed.
+/// The VXLAN device after [`ensure_device`].
+pub(super) struct EnsuredDevice {
+    pub(super) index: u32,
+    /// Whether it was created or repaired. Its forwarding entries are unknown then.
+    pub(super) has_changed: bool,
+}
+
+/// Creates the device or repairs its settings.
 pub(super) fn ensure_device(
     netlink: &Netlink,
     names: &Names,
     bridge: u32,
-) -> Result<(u32, bool), KernelError> {
+) -> Result<EnsuredDevice, KernelError> {
     let found = observe::device_by_name(netlink, MULTICAST_VXLAN)?;
-    let is_right =
-        |device: &&ObservedDevice| device.up && device.master == Some(bridge) && device.mtu == DEVICE_MTU;
-    if let Some(device) = found.as_ref().filter(is_right) {
-        return Ok((device.index, false));
+    if let Some(device) = &found
+        && device.up
+        && device.master == Some(bridge)
+        && device.mtu == DEVICE_MTU
+    {
+        return Ok(EnsuredDevice { index: device.index, has_changed: false });
     }
+
     let step = format!("set up the device {MULTICAST_VXLAN}");
     let change = |message| ChangeRequest::modify(&step, RouteNetlinkMessage::NewLink(message));
     let mut changes = Vec::new();
@@ -101,20 +126,25 @@ pub(super) fn ensure_device(
         let message = by_name(MULTICAST_VXLAN, [device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))]);
         changes.push(ChangeRequest::create(&step, RouteNetlinkMessage::NewLink(message)));
     }
+
     let into_bridge = [LinkAttribute::Mtu(DEVICE_MTU), LinkAttribute::Controller(bridge)];
     changes.push(change(by_name(MULTICAST_VXLAN, into_bridge)));
-    // With an address, the device would send to the other nodes by itself. The file exists if the kernel supports IPv6.
+    // With an address, the device would send to the other nodes by itself. The file exists if the kernel
+    // supports IPv6.
     if std::path::Path::new("/proc/net/if_inet6").exists() {
         changes.push(change(by_name(MULTICAST_VXLAN, [no_ipv6_addresses()])));
     }
     changes.push(change(port_settings()));
     netlink.apply(changes)?;
-    let missing = || KernelError::Step { step, error: std::io::ErrorKind::NotFound.into() };
-    Ok((observe::device_by_name(netlink, MULTICAST_VXLAN)?.ok_or_else(missing)?.index, true))
+
+    match observe::device_by_name(netlink, MULTICAST_VXLAN)? {
+        Some(device) => Ok(EnsuredDevice { index: device.index, has_changed: true }),
+        None => Err(KernelError::Step { step, error: std::io::ErrorKind::NotFound.into() }),
+    }
 }
 
-/// Returns the request that sets the VXLAN device up as a port of the bridge. It is marked as a multicast router's port, so it
-/// gets the packets of all groups. It gets no unicast.
+/// Returns the request that sets the VXLAN device up as a port of the bridge. It is marked as a multicast
+/// router's port, so it gets the packets of all groups. It gets no unicast.
 fn port_settings() -> LinkMessage {
     let flags = InfoPortData::BridgePort(vec![
         InfoBridgePort::Learning(false),
@@ -125,7 +155,8 @@ fn port_settings() -> LinkMessage {
     up(by_name(MULTICAST_VXLAN, [LinkAttribute::LinkInfo(info)]))
 }
 
-/// Changes the forwarding entries from `found` to `desired`. Removals come first, so that no node gets a packet twice.
+/// Changes the forwarding entries from `found` to `desired`. Removals come first, so that no node gets a
+/// packet twice.
 pub(super) fn change_entries(
     netlink: &Netlink,
     device: u32,

@@ -1,6 +1,7 @@
 //! Limits the multicast groups of each pod and of the whole node, and names the pods that reach a limit.
 //!
-//! The node announces its groups to the peers in its *listing* in the directory, which holds at most `MAX_GROUPS`.
+//! The node announces its groups to the peers in its *listing* in the directory, which holds at most
+//! `MAX_GROUPS`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,9 +19,9 @@ use super::entries::is_link_local;
 const MAX_PER_POD: usize = MAX_GROUPS_PER_POD as usize;
 /// The most pods that a warning names.
 const MAX_NAMED: usize = 5;
-/// How long the status reports that the bridge's multicast database was full. The kernel then switches snooping off, and the
-/// agent switches it on again. So the bridge looks healthy until a pod reports a group that does not fit. The bridge asks for
-/// such reports only every 125 s.
+/// How long the status reports that the bridge's multicast database was full. The kernel then switches
+/// snooping off, and the agent switches it on again. So the bridge looks healthy until a pod reports a group
+/// that does not fit. The bridge asks for such reports only every 125 s.
 const FULL_BRIDGE_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The groups that pods of this node have joined, with the names of their ports.
@@ -37,18 +38,21 @@ pub(super) struct Excess {
     pub(super) bridge_full_at: Option<Instant>,
 }
 
-/// Returns the members within the limits, and notes in `excess` the ports that reach a limit. Takes the first group of every
-/// port, then the second of every port, and so on. So the pods with the most groups lose some first.
+/// Returns the members within the limits, and notes in `excess` the ports that reach a limit. Takes the first
+/// group of every port, then the second of every port, and so on. So the pods with the most groups lose some
+/// first.
 pub(super) fn members(groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>, excess: &mut Excess) -> Members {
     let full = groups_by_port.iter().filter(|(_, groups)| groups.len() >= MAX_PER_POD);
     excess.full_ports = full.map(|(port, _)| port.clone()).collect();
     excess.unlisted_ports.clear();
+
     let mut joins = Vec::new();
     for (port, groups) in groups_by_port {
         let listed = groups.iter().copied().filter(|&group| !is_link_local(group)).take(MAX_PER_POD);
         joins.extend(listed.enumerate().map(|(position, group)| (position, group, port)));
     }
     joins.sort_unstable();
+
     let mut members = Members::new();
     for (_, group, port) in joins {
         if members.len() < MAX_GROUPS || members.contains_key(&group) {
@@ -93,7 +97,8 @@ impl Excess {
     }
 }
 
-/// Returns the names and addresses of the pods behind the first `MAX_NAMED` ports, and the number of the others.
+/// Returns the names and addresses of the pods behind the first `MAX_NAMED` ports, and the number of the
+/// others.
 fn labels(ports: &BTreeSet<String>, pods: &[PodPort]) -> String {
     let label = |port: &String| match pods.iter().find(|pod| pod.host_interface == *port) {
         Some(pod) => format!("{} at {}", pod.pod.as_ref().unwrap_or(port), pod.address),

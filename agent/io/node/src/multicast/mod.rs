@@ -1,13 +1,15 @@
-//! Carries multicast and broadcast between pods. No packet passes this module: it only writes forwarding entries.
+//! Carries multicast and broadcast between pods. No packet passes this module: it only writes forwarding
+//! entries.
 //!
 //! ```text
 //!   pod ── guard ── bridge ─┬─ the member pods of this node
 //!                           └─ weave-mc ─┬─ VXLAN to the underlay address ──────────────────────┬─ weave-mc ── bridge ── member pods
 //!                                        └─ VXLAN to the node's own address ── encrypted tunnel ┘
 //! ```
-//! The bridge learns the groups of pods by IGMP and MLD (*snooping*). The agent reads them, and publishes them in its
-//! *listing*, which is this peer's part of the directory. For each group, the VXLAN device gets one forwarding entry per node
-//! with member pods. So the sender's node makes all copies, and no node passes one on. docs/adr/0021 has the reasons.
+//! The bridge learns the groups of pods by IGMP and MLD (*snooping*). The agent reads them, and publishes
+//! them in its *listing*, which is this peer's part of the directory. For each group, the VXLAN device gets
+//! one forwarding entry per node with member pods. So the sender's node makes all copies, and no node passes
+//! one on. docs/adr/0021 has the reasons.
 
 mod entries;
 mod kernel;
@@ -31,7 +33,8 @@ use self::limits::Excess;
 pub use self::limits::Members;
 use crate::net::{GroupWatch, NodeNetwork, observe, reset};
 
-/// How often the device and its entries are compared with the kernel's. Another program may have changed them.
+/// How often the device and its entries are compared with the kernel's. Another program may have changed
+/// them.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time until the next attempt while the bridge is missing, or after an error.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,18 +51,19 @@ pub type Remotes = BTreeMap<PeerName, Remote>;
 pub struct Remote {
     /// `None` unless plain VXLAN over IPv4 reaches the peer.
     pub underlay: Option<IpAddr>,
-    /// The peer's own address in the overlay. Packets to it take the path of unicast, with its encryption, its relays and its MTU.
+    /// The peer's own address in the overlay. Packets to it take the path of unicast, with its encryption,
+    /// its relays and its MTU.
     pub overlay: IpAddr,
     /// The largest packet of a pod that fits the path, if known.
     pub mtu: Option<u32>,
 }
 
 impl Remote {
-    /// Returns the underlay address if there is one and the path's MTU is at least `pod_mtu`, and otherwise the overlay
-    /// address.
+    /// Returns the underlay address if there is one and the path's MTU is at least `pod_mtu`, and otherwise
+    /// the overlay address.
     ///
-    /// The sender of multicast gets no ICMP error about a smaller MTU. But the route to the overlay address has the path's MTU,
-    /// so the kernel fragments the VXLAN packets.
+    /// The sender of multicast gets no ICMP error about a smaller MTU. But the route to the overlay address
+    /// has the path's MTU, so the kernel fragments the VXLAN packets.
     fn address(self, pod_mtu: u32) -> IpAddr {
         let is_narrow = self.mtu.is_some_and(|mtu| mtu < pod_mtu);
         if is_narrow { self.overlay } else { self.underlay.unwrap_or(self.overlay) }
@@ -98,17 +102,15 @@ impl Multicast {
                 applied = None;
                 verify_at = Instant::now() + VERIFY_INTERVAL;
             }
+
             let keeps_earlier = Instant::now() < keeps_earlier_until;
             let result = block_in_place(|| self.update(&netlink, applied.take(), keeps_earlier, &mut excess));
-            let pods =
-                if excess.has_ports() { self.node.pods().await.unwrap_or_default() } else { Vec::new() };
-            self.notes.set(ProblemKind::MulticastGroups, excess.warning(self.names, &pods, Instant::now()));
-            let warning = |error| format!("multicast between nodes may be lost: {error}");
-            self.notes.set(ProblemKind::MulticastForwarding, result.as_ref().err().map(warning));
+            self.report(&excess, result.as_ref().err()).await;
             applied = result.ok().flatten();
             if applied.is_none() {
                 verify_at = Instant::now() + RETRY_INTERVAL;
             }
+
             sleep(UPDATE_INTERVAL).await;
             tokio::select! {
                 () = groups.changed() => {}
@@ -119,8 +121,18 @@ impl Multicast {
         }
     }
 
-    /// Publishes the members, notes the `excess`, and updates the device. Returns its entries, or `None` if the bridge or the
-    /// paths are not known yet. With `keeps_earlier`, a peer whose listing has not arrived keeps its entries.
+    /// Sets the warnings about the limits that pods have reached, and about the error of the last update.
+    async fn report(&self, excess: &Excess, error: Option<&KernelError>) {
+        let pods = if excess.has_ports() { self.node.pods().await.unwrap_or_default() } else { Vec::new() };
+        self.notes.set(ProblemKind::MulticastGroups, excess.warning(self.names, &pods, Instant::now()));
+
+        let warning = error.map(|error| format!("multicast between nodes may be lost: {error}"));
+        self.notes.set(ProblemKind::MulticastForwarding, warning);
+    }
+
+    /// Publishes the members, notes the `excess`, and updates the device. Returns its entries, or `None` if
+    /// the bridge or the paths are not known yet. With `keeps_earlier`, a peer whose listing has not arrived
+    /// keeps its entries.
     fn update(
         &mut self,
         netlink: &Netlink,
@@ -129,34 +141,38 @@ impl Multicast {
         excess: &mut Excess,
     ) -> Result<Option<ForwardingEntries>, KernelError> {
         let Some(bridge) = observe::device_by_name(netlink, self.names.bridge)? else { return Ok(None) };
-        // The agent switches the querier and snooping on together. When the multicast database is full, the kernel switches
-        // only snooping off.
+        // The agent switches the querier and snooping on together. When the multicast database is full, the
+        // kernel switches only snooping off.
         let is_bridge_full = bridge.is_querier && !bridge.has_multicast;
         if is_bridge_full {
             excess.bridge_full_at = Some(Instant::now());
         }
+
         // Without snooping, some kernels list no groups. The last members then stay.
         if !is_bridge_full || self.members.borrow().is_none() {
-            let members =
-                limits::members(&kernel::groups_by_port(netlink, self.names, bridge.index)?, excess);
+            let groups = kernel::groups_by_port(netlink, self.names, bridge.index)?;
+            let members = limits::members(&groups, excess);
             self.members.send_if_modified(|old| old.replace(members.clone()) != Some(members));
         }
+
         let Some(remotes) = self.remotes.borrow_and_update().clone() else { return Ok(None) };
-        let (device, has_changed) = kernel::ensure_device(netlink, self.names, bridge.index)?;
+        let device = kernel::ensure_device(netlink, self.names, bridge.index)?;
         let found = match applied {
-            Some(entries) if !has_changed => entries,
-            _ => observe::tunnels(netlink, device)?.into_iter().collect(),
+            Some(entries) if !device.has_changed => entries,
+            _ => observe::tunnels(netlink, device.index)?.into_iter().collect(),
         };
-        let earlier = keeps_earlier.then_some(&found);
+
+        let earlier = if keeps_earlier { Some(&found) } else { None };
         let remotes = remotes.into_iter().map(|(peer, remote)| (peer, remote.address(bridge.mtu))).collect();
         let desired = entries::desired(&self.directory.borrow_and_update(), &remotes, earlier);
-        kernel::change_entries(netlink, device, &found, &desired)?;
+        kernel::change_entries(netlink, device.index, &found, &desired)?;
         Ok(Some(desired))
     }
 }
 
 /// Deletes the VXLAN device of a run with multicast, if it exists.
 pub fn remove_device() -> Result<(), KernelError> {
-    let found = observe::device_by_name(&Netlink::open_route()?, MULTICAST_VXLAN)?;
-    found.map_or(Ok(()), |device| reset::delete_device(MULTICAST_VXLAN, device.index))
+    let netlink = Netlink::open_route()?;
+    let Some(device) = observe::device_by_name(&netlink, MULTICAST_VXLAN)? else { return Ok(()) };
+    reset::delete_device(MULTICAST_VXLAN, device.index)
 }

@@ -1,9 +1,9 @@
 //! Counts VXLAN packets that the kernel has dropped because of a wrong UDP checksum.
 //!
-//! Some network cards, real and virtual ones, compute wrong checksums for TCP inside of VXLAN. Then pings between pods
-//! arrive, but connections are not established. The kernel passes intact packets to the VXLAN device at once. Its socket
-//! also drops packets without a VNI, and those that an IPsec policy forbids. Both are rare, because the agent's firewall
-//! accepts only packets of peers.
+//! Some network cards, real and virtual ones, compute wrong checksums for TCP inside of VXLAN. Then pings
+//! between pods arrive, but connections are not established. The kernel passes intact packets to the VXLAN
+//! device at once. Its socket also drops packets without a VNI, and those that an IPsec policy forbids. Both
+//! are rare, because the agent's firewall accepts only packets of peers.
 
 use std::fs;
 
@@ -18,13 +18,16 @@ pub fn count(vxlan_port: u16) -> u64 {
 
 fn drops(table: &str, vxlan_port: u16) -> u64 {
     let port = format!(":{vxlan_port:04X}");
-    let of_socket = |line: &str| {
+    let mut total = 0;
+    for line in table.lines() {
         let mut fields = line.split_whitespace();
-        let local_address = fields.nth(1)?;
-        let drops = fields.next_back()?;
-        if local_address.ends_with(&port) { drops.parse::<u64>().ok() } else { None }
-    };
-    table.lines().filter_map(of_socket).sum()
+        let Some(local_address) = fields.nth(1) else { continue };
+        let Some(drops) = fields.next_back() else { continue };
+        if local_address.ends_with(&port) {
+            total += drops.parse::<u64>().unwrap_or(0);
+        }
+    }
+    total
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Derives the complete desired kernel state from a [`NodeSpec`].
 //!
-//! Objects have the same keys as in the kernel: a route its destination and metric, a neighbour its device and address. So each
-//! difference is a missing, a changed or an obsolete object.
+//! Objects have the same keys as in the kernel: a route its destination and metric, a neighbour its device
+//! and address. So each difference is a missing, a changed or an obsolete object.
 //!
 //! Below, `own` and `peer` are the nodes' addresses in the overlay.
 //!
@@ -16,12 +16,12 @@
 //!                                 neigh   pod      -> MAC of pod       on vethwe… and on weave
 //!                                 fdb     MAC of pod -> its port       on weave
 //! ```
-//! Packets to a pod go directly to its port, because the bridge would only look up the same port again (docs/adr/0011).
-//! Packets from a pod pass the bridge, where the guard checks them. If a pod's route is deleted, the route for the
-//! node's own range and the bridge's forwarding entry lead to the same port.
+//! Packets to a pod go directly to its port, because the bridge would only look up the same port again
+//! (docs/adr/0011). Packets from a pod pass the bridge, where the guard checks them. If a pod's route is
+//! deleted, the route for the node's own range and the bridge's forwarding entry lead to the same port.
 //!
-//! An external pod has an address of another IPAM plugin, outside the mesh's range. Only this node has a route to it. Other
-//! nodes see this node's address instead of the pod's.
+//! An external pod has an address of another IPAM plugin, outside the mesh's range. Only this node has a
+//! route to it. Other nodes see this node's address instead of the pod's.
 //!
 //! [`ipv6`] adds the objects for IPv6.
 
@@ -108,6 +108,7 @@ fn without_invalid(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
     for peer in usable.peers.iter_mut().filter(|peer| peer.uses_tun) {
         peer.underlay = peer.underlay.filter(|&address| is_valid_underlay(spec, address));
     }
+
     usable.peers.retain(|peer| {
         let Some(text) = peer_problem(spec, peer) else { return true };
         skipped.push(Problem { port: None, text });
@@ -122,10 +123,11 @@ fn without_invalid(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
     (usable, skipped)
 }
 
-/// Returns whether another node can have this address. Otherwise a pod or a process of this node could pose as a peer.
+/// Returns whether another node can have this address. Otherwise a pod or a process of this node could pose
+/// as a peer.
 pub(super) fn is_valid_underlay(spec: &NodeSpec, address: IpAddr) -> bool {
-    let is_overlay =
-        spec.mesh_range.contains(address) || spec.options.ipv6.is_some_and(|it| it.cidr().contains(address));
+    let is_overlay = spec.mesh_range.contains(address)
+        || spec.options.ipv6.is_some_and(|range| range.cidr().contains(address));
     !address.is_unspecified() && !address.is_multicast() && !is_overlay
 }
 
@@ -137,6 +139,7 @@ fn devices(spec: &NodeSpec) -> BTreeMap<&'static str, Device> {
     let device = |kind| Device { kind, mac: Mac(spec.name.mac()), mtu: spec.mtu, has_multicast: false };
     let has_multicast = spec.options.multicast_rate.is_some();
     let bridge = Device { mac: spec.bridge_mac, has_multicast, ..device(DeviceKind::Bridge) };
+
     let mut devices =
         BTreeMap::from([(spec.options.names.bridge, bridge), (VXLAN, device(DeviceKind::Vxlan))]);
     if spec.peers.iter().filter_map(|peer| peer.underlay).any(|underlay| underlay.is_ipv6()) {
@@ -172,7 +175,8 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
         routes.insert(RouteKey::host(pod.address), Route::on_device(&pod.host_interface, spec.address));
     }
 
-    for destination in [spec.mesh_range].into_iter().chain(spec.options.unreachable_ipv6.iter().copied()) {
+    routes.insert(RouteKey { destination: spec.mesh_range, metric: UNREACHABLE_METRIC }, Route::Unreachable);
+    for &destination in &spec.options.unreachable_ipv6 {
         routes.insert(RouteKey { destination, metric: UNREACHABLE_METRIC }, Route::Unreachable);
     }
     routes
@@ -210,8 +214,8 @@ fn validate(spec: &NodeSpec) -> Result<(), NetError> {
     }
 }
 
-/// Returns why a peer cannot be reached. Most of these values come from the peer itself, so a wrong value must affect only that
-/// peer.
+/// Returns why a peer cannot be reached. Most of these values come from the peer itself, so a wrong value
+/// must affect only that peer.
 pub(super) fn peer_problem(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> {
     let PeerSpec { peer, underlay, overlay, ranges, uses_tun, .. } = peer;
     let mesh_range = spec.mesh_range;
@@ -245,7 +249,8 @@ pub(super) fn pod_problem(spec: &NodeSpec, pod: &PodPort) -> Option<String> {
             pod.host_interface, pod.address
         ));
     }
-    check_port_name(spec.options.names.port_prefix, &pod.host_interface).err().map(|error| error.to_string())
+    let error = check_port_name(spec.options.names.port_prefix, &pod.host_interface).err()?;
+    Some(error.to_string())
 }
 
 /// Returns whether another IPAM plugin assigned the pod's address, from outside the mesh's range.

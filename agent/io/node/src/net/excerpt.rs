@@ -1,7 +1,9 @@
-//! Reduces a spec (the desired network of the node) to an *excerpt*: a copy with only the few peers that matter for a change.
+//! Reduces a spec (the desired network of the node) to an *excerpt*: a copy with only the few peers that
+//! matter for a change.
 //!
-//! The desired state of 5,000 peers has 55,000 objects, and one peer's change concerns about ten. The desired states of
-//! two excerpts differ in the same objects as those of the whole specs. So the reconciler plans with the excerpts.
+//! The desired state of 5,000 peers has 55,000 objects, and one peer's change concerns about ten. The desired
+//! states of two excerpts differ in the same objects as those of the whole specs. So the reconciler plans
+//! with the excerpts.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,8 +14,9 @@ use weave_proto::{Cidr, PeerName};
 use super::desired::{is_valid_underlay, peer_problem};
 use crate::spec::{HostOptions, NodeSpec, PeerSpec};
 
-/// The keys of the kernel objects that may change. Several peers can claim the same key, such as a range while it moves. An
-/// excerpt has all peers that claim a key: if one of them leaves, the object must lead to another.
+/// The keys of the kernel objects that may change. Several peers can claim the same key, such as a range
+/// while it moves. An excerpt has all peers that claim a key: if one of them leaves, the object must lead to
+/// another.
 #[derive(Debug, Default)]
 struct ChangedKeys {
     names: BTreeSet<PeerName>,
@@ -30,8 +33,9 @@ impl ChangedKeys {
             keys.addresses.extend(addresses(peer));
             keys.ranges.extend(peer.ranges.iter());
         }
-        keys.addresses
-            .extend(changed(&before.vxlan_from, &after.vxlan_from).into_iter().map(IpAddr::to_canonical));
+
+        let senders = changed(&before.vxlan_from, &after.vxlan_from);
+        keys.addresses.extend(senders.into_iter().map(IpAddr::to_canonical));
         let masqueraded =
             before.options.masqueraded_peers.symmetric_difference(&after.options.masqueraded_peers);
         keys.addresses.extend(masqueraded.map(IpAddr::to_canonical));
@@ -61,21 +65,28 @@ impl ChangedKeys {
 
 /// Returns the peers that `is_wanted` selects, and at most one more.
 ///
-/// The VXLAN device for IPv6 is desired only while a peer needs it. If unselected peers need it, the one with the lowest name
-/// is added, so that the device stays. Both excerpts of a change have the same unselected peers, and so add the same one.
+/// The VXLAN device for IPv6 is desired only while a peer needs it. If unselected peers need it, the one with
+/// the lowest name is added, so that the device stays. Both excerpts of a change have the same unselected
+/// peers, and so add the same one.
 fn select_peers(spec: &NodeSpec, is_wanted: impl Fn(&PeerSpec) -> bool) -> Vec<PeerSpec> {
     let (wanted, others): (Vec<_>, Vec<_>) = spec.peers.iter().partition(|peer| is_wanted(peer));
     let keeps_ipv6_device = others.into_iter().filter(|peer| needs_ipv6_device(spec, peer)).min();
-    keeps_ipv6_device.into_iter().chain(wanted).cloned().collect()
+
+    let mut peers = Vec::new();
+    if let Some(peer) = keeps_ipv6_device {
+        peers.push(peer.clone());
+    }
+    peers.extend(wanted.into_iter().cloned());
+    peers
 }
 
 fn needs_ipv6_device(spec: &NodeSpec, peer: &PeerSpec) -> bool {
-    peer.underlay.is_some_and(|it| it.is_ipv6() && is_valid_underlay(spec, it))
+    peer.underlay.is_some_and(|address| address.is_ipv6() && is_valid_underlay(spec, address))
         && peer_problem(spec, peer).is_none()
 }
 
-/// Returns the excerpt for the objects that do not belong to peers, with these pods. It keeps the invalid peers, so that the
-/// reconciler still reports them.
+/// Returns the excerpt for the objects that do not belong to peers, with these pods. It keeps the invalid
+/// peers, so that the reconciler still reports them.
 pub(super) fn local(spec: &NodeSpec, pods: Vec<PodPort>) -> NodeSpec {
     let peers = select_peers(spec, |peer| peer_problem(spec, peer).is_some());
     NodeSpec { peers, ..without_peers(spec, pods) }
@@ -86,8 +97,8 @@ pub(super) fn without_peers(spec: &NodeSpec, pods: Vec<PodPort>) -> NodeSpec {
     NodeSpec { own_ranges: spec.own_ranges.clone(), pods, ..settings(spec) }
 }
 
-/// Returns the excerpts of two specs for the change between them, both with these pods. `None` if more than peers and
-/// ranges have changed.
+/// Returns the excerpts of two specs for the change between them, both with these pods. `None` if more than
+/// peers and ranges have changed.
 pub(super) fn of_change(before: &NodeSpec, after: &NodeSpec, pods: &[PodPort]) -> Option<[NodeSpec; 2]> {
     if settings(before) != settings(after) {
         return None;
@@ -119,6 +130,7 @@ fn changed<'a, T: Ord>(mut before: &'a [T], mut after: &'a [T]) -> Vec<&'a T> {
     let start = before.iter().zip(after).take_while(|(one, other)| one == other).count();
     before = &before[start..];
     after = &after[start..];
+
     let end = before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
     let before = BTreeSet::from_iter(&before[..before.len() - end]);
     let after = BTreeSet::from_iter(&after[..after.len() - end]);

@@ -1,7 +1,8 @@
 //! Detects when another program's firewall drops packets of pods, and adds rules that accept them.
 //!
-//! The reconciler calls `ProbeResult::update` after it has configured the node, and when a firewall has changed. Test packets
-//! (`forward_probe`) show whether packets are dropped. They are sent again only if the other programs' chains may have changed.
+//! The reconciler calls `ProbeResult::update` after it has configured the node, and when a firewall has
+//! changed. Test packets (`forward_probe`) show whether packets are dropped. They are sent again only if the
+//! other programs' chains may have changed.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -14,16 +15,17 @@ use weave_proto::Cidr;
 use super::error::NetError;
 use super::forward_probe;
 use super::kernel::Kernel;
-use crate::firewall::Verdict;
 use crate::firewall::advice::{self, Blockage, Traffic};
 use crate::firewall::foreign::{self, ForeignChain};
 use crate::firewall::overridden::overridden_rule;
+use crate::firewall::{Verdict, accept_rules};
 use crate::spec::{ForwardAccept, NodeSpec};
 
 /// Least time between two probes after changed rules. A reload of a firewall has dozens of transactions.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Time after which a probe is repeated if its result can become wrong unnoticed. It equals the longest time between two passes
-/// of the reconciler. Probing in every pass would never end, because the probe's own devices trigger the next pass.
+/// Time after which a probe is repeated if its result can become wrong unnoticed. It equals the longest time
+/// between two passes of the reconciler. Probing in every pass would never end, because the probe's own
+/// devices trigger the next pass.
 const RESULT_LIFETIME: Duration = Duration::from_secs(30);
 
 /// What the firewalls of other programs do to packets of pods.
@@ -42,7 +44,9 @@ pub struct FirewallSnapshot {
 impl FirewallSnapshot {
     /// Notes that a test packet of a peer was dropped.
     pub fn add_dropped_arrival(&mut self, family: IpFamily) {
-        self.blockages.extend(self.untested.extract_if(.., |it| IpFamily::of(it.range.first()) == family));
+        let revealed =
+            self.untested.extract_if(.., |blockage| IpFamily::of(blockage.range.first()) == family);
+        self.blockages.extend(revealed);
     }
 }
 
@@ -81,8 +85,8 @@ impl ProbeResult {
         self.is_outdated && self.probed_at.is_none_or(|time| now >= time + MIN_PROBE_INTERVAL)
     }
 
-    /// Returns whether the table of `iptables-legacy` has changed since the last probe. The kernel reports no such
-    /// change.
+    /// Returns whether the table of `iptables-legacy` has changed since the last probe. The kernel reports no
+    /// such change.
     pub(super) fn has_legacy_firewall_changed(&self, kernel: &Kernel) -> bool {
         let before = self.chains.iter().filter(|chain| chain.is_legacy() && !chain.is_input).cloned();
         let families = IpFamily::enabled(kernel.options.ipv6.is_some()).iter().copied();
@@ -105,30 +109,32 @@ impl ProbeResult {
     pub(super) fn snapshot(&mut self, kernel: &mut Kernel, spec: &NodeSpec) -> Option<FirewallSnapshot> {
         let chains = passed_chains(kernel).ok()?;
         self.probe(kernel, spec, chains);
-        let is_known = |range| self.blockages.iter().any(|it| it.range == range && it.separates_pods());
-        let open_ranges = ranges(spec).filter(|&range| !is_known(range));
-        let untested: Vec<_> =
-            open_ranges.filter_map(|it| self.blockage(spec, it, Traffic::BetweenPods)).collect();
-        let snapshot = FirewallSnapshot {
+
+        let mut untested = Vec::new();
+
+        for range in ranges(spec) {
+            let is_known = self.blockages.iter().any(|known| known.range == range && known.separates_pods());
+            if !is_known && let Some(blockage) = self.blockage(spec, range, Traffic::BetweenPods) {
+                untested.push(blockage);
+            }
+        }
+
+        let input_chains = foreign::input_chains(&kernel.netfilter).ok()?;
+        if self.is_inconclusive && !self.blockages.iter().any(Blockage::separates_pods) {
+            return None;
+        }
+        Some(FirewallSnapshot {
             blockages: self.blockages.clone(),
-            closes_node: foreign::input_chains(&kernel.netfilter)
-                .ok()?
-                .iter()
-                .any(ForeignChain::drops_by_default),
+            closes_node: input_chains.iter().any(ForeignChain::drops_by_default),
             test_address: if untested.is_empty() { None } else { forward_probe::unused_address(spec) },
             untested,
-        };
-        if !self.is_inconclusive || self.blockages.iter().any(Blockage::separates_pods) {
-            Some(snapshot)
-        } else {
-            None
-        }
+        })
     }
 
     fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>) {
         let earlier = std::mem::replace(self, Self { chains, ..Self::default() });
         if spec.options.forward_accept == ForwardAccept::Never
-            && let Err(error) = foreign::remove_accepts(&kernel.netfilter)
+            && let Err(error) = accept_rules::remove_accepts(&kernel.netfilter)
         {
             self.warnings.push(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"));
         }
@@ -138,14 +144,18 @@ impl ProbeResult {
                 self.is_inconclusive = true;
             }
         }
+
         let prevented: Vec<_> =
-            ranges(spec).filter_map(|it| self.blockage(spec, it, Traffic::Forwarded)).collect();
+            ranges(spec).filter_map(|range| self.blockage(spec, range, Traffic::Forwarded)).collect();
         let overridden = prevented.iter().find_map(|blockage| find_overridden_rule(kernel, blockage));
-        self.warnings.extend(overridden.map(|rule| advice::override_warning(&rule, &prevented)));
+        if let Some(rule) = overridden {
+            self.warnings.push(advice::override_warning(&rule, &prevented));
+        }
         self.warnings.extend(self.blockages.iter().map(ToString::to_string));
         for reason in self.warnings.iter().filter(|warning| !earlier.warnings.contains(warning)) {
             tracing::warn!(%reason, "found a conflict with another firewall");
         }
+
         self.probed_at = Some(Instant::now());
         // The probe may have met a reload, after which the table looks as it did before.
         self.is_outdated = self.has_legacy_firewall_changed(kernel);
@@ -156,6 +166,7 @@ impl ProbeResult {
         if !self.chains.iter().any(|chain| chain.family == family && chain.can_drop()) {
             return Ok(());
         }
+
         let mut verdicts = forward_probe::probe(kernel, spec, family)?;
         let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
         // A firewall that drops only packets between pods does so by an explicit rule, which must hold.
@@ -167,6 +178,7 @@ impl ProbeResult {
             self.chains = passed_chains(kernel)?;
             verdicts = forward_probe::probe(kernel, spec, family)?;
         }
+
         self.is_inconclusive |= [verdicts.between_pods, verdicts.to_outside].contains(&Verdict::Lost);
         let forwarded = match (verdicts.between_pods, verdicts.to_outside) {
             (Verdict::Dropped, Verdict::Dropped) => Some(Traffic::Forwarded),
@@ -174,17 +186,20 @@ impl ProbeResult {
             (_, Verdict::Dropped) => Some(Traffic::ToOutside),
             _ => None,
         };
-        let dns = if verdicts.dns == Verdict::Dropped { Some(Traffic::Dns) } else { None };
-        for traffic in forwarded.into_iter().chain(dns) {
+        if let Some(traffic) = forwarded {
             self.blockages.extend(self.blockage(spec, range, traffic));
+        }
+        if verdicts.dns == Verdict::Dropped {
+            self.blockages.extend(self.blockage(spec, range, Traffic::Dns));
         }
         Ok(())
     }
 
     /// Describes the loss of these packets. `None` if none of the chains can drop them.
     fn blockage(&self, spec: &NodeSpec, range: Cidr, traffic: Traffic) -> Option<Blockage> {
-        let place = (IpFamily::of(range.first()), traffic == Traffic::Dns);
-        let passed = self.chains.iter().filter(|chain| (chain.family, chain.is_input) == place);
+        let family = IpFamily::of(range.first());
+        let is_input = traffic == Traffic::Dns;
+        let passed = self.chains.iter().filter(|chain| chain.family == family && chain.is_input == is_input);
         let suspects: Vec<_> = passed.filter(|chain| chain.can_drop()).cloned().collect();
         if suspects.is_empty() {
             None
@@ -195,8 +210,12 @@ impl ProbeResult {
 }
 
 /// Returns the addresses of pods in each family.
-fn ranges(spec: &NodeSpec) -> impl Iterator<Item = Cidr> {
-    [spec.mesh_range].into_iter().chain(spec.options.ipv6.map(Cidr::from))
+pub(super) fn ranges(spec: &NodeSpec) -> impl Iterator<Item = Cidr> {
+    let mut ranges = vec![spec.mesh_range];
+    if let Some(ipv6) = spec.options.ipv6 {
+        ranges.push(ipv6.into());
+    }
+    ranges.into_iter()
 }
 
 /// Returns the chains of other programs that forwarded packets and queries to the agent's DNS server pass.
@@ -213,18 +232,24 @@ fn passed_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, KernelError> {
 
 /// Returns a rule of the operator that is overridden by the accept rules which prevent the `blockage`.
 fn find_overridden_rule(kernel: &Kernel, blockage: &Blockage) -> Option<String> {
-    blockage.suspects.iter().find_map(|chain| {
-        let listed = chain.list_if_opened(&kernel.netfilter);
-        let listing = listed
-            .inspect_err(|error| tracing::debug!(%error, "cannot list the rules of iptables"))
-            .ok()??;
-        overridden_rule(&listing, blockage.names, blockage.range).map(str::to_owned)
-    })
+    for chain in &blockage.suspects {
+        match accept_rules::list_if_opened(&kernel.netfilter, chain) {
+            Ok(Some(listing)) => {
+                if let Some(rule) = overridden_rule(&listing, blockage.names, blockage.range) {
+                    return Some(rule.to_owned());
+                }
+            }
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%error, "cannot list the rules of iptables"),
+        }
+    }
+    None
 }
 
-/// Adds the missing accept rules to those of `chains` that belong to iptables. Returns whether it has added any.
+/// Adds the missing accept rules to those of `chains` that belong to iptables. Returns whether it has added
+/// any.
 fn add_accept_rules(kernel: &Kernel, family: IpFamily, chains: &[ForeignChain]) -> bool {
-    let added = foreign::insert_accept_rules(&kernel.netfilter, kernel.options.names, family, chains);
+    let added = accept_rules::insert_accept_rules(&kernel.netfilter, kernel.options.names, family, chains);
     let rules = added.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot add accept rules to another program's firewall");
         Vec::new()

@@ -1,6 +1,7 @@
 //! Reads the kernel's state and executes steps, for the reconciler.
 //!
-//! A *step* is one change of the kernel's state, such as adding a route. `plan` decides which steps are needed.
+//! A *step* is one change of the kernel's state, such as adding a route. `plan` decides which steps are
+//! needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,7 +32,8 @@ pub(super) struct Kernel {
     pub(super) netfilter: Netlink,
     sysctls: Sysctls,
     indices: Indices,
-    /// The values of the counters when their tables were last replaced. A new table counts from zero, so these are added.
+    /// The values of the counters when their tables were last replaced. A new table counts from zero, so
+    /// these are added.
     earlier_counters: Counters,
     received: VxlanTraffic,
     /// The settings of the newest spec. Nothing is changed before the first spec.
@@ -119,8 +121,9 @@ impl Kernel {
         result
     }
 
-    /// Executes steps in order and returns the errors. An error does not stop the other steps, with two exceptions.
-    /// Without a guard, no port is enabled. Steps for a device that could not be created are skipped.
+    /// Executes steps in order and returns the errors. An error does not stop the other steps, with two
+    /// exceptions. Without a guard, no port is enabled. Steps for a device that could not be created are
+    /// skipped.
     pub(super) fn execute(&mut self, steps: &[Step]) -> Vec<Problem> {
         let mut errors = Vec::new();
         let mut is_guarded = true;
@@ -132,6 +135,7 @@ impl Kernel {
             if (enables_port && !is_guarded) || lacks_device {
                 continue;
             }
+
             if let Err(error) = self.execute_step(step) {
                 if let Step::Firewall(_) = step {
                     is_guarded = false;
@@ -203,9 +207,11 @@ impl Kernel {
             }
             Change::Replace { desired, .. } => desired,
         };
+
         let counters = self.counters()?;
         self.netfilter.transaction(&desired.transaction()).map_err(failed)?;
         self.earlier_counters = counters;
+
         // Skip this without pods, because the kernel searches all connections.
         if desired.has_pods()
             && let Err(error) = self.delete_connections_without_rules(&desired.inputs)
@@ -215,8 +221,9 @@ impl Kernel {
         Ok(())
     }
 
-    /// Deletes connections that began while the rules were missing, because NAT chains see only the first packet. These are
-    /// connections of pods to the agents' ports, and those that enter or leave the overlay with an address that gets no reply.
+    /// Deletes connections that began while the rules were missing, because NAT chains see only the first
+    /// packet. These are connections of pods to the agents' ports, and those that enter or leave the overlay
+    /// with an address that gets no reply.
     fn delete_connections_without_rules(&self, inputs: &SkeletonInputs) -> io::Result<()> {
         conntrack::delete_udp_entries(&self.netfilter, &inputs.agent_ports())?;
         conntrack::delete_untranslated(&self.netfilter, |client, server| {
@@ -230,12 +237,15 @@ impl Kernel {
         self.execute_step(&Step::Firewall(Change::Elements { add, remove: BTreeSet::new() }))
     }
 
-    /// Removes pods from the guard in one transaction, and then their routes, neighbours and forwarding entries.
+    /// Removes pods from the guard in one transaction, and then their routes, neighbours and forwarding
+    /// entries.
     pub(super) fn remove_pods(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
         let remove = firewall::guard_elements(pods, gateway, self.options.ipv6);
         self.execute_step(&Step::Firewall(Change::Elements { add: BTreeSet::new(), remove }))?;
+
         for pod in pods {
-            // Most pods are detached after their interface was deleted. Another device may have its index now.
+            // Most pods are detached after their interface was deleted. Another device may have its index
+            // now.
             if self.update_index(&pod.host_interface).is_err() {
                 self.indices.remove(&pod.host_interface);
             }
@@ -251,12 +261,15 @@ impl Kernel {
 
     /// Deletes the connection tracking entries of addresses, in both families.
     pub(super) fn delete_connections(&self, addresses: &BTreeSet<IpAddr>) {
-        let twins =
-            addresses.iter().filter_map(|&address| self.options.ipv6?.address(address)).map(IpAddr::V6);
-        let addresses: BTreeSet<_> = addresses.iter().copied().chain(twins).collect();
+        let mut addresses = addresses.clone();
+        if let Some(range) = self.options.ipv6 {
+            let twins: Vec<_> = addresses.iter().filter_map(|&address| range.address(address)).collect();
+            addresses.extend(twins.into_iter().map(IpAddr::V6));
+        }
         if addresses.is_empty() {
             return;
         }
+
         match conntrack::delete_entries(&self.netfilter, &addresses) {
             Ok(0) => {}
             Ok(entries) => tracing::debug!(?addresses, entries, "deleted the connections of removed pods"),
@@ -266,8 +279,8 @@ impl Kernel {
         }
     }
 
-    /// Configures the ports of pods with as few system calls as possible. Returns one result per pod. `source` is the
-    /// node's address.
+    /// Configures the ports of pods with as few system calls as possible. Returns one result per pod.
+    /// `source` is the node's address.
     pub(super) fn configure_ports(
         &mut self,
         pods: &[PodPort],
@@ -288,6 +301,7 @@ impl Kernel {
                 Err(error) => results[position] = Err(error),
             }
         }
+
         let replies = self.route.requests(&messages).unwrap_or_else(|error| {
             let copy = || Err(io::Error::new(error.kind(), error.to_string()));
             messages.iter().map(|_| copy()).collect()
@@ -315,7 +329,8 @@ impl Kernel {
     }
 }
 
-/// Executes a step that deletes an object, without a [`Kernel`]. Its messages do not depend on `Names`, so `USUAL` will do.
+/// Executes a step that deletes an object, without a [`Kernel`]. Its messages do not depend on `Names`, so
+/// `USUAL` will do.
 pub(super) fn delete_alone(route: &Netlink, step: &Step, indices: &Indices) -> Result<(), KernelError> {
     send_messages(route, step, &messages::messages(&USUAL, step, indices, false).unwrap_or_default())
 }
@@ -325,8 +340,8 @@ fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(
     results.into_iter().try_for_each(|result| interpret(step, result))
 }
 
-/// Interprets the kernel's result of a step. An object to delete may already be gone. A route that exists, but was not
-/// observed as the agent's, belongs to another program.
+/// Interprets the kernel's result of a step. An object to delete may already be gone. A route that exists,
+/// but was not observed as the agent's, belongs to another program.
 fn interpret(step: &Step, result: io::Result<()>) -> Result<(), KernelError> {
     let Err(error) = result else { return Ok(()) };
     let is_deletion = matches!(

@@ -1,11 +1,12 @@
 //! Follows pods that use another MAC address than ADD gave them.
 //!
-//! This happens in two cases. A later CNI plugin such as `tuning` changes the MAC address of the pod's interface. Or a virtual
-//! machine behind a bridge in the pod has its own MAC address.
+//! This happens in two cases. A later CNI plugin such as `tuning` changes the MAC address of the pod's
+//! interface. Or a virtual machine behind a bridge in the pod has its own MAC address.
 //!
-//! In both cases, the pod sends ARP with its IP address and the new MAC address. The guard drops that message and notes the MAC
-//! address, which is then *announced*. If no other pod or device has it, the reconciler replaces the old one in the guard, the
-//! neighbours and the forwarding entries. So a port has one MAC address at a time, and no two ports share one.
+//! In both cases, the pod sends ARP with its IP address and the new MAC address. The guard drops that message
+//! and notes the MAC address, which is then *announced*. If no other pod or device has it, the reconciler
+//! replaces the old one in the guard, the neighbours and the forwarding entries. So a port has one MAC
+//! address at a time, and no two ports share one.
 //!
 //! The addresses are not stored. A restarted agent reads them from the kernel's entries.
 
@@ -15,7 +16,7 @@ use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
 
 use super::forward_probe;
-use super::observe::ObservedState;
+use super::observe::{ObservedState, PortNeighbour};
 use super::state::DesiredState;
 
 /// The MAC addresses that pods have chosen, by port.
@@ -50,21 +51,23 @@ impl ChosenMacs {
         announced.iter().all(|(port, mac)| self.accepted.get(port) == Some(mac))
     }
 
-    /// Takes over the addresses that the last run has accepted. A port's neighbour and its forwarding entry must agree,
-    /// because another program may have changed one of them.
+    /// Takes over the addresses that the last run has accepted. A port's neighbour and its forwarding entry
+    /// must agree, because another program may have changed one of them.
     pub(super) fn restore(&mut self, desired: &DesiredState, observed: &ObservedState, pods: &[PodPort]) {
         let mut found = BTreeMap::new();
-        for (port, address, mac) in &observed.port_neighbours {
+        for PortNeighbour { port, address, mac } in &observed.port_neighbours {
             let is_pod = desired.ports.get(port).is_some_and(|pod| pod.address == *address);
             if is_pod && observed.port_macs.contains(&(port.clone(), *mac)) {
                 found.insert(port.clone(), *mac);
             }
         }
-        self.accept_free(&found, pods, &observed.devices.values().filter_map(|device| device.mac).collect());
+
+        let of_node = observed.devices.values().filter_map(|device| device.mac).collect();
+        self.accept_free(&found, pods, &of_node);
     }
 
-    /// Accepts the announced MAC addresses that are free. `pods` have the MAC addresses that ADD gave them, and `of_node` are
-    /// those of the node's devices. Returns true if a pod's MAC address has changed.
+    /// Accepts the announced MAC addresses that are free. `pods` have the MAC addresses that ADD gave them,
+    /// and `of_node` are those of the node's devices. Returns true if a pod's MAC address has changed.
     pub(super) fn accept_free(
         &mut self,
         announced: &BTreeMap<String, Mac>,
@@ -79,6 +82,7 @@ impl ChosenMacs {
             if before.get(port) == Some(&mac) {
                 continue;
             }
+
             let is_taken = of_node.contains(&mac)
                 || mac == forward_probe::MAC
                 || pods.iter().any(|other| other.mac == mac.0)

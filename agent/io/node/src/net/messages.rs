@@ -1,5 +1,4 @@
-//! Builds the netlink messages for the steps of a plan (single changes of the kernel's state), and the requests that list
-//! objects.
+//! Builds the netlink messages for the steps of a plan (single changes of the kernel's state).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -13,7 +12,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessa
 use netlink_packet_route::link::{
     AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, BridgeStpState, In6AddrGenMode, InfoBridge,
     InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute,
-    LinkExtentMask, LinkFlags, LinkInfo, LinkMessage,
+    LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
@@ -23,21 +22,19 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
 use weave_kernel::netlink::route::{self, family_of};
-use weave_kernel::uapi::{RT_TABLE_LOCAL, RTAX_MTU};
-use weave_nftables::IpFamily;
+use weave_kernel::uapi::RTAX_MTU;
 use weave_proto::{Cidr, Names};
 
 use super::state::{Device, DeviceKind, Route, RouteKey};
-use super::step::{DeviceChange, Step};
+use super::step::{BridgeMode, DeviceChange, Step};
 
-/// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as well.
-pub(super) const LOCAL_TABLE: u32 = RT_TABLE_LOCAL as u32;
-
-/// The bit that locks the MTU of a route. Kernels before 5.14 ignore an unlocked one for forwarded IPv6 packets.
+/// The bit that locks the MTU of a route. Kernels before 5.14 ignore an unlocked one for forwarded IPv6
+/// packets.
 const LOCK_MTU: u32 = 1 << RTAX_MTU;
 
-/// The size of the bridge's multicast database. When it is full, the kernel switches snooping off. Half of it holds the groups of all
-/// ports. The rest is for the joins that a port's limit refuses: many kernels keep an entry for each until the bridge is deleted.
+/// The size of the bridge's multicast database. When it is full, the kernel switches snooping off. Half of it
+/// holds the groups of all ports. The rest is for the joins that a port's limit refuses: many kernels keep an
+/// entry for each until the bridge is deleted.
 pub(super) const MAX_BRIDGE_GROUPS: u32 = 2 * 1024 * MAX_GROUPS_PER_POD;
 
 /// Interface indices by name.
@@ -47,8 +44,8 @@ pub(super) type Indices = BTreeMap<String, u32>;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NoSuchDevice(pub(super) String);
 
-/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `has_ipv6` says whether the
-/// device has IPv6.
+/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `has_ipv6` says
+/// whether the device has IPv6.
 pub(super) fn messages(
     names: &Names,
     step: &Step,
@@ -102,72 +99,12 @@ pub(super) fn create_veth(name: &str, peer: &str, has_ipv6: bool) -> Vec<Vec<u8>
     let veth = device_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(by_name(peer, []))));
     let mut requests = vec![create(NewLink(up(by_name(name, [veth]))))];
     if has_ipv6 {
-        // The kernel would announce a link-local address, and the firewall would count these packets as dropped.
+        // The kernel would announce a link-local address, and the firewall would count these packets as
+        // dropped.
         requests.push(modify_device(by_name(peer, [no_ipv6_addresses()])));
     }
     requests.push(modify_device(up(by_name(peer, []))));
     requests
-}
-
-/// Requests all devices, without their statistics, which are most of the data.
-pub(super) fn list_devices() -> RouteNetlinkMessage {
-    let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-    RouteNetlinkMessage::GetLink(message)
-}
-
-pub(super) fn list_addresses(index: u32, family: IpFamily) -> RouteNetlinkMessage {
-    let mut message = AddressMessage::default();
-    message.header.family = address_family(family);
-    message.header.index = index;
-    RouteNetlinkMessage::GetAddress(message)
-}
-
-/// Requests the agent's routes in the main table.
-pub(super) fn list_own_routes(family: IpFamily) -> RouteNetlinkMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = address_family(family);
-    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
-    RouteNetlinkMessage::GetRoute(message)
-}
-
-/// Requests the routes of one table, or with `None` those of all tables.
-pub(super) fn list_routes(table: Option<u32>, family: IpFamily) -> RouteNetlinkMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = address_family(family);
-    message.attributes.extend(table.map(RouteAttribute::Table));
-    RouteNetlinkMessage::GetRoute(message)
-}
-
-/// Requests the neighbours on all devices. Each pod's neighbour is on its own port, so this saves one request per pod.
-pub(super) fn list_neighbours(family: IpFamily) -> RouteNetlinkMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.family = address_family(family);
-    RouteNetlinkMessage::GetNeighbour(message)
-}
-
-/// Requests the forwarding entries of a VXLAN device.
-pub(super) fn list_tunnels(index: u32) -> RouteNetlinkMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.family = AddressFamily::Bridge;
-    message.header.ifindex = index;
-    RouteNetlinkMessage::GetNeighbour(message)
-}
-
-/// Requests the forwarding entries of a bridge and its ports.
-pub(super) fn list_bridge_entries(index: u32) -> RouteNetlinkMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.family = AddressFamily::Bridge;
-    message.attributes.push(NeighbourAttribute::Controller(index));
-    RouteNetlinkMessage::GetNeighbour(message)
-}
-
-pub(super) const fn address_family(family: IpFamily) -> AddressFamily {
-    match family {
-        IpFamily::V4 => AddressFamily::Inet,
-        IpFamily::V6 => AddressFamily::Inet6,
-    }
 }
 
 /// Encodes a request that creates an object, and fails if it exists.
@@ -225,10 +162,11 @@ fn create_with(name: &str, device: &Device, info: LinkAttribute, mtu: u32) -> Ve
 
 fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
     match device.kind {
-        // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation, or to the
-        // current value, does not count. So create the bridge with another MTU, and then change it.
+        // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation,
+        // or to the current value, does not count. So create the bridge with another MTU, and then change it.
         DeviceKind::Bridge => {
-            let info = device_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(device.has_multicast)));
+            let info =
+                device_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(BridgeMode::of(device))));
             let set_mtu = modify_device(by_name(name, [LinkAttribute::Mtu(device.mtu)]));
             vec![create_with(name, device, info, device.mtu - 1), set_mtu]
         }
@@ -242,9 +180,11 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
     }
 }
 
-/// Turns off spanning tree, because behind each port is only one pod. With multicast, the bridge asks the pods for their groups.
-/// VLAN filtering is off by default. Kernels without it refuse the attribute, so it is set only if it is on.
-fn bridge_settings(has_multicast: bool) -> Vec<InfoBridge> {
+/// Turns off spanning tree, because behind each port is only one pod. With multicast, the bridge asks the
+/// pods for their groups. VLAN filtering is off by default. Kernels without it refuse the attribute, so it is
+/// set only if it is on.
+fn bridge_settings(mode: BridgeMode) -> Vec<InfoBridge> {
+    let has_multicast = mode == BridgeMode::Multicast;
     let mut settings = vec![
         InfoBridge::StpState(BridgeStpState::Disabled),
         InfoBridge::MulticastSnooping(has_multicast),
@@ -256,11 +196,12 @@ fn bridge_settings(has_multicast: bool) -> Vec<InfoBridge> {
     settings
 }
 
-/// Sets a VXLAN device to use only the agent's forwarding entries. Entries learned from packets could be forged.
+/// Sets a VXLAN device to use only the agent's forwarding entries. Entries learned from packets could be
+/// forged.
 ///
-/// Outer UDP checksums are on. The sender computes them with little extra work from the checksum of the inner packet.
-/// The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a checksum are
-/// dropped by default.
+/// Outer UDP checksums are on. The sender computes them with little extra work from the checksum of the inner
+/// packet. The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a
+/// checksum are dropped by default.
 pub(crate) fn vxlan_settings(names: &Names, id: u32) -> Vec<InfoVxlan> {
     vec![
         InfoVxlan::Id(id),
@@ -293,21 +234,29 @@ fn inherit_tos(index: u32) -> Vec<u8> {
 
 /// Changes attributes of an existing device, and sets it up.
 fn adjust_device(index: u32, change: &DeviceChange) -> Vec<u8> {
-    let mut bridge = if change.resets_bridge { bridge_settings(change.has_multicast) } else { Vec::new() };
+    let mut bridge = change.bridge_mode.map(bridge_settings).unwrap_or_default();
     if change.stops_vlan_filter {
         bridge.push(InfoBridge::VlanFiltering(false));
     }
-    let info =
-        if bridge.is_empty() { None } else { Some(device_info(InfoKind::Bridge, InfoData::Bridge(bridge))) };
-    let mut message = up(by_index(index, info));
-    message.attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
-    message.attributes.extend(change.mtu.map(LinkAttribute::Mtu));
-    message.attributes.extend(change.group.map(LinkAttribute::Group));
+
+    let mut message = up(by_index(index, []));
+    if !bridge.is_empty() {
+        message.attributes.push(device_info(InfoKind::Bridge, InfoData::Bridge(bridge)));
+    }
+    if let Some(mac) = change.mac {
+        message.attributes.push(LinkAttribute::Address(mac.0.to_vec()));
+    }
+    if let Some(mtu) = change.mtu {
+        message.attributes.push(LinkAttribute::Mtu(mtu));
+    }
+    if let Some(group) = change.group {
+        message.attributes.push(LinkAttribute::Group(group));
+    }
     modify_device(message)
 }
 
-/// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because the kernel
-/// would send router solicitations from it to the pod.
+/// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because
+/// the kernel would send router solicitations from it to the pod.
 fn enslave(port: u32, bridge: u32, has_ipv6: bool) -> Vec<u8> {
     let mut message =
         up(by_index(port, [LinkAttribute::Controller(bridge), LinkAttribute::Group(PORT_GROUP)]));
@@ -323,9 +272,10 @@ pub(crate) fn no_ipv6_addresses() -> LinkAttribute {
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
 }
 
-/// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and flooding of unicast are
-/// off, so a pod receives no frames to other pods. The port is not isolated: with `bridge-nf-call-iptables`, the
-/// kernel bridges packets that DNAT redirects to a pod on the same bridge, and isolation would drop them.
+/// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and
+/// flooding of unicast are off, so a pod receives no frames to other pods. The port is not isolated: with
+/// `bridge-nf-call-iptables`, the kernel bridges packets that DNAT redirects to a pod on the same bridge, and
+/// isolation would drop them.
 fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
     let mut flags = vec![
         InfoBridgePort::HairpinMode(true),
@@ -346,7 +296,8 @@ fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
     modify_device(by_index(port, [LinkAttribute::LinkInfo(info)]))
 }
 
-/// Describes the node's address on a device. The kernel must not add a route for it, because the agent adds all routes.
+/// Describes the node's address on a device. The kernel must not add a route for it, because the agent adds
+/// all routes.
 fn address_message(index: u32, address: IpAddr) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family_of(address);
@@ -396,6 +347,7 @@ fn route_message(
     if let Some(device) = route.device() {
         message.attributes.push(RouteAttribute::Oif(index(device)?));
     }
+
     let (source, mtu) = match route {
         Route::Direct { source, mtu, .. } => (*source, *mtu),
         Route::Via { source, mtu, .. } => (Some(*source), *mtu),

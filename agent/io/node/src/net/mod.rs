@@ -6,31 +6,31 @@
 //!                                          ├── plan ──▶ [ Step ] ── messages ──▶ netlink ──▶ kernel
 //!   kernel ──── observe ──▶ ObservedState ─┘
 //! ```
-//! A `NodeSpec`, or *spec*, describes the desired network. The [`reconciler`] repeats the steps above until the plan is empty,
-//! which is called a *pass*. It runs a pass at each start, after a change of its settings, and when another program has changed
-//! something.
+//! A `NodeSpec`, or *spec*, describes the desired network. The [`reconciler`] repeats the steps above until
+//! the plan is empty, which is called a *pass*. It runs a pass at each start, after a change of its settings,
+//! and when another program has changed something.
 //!
 //! Two kinds of changes are made without reading the kernel's state first. One is [`NodeNetwork::attach`] and
-//! [`NodeNetwork::detach`], because a container runtime waits for them. The other is a change of peers, because those of a
-//! large mesh change often, but few at a time ([`excerpt`]).
+//! [`NodeNetwork::detach`], because a container runtime waits for them. The other is a change of peers,
+//! because those of a large mesh change often, but few at a time ([`excerpt`]).
 //!
 //! # The agent's objects
 //!
-//! The agent changes and removes only its own objects. It recognises devices and tables by their names, and routes and
-//! routing rules by the protocol number [`weave_kernel::names::ROUTE_PROTOCOL`]. Addresses in the mesh's range, permanent neighbours and
-//! forwarding entries belong to the agent if they are on its devices.
+//! The agent changes and removes only its own objects. It recognises devices and tables by their names, and
+//! routes and routing rules by the protocol number [`weave_kernel::names::ROUTE_PROTOCOL`]. Addresses in the
+//! mesh's range, permanent neighbours and forwarding entries belong to the agent if they are on its devices.
 //! If an object of another program prevents a step, the agent reports it.
 //!
 //! # No packet bypasses the overlay
 //!
-//! The agent first adds an `unreachable` route for the mesh's range with a very high metric, and only `weave reset` removes
-//! it. Whichever other route is missing, a packet for a pod matches this route before the default route. The firewall
-//! drops such packets as well ([`crate::firewall::render`]).
+//! The agent first adds an `unreachable` route for the mesh's range with a very high metric, and only
+//! `weave reset` removes it. Whichever other route is missing, a packet for a pod matches this route before
+//! the default route. The firewall drops such packets as well ([`crate::firewall::render`]).
 //!
 //! # Threads
 //!
-//! One thread, `weave-net`, makes all changes, because netlink requests block. When it ends, the kernel's state stays
-//! as it is, and pods keep their connections.
+//! One thread, `weave-net`, makes all changes, because netlink requests block. When it ends, the kernel's
+//! state stays as it is, and pods keep their connections.
 
 pub mod damaged_packets;
 pub mod ipv6;
@@ -51,6 +51,7 @@ mod excerpt;
 mod forward_probe;
 mod forwarding;
 mod kernel;
+mod listings;
 mod macs;
 pub(crate) mod messages;
 mod node;

@@ -1,10 +1,12 @@
 //! Determines the MTU of the overlay.
 //!
-//! VXLAN adds a header to each packet, and the result must fit into the MTU of the underlay device. All pods have the
-//! same MTU, so the peer with the smallest one decides. Without peers, the device of the default route decides.
+//! VXLAN adds a header to each packet, and the result must fit into the MTU of the underlay device. All pods
+//! have the same MTU, so the peer with the smallest one decides. Without peers, the device of the default
+//! route decides.
 //!
-//! The callers run on the threads that also serve the links to other peers. So no function here lists devices by netlink. Such
-//! a list waits for the kernel's lock, and another program may hold that lock until the links time out.
+//! The callers run on the threads that also serve the links to other peers. So no function here lists devices
+//! by netlink. Such a list waits for the kernel's lock, and another program may hold that lock until the
+//! links time out.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -12,14 +14,15 @@ use std::os::fd::AsFd;
 use rustix::net::netdevice::index_to_name;
 use weave_kernel::names::{VXLAN_OVERHEAD, VXLAN_OVERHEAD6, is_own_device};
 use weave_kernel::{KernelError, Netlink, sys};
+use weave_nftables::IpFamily;
 use weave_proto::Names;
 
 use super::desired::MIN_MTU;
 
 /// The MTU of Ethernet, unless it is configured differently.
 pub const ETHERNET_MTU: u32 = 1500;
-/// Addresses for documentation (RFC 5737, RFC 3849). Without peers, they find the default route, because no other route
-/// leads to them.
+/// Addresses for documentation (RFC 5737, RFC 3849). Without peers, they find the default route, because no
+/// other route leads to them.
 const DEFAULT_ROUTE_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
@@ -46,17 +49,16 @@ impl Underlay {
     }
 }
 
-/// Returns the underlay with the smallest MTU towards `peers`. Ignores peers without a route. Without peers, returns
-/// the underlay of the default route.
+/// Returns the underlay with the smallest MTU towards `peers`. Ignores peers without a route. Without peers,
+/// returns the underlay of the default route.
 pub fn underlay(names: &Names, peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let lookup = UnderlayLookup::new()?;
-    let is_own = |device: &str| is_own_device(names, device);
-    let towards = |address| lookup.towards(address).filter(|it| !it.device.as_deref().is_some_and(is_own));
     let smallest_mtu = lookup.smallest_device_mtu(names);
+
     let mut underlays = Vec::new();
-    for is_ipv4 in [true, false] {
-        let of_family = peers.iter().map(IpAddr::to_canonical).filter(|peer| peer.is_ipv4() == is_ipv4);
-        for underlay in of_family.filter_map(towards) {
+    for family in [IpFamily::V4, IpFamily::V6] {
+        for peer in peers.iter().map(IpAddr::to_canonical).filter(|&peer| IpFamily::of(peer) == family) {
+            let Some(underlay) = lookup.outside_overlay(names, peer) else { continue };
             let is_smallest = Some(underlay.device_mtu) == smallest_mtu;
             underlays.push(underlay);
             // No further peer can lower the result. So most nodes need one lookup, with any number of peers.
@@ -65,9 +67,16 @@ pub fn underlay(names: &Names, peers: &[IpAddr]) -> Result<Underlay, KernelError
             }
         }
     }
-    let to_peers = underlays.into_iter().min_by_key(|underlay| underlay.overlay_mtu);
-    let found = to_peers.or_else(|| DEFAULT_ROUTE_ADDRESSES.into_iter().find_map(towards));
-    Ok(found.unwrap_or_else(|| Underlay::new(None, ETHERNET_MTU, DEFAULT_ROUTE_ADDRESSES[0])))
+    if let Some(narrowest) = underlays.into_iter().min_by_key(|underlay| underlay.overlay_mtu) {
+        return Ok(narrowest);
+    }
+
+    for address in DEFAULT_ROUTE_ADDRESSES {
+        if let Some(underlay) = lookup.outside_overlay(names, address) {
+            return Ok(underlay);
+        }
+    }
+    Ok(Underlay::new(None, ETHERNET_MTU, DEFAULT_ROUTE_ADDRESSES[0]))
 }
 
 /// Finds the underlay towards many addresses.
@@ -84,13 +93,24 @@ impl UnderlayLookup {
 
     /// Returns the MTU of the overlay towards an address, or else on the default route.
     pub fn overlay_mtu(&self, address: IpAddr) -> Option<u32> {
-        let mut addresses = [address].into_iter().chain(DEFAULT_ROUTE_ADDRESSES);
-        addresses.find_map(|address| self.towards(address)).map(|underlay| underlay.overlay_mtu)
+        if let Some(underlay) = self.towards(address) {
+            return Some(underlay.overlay_mtu);
+        }
+        let default = DEFAULT_ROUTE_ADDRESSES.into_iter().find_map(|address| self.towards(address))?;
+        Some(default.overlay_mtu)
+    }
+
+    /// Returns the underlay towards an address. `None` if there is no route, or if it leads to a device of
+    /// the agent.
+    fn outside_overlay(&self, names: &Names, address: IpAddr) -> Option<Underlay> {
+        let underlay = self.towards(address)?;
+        let is_own = underlay.device.as_deref().is_some_and(|device| is_own_device(names, device));
+        if is_own { None } else { Some(underlay) }
     }
 
     fn towards(&self, address: IpAddr) -> Option<Underlay> {
-        let device =
-            index_to_name(&self.route, self.route.output_index(None, address).ok().flatten()?).ok()?;
+        let Ok(Some(index)) = self.route.output_index(None, address) else { return None };
+        let device = index_to_name(&self.route, index).ok()?;
         let mtu = sys::device_mtu(self.route.as_fd(), &device).ok()?;
         Some(Underlay::new(Some(device), mtu, address))
     }

@@ -1,7 +1,7 @@
 //! The handle by which other modules configure the node's network.
 //!
-//! It passes specs and requests to the *reconciler*, the thread that makes all changes. A *spec* describes the whole desired
-//! network.
+//! It passes specs and requests to the *reconciler*, the thread that makes all changes. A *spec* describes
+//! the whole desired network.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,8 +40,8 @@ impl Default for NodeSettings {
     }
 }
 
-/// A handle to the reconciler's thread. The thread ends when the last handle is dropped, and leaves the kernel's state
-/// as it is.
+/// A handle to the reconciler's thread. The thread ends when the last handle is dropped, and leaves the
+/// kernel's state as it is.
 #[derive(Debug, Clone)]
 pub struct NodeNetwork {
     spec: watch::Sender<Option<SharedSpec>>,
@@ -51,7 +51,8 @@ pub struct NodeNetwork {
 }
 
 impl NodeNetwork {
-    /// Starts the thread in the network namespace of the caller. It changes nothing before [`Self::set_spec`].
+    /// Starts the thread in the network namespace of the caller. It changes nothing before
+    /// [`Self::set_spec`].
     pub fn start(settings: NodeSettings) -> Result<Self, NetError> {
         let (spec, spec_receiver) = watch::channel(None);
         let (requests, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
@@ -70,15 +71,22 @@ impl NodeNetwork {
     /// Sets the desired state. If specs follow each other quickly, only the newest may be applied.
     pub fn set_spec(&self, mut spec: NodeSpec) {
         let pods = std::mem::take(&mut spec.pods);
-        // If only the pods have changed, the reconciler gets the same `Arc` again, and need not compare the peers.
+        // If only the pods have changed, the reconciler gets the same `Arc` again, and need not compare the
+        // peers.
         let last = self.spec.borrow().as_ref().map(|last| Arc::clone(&last.without_pods));
-        let without_pods = last.filter(|last| **last == spec).unwrap_or_else(|| Arc::new(spec));
+        let without_pods = match last {
+            Some(last) if *last == spec => last,
+            _ => Arc::new(spec),
+        };
         publish(&self.spec, Some(SharedSpec { without_pods, pods }));
     }
 
-    /// Returns the address of the interface to which a further address of a container leads. `None` for all other addresses.
+    /// Returns the address of the interface to which a further address of a container leads. `None` for all
+    /// other addresses.
     pub fn translation(&self, address: IpAddr) -> Option<IpAddr> {
-        self.spec.borrow().as_ref()?.without_pods.options.translations.as_ref()?.get(&address).copied()
+        let spec = self.spec.borrow();
+        let translations = spec.as_ref()?.without_pods.options.translations.as_ref()?;
+        translations.get(&address).copied()
     }
 
     /// Waits until the reconciler has tried to apply the newest spec.
@@ -89,8 +97,8 @@ impl NodeNetwork {
         self.request(|reply| Request::WaitApplied { reply }).await?
     }
 
-    /// Connects a pod's host interface, which must exist, to the bridge. When this returns, the guard checks the pod's
-    /// packets, and the node has a route to it.
+    /// Connects a pod's host interface, which must exist, to the bridge. When this returns, the guard checks
+    /// the pod's packets, and the node has a route to it.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses a step. Then all steps are undone.
@@ -134,8 +142,8 @@ impl NodeNetwork {
         self.request(|reply| Request::VxlanTraffic { reply }).await?
     }
 
-    /// Sends a packet as if it came from the pod with this IPv4 address. The pod gets the answer. Returns the time at which the packet
-    /// was sent.
+    /// Sends a packet as if it came from the pod with this IPv4 address. The pod gets the answer. Returns the
+    /// time at which the packet was sent.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses a step. Nothing stays behind.
@@ -143,7 +151,8 @@ impl NodeNetwork {
         self.request(|reply| Request::SendAsPod { pod, packet, reply }).await?
     }
 
-    /// Sends test packets through the firewalls of other programs. `None` if they cannot be sent, or are lost on their way there.
+    /// Sends test packets through the firewalls of other programs. `None` if they cannot be sent, or are lost
+    /// on their way there.
     pub async fn probe_firewalls(&self) -> Option<FirewallSnapshot> {
         self.request(|reply| Request::ProbeFirewalls { reply }).await.ok()?
     }

@@ -1,7 +1,8 @@
 //! Turns the offloads of a VXLAN device off for a faulty NIC, and warns while they are off.
 //!
-//! The kernel then computes checksums and segments before it encapsulates a packet. The device's alias names the NIC. So the reason
-//! lasts exactly as long as the setting, also through a restart of the agent, and `ip link` shows it.
+//! The kernel then computes checksums and segments before it encapsulates a packet. The device's alias names
+//! the NIC. So the reason lasts exactly as long as the setting, also through a restart of the agent, and
+//! `ip link` shows it.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -53,15 +54,16 @@ impl OffloadSwitch {
 async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
     let mut last_changed = None;
     loop {
-        let warning =
-            spawn_blocking(|| [VXLAN, VXLAN6].into_iter().find_map(warning)).await.unwrap_or_default();
+        let warning = spawn_blocking(|| warning(VXLAN).or_else(|| warning(VXLAN6))).await.unwrap_or_default();
         let is_off = warning.is_some();
         notes.set(ProblemKind::VxlanOffload, warning);
+
         let change = tokio::select! {
             change = changes.recv() => change,
             () = tokio::time::sleep(CHECK_INTERVAL), if is_off => continue,
         };
         let Some(change) = change else { return };
+
         let Ok(result) = spawn_blocking(move || apply(change, last_changed)).await else { return };
         last_changed = result.unwrap_or_else(|error| {
             // The test of the path then fails again, and the status reports that.
@@ -89,7 +91,8 @@ fn apply(change: Change, last_changed: Option<&'static str>) -> io::Result<Optio
 }
 
 fn set_alias(route: &Netlink, device: &str, alias: String) -> io::Result<()> {
-    route.requests(&[messages::set_alias(sys::device_index(device)?, alias)])?.into_iter().collect()
+    let request = messages::set_alias(sys::device_index(device)?, alias);
+    route.requests(&[request])?.into_iter().collect()
 }
 
 /// Returns the warning if an agent has turned the device's offloads off. Removes an outdated alias.
@@ -100,6 +103,7 @@ fn warning(device: &str) -> Option<String> {
         let LinkAttribute::IfAlias(alias) = attribute else { return None };
         alias.strip_prefix(ALIAS_PREFIX)
     })?;
+
     if sys::has_checksum_offload(route.as_fd(), device).ok()? {
         let _ = set_alias(&route, device, String::new());
         return None;

@@ -1,11 +1,11 @@
 //! Finds routes of other programs that overlap the range of the overlay.
 //!
-//! Such a route is a conflict. Either the node cannot reach the hosts behind the route, or the route diverts packets for pods.
-//! So at its first start, an agent refuses to run and names the route. After the first split the range cannot be changed. Then
-//! the agent only warns, for as long as the route exists.
+//! Such a route is a conflict. Either the node cannot reach the hosts behind the route, or the route diverts
+//! packets for pods. So at its first start, an agent refuses to run and names the route. After the first
+//! split the range cannot be changed. Then the agent only warns, for as long as the route exists.
 //!
-//! Default routes, and the two halves by which VPN programs override them, are ignored. So are routes on the agent's
-//! own devices or with its protocol number.
+//! Default routes, and the two halves by which VPN programs override them, are ignored. So are routes on the
+//! agent's own devices or with its protocol number.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,13 +19,14 @@ use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
 
-use super::messages::{self, LOCAL_TABLE};
-use super::observe::{self, RouteAttributes};
+use super::listings::{self, LOCAL_TABLE};
+use super::observe::{self, ObservedDevice, RouteAttributes};
 use super::raw;
 
 /// The longest prefix of a route that counts as a default route.
 const MAX_DEFAULT_PREFIX: u8 = 1;
-/// That limit for IPv6, where routes for all global (2000::/3) or all unique local addresses (fd00::/8) are common.
+/// That limit for IPv6, where routes for all global (2000::/3) or all unique local addresses (fd00::/8) are
+/// common.
 const MAX_DEFAULT_PREFIX6: u8 = 8;
 
 /// A route that shares addresses with the mesh's range.
@@ -93,7 +94,8 @@ pub fn find_all(names: &Names, range: Cidr) -> Result<Vec<Overlap>, KernelError>
     overlaps(&Netlink::open_route()?, names, range)
 }
 
-/// Like [`find`], but `None` if the node already has a route of the agent for the range. Pods may use it then.
+/// Like [`find`], but `None` if the node already has a route of the agent for the range. Pods may use it
+/// then.
 pub fn find_if_unused(names: &Names, range: Cidr) -> Result<Option<Overlap>, KernelError> {
     let own =
         observe::own_routes(&Netlink::open_route()?, &BTreeMap::new(), &[], IpFamily::of(range.first()))?;
@@ -105,28 +107,38 @@ pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap
     let route = Netlink::open_route()?;
     let overlaps = overlaps(&route, names, mesh_range)?;
     let devices = observe::devices(&route)?;
-    let leads_to_overlay = |address| {
-        let index = route.output_index(None, address).ok().flatten()?;
-        devices.iter().find(|(_, device)| device.index == index).map(|(name, _)| is_own_device(names, name))
-    };
-    let with_effect = |overlap: Overlap| {
-        // Ask the kernel where it sends an address that is in both the route and the mesh's range.
-        let is_inside = overlap.destination.prefix() >= mesh_range.prefix();
-        let address = if is_inside { overlap.destination.first() } else { mesh_range.last() };
-        let diverts_pods = match leads_to_overlay(address) {
-            Some(is_overlay) => !is_overlay,
-            // An `unreachable` route or a similar one applies. It is the other program's if that one is more specific
-            // than the mesh's range and has no device. Otherwise it is the agent's.
-            None => is_inside && overlap.device.is_none(),
-        };
-        OverlappingRoute { overlap, diverts_pods }
-    };
-    Ok(overlaps.into_iter().map(with_effect).collect())
+
+    let mut routes = Vec::new();
+    for overlap in overlaps {
+        let diverts_pods = diverts_pods(&route, names, &devices, &overlap);
+        routes.push(OverlappingRoute { overlap, diverts_pods });
+    }
+    Ok(routes)
+}
+
+/// Asks the kernel where it sends an address that is in both the route and the mesh's range.
+fn diverts_pods(
+    route: &Netlink,
+    names: &Names,
+    devices: &BTreeMap<String, ObservedDevice>,
+    overlap: &Overlap,
+) -> bool {
+    let is_inside = overlap.destination.prefix() >= overlap.mesh_range.prefix();
+    let address = if is_inside { overlap.destination.first() } else { overlap.mesh_range.last() };
+    if let Ok(Some(index)) = route.output_index(None, address)
+        && let Some((name, _)) = devices.iter().find(|(_, device)| device.index == index)
+    {
+        return !is_own_device(names, name);
+    }
+
+    // An `unreachable` route or a similar one applies. It is the other program's if that one is more specific
+    // than the mesh's range and has no device. Otherwise it is the agent's.
+    is_inside && overlap.device.is_none()
 }
 
 fn overlaps(route: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
     let by_index = observe::names_by_index(&observe::devices(route)?);
-    let request = messages::list_routes(None, IpFamily::of(mesh_range.first()));
+    let request = listings::list_routes(None, IpFamily::of(mesh_range.first()));
     route.list_with("routes", request, |kind, payload| {
         if raw::is_our_route(payload) {
             return None;
@@ -144,6 +156,10 @@ fn overlap(
 ) -> Option<Overlap> {
     let RouteAttributes { destination, device, table, .. } = RouteAttributes::new(message, by_index);
     let destination = destination?;
+    if !destination.overlaps(mesh_range) {
+        return None;
+    }
+
     let is_on_own_device = device.as_deref().is_some_and(|device| is_own_device(names, device));
     let max_default = if mesh_range.first().is_ipv4() { MAX_DEFAULT_PREFIX } else { MAX_DEFAULT_PREFIX6 };
     let is_default = destination.prefix() <= max_default;
@@ -154,5 +170,5 @@ fn overlap(
     if is_on_own_device || is_default || table == LOCAL_TABLE || !diverts_packets {
         return None;
     }
-    destination.overlaps(mesh_range).then_some(Overlap { mesh_range, destination, device, table })
+    Some(Overlap { mesh_range, destination, device, table })
 }

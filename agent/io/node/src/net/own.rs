@@ -9,7 +9,7 @@ use weave_kernel::{KernelError, Netlink, sys};
 use weave_nftables::IpFamily;
 use weave_proto::Names;
 
-use super::messages::{self, LOCAL_TABLE};
+use super::listings::{self, LOCAL_TABLE};
 use super::observe::{self, RouteAttributes};
 
 /// Returns the node's IPv4 addresses at which others can reach it, so not those on the agent's own devices.
@@ -31,7 +31,7 @@ fn local_routes(is_wanted: impl Fn(&str) -> bool, families: &[IpFamily]) -> Resu
     let by_index = observe::names_by_index(&observe::devices(&route)?);
     let mut addresses = Vec::new();
     for &family in families {
-        for reply in route.list_objects("routes", messages::list_routes(Some(LOCAL_TABLE), family))? {
+        for reply in route.list_objects("routes", listings::list_routes(Some(LOCAL_TABLE), family))? {
             let RouteNetlinkMessage::NewRoute(message) = reply else { continue };
             let attributes = RouteAttributes::new(&message, &by_index);
             let is_own = attributes.table == LOCAL_TABLE && message.header.kind == RouteType::Local;
@@ -48,8 +48,8 @@ pub fn has_device(name: &str) -> bool {
     sys::device_index(name).is_ok()
 }
 
-/// Returns the MAC address that the bridge must have. Pods have it as a permanent neighbour entry. So a bridge with
-/// pods keeps its address, which an earlier version may have chosen differently.
+/// Returns the MAC address that the bridge must have. Pods have it as a permanent neighbour entry. So a
+/// bridge with pods keeps its address, which an earlier version may have chosen differently.
 pub fn bridge_mac(names: &Names) -> Result<Mac, KernelError> {
     let devices = observe::devices(&Netlink::open_route()?)?;
     let Some(bridge) = devices.get(names.bridge) else { return Ok(BRIDGE_MAC) };

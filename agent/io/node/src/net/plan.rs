@@ -1,4 +1,5 @@
-//! Plans the steps from the observed to the desired kernel state. Pure, so its rules are tested without a kernel.
+//! Plans the steps from the observed to the desired kernel state. Pure, so its rules are tested without a
+//! kernel.
 //!
 //! # Order
 //!
@@ -9,9 +10,9 @@
 //! 5. Ports of pods, each with the route to it.
 //! 6. Removals. Elements of nftables sets are the last.
 //!
-//! An address with a route before and after the change also has one in between. So if a range moves to another peer,
-//! its route is replaced in one step. If a range is split, the routes of its parts are added before the old one is
-//! removed.
+//! An address with a route before and after the change also has one in between. So if a range moves to
+//! another peer, its route is replaced in one step. If a range is split, the routes of its parts are added
+//! before the old one is removed.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,9 +23,9 @@ use weave_proto::ipv6::to_ipv4;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
-use super::observe::{ObservedDevice, ObservedState, Shape};
+use super::observe::{ObservedDevice, ObservedState, PortNeighbour, Shape};
 use super::state::{DesiredState, Device, DeviceKind, PortPod, Route, RouteKey, TUNNEL_DEVICES};
-use super::step::{DeviceChange, Step};
+use super::step::{BridgeMode, DeviceChange, Step};
 use super::sysctl;
 use crate::firewall;
 use crate::spec::HostOptions;
@@ -33,7 +34,8 @@ use crate::spec::HostOptions;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub steps: Vec<Step>,
-    /// The unusable devices. `steps` leaves out the addresses, neighbours, routes and ports that depend on them.
+    /// The unusable devices. `steps` leaves out the addresses, neighbours, routes and ports that depend on
+    /// them.
     pub conflicts: Vec<DeviceConflict>,
 }
 
@@ -73,8 +75,8 @@ pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     planner.plan
 }
 
-/// Returns the steps to `desired` for a kernel that matches `applied`. Both have the same settings and pods. `None` if
-/// devices, the firewall's rules or invalid peers differ.
+/// Returns the steps to `desired` for a kernel that matches `applied`. Both have the same settings and pods.
+/// `None` if devices, the firewall's rules or invalid peers differ.
 pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Option<Vec<Step>> {
     if applied.devices != desired.devices
         || applied.firewall.inputs != desired.firewall.inputs
@@ -99,8 +101,8 @@ pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Opt
     Some(planner.plan.steps)
 }
 
-/// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the node's
-/// address.
+/// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the
+/// node's address.
 pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<IpAddr>) -> Vec<Step> {
     let port = &pod.host_interface;
     let mac = Mac(pod.mac);
@@ -120,8 +122,8 @@ pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<I
     steps
 }
 
-/// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If the
-/// interface is deleted, the kernel has removed most of it.
+/// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If
+/// the interface is deleted, the kernel has removed most of it.
 pub(crate) fn detach_port(options: &HostOptions, pod: &PodPort) -> Vec<Step> {
     let port = &pod.host_interface;
     let address = pod.address;
@@ -179,8 +181,8 @@ struct Planner<'a> {
     desired: &'a DesiredState,
     observed: &'a ObservedState,
     plan: Plan,
-    /// Devices that this plan creates, or deletes and creates again. All addresses, neighbours and routes on them are
-    /// missing.
+    /// Devices that this plan creates, or deletes and creates again. All addresses, neighbours and routes on
+    /// them are missing.
     new_devices: Vec<&'static str>,
 }
 
@@ -257,8 +259,8 @@ impl<'a> Planner<'a> {
             if !is_wrong {
                 continue;
             }
-            // Write the setting before the device is set up. With IPv6 enabled, a TUN device would send a router
-            // solicitation, which counts as a drop.
+            // Write the setting before the device is set up. With IPv6 enabled, a TUN device would send a
+            // router solicitation, which counts as a drop.
             let sets_up =
                 |other: &Step| matches!(other, Step::AdjustDevice { name, .. } if Some(*name) == device);
             let position = self.plan.steps.iter().position(sets_up).unwrap_or(self.plan.steps.len());
@@ -298,8 +300,8 @@ impl<'a> Planner<'a> {
     fn routes(&mut self) {
         let mut routes: Vec<_> =
             self.desired.routes.iter().filter(|(_, route)| **route != Route::Unreachable).collect();
-        // For each new route, the kernel searches all gateways of the device, the newest first (`fib_find_info`).
-        // So routes with the same gateway follow each other.
+        // For each new route, the kernel searches all gateways of the device, the newest first
+        // (`fib_find_info`). So routes with the same gateway follow each other.
         routes.sort_by_key(|(_, route)| route.gateway());
         for (&key, route) in routes {
             // The routes to pods come with their ports.
@@ -341,7 +343,7 @@ impl<'a> Planner<'a> {
             if !enslaved || !self.observed.port_macs.contains(&(port.clone(), mac)) {
                 self.push(Step::PutPortMac { port: port.clone(), mac });
             }
-            if !self.observed.port_neighbours.contains(&(port.clone(), address, mac)) {
+            if !self.observed.port_neighbours.contains(&PortNeighbour { port: port.clone(), address, mac }) {
                 self.push(Step::PutNeighbour { device: port.clone(), address, mac });
             }
             let key = RouteKey::host(address);
@@ -351,7 +353,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Removes the agent's objects that are no longer desired. Objects on a device that this plan creates again need no step.
+    /// Removes the agent's objects that are no longer desired. Objects on a device that this plan creates
+    /// again need no step.
     fn removals(&mut self) {
         for (&key, route) in &self.observed.routes {
             if !self.desired.routes.contains_key(&key)
@@ -403,8 +406,9 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// How an existing device compares with the desired one. `Rebuild` means that it must be deleted and created again. `Foreign`
-/// means that it is of another kind, and so belongs to another program. Both carry the reason.
+/// How an existing device compares with the desired one. `Rebuild` means that it must be deleted and created
+/// again. `Foreign` means that it is of another kind, and so belongs to another program. Both carry the
+/// reason.
 enum DeviceMatch {
     Same,
     Adjustable(DeviceChange),
@@ -422,8 +426,9 @@ impl DeviceMatch {
         };
         match (desired.kind, &found.shape) {
             (DeviceKind::Bridge, Shape::Bridge { plain, filters_vlans }) => {
-                change.resets_bridge = !plain || found.has_multicast != desired.has_multicast;
-                change.has_multicast = change.resets_bridge && desired.has_multicast;
+                if !plain || found.has_multicast != desired.has_multicast {
+                    change.bridge_mode = Some(BridgeMode::of(desired));
+                }
                 change.stops_vlan_filter = *filters_vlans;
             }
             (DeviceKind::Vxlan | DeviceKind::Vxlan6, Shape::Vxlan { port, difference, inherits_tos }) => {

@@ -1,9 +1,10 @@
 //! Reads single fields of messages about devices, routes and neighbours (rtnetlink(7)).
 //!
-//! Decoding a whole message takes longer than the kernel needs to list it. In a large mesh, callers need few of the messages.
-//! So they check one field with these functions, and skip the others without decoding them.
+//! Decoding a whole message takes longer than the kernel needs to list it. In a large mesh, callers need few
+//! of the messages. So they check one field with these functions, and skip the others without decoding them.
 
 use std::net::IpAddr;
+use std::ops::Range;
 
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::read_u32;
@@ -20,6 +21,8 @@ const ROUTE_PREFIX_AT: usize = 1;
 const ROUTE_PROTOCOL_AT: usize = 5;
 /// Where the index of the device is in a message about a device, an address or a neighbour.
 const INDEX_AT: usize = 4;
+/// Where `ndm_state` is in `struct ndmsg`.
+const NEIGHBOUR_STATE: Range<usize> = 8..10;
 
 /// Returns the value of an attribute of a route or a neighbour.
 pub(super) fn attribute(payload: &[u8], wanted: u16) -> Option<&[u8]> {
@@ -58,8 +61,7 @@ pub(super) fn is_about_bridging(payload: &[u8]) -> bool {
 
 /// Returns whether the kernel is still asking for a neighbour's MAC address.
 pub(super) fn is_unresolved_neighbour(payload: &[u8]) -> bool {
-    // `ndm_state` follows the family, its padding and the device's index.
-    payload.get(8..10) == Some(&NUD_INCOMPLETE.to_ne_bytes())
+    payload.get(NEIGHBOUR_STATE) == Some(&NUD_INCOMPLETE.to_ne_bytes())
 }
 
 pub(super) fn device_name(payload: &[u8]) -> Option<&str> {

@@ -1,6 +1,7 @@
 //! The reconciler: the thread that makes the node's kernel state match a [`NodeSpec`], the *spec*.
 //!
-//! A *pass* compares the kernel's objects with the spec, and corrects them. A *check* only finds out whether a pass is needed.
+//! A *pass* compares the kernel's objects with the spec, and corrects them. A *check* only finds out whether
+//! a pass is needed.
 //!
 //! # What triggers a pass
 //!
@@ -21,14 +22,15 @@
 //!
 //! # What a pass does
 //!
-//! [`Reconciler::reconcile`] reads the kernel's state, plans the steps to the desired state, and executes them. It
-//! repeats this until no step is left. Then it checks whether firewalls ([`forwarding`]) or routes ([`overlap`]) of
-//! other programs affect pods.
+//! [`Reconciler::reconcile`] reads the kernel's state, plans the steps to the desired state, and executes
+//! them. It repeats this until no step is left. Then it checks whether firewalls ([`forwarding`]) or routes
+//! ([`overlap`]) of other programs affect pods.
 //!
-//! In a large mesh, nearly all objects belong to peers, and reading them takes long. So while the peers' objects are known to
-//! be right, a pass is *local* ([`Scope::Local`]) and skips them. A *complete* pass reads everything. It runs after a
-//! notification about the peers' objects, after lost notifications, after a change of the spec's settings, and from time to
-//! time. A local pass becomes complete if it has more to do than the ports of pods.
+//! In a large mesh, nearly all objects belong to peers, and reading them takes long. So while the peers'
+//! objects are known to be right, a pass is *local* ([`Scope::Local`]) and skips them. A *complete* pass
+//! reads everything. It runs after a notification about the peers' objects, after lost notifications, after a
+//! change of the spec's settings, and from time to time. A local pass becomes complete if it has more to do
+//! than the ports of pods.
 //!
 //! # What is published
 //!
@@ -42,7 +44,6 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weave_kernel::KernelError;
 use weave_kernel::nftables::generation;
-use weave_proto::Cidr;
 use weave_proto::local::cni::PodPort;
 
 use self::schedule::Schedule;
@@ -66,39 +67,48 @@ mod requests;
 mod schedule;
 mod specs;
 
-/// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address flushes
-/// neighbours. The last one only finds that nothing is left. Steps that are left then wait for the next pass, so that
-/// two programs that undo each other's changes do not keep a processor busy.
+/// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address
+/// flushes neighbours. The last one only finds that nothing is left. Steps that are left then wait for the
+/// next pass, so that two programs that undo each other's changes do not keep a processor busy.
 const MAX_ATTEMPTS: usize = 3;
 /// Most requests that are handled together. The pods among them are added to the guard in one transaction.
 const MAX_REQUESTS: usize = 128;
-/// Most warnings about the steps of one repair, and most problems of the node in the status. A large mesh has thousands
-/// of objects on one device.
+/// Most warnings about the steps of one repair, and most problems of the node in the status. A large mesh has
+/// thousands of objects on one device.
 const MAX_LISTED: usize = 32;
 
 /// Starts the thread, and waits until its sockets are open.
 pub(super) fn start(sysctls: Sysctls, channels: ReconcilerChannels) -> Result<(), NetError> {
     let (opened, result) = std::sync::mpsc::channel();
-    let run = move || {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(error) => return drop(opened.send(Err(KernelError::Socket { what: "event", error }.into()))),
-        };
-        runtime.block_on(async move {
-            match Reconciler::open(sysctls, channels) {
-                Ok(reconciler) => {
-                    drop(opened.send(Ok(())));
-                    reconciler.run().await;
-                }
-                Err(error) => drop(opened.send(Err(error))),
-            }
-        });
-    };
     std::thread::Builder::new()
         .name("weave-net".to_owned())
-        .spawn(run)
+        .spawn(move || run_thread(sysctls, channels, &opened))
         .map_err(|error| KernelError::Socket { what: "thread", error })?;
     result.recv().unwrap_or(Err(NetError::Ended))
+}
+
+/// Opens the sockets, sends the result of that to `opened`, and runs the reconciler.
+fn run_thread(
+    sysctls: Sysctls,
+    channels: ReconcilerChannels,
+    opened: &std::sync::mpsc::Sender<Result<(), NetError>>,
+) {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            drop(opened.send(Err(KernelError::Socket { what: "event", error }.into())));
+            return;
+        }
+    };
+    runtime.block_on(async move {
+        match Reconciler::open(sysctls, channels) {
+            Ok(reconciler) => {
+                drop(opened.send(Ok(())));
+                reconciler.run().await;
+            }
+            Err(error) => drop(opened.send(Err(error))),
+        }
+    });
 }
 
 struct Reconciler {
@@ -109,7 +119,8 @@ struct Reconciler {
     firewall_watch: FirewallWatch,
     foreign_rule_watch: ForeignRuleWatch,
     schedule: Schedule,
-    /// The newest spec, without its pods. `None` until the first arrives. Until then, the kernel is not changed.
+    /// The newest spec, without its pods. `None` until the first arrives. Until then, the kernel is not
+    /// changed.
     spec: Option<Arc<NodeSpec>>,
     /// The pods, with the MAC addresses that ADD gave them.
     pods: Pods,
@@ -128,7 +139,8 @@ struct Reconciler {
     is_bridge_full: bool,
     repairs: u64,
     problems: Vec<Problem>,
-    /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be deleted.
+    /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be
+    /// deleted.
     released_addresses: BTreeSet<IpAddr>,
     overlapping_routes: Vec<OverlappingRoute>,
     foreign_firewall: forwarding::ProbeResult,
@@ -251,13 +263,16 @@ impl Reconciler {
         self.delete_connections();
         let now = Instant::now();
         self.schedule.on_check(now);
+
         let latest = generation(&self.kernel.netfilter).ok();
         let has_new_transaction = self.generation != latest;
         self.generation = latest;
-        // After a report about the agent's tables, compare only these first. That is much cheaper than a complete pass.
+        // After a report about the agent's tables, compare only these first. That is much cheaper than a
+        // complete pass.
         if has_new_transaction && !self.are_elements_known && !self.schedule.is_pass_due(now) {
             self.are_elements_known = self.firewall_matches();
         }
+
         let firewall_differs = has_new_transaction && !self.are_elements_known;
         if self.schedule.is_pass_due(now) || firewall_differs {
             self.reconcile();
@@ -284,6 +299,7 @@ impl Reconciler {
         if self.macs.has_accepted(&announced) {
             return;
         }
+
         let Ok(devices) = observe::devices(&self.kernel.route) else { return };
         let of_node = devices.into_values().filter_map(|device| device.mac).collect();
         if self.macs.accept_free(&announced, &self.pods.current(), &of_node) {
@@ -297,8 +313,8 @@ impl Reconciler {
         self.kernel.delete_connections(&released);
     }
 
-    /// Returns whether the agent's nftables tables are the desired ones. They often are after lost notifications, because most
-    /// of these are about the tables of other programs, such as kube-proxy.
+    /// Returns whether the agent's nftables tables are the desired ones. They often are after lost
+    /// notifications, because most of these are about the tables of other programs, such as kube-proxy.
     fn firewall_matches(&self) -> bool {
         let Some(spec) = self.current_spec(Scope::Complete) else { return false };
         let Ok(DesiredState { firewall: desired, .. }) = desired::desired(&spec) else { return false };
@@ -326,12 +342,18 @@ impl Reconciler {
         Some(excerpt::without_peers(self.spec.as_deref()?, self.current_pods()))
     }
 
-    /// Returns the spec with one peer behind VXLAN and one behind the TUN device, to which test packets are addressed.
+    /// Returns the spec with one peer behind VXLAN and one behind the TUN device, to which test packets are
+    /// addressed.
     fn spec_for_probes(&self) -> Option<NodeSpec> {
         let spec = self.spec.as_deref()?;
-        let peers =
-            [false, true].into_iter().filter_map(|tun| spec.peers.iter().find(|it| it.uses_tun == tun));
-        Some(NodeSpec { peers: peers.cloned().collect(), ..self.spec_without_peers()? })
+        let mut peers = Vec::new();
+        if let Some(behind_vxlan) = spec.peers.iter().find(|peer| !peer.uses_tun) {
+            peers.push(behind_vxlan.clone());
+        }
+        if let Some(behind_tun) = spec.peers.iter().find(|peer| peer.uses_tun) {
+            peers.push(behind_tun.clone());
+        }
+        Some(NodeSpec { peers, ..self.spec_without_peers()? })
     }
 
     /// Runs a pass after the desired state has changed. Its steps do not count as a repair.
@@ -347,11 +369,13 @@ impl Reconciler {
             // The steps for these pods are no repair.
             self.is_applied = false;
         }
+
         let may_be_local =
             self.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
         if may_be_local && self.run_pass(Scope::Local).is_ok() {
             return;
         }
+
         self.complete_passes += 1;
         self.are_routes_known = false;
         self.are_elements_known = false;
@@ -366,6 +390,7 @@ impl Reconciler {
             Ok(desired) => self.apply(&desired, scope)?,
             Err(error) => vec![Problem::of_node(&error)],
         };
+
         if problems.is_empty()
             && let Some(spec) = self.spec_for_probes()
         {
@@ -376,7 +401,9 @@ impl Reconciler {
             self.find_overlapping_routes(&spec);
             self.schedule.on_complete_pass(Instant::now(), spec.peers.len());
         }
-        // The kernel does not report routes that it removes together with their device, so watch these devices.
+
+        // The kernel does not report routes that it removes together with their device, so watch these
+        // devices.
         let devices = self.overlapping_routes.iter().filter_map(|route| route.overlap.device.as_ref());
         self.watch_filter.devices.extend(devices.filter_map(|device| self.kernel.index(device)));
         self.publish_result(problems);
@@ -386,7 +413,7 @@ impl Reconciler {
     /// Warns of other programs' routes that overlap the range, for as long as they exist.
     fn find_overlapping_routes(&mut self, spec: &NodeSpec) {
         let mut found = Vec::new();
-        for range in [spec.mesh_range].into_iter().chain(spec.options.ipv6.map(Cidr::from)) {
+        for range in forwarding::ranges(spec) {
             match overlap::overlapping_routes(spec.options.names, range) {
                 Ok(routes) => found.extend(routes),
                 Err(error) => return tracing::debug!(%error, "cannot list routes that overlap the range"),
@@ -405,6 +432,7 @@ impl Reconciler {
         {
             return Ok(vec![Problem::of_node(&error)]);
         }
+
         let mut errors = Vec::new();
         for attempt in 1..=MAX_ATTEMPTS {
             // The following observation includes all changes in its scope that were reported before it.
@@ -412,6 +440,7 @@ impl Reconciler {
             if scope < self.needed_scope() {
                 return Err(NeedsCompletePass);
             }
+
             self.generation = generation(&self.kernel.netfilter).ok();
             let observed = match self.kernel.observe(desired, scope) {
                 Ok(observed) => observed,
@@ -419,18 +448,21 @@ impl Reconciler {
             };
             self.update_watch_filter(desired);
             self.is_bridge_full = observed.is_bridge_full(desired.names);
+
             let plan = plan(desired, &observed);
             if plan.steps.is_empty() {
                 // Earlier errors no longer matter. For example, a pod was deleted after the observation.
                 errors.clear();
             }
+
             // A local pass may only complete the ports of pods, and only while it has attempts left.
             let is_possible = |step: &Step| attempt < MAX_ATTEMPTS && step.is_for_pod(desired.names);
             if scope == Scope::Local && !plan.steps.iter().all(is_possible) {
                 return Err(NeedsCompletePass);
             }
             if plan.steps.is_empty() || attempt == MAX_ATTEMPTS {
-                // The peers' objects are right if no device is unusable, and only steps for pods' ports are left.
+                // The peers' objects are right if no device is unusable, and only steps for pods' ports are
+                // left.
                 let is_known = plan.conflicts.is_empty()
                     && plan.steps.iter().all(|step| step.port(desired.names).is_some());
                 self.are_routes_known = is_known;
@@ -438,6 +470,7 @@ impl Reconciler {
                 self.publish_bridge(desired, &observed);
                 return Ok(remaining_problems(errors, plan, desired));
             }
+
             if self.is_applied {
                 self.repairs += 1;
                 log_repair(&plan.steps);
@@ -462,8 +495,8 @@ impl Reconciler {
     }
 
     fn publish_result(&mut self, mut problems: Vec<Problem>) {
-        // Limit the problems that concern no pod, because each peer can have several. Those of pods all stay, because DEL
-        // reports them.
+        // Limit the problems that concern no pod, because each peer can have several. Those of pods all stay,
+        // because DEL reports them.
         let mut of_node = 0;
         problems.retain(|problem| {
             of_node += usize::from(problem.port.is_none());
@@ -472,6 +505,7 @@ impl Reconciler {
         if of_node > MAX_LISTED {
             problems.push(Problem { port: None, text: format!("{} more problems", of_node - MAX_LISTED) });
         }
+
         for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
             tracing::warn!(problem = %problem.text, "cannot apply the node's network state");
         }
@@ -482,23 +516,7 @@ impl Reconciler {
     }
 
     fn publish_bridge(&self, desired: &DesiredState, observed: &ObservedState) {
-        let own = desired.firewall.inputs.address;
-        let name = desired.names.bridge;
-        let on_bridge =
-            observed.addresses.iter().filter(|found| found.device == name).map(|found| found.address);
-        let extra: BTreeSet<_> =
-            on_bridge.filter(|&it| desired.mesh_range.contains(it) && Some(it) != own).collect();
-        let bridge =
-            desired.devices.get(name).zip(observed.devices.get(name)).map(|(wanted, found)| BridgeState {
-                bridge_index: found.index,
-                bridge_mac: wanted.mac,
-                address: own,
-                extra_addresses: extra.into_iter().collect(),
-                mtu: wanted.mtu,
-                mesh_range: desired.mesh_range,
-                ipv6: desired.ipv6,
-            });
-        publish(&self.channels.bridge, bridge);
+        publish(&self.channels.bridge, bridge_state(desired, observed));
     }
 
     fn publish_health(&self) {
@@ -513,6 +531,30 @@ impl Reconciler {
         };
         publish(&self.channels.health, health);
     }
+}
+
+/// Returns the state of the bridge. `None` if it does not exist.
+fn bridge_state(desired: &DesiredState, observed: &ObservedState) -> Option<BridgeState> {
+    let name = desired.names.bridge;
+    let wanted = desired.devices.get(name)?;
+    let found = observed.devices.get(name)?;
+    let own = desired.firewall.inputs.address;
+
+    let mut extra = BTreeSet::new();
+    for found in observed.addresses.iter().filter(|found| found.device == name) {
+        if desired.mesh_range.contains(found.address) && Some(found.address) != own {
+            extra.insert(found.address);
+        }
+    }
+    Some(BridgeState {
+        bridge_index: found.index,
+        bridge_mac: wanted.mac,
+        address: own,
+        extra_addresses: extra.into_iter().collect(),
+        mtu: wanted.mtu,
+        mesh_range: desired.mesh_range,
+        ipv6: desired.ipv6,
+    })
 }
 
 fn log_steps(steps: &[Step]) {
@@ -531,20 +573,29 @@ fn log_repair(steps: &[Step]) {
 
 /// Returns what keeps the kernel from matching the desired state after the last attempt.
 fn remaining_problems(errors: Vec<Problem>, plan: Plan, desired: &DesiredState) -> Vec<Problem> {
-    // The errors already name the devices that could not be created. The steps that need them would only repeat that.
+    // The errors already name the devices that could not be created. The steps that need them would only
+    // repeat that.
     let names = desired.names;
     let steps = if errors.is_empty() {
         plan.steps.iter().collect()
     } else {
         steps_on_existing_devices(names, &plan.steps)
     };
-    let open = steps.into_iter().map(|step| step.problem(names, format!("still to do: {step}")));
-    let conflicts = plan.conflicts.into_iter().map(|conflict| Problem::of_node(&KernelError::from(conflict)));
-    errors.into_iter().chain(conflicts).chain(open).chain(desired.skipped.iter().cloned()).collect()
+    let open: Vec<_> =
+        steps.into_iter().map(|step| step.problem(names, format!("still to do: {step}"))).collect();
+
+    let mut problems = errors;
+    for conflict in plan.conflicts {
+        problems.push(Problem::of_node(&KernelError::from(conflict)));
+    }
+    problems.extend(open);
+    problems.extend(desired.skipped.iter().cloned());
+    problems
 }
 
 /// Waits for a request, and returns all that are queued then. `None` if all handles are dropped.
 async fn receive(queue: &mut mpsc::Receiver<Request>) -> Option<Vec<Request>> {
     let mut requests = Vec::new();
-    (queue.recv_many(&mut requests, MAX_REQUESTS).await > 0).then_some(requests)
+    queue.recv_many(&mut requests, MAX_REQUESTS).await;
+    if requests.is_empty() { None } else { Some(requests) }
 }

@@ -1,7 +1,7 @@
 //! Removes all kernel objects of the agent.
 //!
-//! Removes devices first, then routes, the nftables tables, and the `unreachable` route last. So no packet of a pod
-//! bypasses the overlay in between. A failed step does not stop the others.
+//! Removes devices first, then routes, the nftables tables, and the `unreachable` route last. So no packet of
+//! a pod bypasses the overlay in between. A failed step does not stop the others.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use weave_proto::Names;
 
 use super::kernel::delete_alone;
 use super::messages::Indices;
-use super::observe;
+use super::observe::{self, ObservedDevice};
 use super::rules::RoutingRules;
 use super::state::Route;
 use super::step::Step;
@@ -33,12 +33,18 @@ pub struct ResetReport {
 impl ResetReport {
     /// Returns the objects of a listing. If that has failed, notes the error and returns none.
     fn value_or_default<T: Default>(&mut self, listed: Result<T, KernelError>) -> T {
-        listed.map_err(|error| self.errors.push(error)).unwrap_or_default()
+        match listed {
+            Ok(value) => value,
+            Err(error) => {
+                self.errors.push(error);
+                T::default()
+            }
+        }
     }
 }
 
-/// Removes the agent's objects from the network namespace of the calling thread. Kernel settings stay, because other
-/// programs may rely on them. The agent must not run, or it restores everything.
+/// Removes the agent's objects from the network namespace of the calling thread. Kernel settings stay,
+/// because other programs may rely on them. The agent must not run, or it restores everything.
 ///
 /// # Errors
 /// Returns an error if the kernel's devices cannot be listed. Then nothing was removed.
@@ -46,21 +52,13 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
     let route = Netlink::open_route()?;
     let netfilter = Netlink::open_netfilter()?;
     let devices = observe::devices(&route)?;
-    let bridge = devices.get(names.bridge).map(|bridge| bridge.index);
-    let indices: Indices = devices.iter().map(|(name, device)| (name.clone(), device.index)).collect();
+    let indices = devices.iter().map(|(name, device)| (name.clone(), device.index)).collect();
+    let remover = Remover { route: &route, names, indices };
     let mut report = ResetReport::default();
-    let remove = |step: Step, report: &mut ResetReport| match delete_alone(&route, &step, &indices) {
-        Ok(()) => report.removed.push(removed_object(names, &step)),
-        Err(error) => report.errors.push(error),
-    };
 
-    let ports =
-        devices.iter().filter(|(name, it)| names.is_port(name) && bridge.is_some() && it.master == bridge);
-    let others = [MULTICAST_VXLAN, TUN, VXLAN, VXLAN6, names.bridge]
-        .into_iter()
-        .filter(|&name| devices.contains_key(name));
-    for name in ports.map(|(name, _)| name.as_str()).chain(others) {
-        remove(Step::DeleteDevice { name: name.to_owned(), reason: "reset".to_owned() }, &mut report);
+    for name in own_devices(names, &devices) {
+        remover
+            .remove(&Step::DeleteDevice { name: name.to_owned(), reason: "reset".to_owned() }, &mut report);
     }
 
     let mut unreachable = Vec::new();
@@ -70,22 +68,61 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
             if route == Route::Unreachable {
                 unreachable.push(Step::DeleteRoute { key, route });
             } else {
-                remove(Step::DeleteRoute { key, route }, &mut report);
+                remover.remove(&Step::DeleteRoute { key, route }, &mut report);
             }
         }
         let rules = report.value_or_default(RoutingRules::observe(&route, family));
-        rules.removals(None).for_each(|step| remove(step, &mut report));
+        for step in rules.removals(None) {
+            remover.remove(&step, &mut report);
+        }
     }
 
     remove_tables(&netfilter, &mut report);
-    match firewall::foreign::remove_accepts(&netfilter) {
+    match firewall::accept_rules::remove_accepts(&netfilter) {
         Ok(removed) => report.removed.extend(removed),
         Err(error) => {
             report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error })
         }
     }
-    unreachable.into_iter().for_each(|step| remove(step, &mut report));
+
+    for step in &unreachable {
+        remover.remove(step, &mut report);
+    }
     Ok(report)
+}
+
+/// Executes the steps that delete devices, routes and routing rules.
+struct Remover<'a> {
+    route: &'a Netlink,
+    names: &'a Names,
+    indices: Indices,
+}
+
+impl Remover<'_> {
+    fn remove(&self, step: &Step, report: &mut ResetReport) {
+        match delete_alone(self.route, step, &self.indices) {
+            Ok(()) => report.removed.push(removed_object(self.names, step)),
+            Err(error) => report.errors.push(error),
+        }
+    }
+}
+
+/// Returns the names of the agent's devices in the order of their removal: ports first, and the bridge last.
+fn own_devices<'a>(names: &Names, devices: &'a BTreeMap<String, ObservedDevice>) -> Vec<&'a str> {
+    let mut own = Vec::new();
+    if let Some(bridge) = devices.get(names.bridge) {
+        for (name, device) in devices {
+            if names.is_port(name) && device.master == Some(bridge.index) {
+                own.push(name.as_str());
+            }
+        }
+    }
+    for name in [MULTICAST_VXLAN, TUN, VXLAN, VXLAN6, names.bridge] {
+        if devices.contains_key(name) {
+            own.push(name);
+        }
+    }
+    own
 }
 
 /// Deletes a device. Succeeds if it does not exist.
@@ -104,17 +141,17 @@ fn removed_object(names: &Names, step: &Step) -> String {
 }
 
 fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {
-    let tables = [TABLE, POLICY_TABLE, HOLD_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE]
-        .map(|name| TABLE_FAMILIES.map(|table_family| (table_family, name)));
-    for (table_family, name) in tables.into_iter().flatten() {
-        let mut batch = Batch::new();
-        batch.delete_table(table_family, name);
-        match netfilter.transaction(&batch.finish()) {
-            Ok(()) => report.removed.push(format!("nftables table {} {name}", table_family.name())),
-            Err(error) if weave_kernel::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
-            Err(error) => {
-                let step = format!("remove the nftables table {} {name}", table_family.name());
-                report.errors.push(KernelError::Step { step, error });
+    for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
+        for table_family in TABLE_FAMILIES {
+            let mut batch = Batch::new();
+            batch.delete_table(table_family, name);
+            match netfilter.transaction(&batch.finish()) {
+                Ok(()) => report.removed.push(format!("nftables table {} {name}", table_family.name())),
+                Err(error) if weave_kernel::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
+                Err(error) => {
+                    let step = format!("remove the nftables table {} {name}", table_family.name());
+                    report.errors.push(KernelError::Step { step, error });
+                }
             }
         }
     }

@@ -1,10 +1,11 @@
 //! Keeps other programs' routing rules from taking packets to pods away.
 //!
-//! A VPN or a second uplink adds a rule that leads to a table with a default route. The agent then puts the rule `to RANGE
-//! lookup main` for the mesh's range before the first such rule.
+//! A VPN or a second uplink adds a rule that leads to a table with a default route. The agent then puts the
+//! rule `to RANGE lookup main` for the mesh's range before the first such rule.
 //!
-//! No fixed priority would stay first, because the kernel puts a new rule without a priority before all others. A node without
-//! rules of other programs gets no rule from the agent, because rules slow down every route lookup.
+//! No fixed priority would stay first, because the kernel puts a new rule without a priority before all
+//! others. A node without rules of other programs gets no rule from the agent, because rules slow down every
+//! route lookup.
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
 
@@ -17,7 +18,7 @@ use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
-use super::messages::{LOCAL_TABLE, address_family};
+use super::listings::{LOCAL_TABLE, address_family};
 use super::step::Step;
 
 /// The priority of the kernel's rule for the main table.
@@ -26,12 +27,19 @@ const MAIN_PRIORITY: u32 = 32_766;
 /// The node's routing rules of one family.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RoutingRules {
-    /// Destination and priority of the agent's rules.
-    own: Vec<(Cidr, u32)>,
-    /// The priority of the first rule for the local table. It must apply before the agent's, for the node's own address.
+    own: Vec<OwnRule>,
+    /// The priority of the first rule for the local table. It must apply before the agent's, for the node's
+    /// own address.
     local: Option<u32>,
     /// The priorities of the other rules.
     foreign: Vec<u32>,
+}
+
+/// A rule `to DESTINATION lookup main` of the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct OwnRule {
+    destination: Cidr,
+    priority: u32,
 }
 
 impl RoutingRules {
@@ -43,6 +51,7 @@ impl RoutingRules {
             Err(error) if matches!(error.errno(), Some(Errno::OPNOTSUPP | Errno::AFNOSUPPORT)) => Vec::new(),
             replies => replies?,
         };
+
         let mut rules = Self::default();
         for reply in replies {
             if let RouteNetlinkMessage::NewRule(message) = reply {
@@ -68,8 +77,9 @@ impl RoutingRules {
                 _ => {}
             }
         }
+
         if is_own && let Some(destination) = destination {
-            self.own.push((destination, priority));
+            self.own.push(OwnRule { destination, priority });
         } else if u32::from(message.header.table) == LOCAL_TABLE {
             self.local.get_or_insert(priority);
         } else {
@@ -77,26 +87,29 @@ impl RoutingRules {
         }
     }
 
-    /// Returns the steps after which the agent has exactly one rule, before those of other programs. If other programs have no
-    /// rules, the steps remove the agent's.
+    /// Returns the steps after which the agent has exactly one rule, before those of other programs. If other
+    /// programs have no rules, the steps remove the agent's.
     pub(super) fn steps(&self, mesh_range: Cidr) -> Vec<Step> {
         // Lower numbers apply first. The agent's rule must not precede the rule for the local table.
         let lowest = self.local.unwrap_or(0).max(1);
         let before_main =
             self.foreign.iter().copied().filter(|&other| other > lowest && other < MAIN_PRIORITY);
         let Some(first_foreign) = before_main.min() else { return self.removals(None).collect() };
-        let is_in_place =
-            |(to, priority): &(Cidr, u32)| *to == mesh_range && (lowest..first_foreign).contains(priority);
-        if let Some(kept) = self.own.iter().copied().find(is_in_place) {
-            return self.removals(Some(kept)).collect();
+
+        for &rule in &self.own {
+            if rule.destination == mesh_range && (lowest..first_foreign).contains(&rule.priority) {
+                return self.removals(Some(rule)).collect();
+            }
         }
-        let addition = Step::AddRule { destination: mesh_range, priority: first_foreign - 1 };
-        [addition].into_iter().chain(self.removals(None)).collect()
+
+        let mut steps = vec![Step::AddRule { destination: mesh_range, priority: first_foreign - 1 }];
+        steps.extend(self.removals(None));
+        steps
     }
 
     /// Returns the steps that delete the agent's rules except `kept`.
-    pub(super) fn removals(&self, kept: Option<(Cidr, u32)>) -> impl Iterator<Item = Step> {
+    pub(super) fn removals(&self, kept: Option<OwnRule>) -> impl Iterator<Item = Step> {
         let obsolete = self.own.iter().filter(move |&&rule| Some(rule) != kept);
-        obsolete.map(|&(destination, priority)| Step::DeleteRule { destination, priority })
+        obsolete.map(|&OwnRule { destination, priority }| Step::DeleteRule { destination, priority })
     }
 }

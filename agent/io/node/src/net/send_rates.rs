@@ -1,7 +1,7 @@
 //! Measures how much each pod sends, so that the status can name the pods that use the node's bandwidth.
 //!
-//! The kernel counts the bytes at each pod's port anyway, also those that the flow cache forwards. The counters do not tell
-//! packets to other nodes from those to pods of this node.
+//! The kernel counts the bytes at each pod's port anyway, also those that the flow cache forwards. The
+//! counters do not tell packets to other nodes from those to pods of this node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,7 +23,8 @@ pub struct SendRates {
 }
 
 impl SendRates {
-    /// Returns the ports of the pods that have sent the most since the last call, each with its bits per second.
+    /// Returns the ports of the pods that have sent the most since the last call, each with its bits per
+    /// second.
     pub fn measure(&mut self, names: &Names, now: Instant) -> BTreeMap<String, u64> {
         // Unlike a request by netlink, this file does not wait for the kernel's lock for devices.
         let Ok(devices) = std::fs::read("/proc/thread-self/net/dev") else { return BTreeMap::new() };
@@ -62,7 +63,9 @@ fn received_bytes(line: &str) -> Option<(&str, u64)> {
 
 /// Returns `None` if less than a millisecond has elapsed.
 fn bits_per_second(bytes: u64, elapsed: Duration) -> Option<u64> {
-    let rate = (u128::from(bytes) * 8000).checked_div(elapsed.as_millis())?;
+    const MILLIS_PER_SECOND: u128 = 1000;
+    let bits = u128::from(bytes) * u128::from(u8::BITS);
+    let rate = (bits * MILLIS_PER_SECOND).checked_div(elapsed.as_millis())?;
     u64::try_from(rate).ok()
 }
 

@@ -1,7 +1,7 @@
 //! Finds the limits of the kernel that are nearly used up, and the pods that use them.
 //!
-//! All pods of a node share these limits, and the kernel gives no pod a share of its own. Most functions here block: they read
-//! the whole table of tracked connections, which can take seconds.
+//! All pods of a node share these limits, and the kernel gives no pod a share of its own. Most functions here
+//! block: they read the whole table of tracked connections, which can take seconds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -18,19 +18,20 @@ use weave_proto::ipv6::to_ipv4;
 use weave_proto::local::cni::PodPort;
 
 use super::sysctl::Sysctls;
-use super::{messages, raw};
+use super::{listings, raw};
 use crate::firewall::{FIRST_CLIENT_PORT, dynamic_sets};
 
 /// How many ephemeral source ports masquerading has for one destination.
 const MASQUERADE_PORTS: u64 = (1 << 16) - FIRST_CLIENT_PORT as u64;
 /// The kernel's default for `gc_thresh3`. Only the machine's first network namespace shows the real value.
 const DEFAULT_MAX_NEIGHBOURS: u64 = 1024;
-/// Limits the memory for counting destinations. The kernel lists connections in random order, so a destination with tens of
-/// thousands of them is among the first ones.
+/// Limits the memory for counting destinations. The kernel lists connections in random order, so a
+/// destination with tens of thousands of them is among the first ones.
 const MAX_COUNTED_DESTINATIONS: usize = 4096;
 /// How long the kernel keeps the fragments of an incomplete IPv6 packet, by default.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// So many incomplete IPv6 packets can fill the kernel's default of 4 MiB. One of 64 KiB occupies about 100 KiB.
+/// So many incomplete IPv6 packets can fill the kernel's default of 4 MiB. One of 64 KiB occupies about 100
+/// KiB.
 const MIN_INCOMPLETE_PACKETS: u64 = 40;
 
 /// A limit that is nearly used up.
@@ -43,7 +44,8 @@ pub enum Shortage {
     },
     /// The node's source ports for connections of pods to this destination outside the overlay.
     MasqueradePorts(SocketAddr),
-    /// The table of neighbours. It holds the addresses for which the kernel waits for an answer by ARP or neighbour discovery.
+    /// The table of neighbours. It holds the addresses for which the kernel waits for an answer by ARP or
+    /// neighbour discovery.
     Neighbours(BTreeSet<IpAddr>),
     /// The memory for IPv4 fragments that wait for the rest of their packet.
     Fragments,
@@ -51,8 +53,8 @@ pub enum Shortage {
     Ipv6Fragments,
 }
 
-/// Counts the IPv6 packets whose reassembly has timed out recently. The kernel shows neither the memory that connection tracking
-/// uses for IPv6 fragments, nor the fragments that it drops for lack of memory.
+/// Counts the IPv6 packets whose reassembly has timed out recently. The kernel shows neither the memory that
+/// connection tracking uses for IPv6 fragments, nor the fragments that it drops for lack of memory.
 #[derive(Debug, Default)]
 pub struct ReassemblyTimeouts {
     /// The kernel's counter at each check, the oldest first.
@@ -60,13 +62,16 @@ pub struct ReassemblyTimeouts {
 }
 
 impl ReassemblyTimeouts {
-    /// Reads the kernel's counter. Returns a shortage if the incomplete packets of the last minute could fill the memory.
+    /// Reads the kernel's counter. Returns a shortage if the incomplete packets of the last minute could fill
+    /// the memory.
     pub fn check(&mut self, now: Instant) -> Option<Shortage> {
         // The file is missing if the kernel has no IPv6.
         let statistics = std::fs::read_to_string("/proc/thread-self/net/snmp6").ok()?;
         let count = statistics.lines().find_map(|line| line.strip_prefix("Ip6ReasmTimeout"))?;
-        (self.add(count.trim().parse().ok()?, now) >= MIN_INCOMPLETE_PACKETS)
-            .then_some(Shortage::Ipv6Fragments)
+        let count = count.trim().parse().ok()?;
+
+        let recent = self.add(count, now);
+        if recent >= MIN_INCOMPLETE_PACKETS { Some(Shortage::Ipv6Fragments) } else { None }
     }
 
     /// Stores a reading. Returns by how much the counter has risen within [`REASSEMBLY_TIMEOUT`].
@@ -79,25 +84,24 @@ impl ReassemblyTimeouts {
     }
 }
 
-/// Returns the limits of which at least `percent` per cent are used. `sysctl_root` is the directory of the kernel's settings.
-/// The list has an error for each limit that cannot be checked, so that this does not hide the others.
+/// Returns the limits of which at least `percent` per cent are used. `sysctl_root` is the directory of the
+/// kernel's settings. The list has an error for each limit that cannot be checked, so that this does not hide
+/// the others.
 pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
-    let setting = |key| sysctls.read(key).ok()??.parse::<u64>().ok();
-    let is_nearly_full = |used: u64, max: u64| max > 0 && used * 100 >= max * percent;
     let mut shortages = Vec::new();
 
-    let connections = setting("net/netfilter/nf_conntrack_count").unwrap_or(0);
-    let max = setting("net/netfilter/nf_conntrack_max").unwrap_or(0);
-    if is_nearly_full(connections, max) {
+    let connections = read_number(&sysctls, "net/netfilter/nf_conntrack_count").unwrap_or(0);
+    let max = read_number(&sysctls, "net/netfilter/nf_conntrack_max").unwrap_or(0);
+    if is_nearly_full(connections, max, percent) {
         shortages.push(Ok(Shortage::Connections { max }));
     }
 
-    // Each masqueraded port and each address that a pod tries has a tracked connection. So with few connections, neither ports
-    // nor neighbours can be short, and the slow listings are skipped.
-    if is_nearly_full(connections, MASQUERADE_PORTS) {
+    // Each masqueraded port and each address that a pod tries has a tracked connection. So with few
+    // connections, neither ports nor neighbours can be short, and the slow listings are skipped.
+    if is_nearly_full(connections, MASQUERADE_PORTS, percent) {
         match busiest_masqueraded_destination() {
-            Ok(Some((destination, ports))) if is_nearly_full(ports, MASQUERADE_PORTS) => {
+            Ok(Some((destination, ports))) if is_nearly_full(ports, MASQUERADE_PORTS, percent) => {
                 shortages.push(Ok(Shortage::MasqueradePorts(destination)));
             }
             Ok(_) => {}
@@ -105,16 +109,16 @@ pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> 
         }
     }
 
-    // Each family has its own table of neighbours. Those of other network namespaces fill the same table, and cannot be listed
-    // here. Half of it is left to them.
+    // Each family has its own table of neighbours. Those of other network namespaces fill the same table, and
+    // cannot be listed here. Half of it is left to them.
     for (family, limit) in [
         (IpFamily::V4, "net/ipv4/neigh/default/gc_thresh3"),
         (IpFamily::V6, "net/ipv6/neigh/default/gc_thresh3"),
     ] {
-        let max_neighbours = setting(limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
-        if is_nearly_full(connections, max_neighbours) {
+        let max_neighbours = read_number(&sysctls, limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
+        if is_nearly_full(connections, max_neighbours, percent) {
             match unresolved_neighbours(family) {
-                Ok(unresolved) if is_nearly_full(unresolved.len() as u64, max_neighbours) => {
+                Ok(unresolved) if is_nearly_full(unresolved.len() as u64, max_neighbours, percent) => {
                     shortages.push(Ok(Shortage::Neighbours(unresolved)));
                 }
                 Ok(_) => {}
@@ -123,25 +127,39 @@ pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> 
         }
     }
 
-    if is_nearly_full(fragment_memory().unwrap_or(0), setting("net/ipv4/ipfrag_high_thresh").unwrap_or(0)) {
+    let max_fragment_memory = read_number(&sysctls, "net/ipv4/ipfrag_high_thresh").unwrap_or(0);
+    let fragment_memory = fragment_memory().unwrap_or(0);
+    if is_nearly_full(fragment_memory, max_fragment_memory, percent) {
         shortages.push(Ok(Shortage::Fragments));
     }
     shortages
 }
 
+fn read_number(sysctls: &Sysctls, key: &str) -> Option<u64> {
+    let Ok(Some(value)) = sysctls.read(key) else { return None };
+    value.parse().ok()
+}
+
+const fn is_nearly_full(used: u64, max: u64, percent: u64) -> bool {
+    max > 0 && used * 100 >= max * percent
+}
+
 impl Shortage {
-    /// Returns the pod that uses the most of the limit, if it uses at least a tenth. The kernel does not show whose fragments
-    /// wait, so for them the result is each pod that has sent fragments recently.
+    /// Returns the pod that uses the most of the limit, if it uses at least a tenth. The kernel does not show
+    /// whose fragments wait, so for them the result is each pod that has sent fragments recently.
     ///
     /// # Errors
     /// Returns an error if the kernel does not list its connections, or the guard's set.
     pub fn users(&self, pods: &[PodPort], ipv6: Option<Ipv6Range>) -> io::Result<Vec<PodPort>> {
         let netfilter = Netlink::open(NETLINK_NETFILTER)?;
-        let busiest = |is_relevant: &dyn Fn(Tuple) -> bool| busiest_pod(&netfilter, pods, ipv6, is_relevant);
         match self {
-            Self::Connections { .. } => busiest(&|_| true),
-            Self::MasqueradePorts(destination) => busiest(&|replies| source(replies) == *destination),
-            Self::Neighbours(unresolved) => busiest(&|replies| unresolved.contains(&replies.source)),
+            Self::Connections { .. } => busiest_pod(&netfilter, pods, ipv6, &|_| true),
+            Self::MasqueradePorts(destination) => {
+                busiest_pod(&netfilter, pods, ipv6, &|replies| source(replies) == *destination)
+            }
+            Self::Neighbours(unresolved) => {
+                busiest_pod(&netfilter, pods, ipv6, &|replies| unresolved.contains(&replies.source))
+            }
             Self::Fragments | Self::Ipv6Fragments => {
                 let ports = dynamic_sets::fragmenting_ports(&netfilter).map_err(io::Error::other)?;
                 Ok(pods.iter().filter(|pod| ports.contains(&pod.host_interface)).cloned().collect())
@@ -150,8 +168,9 @@ impl Shortage {
     }
 }
 
-/// Returns the pod with the most connections, if it has more than a tenth of them. Only connections whose reply tuple `is_relevant`
-/// accepts are considered. A connection between two of the pods counts for the client.
+/// Returns the pod with the most connections, if it has more than a tenth of them. Only connections whose
+/// reply tuple `is_relevant` accepts are considered. A connection between two of the pods counts for the
+/// client.
 fn busiest_pod(
     netfilter: &Netlink,
     pods: &[PodPort],
@@ -170,11 +189,15 @@ fn busiest_pod(
         let user = if by_pod.contains_key(&client) { client } else { server };
         by_pod.entry(user).and_modify(|count| *count += 1);
     })?;
-    let busiest = pods.iter().max_by_key(|pod| by_pod[&pod.address]);
-    Ok(busiest.into_iter().filter(|pod| by_pod[&pod.address] * 10 > total).cloned().collect())
+
+    match pods.iter().max_by_key(|pod| by_pod[&pod.address]) {
+        Some(busiest) if by_pod[&busiest.address] * 10 > total => Ok(vec![busiest.clone()]),
+        _ => Ok(Vec::new()),
+    }
 }
 
-/// Returns the destination with the most connections whose source the node has translated to an ephemeral port, and their number.
+/// Returns the destination with the most connections whose source the node has translated to an ephemeral
+/// port, and their number.
 fn busiest_masqueraded_destination() -> io::Result<Option<(SocketAddr, u64)>> {
     let mut counts: BTreeMap<(SocketAddr, u8), u64> = BTreeMap::new();
     conntrack::for_each_connection(&Netlink::open(NETLINK_NETFILTER)?, |original, replies| {
@@ -193,11 +216,11 @@ const fn source(tuple: Tuple) -> SocketAddr {
     SocketAddr::new(tuple.source, tuple.source_port)
 }
 
-/// Returns the addresses whose MAC address the kernel is still asking for. When the table of neighbours is full, the kernel can
-/// remove other entries, but not these.
+/// Returns the addresses whose MAC address the kernel is still asking for. When the table of neighbours is
+/// full, the kernel can remove other entries, but not these.
 fn unresolved_neighbours(family: IpFamily) -> io::Result<BTreeSet<IpAddr>> {
     let route = Netlink::open(NETLINK_ROUTE)?;
-    let listed = route.list_with("neighbours", messages::list_neighbours(family), |_, payload| {
+    let listed = route.list_with("neighbours", listings::list_neighbours(family), |_, payload| {
         if !raw::is_unresolved_neighbour(payload) {
             return None;
         }

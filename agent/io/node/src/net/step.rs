@@ -1,7 +1,7 @@
 //! A step of a plan: one change of the kernel's state.
 //!
-//! `plan` lists the steps from the observed to the desired state, and `kernel` executes them. A step's text appears in the log
-//! and the status.
+//! `plan` lists the steps from the observed to the desired state, and `kernel` executes them. A step's text
+//! appears in the log and the status.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -92,7 +92,8 @@ impl Step {
         }
     }
 
-    /// Returns whether this step only adds or removes a part of a pod's port. Others may affect the objects of peers.
+    /// Returns whether this step only adds or removes a part of a pod's port. Others may affect the objects
+    /// of peers.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps for pods name their port")]
     pub(crate) fn is_for_pod(&self, names: &Names) -> bool {
         match self {
@@ -117,35 +118,58 @@ impl Step {
             | Self::DeleteRoute { route, .. } => route.device()?,
             _ => return None,
         };
-        names.is_port(device).then_some(device)
+        if names.is_port(device) { Some(device) } else { None }
     }
 }
 
-/// The attributes of an existing device that must change. The others are not written, because writing the MAC address flushes
-/// the device's neighbours, even if the value is the same.
+/// The attributes of an existing device that must change. The others are not written, because writing the MAC
+/// address flushes the device's neighbours, even if the value is the same.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeviceChange {
     pub mac: Option<Mac>,
     pub mtu: Option<u32>,
     pub group: Option<u32>,
-    /// Whether spanning tree must be turned off, and multicast snooping be set.
-    pub resets_bridge: bool,
-    /// Whether these settings are those for multicast.
-    pub has_multicast: bool,
+    /// The settings that a bridge must get.
+    pub bridge_mode: Option<BridgeMode>,
     pub stops_vlan_filter: bool,
     /// Whether a VXLAN device must begin to copy the DSCP to the outer header.
     pub inherit_tos: bool,
 }
 
+/// The settings of the agent's bridge. Spanning tree is off in both modes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BridgeMode {
+    Plain,
+    /// The bridge asks its ports for their groups, and snoops on the reports.
+    Multicast,
+}
+
+impl BridgeMode {
+    pub(super) const fn of(bridge: &Device) -> Self {
+        if bridge.has_multicast { Self::Multicast } else { Self::Plain }
+    }
+}
+
 impl fmt::Display for DeviceChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("up")?;
-        self.mac.map_or(Ok(()), |mac| write!(f, ", MAC {mac}"))?;
-        self.mtu.map_or(Ok(()), |mtu| write!(f, ", MTU {mtu}"))?;
-        self.group.map_or(Ok(()), |group| write!(f, ", group {group}"))?;
-        f.write_str(if self.inherit_tos { ", TOS inherit" } else { "" })?;
-        let settings = if self.has_multicast { ", multicast snooping" } else { ", plain bridge" };
-        f.write_str(if self.resets_bridge { settings } else { "" })
+        if let Some(mac) = self.mac {
+            write!(f, ", MAC {mac}")?;
+        }
+        if let Some(mtu) = self.mtu {
+            write!(f, ", MTU {mtu}")?;
+        }
+        if let Some(group) = self.group {
+            write!(f, ", group {group}")?;
+        }
+        if self.inherit_tos {
+            f.write_str(", TOS inherit")?;
+        }
+        match self.bridge_mode {
+            Some(BridgeMode::Plain) => f.write_str(", plain bridge"),
+            Some(BridgeMode::Multicast) => f.write_str(", multicast snooping"),
+            None => Ok(()),
+        }
     }
 }
 

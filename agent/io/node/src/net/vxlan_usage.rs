@@ -11,10 +11,13 @@ use weave_kernel::uapi::{NDA_CACHEINFO, NDA_LLADDR};
 use weave_kernel::{KernelError, Netlink, sys};
 use weave_proto::PeerName;
 
-use super::{messages, raw};
+use super::{listings, raw};
 
 /// The kernel's unit of ages (`USER_HZ`), on all architectures of interest.
 const TICKS_PER_SECOND: u128 = 100;
+/// Where `ndm_used` and `ndm_updated` are in `struct nda_cacheinfo`.
+const USED_AT: usize = 4;
+const UPDATED_AT: usize = 8;
 
 /// Reads the forwarding entries of VXLAN devices.
 pub struct VxlanUsage {
@@ -27,8 +30,8 @@ impl VxlanUsage {
         Ok(Self { route: Netlink::open_route()? })
     }
 
-    /// Returns the peers to which a device sent packets within the last `span`. A missing device has none. Blocks while
-    /// another program changes devices.
+    /// Returns the peers to which a device sent packets within the last `span`. A missing device has none.
+    /// Blocks while another program changes devices.
     pub fn peers_used_within(&self, device: &str, span: Duration) -> Result<Vec<PeerName>, KernelError> {
         let device = match sys::device_index(device) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => return Ok(Vec::new()),
@@ -36,18 +39,18 @@ impl VxlanUsage {
         };
         let span = u32::try_from(span.as_millis() * TICKS_PER_SECOND / 1000).unwrap_or(u32::MAX);
         let parse = |_, entry: &[u8]| recently_used_peer(entry, span);
-        self.route.list_with("tunnel forwarding entries", messages::list_tunnels(device), parse)
+        self.route.list_with("tunnel forwarding entries", listings::list_tunnels(device), parse)
     }
 }
 
-/// Returns the peer of a forwarding entry that was used within `span` ticks. The kernel sets the time of the last use
-/// at creation, so an entry with the same age of use and of change was never used.
+/// Returns the peer of a forwarding entry that was used within `span` ticks. The kernel sets the time of the
+/// last use at creation, so an entry with the same age of use and of change was never used.
 fn recently_used_peer(entry: &[u8], span: u32) -> Option<PeerName> {
     let mac = raw::attribute(entry, NDA_LLADDR)?.try_into().ok()?;
     let ages = raw::attribute(entry, NDA_CACHEINFO)?;
-    // These are `ndm_used` and `ndm_updated` of `struct nda_cacheinfo`.
-    let used = read_u32(ages, 4)?;
-    let updated = read_u32(ages, 8)?;
+    let used = read_u32(ages, USED_AT)?;
+    let updated = read_u32(ages, UPDATED_AT)?;
+
     let peer = PeerName::from_bits(mac);
     // No peer has the MAC address of a probe entry.
     let is_probe_entry = peer.mac() != mac;

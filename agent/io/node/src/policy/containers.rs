@@ -5,10 +5,16 @@ use std::collections::BTreeMap;
 use weave_policy::ObjectName;
 use weave_proto::local::cni::PodPort;
 
-/// The pods that stand for this node's containers, by host interface and network namespace. The host interface alone is not
-/// enough, because a later container can have the same.
+/// The pods that stand for this node's containers, by host interface and network namespace. The host
+/// interface alone is not enough, because a later container can have the same.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ContainerNames(BTreeMap<(String, String), ObjectName>);
+pub struct ContainerNames(BTreeMap<PortKey, ObjectName>);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PortKey {
+    host_interface: String,
+    netns: String,
+}
 
 impl ContainerNames {
     /// Sets the pod of a port.
@@ -16,12 +22,13 @@ impl ContainerNames {
         self.0.insert(key(port), pod);
     }
 
-    /// Returns the pod of a port. If there is none yet, returns a name without a namespace, which the rules isolate.
+    /// Returns the pod of a port. If there is none yet, returns a name without a namespace, which the rules
+    /// isolate.
     pub(super) fn get(&self, port: &PodPort) -> ObjectName {
         self.0.get(&key(port)).cloned().unwrap_or_else(|| ObjectName::new("", &port.host_interface))
     }
 }
 
-fn key(port: &PodPort) -> (String, String) {
-    (port.host_interface.clone(), port.netns.clone())
+fn key(port: &PodPort) -> PortKey {
+    PortKey { host_interface: port.host_interface.clone(), netns: port.netns.clone() }
 }

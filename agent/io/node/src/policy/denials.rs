@@ -1,8 +1,10 @@
 //! Counts the packets that policies deny, and logs who sent them to whom.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weave_nftables::IpFamily;
 use weave_policy::nftables::MAX_DENIALS;
 use weave_policy::{Compiler, Connection, Decision, Direction, Protocol, evaluate};
 use weave_proto::local::status::DeniedPackets;
@@ -10,7 +12,8 @@ use weave_proto::text::abridged;
 
 use super::table::Denial;
 
-/// Maximum number of denied connections in the log for each reading. A pod that scans ports would fill the disk.
+/// Maximum number of denied connections in the log for each reading. A pod that scans ports would fill the
+/// disk.
 const MAX_LOGGED: usize = 10;
 /// Maximum number of counters. Further packets are counted together.
 const MAX_COUNTERS: usize = 1000;
@@ -24,34 +27,52 @@ const UNKNOWN_LABELS: &str = "unknown labels of a new pod";
 const NEARLY_FULL: usize = MAX_DENIALS as usize * 9 / 10;
 
 /// The identity of a denied connection.
-type Key = (Direction, IpAddr, IpAddr, Protocol, u16);
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectionKey {
+    direction: Direction,
+    source: IpAddr,
+    destination: IpAddr,
+    protocol: Protocol,
+    port: u16,
+}
+
+/// The labels of one counter in the status and the metrics.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct CounterKey {
+    /// The policies or the rule that denied the packets.
+    policy: String,
+    direction: Direction,
+    protocol: Protocol,
+    port: u16,
+}
 
 /// Counts denied packets by policy, direction and port.
 #[derive(Debug, Default)]
 pub(super) struct DenialCounter {
     /// The packets of each connection at the last reading.
-    seen: BTreeMap<Key, u64>,
-    /// Policy, direction, protocol and port, with the number of packets.
-    counts: BTreeMap<(String, Direction, Protocol, u16), u64>,
+    seen: BTreeMap<ConnectionKey, u64>,
+    /// The packets since the start.
+    counts: BTreeMap<CounterKey, u64>,
 }
 
 impl DenialCounter {
-    /// Adds the packets that were denied since the last reading, and logs new connections. `denials` are the kernel's current
-    /// counters.
+    /// Adds the packets that were denied since the last reading, and logs new connections. `denials` are the
+    /// kernel's current counters.
     pub(super) fn update(&mut self, denials: Vec<Denial>, compiler: &Compiler) {
         let mut seen = BTreeMap::new();
         let mut unlogged = 0;
         let mut logged = 0;
         for denial in denials {
             let Denial { direction, source, destination, protocol, port, packets } = denial;
-            let key = (direction, source, destination, protocol, port);
-            seen.insert(key, packets);
+            let key = ConnectionKey { direction, source, destination, protocol, port };
             // The kernel's counter restarts after some minutes without packets.
             let before = self.seen.get(&key).copied().filter(|before| *before <= packets);
+            seen.insert(key, packets);
             let new = packets - before.unwrap_or(0);
             if new == 0 {
                 continue;
             }
+
             let reason = reason(compiler, &denial);
             if before.is_none() && logged < MAX_LOGGED {
                 let source = name(compiler, source);
@@ -61,8 +82,9 @@ impl DenialCounter {
             } else if before.is_none() {
                 unlogged += 1;
             }
-            self.count((reason, direction, protocol, port), new);
+            self.count(CounterKey { policy: reason, direction, protocol, port }, new);
         }
+
         if unlogged > 0 {
             tracing::info!(connections = unlogged, "network policies denied further connections");
         }
@@ -70,33 +92,38 @@ impl DenialCounter {
     }
 
     /// Adds packets to a counter. If there are too many counters, a new key is counted under "others".
-    fn count(&mut self, key: (String, Direction, Protocol, u16), packets: u64) {
+    fn count(&mut self, key: CounterKey, packets: u64) {
         let has_room = self.counts.len() < MAX_COUNTERS || self.counts.contains_key(&key);
-        let (_, direction, protocol, _) = key;
-        let key = if has_room { key } else { ("others".to_owned(), direction, protocol, 0) };
+        let key = if has_room { key } else { CounterKey { policy: "others".to_owned(), port: 0, ..key } };
         *self.counts.entry(key).or_default() += packets;
     }
 
     /// Returns the counters since the start.
     pub(super) fn counts(&self) -> Vec<DeniedPackets> {
-        let counts = self.counts.iter().map(|((policy, direction, protocol, port), packets)| DeniedPackets {
-            policy: policy.clone(),
-            direction: direction.to_string(),
-            protocol: protocol.to_string(),
-            port: *port,
-            packets: *packets,
-        });
-        counts.collect()
+        let mut counts = Vec::new();
+        for (key, &packets) in &self.counts {
+            counts.push(DeniedPackets {
+                policy: key.policy.clone(),
+                direction: key.direction.to_string(),
+                protocol: key.protocol.to_string(),
+                port: key.port,
+                packets,
+            });
+        }
+        counts
     }
 }
 
-/// Returns a warning if one of the kernel's lists is nearly full. It names the source with more than a tenth of the entries that
-/// has the most. The kernel has one list per direction and family.
+/// Returns a warning if one of the kernel's lists is nearly full. It names the source with more than a tenth
+/// of the entries that has the most. The kernel has one list per direction and family.
 pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Option<String> {
-    let mut lists: BTreeMap<(Direction, bool), BTreeMap<IpAddr, usize>> = BTreeMap::new();
+    // The warning is about the first full list. Those of IPv6 come first.
+    let mut lists: BTreeMap<(Direction, Reverse<IpFamily>), BTreeMap<IpAddr, usize>> = BTreeMap::new();
     for Denial { direction, source, .. } in denials {
-        *lists.entry((*direction, source.is_ipv4())).or_default().entry(*source).or_default() += 1;
+        let list = lists.entry((*direction, Reverse(IpFamily::of(*source)))).or_default();
+        *list.entry(*source).or_default() += 1;
     }
+
     let by_source = lists.into_values().find(|list| list.values().sum::<usize>() >= NEARLY_FULL)?;
     let busiest = by_source.into_iter().max_by_key(|&(_, entries)| entries);
     let cause = match busiest.filter(|&(_, entries)| entries > NEARLY_FULL / 10) {
@@ -113,7 +140,8 @@ pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Opti
 pub fn denied_by(compiler: &Compiler, connection: &Connection<'_>) -> String {
     let Connection { source, destination, .. } = *connection;
     let verdict = evaluate(compiler.cluster(), connection);
-    let is_named = |address: Option<IpAddr>| address.is_some_and(|it| compiler.pod_name(it).is_some());
+    let is_named =
+        |address: Option<IpAddr>| address.is_some_and(|address| compiler.pod_name(address).is_some());
     let is_receiver_unknown = destination.pod.is_none() && is_named(destination.address);
     let is_sender_no_pod = source.pod.is_none() && !is_named(source.address);
     let blames_receiver = !verdict.ingress.is_allowed() || is_receiver_unknown || is_sender_no_pod;

@@ -1,13 +1,14 @@
-//! Enforces policies with domain names: opens the addresses that a pod gets from a trusted resolver, for that pod.
+//! Enforces policies with domain names: opens the addresses that a pod gets from a trusted resolver, for that
+//! pod.
 //!
 //! ```text
 //!   kernel ── held DNS packets ──▶ reader ── lookups ── answer ──▶ Resolutions ──▶ journal on the disk
 //!     ▲                              │                                  │
 //!     └──── releases the packet ◀────┘       PolicyTable ◀── openings ──┘
 //! ```
-//! A *resolution* is an address that a pod has got for a name. An *opening* is the element of a set in the kernel that lets the
-//! pod connect to it. The [`reader`] is a thread, so that no DNS packet waits for the engine's other work. It adds openings. The
-//! engine removes them, so they stay while no agent runs.
+//! A *resolution* is an address that a pod has got for a name. An *opening* is the element of a set in the
+//! kernel that lets the pod connect to it. The [`reader`] is a thread, so that no DNS packet waits for the
+//! engine's other work. It adds openings. The engine removes them, so they stay while no agent runs.
 
 pub(super) mod clock;
 mod journal;
@@ -35,14 +36,16 @@ use weave_state_files::data_dir::{DataFile, RESOLUTIONS};
 
 use self::clock::uptime;
 use self::reader::Reader;
-use self::shared::Shared;
+use self::shared::{ReaderError, Shared};
 use super::table::{Denial, PolicyTable};
 
-/// The longest time between two searches for expired resolutions. One that finds any makes the engine list all connections.
+/// The longest time between two searches for expired resolutions. One that finds any makes the engine list
+/// all connections.
 const MAX_EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How many seconds the status reports an error of the reader, or a pod that has reached its limit.
 const WARNING_SECONDS: u64 = 120;
-/// The most denied connections that are compared with the policies' names at a time. A scan of ports causes thousands.
+/// The most denied connections that are compared with the policies' names at a time. A scan of ports causes
+/// thousands.
 const MAX_JUDGED_DENIALS: usize = 100;
 
 /// The operator's settings for policies with domain names.
@@ -65,7 +68,8 @@ pub(super) struct Domains {
     reader: Option<Reader>,
     /// Why the reader is needed but does not run.
     start_error: Option<String>,
-    /// A pod that was denied a connection which a name could allow, and that no trusted resolver has answered.
+    /// A pod that was denied a connection which a name could allow, and that no trusted resolver has
+    /// answered.
     unanswered_pod: Option<String>,
     next_expiry: Instant,
 }
@@ -117,8 +121,8 @@ impl Domains {
 
     /// Reads the answers that these rules need, or stops reading.
     ///
-    /// After a start, the engine calls this with the saved policies. So the rules that the last run has left in the kernel get
-    /// new openings before the API server has answered.
+    /// After a start, the engine calls this with the saved policies. So the rules that the last run has left
+    /// in the kernel get new openings before the API server has answered.
     pub(super) fn follow(&mut self, ruleset: &Ruleset) {
         self.shared.assume(ruleset);
         if ruleset.domain_sets.is_empty() {
@@ -132,7 +136,8 @@ impl Domains {
         }
     }
 
-    /// Makes the kernel enforce the compiler's rules, with their openings. Returns whether anything has changed.
+    /// Makes the kernel enforce the compiler's rules, with their openings. Returns whether anything has
+    /// changed.
     pub(super) fn apply(&self, compiler: &mut Compiler) -> io::Result<bool> {
         if compiler.ruleset().domain_sets.is_empty() {
             // Most nodes have no such policy, and need no copy of the ruleset.
@@ -140,7 +145,8 @@ impl Domains {
             return lock(&self.shared.table).apply(compiler.ruleset());
         }
         let mut ruleset = compiler.ruleset().clone();
-        // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all policies.
+        // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all
+        // policies.
         if self.reader.is_some() {
             ruleset.resolvers = self.resolvers(compiler);
         }
@@ -149,9 +155,13 @@ impl Domains {
 
     fn resolvers(&self, compiler: &Compiler) -> BTreeSet<IpAddr> {
         let usual = &compiler.cluster().resolvers;
-        let mut trusted =
-            if self.options.resolvers.is_empty() { usual } else { &self.options.resolvers }.clone();
-        // If the agent's DNS server is trusted at the node's address, it is also trusted at the address that all nodes share.
+        let mut trusted = self.options.resolvers.clone();
+        if trusted.is_empty() {
+            trusted.clone_from(usual);
+        }
+
+        // If the agent's DNS server is trusted at the node's address, it is also trusted at the address that
+        // all nodes share.
         let is_agent = |address: &IpAddr| compiler.endpoint(*address).node.is_some();
         if usual.contains(&DNS_ADDRESS.into()) && trusted.intersection(usual).any(is_agent) {
             trusted.insert(DNS_ADDRESS.into());
@@ -161,18 +171,15 @@ impl Domains {
 
     /// Searches the denied connections for a pod that gets its addresses where the agent does not see them.
     pub(super) fn handle_denials(&mut self, denials: &[Denial], compiler: &Compiler) {
-        let unanswered = denials.iter().filter(|denial| {
-            denial.direction == Direction::Egress
-                && lock(&self.shared.resolutions).lacks_answers(denial.source)
-        });
-        self.unanswered_pod = unanswered.take(MAX_JUDGED_DENIALS).find_map(|denial| {
-            let source = compiler.endpoint(denial.source);
-            let destination = compiler.endpoint(denial.destination);
-            let connection = Connection { source, destination, protocol: denial.protocol, port: denial.port };
-            let needs_name =
-                destination.pod.is_none() && !allowing_domains(compiler.cluster(), &connection).is_empty();
-            if needs_name { compiler.pod_name(denial.source).map(ToString::to_string) } else { None }
-        });
+        let judged =
+            denials.iter().filter(|denial| self.is_from_unanswered_pod(denial)).take(MAX_JUDGED_DENIALS);
+        let mut needing_names = judged.filter(|denial| could_name_allow(denial, compiler));
+        self.unanswered_pod =
+            needing_names.find_map(|denial| compiler.pod_name(denial.source)).map(ToString::to_string);
+    }
+
+    fn is_from_unanswered_pod(&self, denial: &Denial) -> bool {
+        denial.direction == Direction::Egress && lock(&self.shared.resolutions).lacks_answers(denial.source)
     }
 
     /// Returns the reasons for which pods may not reach the names that their policies allow.
@@ -185,24 +192,28 @@ impl Domains {
             let text = "domain names in network policies match nothing, because no DNS server is known as trusted: \
                         set WEAVE_POLICY_RESOLVERS to the addresses that pods ask";
             found.push(format!("{text} {HOW_TO_SET}"));
-        } else if let (Some(_), Some(pod)) = (&self.reader, &self.unanswered_pod) {
+        } else if self.reader.is_some()
+            && let Some(pod) = &self.unanswered_pod
+        {
             let trusted = Vec::from_iter(self.resolvers(compiler).iter().map(ToString::to_string)).join(",");
             found.push(format!(
                 "domain names allow nothing for {pod} yet, because no trusted DNS server ({trusted}) has answered it: let \
                  it ask one of them (Docker: --dns), or list them and its server in WEAVE_POLICY_RESOLVERS {HOW_TO_SET}"
             ));
         }
+
         let since = uptime().saturating_sub(WARNING_SECONDS);
         if let Some(name) = lock(&self.shared.resolutions).refused_name(since) {
             found.push(format!(
                 "{name} has an address in the pods' range, which no outside name opens: to allow a pod, select it by its labels"
             ));
         }
-        if let Some((time, error)) = &*lock(&self.shared.last_error)
+        if let Some(ReaderError { uptime: time, text: error }) = &*lock(&self.shared.last_error)
             && *time >= since
         {
             found.push(format!("network policies may deny connections to allowed domain names: {error}"));
         }
+
         let name = |pod| compiler.pod_name(pod).map_or_else(|| format!("{pod}"), ToString::to_string);
         let full: Vec<_> = lock(&self.shared.resolutions).full_pods(since).map(name).collect();
         if !full.is_empty() {
@@ -213,4 +224,12 @@ impl Domains {
         }
         if found.is_empty() { None } else { Some(found.join("; ")) }
     }
+}
+
+/// Returns whether a domain name in a policy would allow a denied connection, if the pod had resolved it.
+fn could_name_allow(denial: &Denial, compiler: &Compiler) -> bool {
+    let source = compiler.endpoint(denial.source);
+    let destination = compiler.endpoint(denial.destination);
+    let connection = Connection { source, destination, protocol: denial.protocol, port: denial.port };
+    destination.pod.is_none() && !allowing_domains(compiler.cluster(), &connection).is_empty()
 }

@@ -5,18 +5,20 @@
 //!   CNI ADD and DEL ───────────┤── Compiler ── Ruleset ── PolicyTable ── kernel
 //!   peers' new pods ───────────┘
 //! ```
-//! An ADD is answered when the kernel has the pod's rules. The kernel reports each change of another program, and the task
-//! restores the rules. After each change of the rules, the task *cuts* (stops) the existing connections that they forbid.
+//! An ADD is answered when the kernel has the pod's rules. The kernel reports each change of another program,
+//! and the task restores the rules. After each change of the rules, the task *cuts* (stops) the existing
+//! connections that they forbid.
 //!
-//! After a start, the kernel keeps the rules of the last run until the API server has listed the policies. The policies that
-//! the last run saved on the disk are used in two cases: the kernel has lost its rules, or an ADD has waited `LISTS_TIMEOUT`.
+//! After a start, the kernel keeps the rules of the last run until the API server has listed the policies.
+//! The policies that the last run saved on the disk are used in two cases: the kernel has lost its rules, or
+//! an ADD has waited `LISTS_TIMEOUT`.
 
+mod handle;
 mod paced_job;
 mod startup;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,93 +26,42 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 use weave_kernel::Netlink;
 use weave_os::sync::lock;
-use weave_policy::{
-    Change, ClusterState, Compiler, DomainName, ObjectName, Packet, Resolution, Resolutions, Update, ipv4,
-    nftables,
-};
+use weave_policy::{Change, ClusterState, Compiler, ObjectName, Packet, Update, ipv4, nftables};
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
-use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_proto::{Cidr, Names};
 use weave_reporting::notes::{Notes, ProblemKind};
 
+use self::handle::{ATTACH_TIMEOUT, Request};
+pub use self::handle::{EnforceError, PolicyHandle};
 use self::paced_job::{PacedJob, Pause};
-use self::startup::Startup;
+use self::startup::{LastRun, Startup};
 use super::containers::ContainerNames;
 use super::cut::{CutResult, cut_forbidden};
 use super::denials::{DenialCounter, full_list_warning};
-use super::domains::{DomainOptions, Domains, clock};
-use super::gate::AttachGate;
+use super::domains::{DomainOptions, Domains};
 use super::ipv6_gaps;
-use super::saved::SavedState;
+use super::saved::{Changed, SavedState};
 use super::table::PolicyTable;
 use super::warnings::{Enforcement, IPVS_DEVICE, UnknownPods};
 use crate::net::{FirewallWatch, Pods, own};
 
-/// How long an ADD waits for the policies.
-const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between two searches for existing connections that the policies forbid. With many connections, a search takes
-/// long. It may use a tenth of a processor.
+/// The pause between two searches for existing connections that the policies forbid. With many connections, a
+/// search takes long. It may use a tenth of a processor.
 const CUT_PAUSE: Pause = Pause { min: Duration::from_millis(500), cost_factor: 9 };
 /// How often the counters of denied connections are read.
 const DENIALS_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the kernel's rules are compared with the policies if the kernel reports no change.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
-/// The pause between two comparisons, so that a program that keeps deleting the rules cannot occupy a processor.
+/// The pause between two comparisons, so that a program that keeps deleting the rules cannot occupy a
+/// processor.
 const VERIFY_PAUSE: Pause = Pause { min: Duration::from_millis(100), cost_factor: 1 };
 /// Changes that are compiled together if they have queued up.
 const MAX_BATCH: usize = 1024;
-
-/// Why the kernel does not have the rules that a request has asked for.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EnforceError {
-    /// No policies are known.
-    #[error("the API server has not listed the network policies yet: `weave status` shows the reason")]
-    PoliciesNotListed,
-    /// The [`AttachGate`] is closed.
-    #[error(
-        "the agent is still listing the pods that network policies select, which takes a while in a large \
-         cluster: the kubelet tries again, and `weave status` shows errors of the list"
-    )]
-    PodsNotListed,
-    /// The kernel has refused the rules, for this reason.
-    #[error("cannot enforce network policies: {0}")]
-    Refused(String),
-    /// The task has ended, which it does only with the agent.
-    #[error("the agent is stopping")]
-    Stopping,
-}
-
-/// Access to the task that enforces network policies. Without a task, all functions do nothing.
-#[derive(Debug, Clone, Default)]
-pub struct PolicyHandle {
-    connection: Option<Connection>,
-    gate: AttachGate,
-}
-
-#[derive(Debug, Clone)]
-struct Connection {
-    requests: mpsc::Sender<Request>,
-    status: watch::Receiver<PolicyStatus>,
-    resolutions: Arc<Mutex<Resolutions>>,
-}
-
-enum Request {
-    /// A new pod and its UID.
-    Attach(PodPort, Option<String>, oneshot::Sender<Result<(), EnforceError>>),
-    Detach(String),
-    /// All objects of an agent without Kubernetes.
-    Containers(Box<ClusterState>, ContainerNames, oneshot::Sender<Result<(), EnforceError>>),
-    /// All pods of this node, as of some moments ago.
-    List(Vec<PodPort>),
-    /// The IPv6 addresses of pods.
-    Ipv6(Option<Ipv6Range>, oneshot::Sender<io::Result<bool>>),
-    /// Calls the function with the known objects.
-    Read(Box<dyn FnOnce(&Compiler) + Send>),
-}
 
 /// The sources of changes, besides the [`PolicyHandle`].
 #[derive(Debug)]
@@ -123,123 +74,6 @@ pub struct Inputs {
     pub new_pods: mpsc::Sender<Vec<PodAddress>>,
     /// Warnings for the status.
     pub notes: Notes,
-}
-
-impl PolicyHandle {
-    /// Returns when the kernel has the rules for a new pod.
-    ///
-    /// # Errors
-    /// Returns an error if the policies are not known or the kernel refuses them. The pod must not start then.
-    pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
-        if pod.pod.is_none() {
-            // The policies of a cluster apply only to its pods.
-            return Ok(());
-        }
-        self.attach_container(pod, uid).await
-    }
-
-    /// Like [`Self::attach`], but also for a container that is no pod of Kubernetes.
-    pub async fn attach_container(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
-        let Some(Connection { requests, .. }) = &self.connection else { return Ok(()) };
-        let deadline = Instant::now() + ATTACH_TIMEOUT;
-        timeout_at(deadline, self.gate.pass()).await.map_err(|_| EnforceError::PodsNotListed)?;
-        let (reply, committed) = oneshot::channel();
-        requests.send(Request::Attach(pod, uid, reply)).await.map_err(|_| EnforceError::Stopping)?;
-        match timeout_at(deadline, committed).await {
-            Ok(result) => result.map_err(|_| EnforceError::Stopping)?,
-            Err(_) => Err(EnforceError::PoliciesNotListed),
-        }
-    }
-
-    /// Replaces all objects of an agent without Kubernetes in one step. Returns when the kernel has their rules. From then on,
-    /// the rules isolate each container that `names` lacks.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel refuses the rules. The task tries again by itself.
-    pub async fn set_containers(
-        &self,
-        cluster: ClusterState,
-        names: ContainerNames,
-    ) -> Result<(), EnforceError> {
-        let (reply, committed) = oneshot::channel();
-        self.send(Request::Containers(Box::new(cluster), names, reply)).await;
-        committed.await.map_err(|_| EnforceError::Stopping)?
-    }
-
-    /// Returns the gate at which [`Self::attach`] waits.
-    pub const fn gate(&self) -> &AttachGate {
-        &self.gate
-    }
-
-    /// Removes the rules of a pod that is gone.
-    pub async fn detach(&self, host_interface: String) {
-        self.send(Request::Detach(host_interface)).await;
-    }
-
-    /// Sets the pods of this node. This may be some moments old: it does not undo a later [`Self::attach`].
-    pub async fn list(&self, pods: Vec<PodPort>) {
-        self.send(Request::List(pods)).await;
-    }
-
-    /// Sets the IPv6 addresses of pods. When this returns, no packet with these addresses bypasses the policies.
-    ///
-    /// Returns true if the kernel's rules were made for another IPv6 range. The next rules drop the packets of that old range.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel refuses. The node must not forward IPv6 then.
-    pub async fn set_ipv6(&self, range: Option<Ipv6Range>) -> io::Result<bool> {
-        if self.connection.is_none() {
-            return Ok(false);
-        }
-        let (reply, result) = oneshot::channel();
-        self.send(Request::Ipv6(range, reply)).await;
-        result.await.map_err(|_| io::Error::other("the agent is stopping"))?
-    }
-
-    /// Returns what the function returns for the known objects. `None` if policies are not enforced.
-    pub async fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Compiler) -> T + Send + 'static,
-    ) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
-        let read = |compiler: &Compiler| drop(reply.send(read(compiler)));
-        self.send(Request::Read(Box::new(read))).await;
-        answer.await.ok()
-    }
-
-    /// Returns the domain names for which a pod of this node has got an address. Those that its policies allow come first.
-    pub fn domain_names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
-        self.connection.as_ref().map(|it| lock(&it.resolutions).names(pod, address)).unwrap_or_default()
-    }
-
-    /// Returns the valid resolutions of each pod of this node whose policies have domain names. Times are seconds since 1970.
-    pub async fn resolutions(&self) -> BTreeMap<ObjectName, Vec<Resolution>> {
-        let Some(connection) = &self.connection else { return BTreeMap::new() };
-        let mut by_address = lock(&connection.resolutions).valid_by_pod();
-        let boot_time = clock::boot_time();
-        for resolution in by_address.values_mut().flatten() {
-            resolution.expires += boot_time;
-        }
-        let name_pods = |compiler: &Compiler| {
-            let named = by_address
-                .into_iter()
-                .filter_map(|(pod, list)| Some((compiler.pod_name(pod)?.clone(), list)));
-            named.collect()
-        };
-        self.read(name_pods).await.unwrap_or_default()
-    }
-
-    /// Returns the status. `None` if policies are not enforced.
-    pub fn status(&self) -> Option<PolicyStatus> {
-        Some(self.connection.as_ref()?.status.borrow().clone())
-    }
-
-    async fn send(&self, request: Request) {
-        if let Some(Connection { requests, .. }) = &self.connection {
-            // The task ends only with the agent.
-            let _ = requests.send(request).await;
-        }
-    }
 }
 
 /// Enforces the policies.
@@ -275,7 +109,8 @@ pub struct PolicyEngine {
 }
 
 impl PolicyEngine {
-    /// Creates the task, with the policies that were last known in `data_dir`. Must be called in a tokio runtime.
+    /// Creates the task, with the policies that were last known in `data_dir`. Must be called in a tokio
+    /// runtime.
     ///
     /// # Errors
     /// Returns an error if there is no access to the kernel's rules.
@@ -286,14 +121,19 @@ impl PolicyEngine {
         // Kubernetes would never replace the ranges that a run with a folder of policies has saved.
         let cluster = cluster.map(|saved| ClusterState { container_ranges: None, ..saved });
         let now = Instant::now();
+
         let table = PolicyTable::open()?;
         let table_watch = table.watch()?;
         let has_earlier_rules = table.exists()?;
         let table = Arc::new(Mutex::new(table));
+
         let engine = Self {
             requests,
             inputs,
-            startup: Startup::new(cluster.is_some(), has_earlier_rules, now),
+            startup: Startup::new(
+                LastRun { has_saved_policies: cluster.is_some(), has_rules: has_earlier_rules },
+                now,
+            ),
             compiler: Compiler::new(cluster.unwrap_or_default()).with_names(names),
             table_watch,
             domains: Domains::new(data_dir, &notes, Arc::clone(&table)),
@@ -314,12 +154,14 @@ impl PolicyEngine {
             unknown_pods: UnknownPods::default(),
             status: watch::Sender::default(),
         };
+
         let resolutions = Arc::clone(engine.domains.resolutions());
-        let connection = Connection { requests: sender, status: engine.status.subscribe(), resolutions };
-        Ok((engine, PolicyHandle { connection: Some(connection), gate: AttachGate::default() }))
+        let handle = PolicyHandle::new(sender, engine.status.subscribe(), resolutions);
+        Ok((engine, handle))
     }
 
-    /// Applies the policies to multicast between the pods of `range`, too. Until they are known, the kernel drops it.
+    /// Applies the policies to multicast between the pods of `range`, too. Until they are known, the kernel
+    /// drops it.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses.
@@ -383,17 +225,17 @@ impl PolicyEngine {
 
     fn on_announced(&mut self, pod: &PodAddress) {
         self.compiler.announce(pod.address, ObjectName::new(&pod.namespace, &pod.name));
-        self.schedule_save(false);
+        self.schedule_save(Changed::Pods);
     }
 
     fn handle(&mut self, request: Request) {
         match request {
-            Request::Attach(pod, uid, reply) => {
+            Request::Attach { pod, uid, reply } => {
                 self.pods.attach(&pod);
                 self.update_attached();
                 if let Some(address) = ipv4(pod.address) {
                     self.compiler.set_sandbox_uid(address, uid);
-                    self.schedule_save(false);
+                    self.schedule_save(Changed::Pods);
                 }
                 self.announce(std::slice::from_ref(&pod));
                 self.waiting.push(reply);
@@ -403,7 +245,7 @@ impl PolicyEngine {
                 self.pods.detach(&host_interface, Instant::now());
                 self.update_attached();
             }
-            Request::Containers(cluster, names, reply) => {
+            Request::Containers { cluster, names, reply } => {
                 self.container_names = Some(names);
                 for change in Change::to_reach(*cluster) {
                     self.update(change);
@@ -425,10 +267,11 @@ impl PolicyEngine {
         }
     }
 
-    /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster without policies.
-    fn schedule_save(&mut self, has_new_policies: bool) {
+    /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster
+    /// without policies.
+    fn schedule_save(&mut self, changed: Changed) {
         if self.startup.has_policies() {
-            self.saved.mark_changed(has_new_policies);
+            self.saved.mark_changed(changed);
         }
     }
 
@@ -462,28 +305,31 @@ impl PolicyEngine {
         self.startup.on_change(&change);
         let is_first = is_policy && self.compiler.cluster().policies.is_empty();
         let is_list_of_pods = matches!(change, Change::Pods(Update::All(_)));
+
         if self.compiler.update(change) && had_policies {
-            self.schedule_save(is_policy);
+            self.schedule_save(if is_policy { Changed::Policies } else { Changed::Pods });
         }
         if is_list_of_pods {
-            // The pages of this list and the former list are freed, and have left megabytes of unused memory in the heap.
+            // The pages of this list and the former list are freed, and have left megabytes of unused memory
+            // in the heap.
             weave_kernel::sys::release_free_memory();
         }
         if is_first {
             // No pod was announced while the cluster had no policy.
             self.announce(&self.pods.current());
         }
+
         if self.startup.has_all_lists() {
             // Empty lists change nothing, but the next run must know that there are no policies.
             if !had_policies {
-                self.saved.mark_changed(true);
+                self.saved.mark_changed(Changed::Policies);
             }
             self.inputs.notes.set(ProblemKind::MissingPolicies, None);
         }
     }
 
-    /// Announces these pods' addresses to the other nodes, because the API server may take seconds to report them. Skips those
-    /// that it already reports.
+    /// Announces these pods' addresses to the other nodes, because the API server may take seconds to report
+    /// them. Skips those that it already reports.
     fn announce(&self, pods: &[PodPort]) {
         let mut addresses = Vec::new();
         for pod in pods {
@@ -514,6 +360,7 @@ impl PolicyEngine {
                 "the API server has not listed all objects yet, so the last known network policies are in force"
             );
         }
+
         if self.verify_job.is_due(now) {
             self.verify(now);
         }
@@ -524,12 +371,14 @@ impl PolicyEngine {
         if self.startup.has_pods() {
             self.domains.follow(self.compiler.ruleset());
         }
+
         if self.startup.may_enforce() {
             self.apply(now);
             if self.cut_job.is_due(now) {
                 self.cut();
             }
         }
+
         if self.denials_due <= now {
             self.denials_due = now + DENIALS_INTERVAL;
             self.read_denials();
@@ -559,14 +408,17 @@ impl PolicyEngine {
         let notes = &self.inputs.notes;
         let is_overdue = self.startup.lacks_policies_after(ATTACH_TIMEOUT, now);
         let missing = "no pod can start, because the API server has not listed the network policies yet";
-        notes.set(ProblemKind::MissingPolicies, is_overdue.then(|| missing.to_owned()));
+        notes.set(ProblemKind::MissingPolicies, if is_overdue { Some(missing.to_owned()) } else { None });
+
         if self.container_names.is_none() {
             notes.set(ProblemKind::UnknownPods, self.unknown_pods.update(self.compiler.unknown_pods(), now));
         }
+
         self.enforcement.has_ipvs =
             !self.compiler.cluster().policies.is_empty() && own::has_device(IPVS_DEVICE);
         notes.set(ProblemKind::DomainNames, self.domains.warning(&self.compiler));
         notes.set(ProblemKind::PolicyEnforcement, self.enforcement.warning(now));
+
         let ipv6 = self.compiler.ruleset().ipv6;
         notes.set(
             ProblemKind::Ipv6Gaps,
@@ -574,7 +426,8 @@ impl PolicyEngine {
         );
     }
 
-    /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again and reports it.
+    /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again
+    /// and reports it.
     fn verify(&mut self, now: Instant) {
         let start = processor_time();
         let was_restored = lock(&self.table).verify();
@@ -596,21 +449,25 @@ impl PolicyEngine {
     /// Brings the rules into the kernel, and answers the ADDs that wait for them.
     fn apply(&mut self, now: Instant) {
         let result = self.domains.apply(&mut self.compiler);
-        let error = result.as_ref().err().map(|error| EnforceError::Refused(error.to_string()));
-        if error.is_some() {
+        let outcome = match &result {
+            Ok(_) => Ok(()),
+            Err(error) => Err(EnforceError::Refused(error.to_string())),
+        };
+        if outcome.is_err() {
             self.errors += 1;
         }
         if !matches!(result, Ok(false)) {
             self.cut_job.request(now);
             self.publish();
         }
+
         if self.startup.may_start_pods() {
             for reply in self.waiting.drain(..) {
                 // The ADD may have given up.
-                let _ = reply.send(error.clone().map_or(Ok(()), Err));
+                let _ = reply.send(outcome.clone());
             }
         }
-        self.inputs.notes.set(ProblemKind::RefusedRules, error.as_ref().map(ToString::to_string));
+        self.inputs.notes.set(ProblemKind::RefusedRules, outcome.as_ref().err().map(ToString::to_string));
     }
 
     fn publish(&mut self) {
@@ -659,8 +516,8 @@ impl PolicyEngine {
     }
 }
 
-/// Returns the processor time that this thread has used. Unlike the clock, it stands still while the agent is paused or
-/// throttled. So a pause does not postpone the next comparison or search.
+/// Returns the processor time that this thread has used. Unlike the clock, it stands still while the agent is
+/// paused or throttled. So a pause does not postpone the next comparison or search.
 fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

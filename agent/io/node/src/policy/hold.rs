@@ -1,8 +1,9 @@
 //! Delays the first packets of a container until the rules for its labels are in the kernel.
 //!
-//! Docker and podman report the labels only after the container has started. The policies drop its packets until then, and a
-//! resolver repeats a lost question only after seconds. So the table `inet weave_hold` passes these packets to a queue of
-//! netfilter. A released packet still meets all policies. So does a packet that is not held, whatever fails here.
+//! Docker and podman report the labels only after the container has started. The policies drop its packets
+//! until then, and a resolver repeats a lost question only after seconds. So the table `inet weave_hold`
+//! passes these packets to a queue of netfilter. A released packet still meets all policies. So does a packet
+//! that is not held, whatever fails here.
 //!
 //! The table and the thread that reads the queue exist only while containers start.
 
@@ -32,8 +33,12 @@ const SETS: [(IpFamily, &str); 2] = [(IpFamily::V4, "sources"), (IpFamily::V6, "
 const MAX_PACKETS: usize = 256;
 /// How often the thread checks whether packets are due.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long the table stays after its last use. Its deletion drops the packets in all queues, such as the first DNS answer.
+/// How long the table stays after its last use. Its deletion drops the packets in all queues, such as the
+/// first DNS answer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Where the source address is in the header of a packet.
+const IPV4_SOURCE_AT: usize = 12;
+const IPV6_SOURCE_AT: usize = 8;
 
 /// Holds the packets from some addresses. Dropping it removes the table.
 #[derive(Debug, Default)]
@@ -56,7 +61,8 @@ struct HeldSource {
 }
 
 impl PacketHold {
-    /// Holds the packets from these addresses. Releases those from all others after `delay`, and reports a failure of that in `notes`.
+    /// Holds the packets from these addresses. Releases those from all others after `delay`, and reports a
+    /// failure of that in `notes`.
     ///
     /// # Errors
     /// Returns an error if the kernel cannot queue packets, or another program reads the queue.
@@ -72,7 +78,11 @@ impl PacketHold {
                 .spawn(move || read_queue(queue, &shared, &notes))?;
             *table = Some(created);
         }
-        table.as_mut().map_or(Ok(()), |table| table.set(addresses, Instant::now() + delay))
+
+        match table.as_mut() {
+            Some(table) => table.set(addresses, Instant::now() + delay),
+            None => Ok(()),
+        }
     }
 }
 
@@ -96,10 +106,12 @@ fn read_queue(queue: PacketQueue, shared: &Mutex<Option<HoldTable>>, notes: &Not
             );
             notes.set(ProblemKind::FirstPackets, Some(warning));
         }
+
         if table.last_used.elapsed() > IDLE_TIMEOUT {
             *slot = None;
             // The next table can bind the queue as soon as the lock is free.
-            return drop(queue);
+            drop(queue);
+            return;
         }
     }
 }
@@ -114,15 +126,20 @@ impl HoldTable {
 
     /// Writes the table with empty sets.
     fn write_table(&self) -> io::Result<()> {
-        let rules =
-            SETS.map(|(family, set)| Rule::new().ip(family).within([family.source()], set).queue(QUEUE));
+        let mut sets = Vec::new();
+        let mut rules = Vec::new();
+        for (family, set) in SETS {
+            sets.push(Set::new(set, vec![KeyField::address(family)]));
+            rules.push(Rule::new().ip(family).within([family.source()], set).queue(QUEUE));
+        }
+
         let hook = Some(BaseHook::filter(Hook::Prerouting, PRIORITY));
         let table = Table {
             table_family: TableFamily::Inet,
             name: HOLD_TABLE,
             counters: Vec::new(),
-            sets: SETS.map(|(family, set)| Set::new(set, vec![KeyField::address(family)])).into(),
-            chains: vec![Chain { name: "prerouting".into(), hook, rules: rules.into() }],
+            sets,
+            chains: vec![Chain { name: "prerouting".into(), hook, rules }],
         };
         let mut batch = Batch::new();
         batch.replace_table(&table, |_| []);
@@ -133,6 +150,7 @@ impl HoldTable {
         for source in self.sources.values_mut() {
             source.release_at.get_or_insert(release_at);
         }
+
         let count_before = self.sources.len();
         for &address in addresses {
             self.sources.entry(address).or_default().release_at = None;
@@ -152,14 +170,20 @@ impl HoldTable {
         if count_before > 0 {
             self.last_used = now;
         }
+
         if let Some(HeldPacket { id, bytes, .. }) = packet {
             match source_address(&bytes).and_then(|address| self.sources.get_mut(&address)) {
                 Some(source) if source.packets.len() < MAX_PACKETS => source.packets.push(id),
                 Some(_) | None => queue.release_only(id)?,
             }
         }
-        for (_, source) in self.sources.extract_if(.., |_, it| it.release_at.is_some_and(|due| due <= now)) {
-            source.packets.into_iter().try_for_each(|id| queue.release_only(id))?;
+
+        for (_, source) in
+            self.sources.extract_if(.., |_, source| source.release_at.is_some_and(|due| due <= now))
+        {
+            for id in source.packets {
+                queue.release_only(id)?;
+            }
         }
         if self.sources.len() < count_before { self.write_sets() } else { Ok(()) }
     }
@@ -188,9 +212,12 @@ impl Drop for HoldTable {
 
 /// Returns the source address in a packet's header of IPv4 or IPv6.
 fn source_address(packet: &[u8]) -> Option<IpAddr> {
-    if packet.first()? >> 4 == 4 {
-        packet.get(12..)?.first_chunk::<4>().map(|&bytes| bytes.into())
+    let version = packet.first()? >> 4;
+    if version == 4 {
+        let octets: [u8; 4] = *packet.get(IPV4_SOURCE_AT..)?.first_chunk()?;
+        Some(octets.into())
     } else {
-        packet.get(8..)?.first_chunk::<16>().map(|&bytes| bytes.into())
+        let octets: [u8; 16] = *packet.get(IPV6_SOURCE_AT..)?.first_chunk()?;
+        Some(octets.into())
     }
 }

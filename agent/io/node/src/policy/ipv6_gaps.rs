@@ -1,32 +1,58 @@
 //! Finds rules that deny an IPv4 network, and that pods bypass by IPv6.
 //!
-//! A network in a policy applies only to its own family. Its *twin* has the same hosts in IPv6. The twin is known only for all
-//! addresses, and for those of pods. Other networks may have no IPv6, so they cause no warning.
+//! A network in a policy applies only to its own family. Its *twin* has the same hosts in IPv6. The twin is
+//! known only for all addresses, and for those of pods. Other networks may have no IPv6, so they cause no
+//! warning.
 
 use weave_policy::{Action, ClusterState, Peer, PodSelector, Policy, Rule};
 use weave_proto::{Cidr, Ipv6Range};
 
-/// Returns a warning about the first denied network whose twin no rule names. `range` has the IPv6 addresses of pods.
+/// Returns a warning about the first denied network whose twin no rule names. `range` has the IPv6 addresses
+/// of pods.
 pub(super) fn warning(cluster: &ClusterState, range: Ipv6Range) -> Option<String> {
-    // Only ClusterNetworkPolicies deny. They have no namespace, so they sort first.
-    let policies = || cluster.policies.values().take_while(|policy| policy.namespace.is_empty());
-    let rules =
-        || policies().flat_map(|policy| policy.egress.iter().flatten().map(move |rule| (policy, rule)));
-    rules().filter(|(_, rule)| rule.action == Action::Deny).find_map(|(policy, denial)| {
-        let (network, twin) = networks(denial)
-            .filter_map(|network| Some((network, twin(network, range)?)))
-            .find(|&(_, twin)| !rules().any(|other| decides(other, (policy, denial), twin)))?;
-        Some(format!(
-            "{policy} denies {network}, but pods reach the same hosts by IPv6: add \"{twin}\" to the networks of that rule"
-        ))
-    })
+    let rules = cluster_egress_rules(cluster);
+    for denial in rules.iter().filter(|egress| egress.rule.action == Action::Deny) {
+        for network in networks(denial.rule) {
+            let Some(twin) = twin(network, range) else { continue };
+            if rules.iter().any(|other| decides(other, denial, twin)) {
+                continue;
+            }
+            let policy = denial.policy;
+            return Some(format!(
+                "{policy} denies {network}, but pods reach the same hosts by IPv6: add \"{twin}\" to the \
+                 networks of that rule"
+            ));
+        }
+    }
+    None
 }
 
-/// Returns whether a rule decides on `twin` for the pods and ports of `denial`. With Accept or Pass, the operator wants the gap.
-fn decides((policy, rule): (&Policy, &Rule), denial: (&Policy, &Rule), twin: Cidr) -> bool {
-    (policy.subject == denial.0.subject || policy.subject == PodSelector::default())
-        && (rule.ports.is_none() || rule.ports == denial.1.ports)
-        && networks(rule).any(|network| network.contains(twin.first()) && network.contains(twin.last()))
+/// An egress rule, and the policy that has it.
+struct EgressRule<'a> {
+    policy: &'a Policy,
+    rule: &'a Rule,
+}
+
+/// Returns the egress rules of ClusterNetworkPolicies. No other policy denies.
+fn cluster_egress_rules(cluster: &ClusterState) -> Vec<EgressRule<'_>> {
+    let mut rules = Vec::new();
+    // These policies have no namespace, so they sort first.
+    for policy in cluster.policies.values().take_while(|policy| policy.namespace.is_empty()) {
+        let Some(egress) = &policy.egress else { continue };
+        rules.extend(egress.iter().map(|rule| EgressRule { policy, rule }));
+    }
+    rules
+}
+
+/// Returns whether a rule decides on `twin` for the pods and ports of `denial`. With Accept or Pass, the
+/// operator wants the gap.
+fn decides(other: &EgressRule<'_>, denial: &EgressRule<'_>, twin: Cidr) -> bool {
+    let subject = &other.policy.subject;
+    let covers_pods = *subject == denial.policy.subject || *subject == PodSelector::default();
+    let covers_ports = other.rule.ports.is_none() || other.rule.ports == denial.rule.ports;
+    covers_pods
+        && covers_ports
+        && networks(other.rule).any(|network| network.contains(twin.first()) && network.contains(twin.last()))
 }
 
 fn networks(rule: &Rule) -> impl Iterator<Item = Cidr> {
@@ -36,6 +62,7 @@ fn networks(rule: &Rule) -> impl Iterator<Item = Cidr> {
     })
 }
 
+/// Returns the IPv6 network with the same hosts as an IPv4 network. `None` if it is unknown.
 fn twin(network: Cidr, range: Ipv6Range) -> Option<Cidr> {
     if network.first().is_ipv6() {
         return None;
@@ -43,6 +70,7 @@ fn twin(network: Cidr, range: Ipv6Range) -> Option<Cidr> {
     if network.prefix() == 0 {
         return Cidr::containing(range.cidr().first(), 0);
     }
+
     let has = |address| range.ipv4(address).is_some_and(|ipv4| network.contains(ipv4.into()));
     if has(range.cidr().first()) && has(range.cidr().last()) {
         Some(range.cidr())

@@ -1,4 +1,5 @@
-//! Keeps the last known policies on the disk, so that they are in force after a reboot without the API server.
+//! Keeps the last known policies on the disk, so that they are in force after a reboot without the API
+//! server.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,9 +21,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time until the next attempt while a write is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Bytes that are written per second on average. In a large cluster, the file has several megabytes, and pods change all the
-/// time.
+/// Bytes that are written per second on average. In a large cluster, the file has several megabytes, and pods
+/// change all the time.
 const BYTES_PER_SECOND: u64 = 50_000;
+
+/// A changed policy waits only a tenth of the pause between two writes.
+const POLICY_SPEEDUP: u32 = 10;
+
+/// The part of the state that has changed.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Changed {
+    Policies,
+    /// Pods, or other objects that policies select.
+    Pods,
+}
 
 /// The file, and whether it is up to date.
 #[derive(Debug)]
@@ -63,27 +75,29 @@ impl SavedState {
     }
 
     /// Schedules a write after a change. Policies are written sooner than pods, because they change rarely.
-    pub(super) fn mark_changed(&mut self, has_new_policies: bool) {
-        // This pause after a write limits the average rate to `BYTES_PER_SECOND`. A changed policy waits only a tenth of the
-        // pause.
+    pub(super) fn mark_changed(&mut self, changed: Changed) {
+        // This pause after a write limits the average rate to `BYTES_PER_SECOND`.
         let pause = Duration::from_secs(self.file.len.load(Ordering::Relaxed) / BYTES_PER_SECOND);
-        let next = if has_new_policies {
-            (self.last_write + pause / 10).max(Instant::now() + POLICY_DELAY)
-        } else {
-            self.last_write + pause
+        let next = match changed {
+            Changed::Policies => {
+                (self.last_write + pause / POLICY_SPEEDUP).max(Instant::now() + POLICY_DELAY)
+            }
+            Changed::Pods => self.last_write + pause,
         };
         self.due = Some(self.due.map_or(next, |due| due.min(next)));
     }
 
     /// Returns when [`Self::write`] should be called.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.due.or_else(|| {
-            self.file.has_failed.load(Ordering::Relaxed).then(|| self.last_write + RETRY_INTERVAL)
-        })
+        if self.due.is_none() && self.file.has_failed.load(Ordering::Relaxed) {
+            return Some(self.last_write + RETRY_INTERVAL);
+        }
+        self.due
     }
 
-    /// Writes the state in another thread, because ADDs wait for the caller. Ten thousand pods take 50 ms, and a slow disk
-    /// takes longer. While a write is in progress, the next one is postponed, because each write holds a copy of the state.
+    /// Writes the state in another thread, because ADDs wait for the caller. Ten thousand pods take 50 ms,
+    /// and a slow disk takes longer. While a write is in progress, the next one is postponed, because each
+    /// write holds a copy of the state.
     pub(super) fn write(&mut self, snapshot: impl FnOnce() -> Snapshot) {
         let is_writing = Arc::strong_count(&self.file) > 1;
         if is_writing {
@@ -97,7 +111,8 @@ impl SavedState {
         drop(tokio::task::spawn_blocking(move || file.write_newest()));
     }
 
-    /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without the API server.
+    /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without
+    /// the API server.
     pub(super) fn finish(&mut self, snapshot: impl FnOnce() -> Snapshot) {
         // Waits for a write in another thread.
         self.file.write_newest();

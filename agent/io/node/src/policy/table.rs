@@ -1,7 +1,7 @@
 //! Keeps the compiled network policies in the kernel: the table `inet weave_policy`.
 //!
-//! [`nftables`] describes the table. A change of the policies becomes one transaction with only the differences. So
-//! packets meet either the old policies or the new ones.
+//! [`nftables`] describes the table. A change of the policies becomes one transaction with only the
+//! differences. So packets meet either the old policies or the new ones.
 //!
 //! A change applies to new connections. The module `cut` stops the existing ones that it forbids.
 
@@ -57,8 +57,8 @@ impl PolicyTable {
         Ok(Self { netfilter: Netlink::open(NETLINK_NETFILTER)?, applied: None })
     }
 
-    /// Makes the kernel enforce a ruleset, in one transaction. The first call changes nothing if the kernel already
-    /// has it. Returns whether anything has changed.
+    /// Makes the kernel enforce a ruleset, in one transaction. The first call changes nothing if the kernel
+    /// already has it. Returns whether anything has changed.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses. Then the old rules stay in force.
@@ -83,7 +83,8 @@ impl PolicyTable {
         self.applied.as_ref()
     }
 
-    /// Adds openings to the table, whose pods have this IPv6 range. That is much cheaper than [`Self::apply`].
+    /// Adds openings to the table, whose pods have this IPv6 range. That is much cheaper than
+    /// [`Self::apply`].
     ///
     /// If the kernel refuses, they count as the table's content anyway, so that [`Self::verify`] adds them.
     pub(super) fn open_addresses(
@@ -95,8 +96,11 @@ impl PolicyTable {
             openings.retain(|opening| !applied.openings.contains(opening));
             Arc::make_mut(&mut applied.openings).extend(openings.iter().cloned());
         }
-        nftables::opening(&openings, ipv6)
-            .map_or(Ok(()), |transaction| self.netfilter.transaction(&transaction))
+
+        match nftables::opening(&openings, ipv6) {
+            Some(transaction) => self.netfilter.transaction(&transaction),
+            None => Ok(()),
+        }
     }
 
     /// Restores the table if another program has changed it. Returns true if it was restored.
@@ -104,7 +108,8 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the table cannot be read or replaced.
     pub fn verify(&mut self) -> io::Result<bool> {
-        self.applied.take().map_or(Ok(false), |applied| self.apply(&applied))
+        let Some(applied) = self.applied.take() else { return Ok(false) };
+        self.apply(&applied)
     }
 
     /// Returns whether the kernel has the table, with any content.
@@ -116,9 +121,9 @@ impl PolicyTable {
     }
 
     fn has_table(&self, table_family: TableFamily) -> io::Result<bool> {
-        Ok(!list(&self.netfilter, kind::TABLE, table_family, &[POLICY_TABLE])
-            .map_err(io::Error::other)?
-            .is_empty())
+        let tables =
+            list(&self.netfilter, kind::TABLE, table_family, &[POLICY_TABLE]).map_err(io::Error::other)?;
+        Ok(!tables.is_empty())
     }
 
     /// Drops all multicast until the next [`Self::apply`], unless the kernel has policies for it.
@@ -133,11 +138,11 @@ impl PolicyTable {
         }
     }
 
-    /// Keeps packets of the IPv6 `range` from bypassing the policies until the next [`Self::apply`]. If the kernel's table was
-    /// not made for `range`, it drops these packets until then.
+    /// Keeps packets of the IPv6 `range` from bypassing the policies until the next [`Self::apply`]. If the
+    /// kernel's table was not made for `range`, it drops these packets until then.
     ///
-    /// Returns true if the table was made for another IPv6 range. After the next `apply`, it drops the packets of that old
-    /// range.
+    /// Returns true if the table was made for another IPv6 range. After the next `apply`, it drops the
+    /// packets of that old range.
     ///
     /// # Errors
     /// Returns an error if the table cannot be read or changed.
@@ -182,13 +187,13 @@ impl PolicyTable {
     pub fn denials(&self) -> io::Result<Vec<Denial>> {
         let mut denials = Vec::new();
         let tables = self.applied.as_ref().map_or(&[TableFamily::Inet][..], nftables::table_families);
-        for (&table, direction) in
-            tables.iter().flat_map(|table| [(table, Direction::Egress), (table, Direction::Ingress)])
-        {
-            for family in [IpFamily::V4, IpFamily::V6] {
-                let elements =
-                    self.elements(table, &nftables::set_name(nftables::denials_set(direction), family))?;
-                denials.extend(elements.iter().filter_map(|element| denial(direction, element)));
+        for &table in tables {
+            for direction in [Direction::Egress, Direction::Ingress] {
+                for family in [IpFamily::V4, IpFamily::V6] {
+                    let set = nftables::set_name(nftables::denials_set(direction), family);
+                    let elements = self.elements(table, &set)?;
+                    denials.extend(elements.iter().filter_map(|element| denial(direction, element)));
+                }
             }
         }
         Ok(denials)
@@ -232,6 +237,7 @@ impl PolicyTable {
         if weave_nftables::difference(&nftables::table(ruleset, table_family).objects(), &found).is_some() {
             return Ok(false);
         }
+
         for (set, elements) in nftables::all_elements(ruleset, table_family) {
             if self.elements(table_family, &set)? != elements.into_iter().collect() {
                 return Ok(false);

@@ -7,17 +7,18 @@ use tokio::time::Instant;
 use weave_policy::ObjectName;
 use weave_proto::text::abridged;
 
-/// Why policies do not work with IPVS. IPVS takes a packet after the input hook and sends it on through the output hook. So the
-/// packet never passes the forward hook.
+/// Why policies do not work with IPVS. IPVS takes a packet after the input hook and sends it on through the
+/// output hook. So the packet never passes the forward hook.
 pub const IPVS_PROBLEM: &str = "kube-proxy runs in IPVS mode, in which connections to Services bypass ingress rules and \
      fail egress rules";
 /// The device that kube-proxy creates in IPVS mode.
 pub(super) const IPVS_DEVICE: &str = "kube-ipvs0";
 
-/// How long the status reports that another program has changed the rules. A slow scrape of the metrics still sees it.
+/// How long the status reports that another program has changed the rules. A slow scrape of the metrics still
+/// sees it.
 const RESTORED_LIFETIME: Duration = Duration::from_secs(120);
-/// How long the API server may lack the object of an attached pod before a warning. A short gap is normal while a pod starts or
-/// ends.
+/// How long the API server may lack the object of an attached pod before a warning. A short gap is normal
+/// while a pod starts or ends.
 const UNKNOWN_POD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of pods that a warning names.
 const MAX_NAMED_PODS: usize = 3;
@@ -40,7 +41,7 @@ impl Enforcement {
             found.push(format!(
                 "network policies are not enforced correctly: {IPVS_PROBLEM}; set its mode to nftables or iptables, \
                  and delete the device {IPVS_DEVICE}"
-));
+            ));
         }
         if self.restored.is_some_and(|at| now < at + RESTORED_LIFETIME) {
             found.push(

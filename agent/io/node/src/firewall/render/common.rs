@@ -1,6 +1,7 @@
 //! The fields of packets, and the parts of rules, that several chains use.
 //!
-//! `Field::payload` takes a header, an offset and a length in bytes. A function that "matches" adds conditions to the given rule.
+//! `Field::payload` takes a header, an offset and a length in bytes. A function that "matches" adds
+//! conditions to the given rule.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -59,7 +60,7 @@ pub(super) const fn chain(name: &'static str, rules: Vec<Rule>) -> Chain {
 
 /// Inserts rules at the start of a chain, which must exist.
 pub(super) fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
-    let found = table.chains.iter_mut().find(|it| it.name == chain);
+    let found = table.chains.iter_mut().find(|other| other.name == chain);
     debug_assert!(found.is_some(), "the table has no chain {chain}");
     if let Some(chain) = found {
         chain.rules.splice(..0, rules);
@@ -81,7 +82,8 @@ pub(super) fn leaving_overlay(names: &Names, rule: Rule) -> Rule {
         .differs(Field::OUTPUT_NAME, names.port_prefix)
 }
 
-/// Returns a field that is zero unless the connection's destination is translated, as for a published port or a Service.
+/// Returns a field that is zero unless the connection's destination is translated, as for a published port or
+/// a Service.
 pub(super) fn dnat_flag() -> Field {
     const IPS_DST_NAT: u32 = 1 << 5;
     Field::CONNECTION_STATUS.masked(IPS_DST_NAT.to_ne_bytes())

@@ -1,22 +1,26 @@
-//! The rules that count allowed connections for the flow log. The table of network policies counts the denied ones.
+//! The rules that count allowed connections for the flow log. The table of network policies counts the denied
+//! ones.
 //!
-//! Both base chains are nat chains, which see only the first packet of a connection. So all other packets cost nothing. They come
-//! after every filter and after DNAT, and before the source is translated. So they see the same addresses as policies do.
+//! Both base chains are nat chains, which see only the first packet of a connection. So all other packets
+//! cost nothing. They come after every filter and after DNAT, and before the source is translated. So they
+//! see the same addresses as policies do.
 //!
-//! One node counts a connection: that of its destination, or that of its source if the connection leaves the overlay.
-//! A node that hides the source behind its own address counts the connection, too.
+//! One node counts a connection: that of its destination, or that of its source if the connection leaves the
+//! overlay. A node that hides the source behind its own address counts the connection, too.
 //!
-//! The kernel takes a UDP reply for a first packet if it has forgotten the request. So the nodes of both ends note the *requests*
-//! of pods for longer. A request goes from a port for clients to a lower one. Between other ports, either end may be the client.
-//! Such a *late reply* marks the flow of its request, because network policies take it for a new connection.
+//! The kernel takes a UDP reply for a first packet if it has forgotten the request. So the nodes of both ends
+//! note the *requests* of pods for longer. A request goes from a port for clients to a lower one. Between
+//! other ports, either end may be the client. Such a *late reply* marks the flow of its request, because
+//! network policies take it for a new connection.
 //!
-//! No nat chain sees untracked packets, such as those of node-local DNS. If the node itself is the server, its answers are counted.
+//! No nat chain sees untracked packets, such as those of node-local DNS. If the node itself is the server,
+//! its answers are counted.
 
 use std::time::Duration;
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX};
 use weave_nftables::flow_counters::{self, CHAIN, CounterSet, Packets, set_name};
-use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Set, Table, Verdict};
+use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Rule, Set, Table, Verdict};
 use weave_proto::Names;
 
 use super::common::{
@@ -41,40 +45,62 @@ const COUNT_ANSWER: &str = "count_answer";
 
 /// Adds the sets and chains to the table `inet weave`.
 pub(super) fn extend(table: &mut Table, names: &Names, families: &[IpFamily]) {
-    let bridge = device(names.bridge);
-    let mark = Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes());
-    // The node's own packets have no input device, so they fail each comparison of its group.
-    let from_other_host = rule()
-        .differs(Field::INPUT_NAME, DEVICE_PREFIX)
-        .differs(Field::INPUT_GROUP, BRIDGE_GROUP.to_ne_bytes());
-    let skip_replies = rule().udp().verdict(Verdict::Jump(SKIP_REPLIES.to_owned()));
-    let mut leaving = vec![
-        skip_replies.clone(),
-        rule().equals(Field::OUTPUT_NAME, names.port_prefix).goto(CHAIN),
-        rule().equals(Field::OUTPUT_NAME, bridge).goto(CHAIN),
-    ];
-    // Any pod can send with the TTL of test packets. The other node would not count that connection, so this one does.
-    let imitations = families.iter().map(|&family| flow_counters::resembles_test_packet(family));
-    leaving.extend(imitations.map(|rule| rule.equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).goto(CHAIN)));
-    leaving.extend([
-        // Only the gateway knows the host. Clients of Services are left out, because they would fill the log of every node.
-        from_other_host.equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(dnat_flag(), [0; 4]).goto(CHAIN),
-        rule().differs(Field::INPUT_NAME, bridge).accept(),
-        // The other node counts it. But if kube-proxy has it masqueraded, only this node knows which pod has opened it.
-        rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(mark, [0; 4]).accept(),
-        rule().goto(CHAIN),
-    ]);
-    let to_node = vec![
-        skip_replies,
-        rule().equals(Field::INPUT_NAME, bridge).goto(CHAIN),
-        rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).goto(CHAIN),
-    ];
+    let leaving = leaving_rules(names, families);
+    let to_node = to_node_rules(names);
     table.sets.extend(flow_counters::sets(families, Packets::First));
     table.chains.push(base_chain(COUNT_LEAVING, BaseHook::nat(Hook::Postrouting, PRIORITY), leaving));
     table.chains.push(base_chain("count_to_node", BaseHook::nat(Hook::Input, PRIORITY), to_node));
     table.chains.extend(flow_counters::chains(families, Packets::First));
+
     note_requests(table, families);
     count_untracked_answers(table, names, families);
+}
+
+/// Returns the rules that choose which of the connections that leave by a device this node counts.
+fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
+    let bridge = device(names.bridge);
+    let mut rules = vec![
+        skip_replies(),
+        rule().equals(Field::OUTPUT_NAME, names.port_prefix).goto(CHAIN),
+        rule().equals(Field::OUTPUT_NAME, bridge).goto(CHAIN),
+    ];
+
+    // Any pod can send with the TTL of test packets. The other node would not count that connection, so this
+    // one does.
+    for &family in families {
+        let imitation = flow_counters::resembles_test_packet(family);
+        rules.push(imitation.equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).goto(CHAIN));
+    }
+
+    // The node's own packets have no input device, so they fail each comparison of its group.
+    let from_other_host = rule()
+        .differs(Field::INPUT_NAME, DEVICE_PREFIX)
+        .differs(Field::INPUT_GROUP, BRIDGE_GROUP.to_ne_bytes());
+    let mark = Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes());
+    rules.extend([
+        // Only the gateway knows the host. Clients of Services are left out, because they would fill the log
+        // of every node.
+        from_other_host.equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(dnat_flag(), [0; 4]).goto(CHAIN),
+        rule().differs(Field::INPUT_NAME, bridge).accept(),
+        // The other node counts it. But if kube-proxy has it masqueraded, only this node knows which pod has
+        // opened it.
+        rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(mark, [0; 4]).accept(),
+        rule().goto(CHAIN),
+    ]);
+    rules
+}
+
+/// Returns the rules that count the connections from the overlay to this node.
+fn to_node_rules(names: &Names) -> Vec<Rule> {
+    vec![
+        skip_replies(),
+        rule().equals(Field::INPUT_NAME, device(names.bridge)).goto(CHAIN),
+        rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).goto(CHAIN),
+    ]
+}
+
+fn skip_replies() -> Rule {
+    rule().udp().verdict(Verdict::Jump(SKIP_REPLIES.to_owned()))
 }
 
 /// Adds the chain that notes requests, and ends the base chain for their replies.
@@ -97,6 +123,7 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
             is_reply.clone().add_to_set(request, &CounterSet::LateReplies.name(family)),
             is_reply.accept(),
         ]);
+
         let set = Set::new(name, vec![address, address, KeyField::Port]);
         table.sets.push(Set { size: Some(MAX_REQUESTS), lifetime: Some(REQUEST_LIFETIME), ..set });
     }
@@ -108,6 +135,7 @@ fn count_untracked_answers(table: &mut Table, names: &Names, families: &[IpFamil
     if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
         output.rules.push(flow_counters::untracked().goto(UNTRACKED_OUTPUT));
     }
+
     let answers = vec![
         rule()
             .differs(Field::OUTPUT_NAME, names.port_prefix)
@@ -116,11 +144,14 @@ fn count_untracked_answers(table: &mut Table, names: &Names, families: &[IpFamil
         rule().udp().equals(client_bit(SOURCE_PORT), [0; 2]).goto(COUNT_ANSWER),
         flow_counters::accepts_connection().goto(COUNT_ANSWER),
     ];
-    let count = families.iter().map(|&family| {
+    table.chains.push(chain(UNTRACKED_OUTPUT, answers));
+
+    let mut count = Vec::new();
+    for &family in families {
         let key = [family.destination(), family.source(), Field::PROTOCOL, SOURCE_PORT];
-        rule().ip(family).add_to_set(key, &CounterSet::Keys.name(family))
-    });
-    table.chains.extend([chain(UNTRACKED_OUTPUT, answers), chain(COUNT_ANSWER, count.collect())]);
+        count.push(rule().ip(family).add_to_set(key, &CounterSet::Keys.name(family)));
+    }
+    table.chains.push(chain(COUNT_ANSWER, count));
 }
 
 fn client_bit(port: Field) -> Field {

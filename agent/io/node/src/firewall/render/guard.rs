@@ -2,29 +2,33 @@
 //!
 //! The guard accepts two kinds of frames from a pod:
 //!
-//! - IPv4 packets to the bridge's MAC address, from the pod's own MAC and IP address. One lookup in the set `frames`
-//!   compares the port, the whole Ethernet header and the source address.
+//! - IPv4 packets to the bridge's MAC address, from the pod's own MAC and IP address. One lookup in the set
+//!   `frames` compares the port, the whole Ethernet header and the source address.
 //! - ARP messages to the bridge or to the broadcast address, if all their sender fields are the pod's.
 //!
-//! If pods have IPv6, it also accepts IPv6 packets to the bridge's MAC address and neighbour solicitations, both from the
-//! pod's own MAC and IPv6 address. The node's neighbour entries are permanent, so it needs no other message of neighbour
-//! discovery. Network policies know no link-local and no multicast addresses, so no other packet may have one.
+//! If pods have IPv6, it also accepts IPv6 packets to the bridge's MAC address and neighbour solicitations,
+//! both from the pod's own MAC and IPv6 address. The node's neighbour entries are permanent, so it needs no
+//! other message of neighbour discovery. Network policies know no link-local and no multicast addresses, so
+//! no other packet may have one.
 //!
-//! It drops all other frames and counts them by reason. Valid IPv4 packets skip the rules that find the reason. Frames with
-//! a VLAN tag are dropped, too.
+//! It drops all other frames and counts them by reason. Valid IPv4 packets skip the rules that find the
+//! reason. Frames with a VLAN tag are dropped, too.
 //!
-//! Before it drops a frame with a wrong source address, the guard notes the port for the status. It also notes the
-//! source of an ARP message with the pod's IP address and a new MAC address, which the agent then may accept. And it notes
-//! an IP address that a pod announces in addition to its own, because other pods cannot reach that address.
+//! Before it drops a frame with a wrong source address, the guard notes the port for the status. It also
+//! notes the source of an ARP message with the pod's IP address and a new MAC address, which the agent then
+//! may accept. And it notes an IP address that a pod announces in addition to its own, because other pods
+//! cannot reach that address.
 //!
-//! The guard runs in the bridge's `prerouting` hook before br_netfilter (priority 0), which passes frames to the IP
-//! hooks. A `netdev` chain per port would be slightly faster, but needs a transaction on the whole table for each ADD.
+//! The guard runs in the bridge's `prerouting` hook before br_netfilter (priority 0), which passes frames to
+//! the IP hooks. A `netdev` chain per port would be slightly faster, but needs a transaction on the whole
+//! table for each ADD.
 //!
-//! Other programs' devices on the bridge can reach neither the node nor pods. `prerouting` drops their frames to the
-//! bridge's MAC address, `forward` drops those to pods, and the table `inet weave` drops their broadcasts.
+//! Other programs' devices on the bridge can reach neither the node nor pods. `prerouting` drops their frames
+//! to the bridge's MAC address, `forward` drops those to pods, and the table `inet weave` drops their
+//! broadcasts.
 //!
-//! Not every kernel can match the name of the bridge in this table family. So the rules recognise the agent's bridge by its MAC
-//! address and its ports' names.
+//! Not every kernel can match the name of the bridge in this table family. So the rules recognise the agent's
+//! bridge by its MAC address and its ports' names.
 
 use std::net::Ipv6Addr;
 
@@ -48,7 +52,8 @@ const PORT: Field = Field::INPUT_NAME;
 /// The destination of a frame, and the whole header as one value.
 pub(super) const FRAME_TO: Field = Field::payload(Layer::Link, 0, 6);
 const FRAME_HEADER: Field = Field::payload(Layer::Link, 0, 14);
-/// The flags and the fragment offset of an IPv4 packet, and the bits of them that are zero unless it is a fragment.
+/// The flags and the fragment offset of an IPv4 packet, and the bits of them that are zero unless it is a
+/// fragment.
 const FRAGMENT: Field = Field::payload(Layer::Network, 6, 2);
 const FRAGMENT_BITS: [u8; 2] = [0x3f, 0xff];
 /// The type of the header that follows the IPv6 header, and the type of a fragment header.
@@ -66,7 +71,12 @@ const MULTICAST6: [u8; 2] = [0x33, 0x33];
 const SOLICITED_NODE: [u8; 3] = [0x33, 0x33, 0xff];
 /// The first link-local address (fe80::/10), and the first multicast address (ff00::/8).
 const LINK_LOCAL6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
+const LINK_LOCAL6_BITS: u8 = 10;
 const GROUPS6: Ipv6Addr = Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0);
+const GROUPS6_BITS: u8 = 8;
+/// The link-local addresses of IPv4 (RFC 3927).
+const LINK_LOCAL4: [u8; 4] = [169, 254, 0, 0];
+const LINK_LOCAL4_BITS: u8 = 16;
 
 /// Returns the guard's chains. `gateway` is the bridge's MAC address.
 pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> {
@@ -108,7 +118,12 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     // A *claim* is ARP from an IP address that is not the pod's.
     // Probes for a duplicate address have no sender. Link-local addresses are not meant for other pods.
     let other_address = of_type(ARP).outside([PORT, ARP_ADDRESS], Set::PortAddresses.name());
-    let claim = differs_prefix(other_address.differs(ARP_ADDRESS, [0; 4]), ARP_ADDRESS, [169, 254, 0, 0], 16);
+    let claim = differs_prefix(
+        other_address.differs(ARP_ADDRESS, [0; 4]),
+        ARP_ADDRESS,
+        LINK_LOCAL4,
+        LINK_LOCAL4_BITS,
+    );
 
     let mut rules = vec![
         of_type(ARP)
@@ -127,7 +142,8 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
         // The status reports `ForgedMac` as a problem, but one announcement per pod is normal.
         count_and_drop(announcement, DropReason::ForgedArp),
         note_claim(claim, ARP_ADDRESS, DynamicSet::Claims),
-        // If the set is full, adding fails and the rest of the rule is skipped. So the drop needs a rule of its own.
+        // If the set is full, adding fails and the rest of the rule is skipped. So the drop needs a rule of
+        // its own.
         from_other_mac(rule()).add_to_set([PORT], DynamicSet::ForgedMacPorts.name()),
         count_and_drop(from_other_mac(rule()), DropReason::ForgedMac),
         count_and_drop(of_type(ARP).within([FRAME_TO], receivers), DropReason::ForgedArp),
@@ -144,15 +160,17 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     rules
 }
 
-/// Returns the rules that accept valid IPv6 packets, and drop what the kernel of a pod sends to its link by itself.
+/// Returns the rules that accept valid IPv6 packets, and drop what the kernel of a pod sends to its link by
+/// itself.
 fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
     use Icmpv6::{
         NeighbourAdvertisement, NeighbourSolicitation, Redirect, RouterAdvertisement, RouterSolicitation,
     };
 
-    let claim = differs_prefix(of_type(IPV6).icmpv6(NeighbourAdvertisement), SOURCE6, LINK_LOCAL6, 10)
-        .within([PORT, FRAME_FROM], Set::PortMacs.name())
-        .outside([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name());
+    let claim =
+        differs_prefix(of_type(IPV6).icmpv6(NeighbourAdvertisement), SOURCE6, LINK_LOCAL6, LINK_LOCAL6_BITS)
+            .within([PORT, FRAME_FROM], Set::PortMacs.name())
+            .outside([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name());
     vec![
         note_claim(claim, SOURCE6, DynamicSet::Claims6),
         drop_ipv6(of_type(IPV6).icmpv6(RouterSolicitation)),
@@ -161,12 +179,12 @@ fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
         drop_ipv6(of_type(IPV6).icmpv6(Redirect)),
         accept_ipv6_from_pod(ipv6_to_mac(&gateway.0).icmpv6(NeighbourSolicitation)),
         accept_ipv6_from_pod(ipv6_to_mac(&SOLICITED_NODE).icmpv6(NeighbourSolicitation)),
-        drop_ipv6(equals_prefix(of_type(IPV6), DESTINATION6, LINK_LOCAL6, 10)),
-        drop_ipv6(equals_prefix(of_type(IPV6), DESTINATION6, GROUPS6, 8)),
+        drop_ipv6(equals_prefix(of_type(IPV6), DESTINATION6, LINK_LOCAL6, LINK_LOCAL6_BITS)),
+        drop_ipv6(equals_prefix(of_type(IPV6), DESTINATION6, GROUPS6, GROUPS6_BITS)),
         accept_ipv6_from_pod(ipv6_to_mac(&gateway.0)),
         drop_ipv6(ipv6_to_mac(&MULTICAST6)),
         // Docker leaves a container its link-local address, from which the kernel probes the gateway.
-        drop_ipv6(equals_prefix(of_type(IPV6), SOURCE6, LINK_LOCAL6, 10)),
+        drop_ipv6(equals_prefix(of_type(IPV6), SOURCE6, LINK_LOCAL6, LINK_LOCAL6_BITS)),
     ]
 }
 

@@ -1,14 +1,17 @@
 //! Lets a pod send ICMP errors only about packets that were sent to it.
 //!
-//! An error quotes the start of a packet (RFC 792, RFC 4443). The receiver does not check who sent the error. It ends the quoted
-//! connection, or lowers the MTU of the path to the quoted destination. So the quoted destination must be the error's source,
-//! which the guard has checked. Redirects and source quenches are always dropped.
+//! An error quotes the start of a packet (RFC 792, RFC 4443). The receiver does not check who sent the error.
+//! It ends the quoted connection, or lowers the MTU of the path to the quoted destination. So the quoted
+//! destination must be the error's source, which the guard has checked. Redirects and source quenches are
+//! always dropped.
 //!
-//! The rules are in `prerouting` of the table `inet weave`. There the kernel has reassembled fragments, which the guard sees one
-//! by one. It has not yet translated the quote back to the address of a Service or a hostPort.
+//! The rules are in `prerouting` of the table `inet weave`. There the kernel has reassembled fragments, which
+//! the guard sees one by one. It has not yet translated the quote back to the address of a Service or a
+//! hostPort.
 //!
-//! That translation can turn a valid quote into one about the node's own address. So a pod's "too big" never goes to a peer's
-//! underlay address, where it would lower the MTU between the two nodes. Other hosts get it, because a pod may run a VPN.
+//! That translation can turn a valid quote into one about the node's own address. So a pod's "too big" never
+//! goes to a peer's underlay address, where it would lower the MTU between the two nodes. Other hosts get it,
+//! because a pod may run a VPN.
 
 use weave_kernel::names::DEVICE_PREFIX;
 use weave_nftables::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_TCP};
@@ -46,7 +49,8 @@ const QUOTED_DESTINATION6: Field = Field::payload(Layer::Transport, 32, 16);
 /// The IPv4 address at the end of [`QUOTED_DESTINATION6`].
 const EMBEDDED_QUOTED_DESTINATION: Field = Field::payload(Layer::Transport, 44, 4);
 
-/// Matches packets whose protocol is known and is not ICMP, nor ICMPv6 if pods have IPv6. They need none of these checks.
+/// Matches packets whose protocol is known and is not ICMP, nor ICMPv6 if pods have IPv6. They need none of
+/// these checks.
 pub(super) fn is_other_protocol(rule: Rule, has_ipv6: bool) -> Rule {
     let rule = rule.differs(Field::PROTOCOL, ICMP);
     if has_ipv6 { rule.differs(Field::PROTOCOL, ICMPV6) } else { rule }
@@ -99,6 +103,7 @@ pub(super) fn note_narrow_paths(table: &mut Table, range: Ipv6Range) {
     let to_pod = equals_network(too_big(IpFamily::V6), DESTINATION6, range.cidr())
         .differs(Field::CONNECTION_STATE.masked(RELATED), [0; 4]);
     prepend(table, "postrouting", [to_pod.verdict(Verdict::Jump("narrow_path".to_owned()))]);
+
     let from_outside =
         differs_network(rule(), QUOTED_DESTINATION6, range.cidr()).differs(QUOTED_NEXT_HEADER, TCP);
     let too_fast =

@@ -1,4 +1,5 @@
-//! The settings on which the rules depend. If pods have IPv6, each rule about their addresses exists for both families.
+//! The settings on which the rules depend. If pods have IPv6, each rule about their addresses exists for both
+//! families.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -58,15 +59,22 @@ pub(super) struct PodFamily {
     pub(super) range: Cidr,
     /// The node's own address in `range`.
     pub(super) address: Option<IpAddr>,
-    /// The first address and the prefix length of the loopback addresses, and of the multicast addresses.
-    pub(super) loopback: (IpAddr, u8),
-    pub(super) multicast: (IpAddr, u8),
-    /// The sets with the peers' underlay addresses, the node's hidden addresses, and the other nodes' addresses.
+    pub(super) loopback: Prefix,
+    pub(super) multicast: Prefix,
+    /// The sets with the peers' underlay addresses, the node's hidden addresses, and the other nodes'
+    /// addresses.
     pub(super) peers: Set,
     pub(super) hidden: Set,
     pub(super) nodes: Set,
     /// The set with the addresses at which other agents accept links by TCP.
     pub(super) listeners: Set,
+}
+
+/// A block of special addresses.
+#[derive(Clone, Copy)]
+pub(super) struct Prefix {
+    pub(super) first: IpAddr,
+    pub(super) bits: u8,
 }
 
 impl PodFamily {
@@ -120,24 +128,26 @@ impl SkeletonInputs {
             ip: IpFamily::V4,
             range: self.mesh_range,
             address: self.address,
-            loopback: ([127, 0, 0, 0].into(), 8),
-            multicast: ([224, 0, 0, 0].into(), 4),
+            loopback: Prefix { first: [127, 0, 0, 0].into(), bits: 8 },
+            multicast: Prefix { first: [224, 0, 0, 0].into(), bits: 4 },
             peers: Set::Peers4,
             hidden: Set::Hidden,
             nodes: Set::Nodes,
             listeners: Set::Listeners,
         };
-        let ipv6 = self.ipv6.map(|range| PodFamily {
+        let Some(range) = self.ipv6 else { return vec![ipv4] };
+
+        let ipv6 = PodFamily {
             ip: IpFamily::V6,
             range: range.cidr(),
             address: self.address.and_then(|address| range.address(address)).map(IpAddr::V6),
-            loopback: (Ipv6Addr::LOCALHOST.into(), 128),
-            multicast: ([0xff00, 0, 0, 0, 0, 0, 0, 0].into(), 8),
+            loopback: Prefix { first: Ipv6Addr::LOCALHOST.into(), bits: 128 },
+            multicast: Prefix { first: [0xff00, 0, 0, 0, 0, 0, 0, 0].into(), bits: 8 },
             peers: Set::Peers6,
             hidden: Set::Hidden6,
             nodes: Set::Nodes6,
             listeners: Set::Listeners6,
-        });
-        [ipv4].into_iter().chain(ipv6).collect()
+        };
+        vec![ipv4, ipv6]
     }
 }

@@ -1,9 +1,10 @@
 //! Masquerades packets from pods to addresses outside the overlay.
 //!
-//! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which node has which pods.
+//! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which
+//! node has which pods.
 //!
-//! A connection keeps its source port if that is free, which NAT traversal needs. Otherwise an ephemeral port stays ephemeral, because
-//! stateless firewalls accept replies only to those ports.
+//! A connection keeps its source port if that is free, which NAT traversal needs. Otherwise an ephemeral port
+//! stays ephemeral, because stateless firewalls accept replies only to those ports.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,8 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
     let mut masquerade = Vec::new();
     let mut invalid = Vec::new();
-    // Packets between the two networks of a migration take another way back, so each node tracks only one direction.
+    // Packets between the two networks of a migration take another way back, so each node tracks only one
+    // direction.
     if let Some(old) = inputs.old_network {
         invalid.push(equals_network(rule().ipv4(), IpFamily::V4.destination(), old.range).accept());
     }
@@ -43,7 +45,8 @@ pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
     ]
 }
 
-/// Returns the rule for packets that conntrack calls invalid, such as a late FIN. NAT skips them, so they would leak a pod's address.
+/// Returns the rule for packets that conntrack calls invalid, such as a late FIN. NAT skips them, so they
+/// would leak a pod's address.
 pub(super) fn check_invalid() -> Rule {
     const NF_CT_STATE_INVALID_BIT: u32 = 1;
     rule()
@@ -59,7 +62,8 @@ fn exemptions(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
     for &network in inputs.no_masquerade.iter().filter(|network| IpFamily::of(network.first()) == ip) {
         let all = rule().ip(ip);
         let exempt = if network.prefix() == 0 { all } else { equals_network(all, ip.destination(), network) };
-        // Packets to peers' underlay addresses are never exempt: nodes drop packets from the underlay with a pod's source address.
+        // Packets to peers' underlay addresses are never exempt: nodes drop packets from the underlay with a
+        // pod's source address.
         let exempt = exempt.outside([ip.destination()], masqueraded.name());
         rules.push(exempt.outside([ip.destination()], peers.name()).accept());
     }
@@ -68,11 +72,15 @@ fn exemptions(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
 
 /// Matches the packets of pods that leave the node.
 fn leaving_packets(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
-    let &PodFamily { ip, multicast: (first_group, group_prefix), .. } = family;
-    let external = (ip == IpFamily::V4).then(|| rule().ipv4().within([SOURCE], Set::ExternalPods.name()));
+    let &PodFamily { ip, multicast, .. } = family;
+    let mut senders = vec![family.sent_from_range(rule())];
+    if ip == IpFamily::V4 {
+        senders.push(rule().ipv4().within([SOURCE], Set::ExternalPods.name()));
+    }
+
     let mut rules = Vec::new();
-    for from_pod in [family.sent_from_range(rule())].into_iter().chain(external) {
-        let unicast = differs_prefix(from_pod, ip.destination(), first_group, group_prefix);
+    for from_pod in senders {
+        let unicast = differs_prefix(from_pod, ip.destination(), multicast.first, multicast.bits);
         // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
         let leaving = except_devices(unicast, Field::OUTPUT_NAME, &["lo", inputs.names.bridge]);
         rules.push(leaving.differs(Field::OUTPUT_NAME, inputs.names.port_prefix));
@@ -96,8 +104,8 @@ fn port_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
     rules
 }
 
-/// Splits the unprivileged ports at the `reserved` ones, and where the ephemeral ones begin. Returns the first and last port of each
-/// range, highest first.
+/// Splits the unprivileged ports at the `reserved` ones, and where the ephemeral ones begin. Returns the
+/// first and last port of each range, highest first.
 fn port_ranges(reserved: &BTreeSet<u16>) -> Vec<(u16, u16)> {
     let mut ranges = Vec::new();
     for (lowest, mut last) in

@@ -1,7 +1,8 @@
 //! The rules that `--multicast` adds to both tables. [`crate::multicast`] shows the way of a packet.
 //!
-//! A *group* is a multicast address. *Queries* and *reports* are the IGMP and MLD messages that ask for and announce membership.
-//! `weave-mc` is the VXLAN device, a port of the bridge, that carries multicast between nodes.
+//! A *group* is a multicast address. *Queries* and *reports* are the IGMP and MLD messages that ask for and
+//! announce membership. `weave-mc` is the VXLAN device, a port of the bridge, that carries multicast between
+//! nodes.
 //!
 //! | chain of `bridge weave` | sees | decides |
 //! |---|---|---|
@@ -35,27 +36,37 @@ const ICMPV6: [u8; 1] = [58];
 const IGMP_REPORTS: [u8; 4] = [0x12, 0x16, 0x17, 0x22];
 const MLD_REPORTS: [u8; 3] = [131, 132, 143];
 const BROADCAST: [u8; 4] = [0xff; 4];
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
+/// The type of an ICMPv6 echo request. That of the reply differs in the last bit, which the mask clears.
+const ECHO_REQUEST: [u8; 1] = [128];
+const ECHO_MASK: [u8; 1] = [0xfe];
 const TTL: Field = Field::payload(Layer::Network, 8, 1);
 /// The network identifier in a VXLAN packet, after the UDP header and the flags.
 const VXLAN_ID: Field = Field::payload(Layer::Transport, 12, 3);
 
 /// Lets multicast pass the table `inet weave`.
 ///
-/// With br_netfilter, bridged frames pass its hooks. And encrypted multicast is VXLAN between the nodes' own addresses, which the
-/// tunnels carry. Pods and other hosts cannot forge such VXLAN: their packets are forwarded on the way, which lowers the TTL.
+/// With br_netfilter, bridged frames pass its hooks. And encrypted multicast is VXLAN between the nodes' own
+/// addresses, which the tunnels carry. Pods and other hosts cannot forge such VXLAN: their packets are
+/// forwarded on the way, which lowers the TTL.
 pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
     let arriving = vxlan(inputs.names, rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX))
         .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes());
     prepend(table, "prerouting", [arriving.untrack().accept()]);
+
     // An old forwarding entry must not send unencrypted packets to a peer that encrypts now.
     let in_overlay =
         equals_network(vxlan(inputs.names, rule()), DESTINATION, inputs.mesh_range).untrack().accept();
     let to_others = vxlan(inputs.names, rule()).outside([DESTINATION], Set::Peers4.name()).drop();
     prepend(table, "output", [in_overlay, to_others]);
-    let families = inputs.families();
-    let to_groups =
-        families.iter().flat_map(|family| to_groups(rule().differs(Field::PACKET_TYPE, TO_HOST), family));
-    prepend(table, "from_bridge", to_groups.map(|rule| rule.untrack().accept()));
+
+    let mut from_bridge = Vec::new();
+    for family in inputs.families() {
+        for to_group in to_groups(rule().differs(Field::PACKET_TYPE, TO_HOST), &family) {
+            from_bridge.push(to_group.untrack().accept());
+        }
+    }
+    prepend(table, "from_bridge", from_bridge);
 }
 
 /// Matches VXLAN packets with multicast that no host has forwarded.
@@ -69,31 +80,30 @@ pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: Non
     let from_pods = rule().equals(Field::INPUT_NAME, inputs.names.port_prefix);
     let from_nodes = rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN));
     let to_nodes = rule().equals(Field::OUTPUT_NAME, device(MULTICAST_VXLAN));
-    let input = vec![from_pods.clone().goto("to_node"), from_nodes.clone().drop()];
+
     prepend(table, "prerouting", [from_nodes.clone().goto("from_nodes")]);
     prepend(table, "pod", pod_rules(inputs));
-    let copies = [from_pods, from_nodes].map(|from| with_group_bit(from).goto("copies"));
-    prepend(table, "forward", copies.into_iter().chain([to_nodes.clone().drop()]));
-    let from_range = accept_from_range(inputs);
-    let own = [check_link_only()]
-        .into_iter()
-        .chain(link_local_rules())
-        .chain(from_range.clone())
-        .chain([rule().drop()]);
-    let refuse = count_and_drop(rule(), DropReason::Multicast);
-    let arriving = [check_link_only()].into_iter().chain(from_range).chain([refuse]);
+    let forward = [
+        with_group_bit(from_pods.clone()).goto("copies"),
+        with_group_bit(from_nodes.clone()).goto("copies"),
+        to_nodes.clone().drop(),
+    ];
+    prepend(table, "forward", forward);
+
+    let input = vec![from_pods.goto("to_node"), from_nodes.drop()];
     table.chains.extend([
         chain("pod_group", pod_group_rules()),
         chain("pod_rate", rate_rules(rate)),
         chain("too_fast", too_fast_rules()),
-        chain("from_nodes", arriving.collect()),
+        chain("from_nodes", other_nodes_rules(inputs)),
         chain("copies", copy_rules(inputs.names, &to_nodes)),
-        chain("link_only", control_messages().map(Rule::drop).collect()),
+        chain("link_only", control_messages().into_iter().map(Rule::drop).collect()),
         chain("to_node", to_node_rules()),
-        chain("from_node", own.collect()),
+        chain("from_node", own_node_rules(inputs)),
         base_chain("input", BaseHook::filter(Hook::Input, PRIORITY), input),
         base_chain("output", BaseHook::filter(Hook::Output, PRIORITY), vec![to_nodes.goto("from_node")]),
     ]);
+
     for rule in table.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
         *rule = std::mem::take(rule).for_frames();
     }
@@ -109,7 +119,9 @@ fn pod_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
         let from_port =
             with_group_bit(rule()).ipv6().within([Field::INPUT_NAME, FRAME_FROM], Set::PortMacs.name());
         let icmpv6 = from_port.equals(Field::PROTOCOL, ICMPV6);
-        rules.extend(MLD_REPORTS.map(|kind| icmpv6.clone().equals(ICMP_TYPE, [kind]).goto("pod_rate")));
+        for kind in MLD_REPORTS {
+            rules.push(icmpv6.clone().equals(ICMP_TYPE, [kind]).goto("pod_rate"));
+        }
     }
     for family in inputs.families() {
         let pods = if family.ip == IpFamily::V4 { Set::Pods } else { Set::Pods6 };
@@ -118,6 +130,23 @@ fn pod_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
             rules.push(to_group.within(sender, pods.name()).goto("pod_group"));
         }
     }
+    rules
+}
+
+/// Returns the rules for frames that arrive from other nodes.
+fn other_nodes_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
+    let mut rules = vec![check_link_only()];
+    rules.extend(accept_from_range(inputs));
+    rules.push(count_and_drop(rule(), DropReason::Multicast));
+    rules
+}
+
+/// Returns the rules for the frames that this node itself sends to other nodes.
+fn own_node_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
+    let mut rules = vec![check_link_only()];
+    rules.extend(link_local_rules());
+    rules.extend(accept_from_range(inputs));
+    rules.push(rule().drop());
     rules
 }
 
@@ -134,13 +163,17 @@ fn accept_from_range(inputs: &SkeletonInputs) -> Vec<Rule> {
 
 /// Returns the rules that refuse a pod's queries, and send its reports and data to the rate limit.
 fn pod_group_rules() -> Vec<Rule> {
-    let igmp = || rule().ipv4().equals(Field::PROTOCOL, IGMP);
-    let reports = IGMP_REPORTS.map(|kind| igmp().equals(ICMP_TYPE, [kind]).goto("pod_rate"));
-    let solicitation = rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept();
-    let others = control_messages().map(|message| count_and_drop(message, DropReason::Multicast));
-    let rest = reports.into_iter().chain([solicitation]).chain(others).chain([rule().goto("pod_rate")]);
     // Nearly all packets are UDP.
-    [rule().udp().goto("pod_rate")].into_iter().chain(rest).collect()
+    let mut rules = vec![rule().udp().goto("pod_rate")];
+    for kind in IGMP_REPORTS {
+        rules.push(igmp().equals(ICMP_TYPE, [kind]).goto("pod_rate"));
+    }
+    rules.push(rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
+    for message in control_messages() {
+        rules.push(count_and_drop(message, DropReason::Multicast));
+    }
+    rules.push(rule().goto("pod_rate"));
+    rules
 }
 
 fn rate_rules(rate: NonZeroU32) -> Vec<Rule> {
@@ -174,43 +207,52 @@ fn copy_rules(names: &Names, to_nodes: &Rule) -> Vec<Rule> {
     rules
 }
 
-/// Returns the rules that let link-local groups use the forwarding entry for broadcasts, because no node lists them.
-fn link_local_rules() -> [Rule; 2] {
-    LINK_LOCAL_GROUPS.map(|(first, prefix)| {
+/// Returns the rules that let link-local groups use the forwarding entry for broadcasts, because no node
+/// lists them.
+fn link_local_rules() -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for (first, prefix) in LINK_LOCAL_GROUPS {
         let family = IpFamily::of(first);
-        equals_prefix(rule().ip(family), family.destination(), first, prefix).set_frame_destination([0xff; 6])
-    })
+        let to_group = equals_prefix(rule().ip(family), family.destination(), first, prefix);
+        rules.push(to_group.set_frame_destination(BROADCAST_MAC));
+    }
+    rules
 }
 
 /// Returns the rules for frames from pods to the node. Of multicast, it needs only what finds the gateway.
 fn to_node_rules() -> Vec<Rule> {
-    let needed = [
-        rule().equals(FRAME_TO.masked(GROUP_BIT), [0; 6]),
-        rule().equals(FRAME_TYPE, ARP),
-        rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation),
-    ];
-    needed.into_iter().map(Rule::accept).chain([rule().drop()]).collect()
+    vec![
+        rule().equals(FRAME_TO.masked(GROUP_BIT), [0; 6]).accept(),
+        rule().equals(FRAME_TYPE, ARP).accept(),
+        rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept(),
+        rule().drop(),
+    ]
 }
 
 fn check_link_only() -> Rule {
     rule().differs(Field::PROTOCOL, UDP).verdict(Verdict::Jump("link_only".to_owned()))
 }
 
-/// Matches IGMP, and all messages of ICMPv6 except echoes: errors, MLD, neighbour discovery, and those of routers.
-fn control_messages() -> impl Iterator<Item = Rule> {
-    // The types of echo request and reply are 128 and 129.
+/// Matches IGMP, and all messages of ICMPv6 except echoes: errors, MLD, neighbour discovery, and those of
+/// routers.
+fn control_messages() -> [Rule; 2] {
     let icmpv6 = rule().ipv6().equals(Field::PROTOCOL, ICMPV6);
-    [rule().ipv4().equals(Field::PROTOCOL, IGMP), icmpv6.differs(ICMP_TYPE.masked([0xfe]), [128])].into_iter()
+    [igmp(), icmpv6.differs(ICMP_TYPE.masked(ECHO_MASK), ECHO_REQUEST)]
 }
 
-/// Matches packets to the groups of a family, and to the broadcast addresses: the limited one, and that of the range.
+fn igmp() -> Rule {
+    rule().ipv4().equals(Field::PROTOCOL, IGMP)
+}
+
+/// Matches packets to the groups of a family, and to the broadcast addresses: the limited one, and that of
+/// the range.
 fn to_groups(rule: Rule, family: &PodFamily) -> Vec<Rule> {
     let rule = rule.ip(family.ip);
-    let (first, prefix) = family.multicast;
-    let mut rules = vec![equals_prefix(rule.clone(), family.ip.destination(), first, prefix)];
+    let groups = family.multicast;
+    let mut rules = vec![equals_prefix(rule.clone(), family.ip.destination(), groups.first, groups.bits)];
     if family.ip == IpFamily::V4 {
-        let broadcasts = [BROADCAST.to_vec(), octets(family.range.last())];
-        rules.extend(broadcasts.map(|address| rule.clone().equals(DESTINATION, address)));
+        rules.push(rule.clone().equals(DESTINATION, BROADCAST));
+        rules.push(rule.equals(DESTINATION, octets(family.range.last())));
     }
     rules
 }

@@ -1,8 +1,10 @@
-//! The rules that `--no-gateway` adds, so that other hosts cannot route packets into the mesh's range through this node.
+//! The rules that `--no-gateway` adds, so that other hosts cannot route packets into the mesh's range through
+//! this node.
 //!
-//! The chain comes after DNAT, to recognise published ports and Services. It comes before routing, so it also closes the node's
-//! own addresses in the range, with the DNS server. Unlike a nat chain, it sees every packet. So it also drops invalid packets,
-//! and ends older connections. The flow cache cannot skip it, because that forwards only packets from pods and tunnels.
+//! The chain comes after DNAT, to recognise published ports and Services. It comes before routing, so it also
+//! closes the node's own addresses in the range, with the DNS server. Unlike a nat chain, it sees every
+//! packet. So it also drops invalid packets, and ends older connections. The flow cache cannot skip it,
+//! because that forwards only packets from pods and tunnels.
 
 use weave_kernel::names::DEVICE_PREFIX;
 use weave_nftables::{BaseHook, Field, Hook, Table};
@@ -22,13 +24,18 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
         rule().equals(Field::CONNECTION_DIRECTION, REPLY).accept(),
         rule().differs(dnat_flag(), [0; 4]).accept(),
     ];
-    let old_devices = inputs.old_network.iter().flat_map(|old| old.devices());
-    for name in old_devices.chain(&["lo"]) {
-        rules.push(rule().equals(Field::INPUT_NAME, device(name)).accept());
+
+    if let Some(old) = inputs.old_network {
+        for name in old.devices() {
+            rules.push(rule().equals(Field::INPUT_NAME, device(name)).accept());
+        }
     }
+    rules.push(rule().equals(Field::INPUT_NAME, device("lo")).accept());
+
     for family in inputs.families() {
         rules.push(count_and_drop(family.sent_to_range(rule()), DropReason::NoGateway));
     }
+
     table.counters.push(DropReason::NoGateway.name());
     table.chains.push(base_chain("no_gateway", BaseHook::filter(Hook::Prerouting, DSTNAT + 10), rules));
 }

@@ -1,7 +1,8 @@
-//! The rules that `--migrate-from` adds, so that pods of two networks reach each other with their own addresses.
+//! The rules that `--migrate-from` adds, so that pods of two networks reach each other with their own
+//! addresses.
 //!
-//! The *old* network is the one the cluster migrates from. Both networks run on all nodes. A packet crosses to the receiver's
-//! network on its sender's node, and then follows the routes of that network:
+//! The *old* network is the one the cluster migrates from. Both networks run on all nodes. A packet crosses
+//! to the receiver's network on its sender's node, and then follows the routes of that network:
 //!
 //! ```text
 //!   old pod ── old bridge ──┐   ┌── weave's tunnel ── bridge ── new pod
@@ -23,12 +24,12 @@ use crate::firewall::elements::device;
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_range: Cidr) {
-    let from_old_devices = || old.devices().iter().map(|name| rule().equals(Field::INPUT_NAME, device(name)));
-    let to_old_range = from_old_devices().map(|rule| between(rule, mesh_range, old.range).accept());
+    let to_old_range = from_devices(old).map(|rule| between(rule, mesh_range, old.range).accept());
     prepend(table, "prerouting", to_old_range);
     prepend(table, "from_tunnel", [between(rule(), old.range, mesh_range).accept()]);
 
-    // A peer could announce an old address as its underlay address. Its inner packets must not pass as VXLAN from a peer.
+    // A peer could announce an old address as its underlay address. Its inner packets must not pass as VXLAN
+    // from a peer.
     let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).ipv4();
     let to_other_network = differs_network(from_tunnel, DESTINATION, mesh_range);
     prepend(table, "prerouting", [count_and_drop(to_other_network, DropReason::OutsideRange)]);
@@ -45,16 +46,34 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
     }
 
     // A node without an address lacks this chain.
-    if table.chains.iter().all(|chain| chain.name != INTO_OVERLAY) {
-        return;
+    if table.chains.iter().any(|chain| chain.name == INTO_OVERLAY) {
+        prepend(table, INTO_OVERLAY, keep_sources(old, mesh_range));
     }
-    // Both networks would masquerade these connections. Only the first source NAT applies, so add one that keeps the source.
-    let from_tunnels = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX);
-    let to_new_pods =
-        from_old_devices().chain([from_tunnels]).map(|rule| between(rule, old.range, mesh_range));
-    let unmarked = |rule: Rule| rule.equals(Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes()), [0; 4]);
-    let both_ways = to_new_pods.chain([between(rule(), mesh_range, old.range)]);
-    prepend(table, INTO_OVERLAY, both_ways.map(|rule| unmarked(rule).keep_ipv4_source()));
+}
+
+/// Returns the rules that keep the source of connections between the two networks.
+///
+/// Both networks would masquerade these connections. Only the first source NAT applies, so these rules add
+/// one without an effect.
+fn keep_sources(old: OldNetwork, mesh_range: Cidr) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for from_device in from_devices(old) {
+        rules.push(keep_source(between(from_device, old.range, mesh_range)));
+    }
+    let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX);
+    rules.push(keep_source(between(from_tunnel, old.range, mesh_range)));
+    rules.push(keep_source(between(rule(), mesh_range, old.range)));
+    rules
+}
+
+/// Keeps the source of the matching packets, unless kube-proxy has marked them for masquerading.
+fn keep_source(rule: Rule) -> Rule {
+    rule.equals(Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes()), [0; 4]).keep_ipv4_source()
+}
+
+/// Returns one match for each device by which packets of the old network arrive.
+fn from_devices(old: OldNetwork) -> impl Iterator<Item = Rule> {
+    old.devices().iter().map(|name| rule().equals(Field::INPUT_NAME, device(name)))
 }
 
 fn between(rule: Rule, from: Cidr, to: Cidr) -> Rule {

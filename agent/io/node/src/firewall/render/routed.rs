@@ -2,47 +2,53 @@
 //!
 //! A *block* is one of 256 equal parts of the mesh's range (`sources.rs`).
 //!
-//! - VXLAN packets are accepted only from peers, before connection tracking. So other hosts can neither inject packets
-//!   nor fill the table of connections. VXLAN packets are not tracked: each inner connection has a different outer
-//!   source port, so tracking would double the entries.
-//! - Pods cannot reach the agents' ports: `input` drops their packets to this node, and `to_other_agents` those to
-//!   other nodes. Both hooks see the packet after DNAT, so no Service or hostPort of this node leads there. A Service
-//!   that leads to an agent can still be reached through another node's port, because that node forwards the packet
-//!   with its own address. `to_other_agents` recognises pods of other nodes by their source address, because the VXLAN
-//!   device's own packets have the same input device. The HTTP ports are closed on loopback addresses only. If the
-//!   operator chooses another address, pods can reach it. A TCP port for links is closed only at its agent's addresses,
-//!   because other servers use the same port.
-//! - `input` and `to_other_agents` are nat chains, which see only the first packet of a connection. So VXLAN and established
-//!   connections cost nothing. Connections from before these rules are deleted (`conntrack.rs`). If the administrator
-//!   exempts pods' packets from connection tracking, pods can reach the agents.
-//! - A pod can answer a client that has an agent's port number as its source port. The exception is a client with a peer's
-//!   address: the answer could reach the peer's agent as if this node had sent it. A pod could cause this, because
-//!   kube-proxy gives its connections random source ports. So such connections to pods are dropped.
-//! - The source address of a VXLAN packet's inner packet must belong to the sending peer, which is known by its MAC
-//!   address. Packets from other devices must not have a source address of the mesh's range. Otherwise any host on the
-//!   underlay could pose as a pod.
-//! - A packet from a tunnel must have a destination in the mesh's range. Otherwise any peer could send into this node's
-//!   other networks, with this node's address. The check comes before NAT. So the packet can still leave the overlay if this
-//!   node translates its destination: for a Service, a published port, or a reply to an outside client.
-//! - A packet to the mesh's range may leave only by a device of the overlay. `postrouting` checks this for forwarded and
-//!   local packets. `output` would be too early: a local packet to a Service gets its destination and its new route
-//!   only there.
-//! - Every packet of the node passes these chains. The cost depends less on the number of comparisons than on the
-//!   number of chains, because each chain is in different memory. So rules in the first chain accept the common cases.
-//!   They match devices by group, which is one number. Other packets pass further rules, which match devices by name.
-//!   So if another program changes a device's group, packets take longer, but no other packets are accepted.
-//! - Packets that enter the overlay from outside get the node's overlay address as their source, because peers have a
-//!   route back to it. This happens before kube-proxy's MASQUERADE (priority 100), also for packets that kube-proxy has
-//!   marked for it. MASQUERADE can choose the underlay's address, and the kernel deletes masqueraded connections when
-//!   their output device changes, as it does with the path. The same applies to packets to the node's own pods, because
-//!   their ports have no address for MASQUERADE.
-//! - Pods and other hosts cannot connect to the node's loopback addresses (CVE-2020-8558). The rule is needed because
-//!   the bridge has `route_localnet`, which lets a hostPort answer on 127.0.0.1. It is in a nat chain, which sees only
-//!   the first packet of a connection, before DNAT. So replies to the node's own connections do not pass it.
-//! - Packets from pods arrive by the bridge, after the guard. If a port is removed from the bridge, packets that arrive
-//!   directly by that port are dropped.
-//! - TCP segments that leave the overlay announce no larger MSS than their pod can receive. A container inside a pod assumes
-//!   an MTU of 1,500, and many servers never get the ICMP error about their large packets.
+//! - VXLAN packets are accepted only from peers, before connection tracking. So other hosts can neither
+//!   inject packets nor fill the table of connections. VXLAN packets are not tracked: each inner connection
+//!   has a different outer source port, so tracking would double the entries.
+//! - Pods cannot reach the agents' ports: `input` drops their packets to this node, and `to_other_agents`
+//!   those to other nodes. Both hooks see the packet after DNAT, so no Service or hostPort of this node leads
+//!   there. A Service that leads to an agent can still be reached through another node's port, because that
+//!   node forwards the packet with its own address. `to_other_agents` recognises pods of other nodes by their
+//!   source address, because the VXLAN device's own packets have the same input device. The HTTP ports are
+//!   closed on loopback addresses only. If the operator chooses another address, pods can reach it. A TCP
+//!   port for links is closed only at its agent's addresses, because other servers use the same port.
+//! - `input` and `to_other_agents` are nat chains, which see only the first packet of a connection. So VXLAN
+//!   and established connections cost nothing. Connections from before these rules are deleted
+//!   (`conntrack.rs`). If the administrator exempts pods' packets from connection tracking, pods can reach
+//!   the agents.
+//! - A pod can answer a client that has an agent's port number as its source port. The exception is a client
+//!   with a peer's address: the answer could reach the peer's agent as if this node had sent it. A pod could
+//!   cause this, because kube-proxy gives its connections random source ports. So such connections to pods
+//!   are dropped.
+//! - The source address of a VXLAN packet's inner packet must belong to the sending peer, which is known by
+//!   its MAC address. Packets from other devices must not have a source address of the mesh's range.
+//!   Otherwise any host on the underlay could pose as a pod.
+//! - A packet from a tunnel must have a destination in the mesh's range. Otherwise any peer could send into
+//!   this node's other networks, with this node's address. The check comes before NAT. So the packet can
+//!   still leave the overlay if this node translates its destination: for a Service, a published port, or a
+//!   reply to an outside client.
+//! - A packet to the mesh's range may leave only by a device of the overlay. `postrouting` checks this for
+//!   forwarded and local packets. `output` would be too early: a local packet to a Service gets its
+//!   destination and its new route only there.
+//! - Every packet of the node passes these chains. The cost depends less on the number of comparisons than on
+//!   the number of chains, because each chain is in different memory. So rules in the first chain accept the
+//!   common cases. They match devices by group, which is one number. Other packets pass further rules, which
+//!   match devices by name. So if another program changes a device's group, packets take longer, but no other
+//!   packets are accepted.
+//! - Packets that enter the overlay from outside get the node's overlay address as their source, because
+//!   peers have a route back to it. This happens before kube-proxy's MASQUERADE (priority 100), also for
+//!   packets that kube-proxy has marked for it. MASQUERADE can choose the underlay's address, and the kernel
+//!   deletes masqueraded connections when their output device changes, as it does with the path. The same
+//!   applies to packets to the node's own pods, because their ports have no address for MASQUERADE.
+//! - Pods and other hosts cannot connect to the node's loopback addresses (CVE-2020-8558). The rule is needed
+//!   because the bridge has `route_localnet`, which lets a hostPort answer on 127.0.0.1. It is in a nat
+//!   chain, which sees only the first packet of a connection, before DNAT. So replies to the node's own
+//!   connections do not pass it.
+//! - Packets from pods arrive by the bridge, after the guard. If a port is removed from the bridge, packets
+//!   that arrive directly by that port are dropped.
+//! - TCP segments that leave the overlay announce no larger MSS than their pod can receive. A container
+//!   inside a pod assumes an MTU of 1,500, and many servers never get the ICMP error about their large
+//!   packets.
 //! - A pod's ICMP errors must be about packets that were sent to it ([`icmp`]).
 //! - Packets from pods to addresses outside the overlay are masqueraded, after priority 100. So rules of the
 //!   administrator or of other plugins come first.
@@ -66,7 +72,8 @@ use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::sources::{block_netmask, host_mask, source_prefixes};
 
-/// Matches the device groups of the bridge, the VXLAN devices and the pods' ports. They differ in the last two bits.
+/// Matches the device groups of the bridge, the VXLAN devices and the pods' ports. They differ in the last
+/// two bits.
 const GROUPS_MASK: u32 = !3;
 /// The priority `raw`: before connection tracking.
 const RAW: i32 = -300;
@@ -76,8 +83,9 @@ const BEFORE_SNAT: i32 = SRCNAT - 20;
 const FRAME_SENDER: Field = Field::payload(Layer::Link, 6, 8);
 /// The type of the frame in a VXLAN packet, after the headers of UDP and VXLAN and two MAC addresses.
 const INNER_TYPE: Field = Field::payload(Layer::Transport, 28, 2);
-/// The addresses to which neighbour solicitations go (RFC 4291 section 2.7.1): the first 104 bits of this one.
+/// The addresses to which neighbour solicitations go (RFC 4291 section 2.7.1).
 const SOLICITED_NODE: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
+const SOLICITED_NODE_PREFIX: u8 = 104;
 
 impl SkeletonInputs {
     pub(super) fn routed_chains(&self) -> Vec<Chain> {
@@ -95,14 +103,16 @@ impl SkeletonInputs {
         chains
     }
 
-    /// Returns the first chain of each arriving packet. It accepts the common cases, and sorts the others by their device.
+    /// Returns the first chain of each arriving packet. It accepts the common cases, and sorts the others by
+    /// their device.
     fn arriving(&self) -> Chain {
         let block = SOURCE.masked(block_netmask(self.mesh_range).octets());
         let our_groups = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
         let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, TO_HOST);
         let from_port = rule().equals(Field::INPUT_NAME, self.names.port_prefix);
         let mut rules = vec![
-            // VXLAN from peers comes first: of flows in the flow cache, only these outer packets still pass this chain.
+            // VXLAN from peers comes first: of flows in the flow cache, only these outer packets still pass
+            // this chain.
             to_vxlan(self.names, rule().differs(our_groups, BRIDGE_GROUP.to_ne_bytes()))
                 .ipv4()
                 .within([SOURCE], Set::Peers4.name())
@@ -110,6 +120,7 @@ impl SkeletonInputs {
                 .accept(),
             icmp::is_other_protocol(unicast_from_bridge, self.ipv6.is_some()).accept(),
         ];
+
         for PodFamily { ip, range, .. } in self.families() {
             let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).ip(ip);
             let to_other_network = differs_network(from_tunnel, ip.destination(), range);
@@ -121,15 +132,18 @@ impl SkeletonInputs {
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             from_group(TUNNEL_GROUP).goto("from_tunnel"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),
-            // The kernel sends reports of multicast groups by itself, also before a port has joined the bridge.
+            // The kernel sends reports of multicast groups by itself, also before a port has joined the
+            // bridge.
             count_and_drop(from_port.clone().differs(Field::PACKET_TYPE, TO_HOST), DropReason::NotUnicast),
             count_and_drop(from_port, DropReason::ForgedSource),
         ]);
+
         for family in self.families() {
             let from_outside =
                 except_devices(family.sent_from_range(rule()), Field::INPUT_NAME, &["lo", TUN]);
             rules.push(count_and_drop(from_outside, DropReason::ForgedSource));
         }
+
         // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
         let vxlan = to_vxlan(self.names, rule()).differs(Field::INPUT_NAME, device(TUN));
         rules.push(vxlan.equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes()).goto("vxlan_in"));
@@ -140,22 +154,25 @@ impl SkeletonInputs {
     fn by_origin(&self) -> Vec<Chain> {
         let mut from_bridge = Vec::new();
         let mut from_tunnel = Vec::new();
-        let mut ipv6_chain = None;
+        let mut ipv6_chains = Vec::new();
         if let Some(range) = self.ipv6 {
-            let to_solicited_node = equals_prefix(rule().ipv6(), DESTINATION6, SOLICITED_NODE, 104);
+            let to_solicited_node =
+                equals_prefix(rule().ipv6(), DESTINATION6, SOLICITED_NODE, SOLICITED_NODE_PREFIX);
             from_bridge.push(to_solicited_node.icmpv6(Icmpv6::NeighbourSolicitation).accept());
             from_tunnel.push(equals_network(rule().ipv6(), SOURCE6, range.cidr()).goto("from_tunnel6"));
-            let block = EMBEDDED_SOURCE.masked(block_netmask(self.mesh_range).octets());
-            let in_block = rule().within([FRAME_SENDER, block], Set::Blocks6.name()).accept();
-            let others = source_checks(self.mesh_range, &EMBEDDED_SOURCE, Set::Sources6);
-            ipv6_chain = Some(chain("from_tunnel6", [in_block].into_iter().chain(others).collect()));
+            ipv6_chains.push(from_tunnel6(self.mesh_range));
         }
+
         from_bridge.push(count_and_drop(rule().differs(Field::PACKET_TYPE, TO_HOST), DropReason::NotUnicast));
         let (icmp_rules, icmp_chains) = icmp::from_pods(self.ipv6);
         from_bridge.extend(icmp_rules);
         from_tunnel.extend(source_checks(self.mesh_range, &SOURCE, Set::Sources));
-        let chains = [chain("from_bridge", from_bridge), chain("from_tunnel", from_tunnel), vxlan_in()];
-        chains.into_iter().chain(ipv6_chain).chain(icmp_chains).collect()
+
+        let mut chains =
+            vec![chain("from_bridge", from_bridge), chain("from_tunnel", from_tunnel), vxlan_in()];
+        chains.extend(ipv6_chains);
+        chains.extend(icmp_chains);
+        chains
     }
 
     /// Drops packets from pods to the agent of this node, and to a hidden node's address.
@@ -165,10 +182,11 @@ impl SkeletonInputs {
             let to_tcp_port = rule().tcp().equals(PORT, port.to_be_bytes());
             rules.push(count_and_drop(to_tcp_port, DropReason::PodToAgent));
         }
+
         for PodFamily { ip, loopback, hidden, nodes, .. } in self.families() {
             if !self.http_ports.is_empty() {
-                let (first, prefix) = loopback;
-                let to_loopback = equals_prefix(rule().ip(ip), ip.destination(), first, prefix);
+                let to_loopback =
+                    equals_prefix(rule().ip(ip), ip.destination(), loopback.first, loopback.bits);
                 let http = to_loopback.tcp().within([PORT], Set::HttpPorts.name());
                 rules.push(count_and_drop(http, DropReason::PodToAgent));
             }
@@ -179,8 +197,8 @@ impl SkeletonInputs {
         chain("to_agent", rules)
     }
 
-    /// Drops packets to the mesh's range that would leave by another device than the overlay's, and pods' errors about the MTU
-    /// between nodes. Lowers the MSS.
+    /// Drops packets to the mesh's range that would leave by another device than the overlay's, and pods'
+    /// errors about the MTU between nodes. Lowers the MSS.
     fn containment(&self) -> Chain {
         let ours = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
         let mut rules = vec![
@@ -196,7 +214,8 @@ impl SkeletonInputs {
         base_chain("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
     }
 
-    /// Drops packets from pods to the agents of other nodes, which would arrive there with this node's address.
+    /// Drops packets from pods to the agents of other nodes, which would arrive there with this node's
+    /// address.
     fn to_other_agents(&self) -> Chain {
         let families = self.families();
         // Matches external pods.
@@ -259,7 +278,16 @@ impl SkeletonInputs {
     }
 }
 
-/// Returns the rules that accept a VXLAN packet if its sender has `source` in a set like [`Set::Sources`], and drop the others.
+/// Returns the chain that checks the IPv6 source of a packet from a VXLAN device.
+fn from_tunnel6(mesh_range: Cidr) -> Chain {
+    let block = EMBEDDED_SOURCE.masked(block_netmask(mesh_range).octets());
+    let mut rules = vec![rule().within([FRAME_SENDER, block], Set::Blocks6.name()).accept()];
+    rules.extend(source_checks(mesh_range, &EMBEDDED_SOURCE, Set::Sources6));
+    chain("from_tunnel6", rules)
+}
+
+/// Returns the rules that accept a VXLAN packet if its sender has `source` in a set like [`Set::Sources`],
+/// and drop the others.
 fn source_checks(mesh_range: Cidr, source: &Field, set: Set) -> Vec<Rule> {
     let mut rules = Vec::new();
     // One rule per prefix length: it looks up the first and last address of the network of that length around
@@ -299,8 +327,8 @@ fn vxlan_in() -> Chain {
     chain("vxlan_in", rules)
 }
 
-/// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have changed the
-/// device groups.
+/// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have
+/// changed the device groups.
 fn incoming(names: &Names) -> Chain {
     let from = |prefix: &str| rule().equals(Field::INPUT_NAME, prefix).goto("to_agent");
     base_chain(
@@ -338,7 +366,8 @@ fn redirects(names: &Names) -> Chain {
     chain("redirects", rules)
 }
 
-/// Drops connections from other hosts and pods to 127.0.0.0/8, before other programs translate their destination.
+/// Drops connections from other hosts and pods to 127.0.0.0/8, before other programs translate their
+/// destination.
 fn loopback() -> Chain {
     let from_outside =
         equals_prefix(rule().ipv4(), DESTINATION, [127, 0, 0, 0], 8).differs(Field::INPUT_NAME, device("lo"));

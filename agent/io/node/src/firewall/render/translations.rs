@@ -19,17 +19,22 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
         };
         // Packets of other hosts are left out, because `--no-gateway` accepts translated connections.
         translations.push(family.sent_from_range(rule()).destination_nat_by_map(family.ip, map.name()));
+
         // A container that connects to itself would drop a packet with its own address as the source.
         let to_itself =
             rule().ip(family.ip).within([family.ip.source(), family.ip.destination()], pairs.name());
-        hairpins.extend(family.address.map(|address| to_itself.source_nat(address)));
+        if let Some(address) = family.address {
+            hairpins.push(to_itself.source_nat(address));
+        }
     }
+
     prepend(table, BEFORE_DNAT, translations.clone());
     table.chains.push(base_chain(
         "translate_for_node",
         BaseHook::nat(Hook::Output, DSTNAT - 4),
         translations,
     ));
+
     // A node without an address lacks this chain.
     if table.chains.iter().any(|chain| chain.name == INTO_OVERLAY) {
         prepend(table, INTO_OVERLAY, hairpins);

@@ -89,7 +89,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
         };
         observed.devices.insert(port.clone(), found);
         observed.port_macs.insert((port.clone(), mac));
-        observed.port_neighbours.insert((port.clone(), address, mac));
+        observed.port_neighbours.insert(PortNeighbour { port: port.clone(), address, mac });
     }
     observed
 }

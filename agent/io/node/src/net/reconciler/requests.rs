@@ -1,8 +1,8 @@
 //! Handles requests of other modules: attaches and detaches pods, checks their ports, and reads counters.
 //!
-//! A container runtime waits for each pod. So a request changes only what its pod needs, without reading the kernel's
-//! state first. If that fails, the reconciler runs a *pass*: it reads the kernel's state and repairs whatever differs from the
-//! *spec*, the desired network. Then the change is tried again.
+//! A container runtime waits for each pod. So a request changes only what its pod needs, without reading the
+//! kernel's state first. If that fails, the reconciler runs a *pass*: it reads the kernel's state and repairs
+//! whatever differs from the *spec*, the desired network. Then the change is tried again.
 
 use std::net::IpAddr;
 
@@ -24,6 +24,17 @@ fn send<T>(reply: oneshot::Sender<T>, result: T) {
     let _not_awaited = reply.send(result);
 }
 
+fn as_result(problem: Option<&Problem>) -> Result<(), NetError> {
+    match problem {
+        Some(problem) => Err(NetError::NotApplied(problem.text.clone())),
+        None => Ok(()),
+    }
+}
+
+fn concerns(problem: &Problem, port: &str) -> bool {
+    problem.port.as_deref() == Some(port)
+}
+
 impl Reconciler {
     /// Handles requests in order. Consecutive requests to attach, or to detach, are handled together.
     pub(super) fn handle_requests(&mut self, requests: Vec<Request>) {
@@ -31,6 +42,7 @@ impl Reconciler {
         if self.channels.spec.has_changed().unwrap_or(false) {
             self.on_new_spec();
         }
+
         let mut attach = Vec::new();
         let mut detach = Vec::new();
         for request in requests {
@@ -41,10 +53,12 @@ impl Reconciler {
             if !matches!(request, Request::Detach(_)) {
                 self.detach(std::mem::take(&mut detach));
             }
-            // The pass for the new pods of a spec is only scheduled. These two requests ask for its result, so it runs now.
+            // The pass for the new pods of a spec is only scheduled. These two requests ask for its result,
+            // so it runs now.
             if self.has_new_pods && matches!(request, Request::Check { .. } | Request::WaitApplied { .. }) {
                 self.reconcile();
             }
+
             match request {
                 Request::Attach(request) => attach.push(request),
                 Request::Detach(request) => detach.push(request),
@@ -68,7 +82,7 @@ impl Reconciler {
         if self.spec.is_none() {
             return Err(NetError::NotReady);
         }
-        self.problems.first().map_or(Ok(()), |problem| Err(NetError::NotApplied(problem.text.clone())))
+        as_result(self.problems.first())
     }
 
     fn probe_firewalls(&mut self) -> Option<FirewallSnapshot> {
@@ -107,10 +121,12 @@ impl Reconciler {
         if pods.is_empty() {
             return;
         }
+
         // A new pod must not inherit the connections of a former pod with its address.
         if pods.iter().any(|pod| self.released_addresses.contains(&pod.address)) {
             self.delete_connections();
         }
+
         let mut results = self.configure_ports(&pods);
         for (pod, result) in pods.iter().zip(&results) {
             if result.is_ok() {
@@ -124,14 +140,20 @@ impl Reconciler {
             // Removes what was configured for the failed pods.
             self.apply_own_change();
         }
+
         self.configure_external_pods(&pods, &mut results);
         self.schedule.on_attach(Instant::now());
-        replies.into_iter().zip(results).for_each(|(reply, result)| send(reply, result));
+        for (reply, result) in replies.into_iter().zip(results) {
+            send(reply, result);
+        }
     }
 
     fn validate(&self, pod: &PodPort) -> Result<(), NetError> {
         let spec = self.spec.as_ref().ok_or(NetError::NotReady)?;
-        desired::pod_problem(spec, pod).map_or(Ok(()), |reason| Err(NetError::NotApplied(reason)))
+        match desired::pod_problem(spec, pod) {
+            Some(reason) => Err(NetError::NotApplied(reason)),
+            None => Ok(()),
+        }
     }
 
     /// Adds pods to the guard and configures their ports. Returns one result per pod.
@@ -139,6 +161,7 @@ impl Reconciler {
         let Some(spec) = self.spec.clone() else {
             return pods.iter().map(|_| Err(NetError::NotReady)).collect();
         };
+
         let mut guarded = self.kernel.add_pod_elements(pods, spec.bridge_mac);
         if guarded.is_err() || self.kernel.index(spec.options.names.bridge).is_none() {
             self.reconcile();
@@ -148,6 +171,7 @@ impl Reconciler {
             let text = error.to_string();
             return pods.iter().map(|_| Err(NetError::Firewall(text.clone()))).collect();
         }
+
         let mut results = self.kernel.configure_ports(pods, spec.address);
         if results.iter().any(Result::is_err) {
             self.reconcile();
@@ -197,10 +221,12 @@ impl Reconciler {
         spec.pods.push(pod.clone());
         let desired = desired::desired(&spec)?;
         let observed = self.kernel.observe(&desired, Scope::Local)?;
+
         let incomplete = |missing| NetError::PortIncomplete { port: pod.host_interface.clone(), missing };
         if !observed.devices.contains_key(&pod.host_interface) {
             return Err(incomplete("the interface does not exist".to_owned()));
         }
+
         let steps = plan(&desired, &observed).steps;
         let missing = steps_for_pod(&steps, pod, spec.bridge_mac, spec.options.ipv6);
         if missing.is_empty() {
@@ -208,6 +234,12 @@ impl Reconciler {
         }
         let missing: Vec<String> = missing.into_iter().map(ToString::to_string).collect();
         Err(incomplete(format!("still to do: {}", missing.join(", "))))
+    }
+
+    /// Removes the kernel objects of pods. Returns false if a pass is needed for that.
+    fn try_remove_pods(&mut self, pods: &[PodPort]) -> bool {
+        let Some(spec) = &self.spec else { return false };
+        self.kernel.remove_pods(pods, spec.bridge_mac).is_ok()
     }
 
     fn detach(&mut self, requests: Vec<DetachRequest>) {
@@ -219,21 +251,20 @@ impl Reconciler {
                 self.macs.remove(&request.port);
             }
         }
+
         // The next check deletes their connections. The requesters need not wait for that.
         self.released_addresses.extend(gone.iter().map(|pod| pod.address));
-        let gateway = self.spec.as_ref().map(|spec| spec.bridge_mac);
-        let is_removed =
-            gone.is_empty() || gateway.is_some_and(|gateway| self.kernel.remove_pods(&gone, gateway).is_ok());
-        let concerns = |problem: &Problem, port: &str| problem.port.as_deref() == Some(port);
+        let is_removed = gone.is_empty() || self.try_remove_pods(&gone);
         if !is_removed || self.has_external_pod(&gone) {
             self.apply_own_change();
         } else {
             // A pass after the deletion of a pod's device may have reported that the port is incomplete.
             self.problems.retain(|problem| !requests.iter().any(|request| concerns(problem, &request.port)));
         }
+
         for DetachRequest { port, reply } in requests {
             let problem = self.problems.iter().find(|problem| concerns(problem, &port));
-            send(reply, problem.map_or(Ok(()), |problem| Err(NetError::NotApplied(problem.text.clone()))));
+            send(reply, as_result(problem));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Handles a new spec (the desired network of the node) with the least work that makes the kernel match it.
 //!
-//! Changed peers and ranges are applied without reading the kernel's state, if that state is known. Anything else needs a
-//! *pass*, which compares the kernel's state with the spec. For added pods, the pass is only scheduled. Otherwise it runs at
-//! once.
+//! Changed peers and ranges are applied without reading the kernel's state, if that state is known. Anything
+//! else needs a *pass*, which compares the kernel's state with the spec. For added pods, the pass is only
+//! scheduled. Otherwise it runs at once.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,6 +26,7 @@ impl Reconciler {
         let has_lost_pods = self.set_listed_pods(&pods);
         self.kernel.options.clone_from(&spec.options);
         self.watch_filter.names = spec.options.names;
+
         let peers_match = if let Some(before) = self.spec.replace(Arc::clone(&spec)) {
             let removed =
                 before.extra_addresses.iter().filter(|address| !spec.extra_addresses.contains(address));
@@ -36,6 +37,7 @@ impl Reconciler {
             self.restore_macs();
             false
         };
+
         if !peers_match {
             self.are_routes_known = false;
         }
@@ -46,7 +48,8 @@ impl Reconciler {
 
     /// Takes over the MAC addresses that pods have chosen during the agent's last run.
     fn restore_macs(&mut self) {
-        let Some(Ok(desired)) = self.spec_without_peers().as_ref().map(desired) else { return };
+        let Some(spec) = self.spec_without_peers() else { return };
+        let Ok(desired) = desired(&spec) else { return };
         let Ok(observed) = self.kernel.observe(&desired, Scope::Local) else { return };
         self.macs.restore(&desired, &observed, &self.pods.current());
     }
@@ -56,6 +59,7 @@ impl Reconciler {
         let before = self.pods.current();
         self.pods.set_listed(listed, Instant::now());
         let after = self.pods.current();
+
         let addresses: BTreeSet<IpAddr> = after.iter().map(|pod| pod.address).collect();
         let released = before.iter().map(|pod| pod.address).filter(|address| !addresses.contains(address));
         self.released_addresses.extend(released);
@@ -64,21 +68,25 @@ impl Reconciler {
             self.has_new_pods = true;
             self.schedule.on_route_change(Instant::now());
         }
+
         // Both lists are sorted, so one walk through the new one finds all old pods that are unchanged.
         let mut remaining = after.iter();
         !before.iter().all(|pod| remaining.any(|other| other == pod))
     }
 
-    /// Changes the objects of the peers and ranges in which two specs differ, without reading the kernel's state.
-    /// Returns false if a complete pass is needed.
+    /// Changes the objects of the peers and ranges in which two specs differ, without reading the kernel's
+    /// state. Returns false if a complete pass is needed.
     fn try_update_peers(&mut self, before: &NodeSpec, after: &NodeSpec) -> bool {
         self.read_notifications(&[]);
         if self.needed_scope() == Scope::Complete {
             return false;
         }
+
         let Some([old, new]) = excerpt::of_change(before, after, &self.current_pods()) else { return false };
-        let (Ok(applied), Ok(desired)) = (desired(&old), desired(&new)) else { return false };
+        let Ok(applied) = desired(&old) else { return false };
+        let Ok(desired) = desired(&new) else { return false };
         let Some(steps) = plan_update(&applied, &desired) else { return false };
+
         log_steps(&steps);
         let errors = self.kernel.execute(&steps);
         self.read_notifications(&steps);

@@ -1,7 +1,16 @@
-use weave_kernel::names::{Mac, ROUTE_PROTOCOL, VXLAN};
-use weave_kernel::uapi::{AF_BRIDGE, IFLA_IFNAME};
+use std::net::IpAddr;
 
+use netlink_packet_core::NLM_F_REPLACE;
+use weave_kernel::names::{Mac, ROUTE_PROTOCOL, VXLAN};
+use weave_kernel::netlink::Header;
+use weave_kernel::uapi::*;
+use weave_nftables::kind;
+
+use super::firewall::is_foreign_change;
+use super::routes::{is_about_neighbour, neighbour_key};
 use super::*;
+use crate::net::observe::Scope;
+use crate::net::step::Step;
 
 impl WatchFilter {
     fn matches(&self, header: Header, payload: &[u8]) -> bool {

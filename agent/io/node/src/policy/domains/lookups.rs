@@ -1,7 +1,8 @@
-//! Finds the answers to pods' own questions in the packets between these pods and their resolvers. It does no I/O.
+//! Finds the answers to pods' own questions in the packets between these pods and their resolvers. It does no
+//! I/O.
 //!
-//! An answer by UDP counts only if it repeats the addresses, the port, the ID and the question of an earlier packet of the pod.
-//! An answer by TCP counts if it is part of a connection that is known from its beginning.
+//! An answer by UDP counts only if it repeats the addresses, the port, the ID and the question of an earlier
+//! packet of the pod. An answer by TCP counts if it is part of a connection that is known from its beginning.
 
 mod stream;
 #[cfg(test)]
@@ -52,7 +53,11 @@ struct Question {
 impl Lookups {
     /// Notes the question in an IP packet from a pod to a resolver.
     pub(super) fn handle_from_pod(&mut self, packet: &[u8]) {
-        let Some((pod, resolver, TransportSlice::Udp(udp))) = slice(packet) else { return };
+        let Some(IpPacket { source: pod, destination: resolver, transport: TransportSlice::Udp(udp) }) =
+            IpPacket::parse(packet)
+        else {
+            return;
+        };
         let Ok(message) = Message::from_vec(udp.payload()) else { return };
         if let Some(question) = Question::new(Flow { resolver, pod_port: udp.source_port() }, &message) {
             push_bounded(&mut self.0.entry(pod).or_default().questions, question, MAX_QUESTIONS);
@@ -61,13 +66,14 @@ impl Lookups {
 
     /// Returns the answers that an IP packet from a resolver to a pod completes.
     pub(super) fn handle_to_pod(&mut self, packet: &[u8]) -> Vec<DnsAnswer> {
-        let Some((resolver, pod, transport)) = slice(packet) else { return Vec::new() };
+        let Some(IpPacket { source: resolver, destination: pod, transport }) = IpPacket::parse(packet) else {
+            return Vec::new();
+        };
         let lookups = self.0.entry(pod).or_default();
         let mut messages = Vec::new();
         if let TransportSlice::Udp(udp) = &transport {
-            messages.extend(
-                lookups.receive_datagram(Flow { resolver, pod_port: udp.destination_port() }, udp.payload()),
-            );
+            let flow = Flow { resolver, pod_port: udp.destination_port() };
+            messages.extend(lookups.receive_datagram(flow, udp.payload()));
         } else if let TransportSlice::Tcp(tcp) = &transport {
             messages = lookups.receive_segment(Flow { resolver, pod_port: tcp.destination_port() }, tcp);
         }
@@ -100,6 +106,7 @@ impl PodLookups {
             Some((_, stream)) => stream,
             None => return Vec::new(),
         };
+
         let messages = stream.receive(sequence, tcp.payload());
         let has_ended = tcp.rst() || (tcp.fin() && !stream.lacks_bytes_before(sequence));
         if !has_ended {
@@ -124,21 +131,27 @@ fn push_bounded<T>(list: &mut VecDeque<T>, item: T, max_len: usize) {
     list.push_back(item);
 }
 
-/// Returns the source, the destination and the content of an IP packet.
-fn slice(packet: &[u8]) -> Option<(IpAddr, IpAddr, TransportSlice<'_>)> {
-    let SlicedPacket { net, transport, .. } = SlicedPacket::from_ip(packet).ok()?;
-    match net? {
-        NetSlice::Ipv4(ip) => {
-            Some((ip.header().source_addr().into(), ip.header().destination_addr().into(), transport?))
-        }
-        NetSlice::Ipv6(ip) => {
-            Some((ip.header().source_addr().into(), ip.header().destination_addr().into(), transport?))
-        }
-        NetSlice::Arp(_) => None,
+/// The addresses and the content of an IP packet.
+struct IpPacket<'a> {
+    source: IpAddr,
+    destination: IpAddr,
+    transport: TransportSlice<'a>,
+}
+
+impl<'a> IpPacket<'a> {
+    fn parse(packet: &'a [u8]) -> Option<Self> {
+        let SlicedPacket { net, transport, .. } = SlicedPacket::from_ip(packet).ok()?;
+        let (source, destination) = match net? {
+            NetSlice::Ipv4(ip) => (ip.header().source_addr().into(), ip.header().destination_addr().into()),
+            NetSlice::Ipv6(ip) => (ip.header().source_addr().into(), ip.header().destination_addr().into()),
+            NetSlice::Arp(_) => return None,
+        };
+        Some(Self { source, destination, transport: transport? })
     }
 }
 
-/// Returns the addresses that a message gives for the name in its question. DNS records of other names do not count.
+/// Returns the addresses that a message gives for the name in its question. DNS records of other names do not
+/// count.
 fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
     let header = &message.metadata;
     let is_success = header.message_type == MessageType::Response
@@ -148,6 +161,7 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
     if !is_success {
         return None;
     }
+
     let mut owner = &query.name;
     let mut aliases = Vec::new();
     let mut alias_ttl = 0;
@@ -157,6 +171,7 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
         owner = alias;
         alias_ttl = ttl.max(alias_ttl);
     }
+
     let of_owner = message.answers.iter().filter(|record| record.name == *owner);
     let addresses = of_owner.filter_map(|record| Some((record.data.ip_addr()?, record.ttl))).collect();
     Some(DnsAnswer { pod, name: DomainName::from_labels(query.name.iter())?, aliases, alias_ttl, addresses })
@@ -164,8 +179,12 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
 
 /// Returns the name to which the message's CNAME record for `name` leads, and its TTL.
 fn alias_of<'a>(name: &Name, message: &'a Message) -> Option<(&'a Name, u32)> {
-    let mut records = message.answers.iter().filter(|record| record.name == *name);
-    records.find_map(
-        |record| if let RData::CNAME(alias) = &record.data { Some((&alias.0, record.ttl)) } else { None },
-    )
+    for record in &message.answers {
+        if record.name == *name
+            && let RData::CNAME(alias) = &record.data
+        {
+            return Some((&alias.0, record.ttl));
+        }
+    }
+    None
 }

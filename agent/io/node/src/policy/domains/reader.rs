@@ -1,7 +1,8 @@
-//! The thread that reads the DNS packets which the kernel holds for it. It releases an answer when its addresses are open.
+//! The thread that reads the DNS packets which the kernel holds for it. It releases an answer when its
+//! addresses are open.
 //!
-//! The kernel holds packets only while *heartbeats* arrive. The thread sends them itself, between two packets. So whatever makes
-//! it stand still also makes DNS bypass it.
+//! The kernel holds packets only while *heartbeats* arrive. The thread sends them itself, between two
+//! packets. So whatever makes it stand still also makes DNS bypass it.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -23,7 +24,8 @@ use super::journal::Journal;
 use super::lookups::Lookups;
 use super::shared::Shared;
 
-/// The thread may wait this long for a packet just before a heartbeat is due, so the longest gap is twice this time.
+/// The thread may wait this long for a packet just before a heartbeat is due, so the longest gap is twice
+/// this time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const _: () = assert!(2 * HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LIFETIME.as_millis());
 
@@ -60,22 +62,28 @@ impl Drop for Reader {
         self.sockets.is_closed.store(true, Ordering::Release);
         // If this fails, the thread ends at its next timeout.
         let _ = self.sockets.queue.close();
-        drop(self.thread.take().map(JoinHandle::join));
+        if let Some(thread) = self.thread.take() {
+            let _panicked = thread.join();
+        }
     }
 }
 
 impl Sockets {
     fn open() -> io::Result<Self> {
-        let failed = |what: String| move |error: io::Error| io::Error::other(format!("{what}: {error}"));
-        Netlink::open_netfilter()
-            .map_err(io::Error::other)?
+        let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
+        netfilter
             .transaction(&queue_probe())
-            .map_err(failed(MISSING_MODULES.to_owned()))?;
-        let queue = PacketQueue::bind(DNS_QUEUE, HEARTBEAT_INTERVAL).map_err(failed(format!(
-            "the kernel lacks the module nfnetlink_queue, or another program reads the queue {DNS_QUEUE}"
-        )))?;
-        let heartbeats =
-            UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).map_err(failed("cannot use 127.0.0.1".to_owned()))?;
+            .map_err(|error| io::Error::other(format!("{MISSING_MODULES}: {error}")))?;
+        drop(netfilter);
+
+        let queue = PacketQueue::bind(DNS_QUEUE, HEARTBEAT_INTERVAL).map_err(|error| {
+    io::Error::other(format!(
+        "the kernel lacks the module nfnetlink_queue, or another program reads the queue {DNS_QUEUE}: \
+                 {error}"
+    ))
+})?;
+        let heartbeats = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
+            .map_err(|error| io::Error::other(format!("cannot use 127.0.0.1: {error}")))?;
         Ok(Self { queue, heartbeats, is_closed: AtomicBool::new(false) })
     }
 

@@ -1,8 +1,9 @@
 //! The state that the engine shares with the thread that reads DNS packets.
 //!
-//! Both turn *resolutions* (the addresses that pods have got for names) into *openings* (elements of the table's sets). Each
-//! holds the table's lock from reading the resolutions until the kernel has the result, so neither undoes the other's change.
-//! The lock of the resolutions is always taken second, and never held during I/O.
+//! Both turn *resolutions* (the addresses that pods have got for names) into *openings* (elements of the
+//! table's sets). Each holds the table's lock from reading the resolutions until the kernel has the result,
+//! so neither undoes the other's change. The lock of the resolutions is always taken second, and never held
+//! during I/O.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -17,8 +18,15 @@ use crate::policy::table::PolicyTable;
 pub(super) struct Shared {
     pub(super) table: Arc<Mutex<PolicyTable>>,
     pub(super) resolutions: Arc<Mutex<Resolutions>>,
-    /// The thread's last error, and its time in seconds since the boot.
-    pub(super) last_error: Arc<Mutex<Option<(u64, String)>>>,
+    pub(super) last_error: Arc<Mutex<Option<ReaderError>>>,
+}
+
+/// An error of the thread that reads DNS packets.
+#[derive(Debug)]
+pub(super) struct ReaderError {
+    /// When it happened, in seconds since the boot.
+    pub(super) uptime: u64,
+    pub(super) text: String,
 }
 
 impl Shared {
@@ -56,7 +64,8 @@ impl Shared {
     /// Notes an error for the status.
     pub(super) fn report(&self, what_failed: &str, result: io::Result<()>) {
         if let Err(error) = result {
-            *lock(&self.last_error) = Some((uptime(), format!("{what_failed}: {error}")));
+            *lock(&self.last_error) =
+                Some(ReaderError { uptime: uptime(), text: format!("{what_failed}: {error}") });
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Decides when the engine knows enough after its start to replace the kernel's rules, to answer an ADD, and to save.
+//! Decides when the engine knows enough after its start to replace the kernel's rules, to answer an ADD, and
+//! to save.
 
 use std::time::Duration;
 
@@ -23,6 +24,15 @@ enum Policies {
     Current,
 }
 
+/// What the last run of the agent has left.
+#[derive(Clone, Copy)]
+pub(super) struct LastRun {
+    /// The disk has policies.
+    pub(super) has_saved_policies: bool,
+    /// The kernel has the table of policies.
+    pub(super) has_rules: bool,
+}
+
 /// What the engine has learned since its start.
 pub(super) struct Startup {
     started: Instant,
@@ -33,10 +43,9 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    /// Begins with what the last run has left: policies on the disk, and rules in the kernel.
-    pub(super) const fn new(has_saved: bool, has_earlier_rules: bool, now: Instant) -> Self {
-        let policies = if has_saved {
-            Policies::Saved { has_earlier_rules, lists_due: None }
+    pub(super) const fn new(last_run: LastRun, now: Instant) -> Self {
+        let policies = if last_run.has_saved_policies {
+            Policies::Saved { has_earlier_rules: last_run.has_rules, lists_due: None }
         } else {
             Policies::Unknown
         };
@@ -65,7 +74,8 @@ impl Startup {
         self.has_pods = true;
     }
 
-    /// Notes that another program has changed the kernel's rules, so that they are no longer those of the last run.
+    /// Notes that another program has changed the kernel's rules, so that they are no longer those of the
+    /// last run.
     pub(super) const fn on_rules_changed(&mut self) {
         if let Policies::Saved { has_earlier_rules, .. } = &mut self.policies {
             *has_earlier_rules = false;
@@ -98,7 +108,8 @@ impl Startup {
         self.has_network_list && self.has_cluster_network_list
     }
 
-    /// Returns whether this node's pods are known. Rules that were compiled before that would leave them unrestricted.
+    /// Returns whether this node's pods are known. Rules that were compiled before that would leave them
+    /// unrestricted.
     pub(super) const fn has_pods(&self) -> bool {
         self.has_pods
     }
@@ -132,7 +143,7 @@ mod tests {
     #[test]
     fn first_run_needs_both_lists_and_the_pods() {
         let now = Instant::now();
-        let mut startup = Startup::new(false, false, now);
+        let mut startup = Startup::new(LastRun { has_saved_policies: false, has_rules: false }, now);
         startup.on_attach(now);
         startup.on_change(&Change::NetworkPolicies(Update::All([].into())));
         assert!(!startup.fall_back_to_saved(now + LISTS_TIMEOUT) && !startup.has_policies());
@@ -144,7 +155,7 @@ mod tests {
 
     #[test]
     fn saved_policies_replace_lost_rules_but_start_no_pod() {
-        let mut startup = Startup::new(true, true, Instant::now());
+        let mut startup = Startup::new(LastRun { has_saved_policies: true, has_rules: true }, Instant::now());
         startup.on_pods_listed();
         assert!(!startup.may_enforce());
         startup.on_rules_changed();
@@ -154,7 +165,7 @@ mod tests {
     #[test]
     fn saved_policies_count_when_the_first_add_has_waited() {
         let now = Instant::now();
-        let mut startup = Startup::new(true, true, now);
+        let mut startup = Startup::new(LastRun { has_saved_policies: true, has_rules: true }, now);
         startup.on_attach(now);
         startup.on_attach(now + LISTS_TIMEOUT / 2);
         assert!(!startup.fall_back_to_saved(now + LISTS_TIMEOUT / 2));

@@ -264,7 +264,11 @@ fn nothing_is_saved_before_the_policies_are_known() {
     let due = Host::new().inside(move || {
         runtime.block_on(async {
             let mut engine = PolicyEngine::new(dir.path(), &USUAL, inputs).unwrap().0;
-            engine.handle(Request::Attach(port(), Some("uid".to_owned()), oneshot::channel().0));
+            engine.handle(Request::Attach {
+                pod: port(),
+                uid: Some("uid".to_owned()),
+                reply: oneshot::channel().0,
+            });
             engine.on_announced(&PodAddress {
                 namespace: "x".to_owned(),
                 name: "b".to_owned(),
@@ -293,7 +297,7 @@ fn pause_during_a_search_does_not_postpone_the_next() {
         let (mut engine, _) =
             PolicyEngine::new(&data_dir, &USUAL, inputs(mpsc::channel(1).1, mpsc::channel(1).1)).unwrap();
         let before_pause = Instant::now() - PAUSE;
-        engine.startup = Startup::new(true, false, before_pause);
+        engine.startup = Startup::new(LastRun { has_saved_policies: true, has_rules: false }, before_pause);
         engine.startup.on_pods_listed();
         engine.cut_job = PacedJob::new(CUT_PAUSE, before_pause, before_pause);
         engine.verify_job = PacedJob::new(VERIFY_PAUSE, before_pause, before_pause);

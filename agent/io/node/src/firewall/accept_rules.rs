@@ -1,0 +1,226 @@
+//! Adds and removes the rules by which iptables and ip6tables accept forwarded packets of pods.
+//!
+//! There are three rules at the start of FORWARD. They accept packets from the bridge, to the bridge and to
+//! pods' ports. The agent adds them only if a probe was dropped, marks them with a comment, and removes them
+//! in `weave reset` and with `--forward-accept never`.
+
+use std::io;
+
+use weave_kernel::{Netlink, nftables};
+use weave_nftables::{Batch, Field, IpFamily, Object, Rule, TableFamily, kind};
+use weave_proto::Names;
+use weave_proto::names::USUAL;
+
+use super::iptables_legacy;
+
+use super::foreign::ForeignChain;
+use super::iptables::{
+    COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, has_our_comment, legacy_program, nft_program, run,
+};
+
+/// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Returns
+/// the added rules.
+pub(crate) fn insert_accept_rules(
+    netfilter: &Netlink,
+    names: &Names,
+    family: IpFamily,
+    chains: &[ForeignChain],
+) -> io::Result<Vec<String>> {
+    let mut changed = Vec::new();
+    if has_forward_chain(chains, TableFamily::from(family).name()) {
+        changed.extend(accept_nft(netfilter, names, family)?);
+    }
+    if has_forward_chain(chains, legacy_program(family)) {
+        changed.extend(accept_legacy(names, family)?);
+    }
+    Ok(changed)
+}
+
+fn has_forward_chain(chains: &[ForeignChain], table_family: &str) -> bool {
+    chains.iter().any(|chain| {
+        chain.table_family == table_family && chain.table == IPTABLES_TABLE && chain.chain == IPTABLES_FORWARD
+    })
+}
+
+/// Adds the missing accept rules as `iptables-nft` 1.8.9 to 1.8.13 writes them, and returns their texts. The
+/// agent adds them by netlink, because iptables refuses to change a chain with rules that it does not
+/// understand.
+fn accept_nft(netfilter: &Netlink, names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
+    let existing = our_rules(netfilter, family)?;
+    let mut batch = Batch::new();
+    let mut changed = Vec::new();
+    for devices in accepted_devices(names) {
+        let mut rule = Rule::new();
+        for device in &devices {
+            rule = device.add_to(rule);
+        }
+        let rule = rule.iptables_accept(COMMENT).object(family.into(), IPTABLES_TABLE, IPTABLES_FORWARD);
+        if !existing.iter().any(|found| rule.is_covered_by(found)) {
+            batch.insert_rule(&rule);
+            changed.push(format!("{} -I FORWARD {} -j ACCEPT", nft_program(family), as_arguments(&devices)));
+        }
+    }
+
+    if !batch.is_empty() {
+        netfilter.transaction(&batch.finish())?;
+    }
+    Ok(changed)
+}
+
+/// A condition of iptables on the device by which a packet arrives (`-i`) or leaves (`-o`).
+struct DeviceMatch {
+    side: Side,
+    is_negated: bool,
+    /// The device's name. With a `+` at its end, it is the start of the name.
+    pattern: String,
+}
+
+enum Side {
+    Input,
+    Output,
+}
+
+impl DeviceMatch {
+    fn input(pattern: &str) -> Self {
+        Self { side: Side::Input, is_negated: false, pattern: pattern.to_owned() }
+    }
+
+    fn output(pattern: &str) -> Self {
+        Self { side: Side::Output, is_negated: false, pattern: pattern.to_owned() }
+    }
+
+    fn negated(self) -> Self {
+        Self { is_negated: true, ..self }
+    }
+
+    /// Returns the condition as arguments of iptables.
+    fn arguments(&self) -> String {
+        let negation = if self.is_negated { "! " } else { "" };
+        let option = match self.side {
+            Side::Input => "-i",
+            Side::Output => "-o",
+        };
+        format!("{negation}{option} {}", self.pattern)
+    }
+
+    fn add_to(&self, rule: Rule) -> Rule {
+        let field = match self.side {
+            Side::Input => Field::INPUT_NAME,
+            Side::Output => Field::OUTPUT_NAME,
+        };
+        let name = match self.pattern.strip_suffix('+') {
+            Some(prefix) => prefix.to_owned(),
+            None => format!("{}\0", self.pattern),
+        };
+        if self.is_negated { rule.differs(field, name) } else { rule.equals(field, name) }
+    }
+}
+
+fn as_arguments(devices: &[DeviceMatch]) -> String {
+    devices.iter().map(DeviceMatch::arguments).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the conditions of each accept rule.
+fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
+    let bridge = names.bridge;
+    let ports = &format!("{}+", names.port_prefix);
+    // The agent uses its second set of device names if Weave Net may have the usual ones.
+    if !names.are_second() {
+        return [
+            vec![DeviceMatch::input(bridge)],
+            vec![DeviceMatch::output(bridge)],
+            vec![DeviceMatch::output(ports)],
+        ];
+    }
+    // Weave Net's own rules and policies decide on the packets of its bridge.
+    let old = USUAL.bridge;
+    [
+        vec![DeviceMatch::input(bridge), DeviceMatch::output(old).negated()],
+        vec![DeviceMatch::input(old).negated(), DeviceMatch::output(bridge)],
+        vec![DeviceMatch::input(old).negated(), DeviceMatch::output(ports)],
+    ]
+}
+
+/// Returns the rules in FORWARD with the agent's comment.
+fn our_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
+    let mut rules = nftables::list(netfilter, kind::RULE, family.into(), &[IPTABLES_TABLE, IPTABLES_FORWARD])
+        .map_err(io::Error::other)?;
+    rules.retain(|rule| rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes()));
+    Ok(rules)
+}
+
+fn accept_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
+    let program = legacy_program(family);
+    let mut changed = Vec::new();
+    for devices in accepted_devices(names) {
+        let rule =
+            format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
+        let exists = run(program, "-C", &rule).is_ok();
+        if !exists {
+            run(program, "-I", &rule)?;
+            changed.push(format!("{program} -I {rule}"));
+        }
+    }
+    Ok(changed)
+}
+
+/// Removes the accept rules. Returns the removed rules, as text for the operator.
+pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
+    let mut removed = remove_accepts_of(netfilter, IpFamily::V4)?;
+    removed.extend(remove_accepts_of(netfilter, IpFamily::V6)?);
+    Ok(removed)
+}
+
+fn remove_accepts_of(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<String>> {
+    let program = legacy_program(family);
+    let table_family = TableFamily::from(family).name();
+    let mut changed = Vec::new();
+
+    let rules = our_rules(netfilter, family)?;
+    if !rules.is_empty() {
+        let mut batch = Batch::new();
+        for rule in &rules {
+            batch.delete_rule(rule);
+        }
+        netfilter.transaction(&batch.finish())?;
+        let count = rules.len();
+        changed.push(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD"));
+    }
+
+    if iptables_legacy::has_filter_table(family) {
+        // Without this program the agent has added no rules.
+        let listed = run(program, "-S", IPTABLES_FORWARD).unwrap_or_default();
+        for line in listed.lines().filter(|line| has_our_comment(line)) {
+            let rule = line.trim_start_matches("-A ").trim_end();
+            if run(program, "-D", rule).is_ok() {
+                changed.push(format!("the rule {rule} of {program}"));
+            }
+        }
+    }
+    Ok(changed)
+}
+
+/// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.
+pub(crate) fn list_if_opened(netfilter: &Netlink, chain: &ForeignChain) -> io::Result<Option<String>> {
+    if !chain.is_iptables() {
+        return Ok(None);
+    }
+    if !chain.is_legacy() && our_rules(netfilter, chain.family)?.is_empty() {
+        return Ok(None);
+    }
+    run(chain.program(), "-S", "").map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_proto::names::SECOND;
+
+    use super::*;
+
+    #[test]
+    fn accept_rules_of_second_names_leave_out_the_bridge_of_weave_net() {
+        let shown = |names| accepted_devices(names).map(|devices| as_arguments(&devices));
+        assert_eq!(shown(&USUAL), ["-i weave", "-o weave", "-o vethwe+"]);
+        assert_eq!(shown(&SECOND), ["-i weave2 ! -o weave", "! -i weave -o weave2", "! -i weave -o vethw2+"]);
+    }
+}

@@ -1,0 +1,76 @@
+//! Builds the netlink requests that list devices, addresses, routes, neighbours and forwarding entries.
+
+use netlink_packet_route::address::AddressMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use weave_kernel::names::ROUTE_PROTOCOL;
+use weave_kernel::uapi::RT_TABLE_LOCAL;
+use weave_nftables::IpFamily;
+
+/// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as
+/// well.
+pub(super) const LOCAL_TABLE: u32 = RT_TABLE_LOCAL as u32;
+
+/// Requests all devices, without their statistics, which are most of the data.
+pub(super) fn list_devices() -> RouteNetlinkMessage {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    RouteNetlinkMessage::GetLink(message)
+}
+
+pub(super) fn list_addresses(index: u32, family: IpFamily) -> RouteNetlinkMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = address_family(family);
+    message.header.index = index;
+    RouteNetlinkMessage::GetAddress(message)
+}
+
+/// Requests the agent's routes in the main table.
+pub(super) fn list_own_routes(family: IpFamily) -> RouteNetlinkMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = address_family(family);
+    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    RouteNetlinkMessage::GetRoute(message)
+}
+
+/// Requests the routes of one table, or with `None` those of all tables.
+pub(super) fn list_routes(table: Option<u32>, family: IpFamily) -> RouteNetlinkMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = address_family(family);
+    message.attributes.extend(table.map(RouteAttribute::Table));
+    RouteNetlinkMessage::GetRoute(message)
+}
+
+/// Requests the neighbours on all devices. Each pod's neighbour is on its own port, so this saves one request
+/// per pod.
+pub(super) fn list_neighbours(family: IpFamily) -> RouteNetlinkMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = address_family(family);
+    RouteNetlinkMessage::GetNeighbour(message)
+}
+
+/// Requests the forwarding entries of a VXLAN device.
+pub(super) fn list_tunnels(index: u32) -> RouteNetlinkMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = index;
+    RouteNetlinkMessage::GetNeighbour(message)
+}
+
+/// Requests the forwarding entries of a bridge and its ports.
+pub(super) fn list_bridge_entries(index: u32) -> RouteNetlinkMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.attributes.push(NeighbourAttribute::Controller(index));
+    RouteNetlinkMessage::GetNeighbour(message)
+}
+
+pub(super) const fn address_family(family: IpFamily) -> AddressFamily {
+    match family {
+        IpFamily::V4 => AddressFamily::Inet,
+        IpFamily::V6 => AddressFamily::Inet6,
+    }
+}

@@ -1,0 +1,201 @@
+//! Lists the node's devices, and compares their settings with those of the agent's.
+
+use std::collections::BTreeMap;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{
+    BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute,
+    LinkFlags, LinkInfo, LinkMessage,
+};
+use weave_kernel::names::{Mac, TOS_INHERIT, VXLAN_ID};
+use weave_kernel::netlink::route::decode;
+use weave_kernel::{KernelError, Netlink};
+
+use crate::net::listings;
+
+use crate::net::messages;
+
+/// An existing device.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedDevice {
+    /// The interface index.
+    pub index: u32,
+    /// The kernel's name for this kind of device.
+    pub kind: String,
+    /// The MAC address, if the device has one.
+    pub mac: Option<Mac>,
+    /// The MTU.
+    pub mtu: u32,
+    /// The device group.
+    pub group: u32,
+    /// Whether it is up.
+    pub up: bool,
+    /// The index of the bridge, if the device is a port.
+    pub master: Option<u32>,
+    /// Settings that depend on the kind.
+    pub shape: Shape,
+    /// Whether it is a bridge port with the flags of a pod's port.
+    pub has_port_flags: bool,
+    /// Whether it is a bridge with multicast snooping, or a port to which multicast is flooded.
+    pub has_multicast: bool,
+    /// Whether it is a bridge that asks its ports for their groups.
+    pub is_querier: bool,
+}
+
+/// The settings of a device of one of the kinds that the agent creates.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Shape {
+    /// A bridge.
+    Bridge {
+        /// Whether it has no spanning tree and no VLAN filtering, and is the querier exactly if it has
+        /// multicast snooping. With snooping, it must also have room for the groups of all ports.
+        plain: bool,
+        /// Whether it filters VLANs.
+        filters_vlans: bool,
+    },
+    /// A VXLAN device.
+    Vxlan {
+        /// The UDP port.
+        port: u16,
+        /// Another difference from the agent's devices that cannot be changed on an existing device.
+        difference: Option<String>,
+        /// Whether the outer header gets the DSCP of the inner packet.
+        inherits_tos: bool,
+    },
+    /// A TUN device.
+    Tun,
+    /// Another kind.
+    #[default]
+    Other,
+}
+
+/// Lists all devices by name.
+pub fn devices(netlink: &Netlink) -> Result<BTreeMap<String, ObservedDevice>, KernelError> {
+    let devices = netlink.list_with("devices", listings::list_devices(), |kind, payload| {
+        let RouteNetlinkMessage::NewLink(message) = decode(kind, payload)? else { return None };
+        parse_device(&message)
+    })?;
+    Ok(devices.into_iter().collect())
+}
+
+pub(in crate::net) fn names_by_index(devices: &BTreeMap<String, ObservedDevice>) -> BTreeMap<u32, String> {
+    devices.iter().map(|(name, device)| (device.index, name.clone())).collect()
+}
+
+/// Returns the device with this name. `None` if there is none.
+pub(crate) fn device_by_name(netlink: &Netlink, name: &str) -> Result<Option<ObservedDevice>, KernelError> {
+    Ok(netlink.device(name)?.as_ref().and_then(parse_device).map(|(_, device)| device))
+}
+
+fn parse_device(message: &LinkMessage) -> Option<(String, ObservedDevice)> {
+    let mut name = None;
+    let mut device = ObservedDevice {
+        index: message.header.index,
+        up: message.header.flags.contains(LinkFlags::Up),
+        ..ObservedDevice::default()
+    };
+    for attribute in &message.attributes {
+        match attribute {
+            LinkAttribute::IfName(text) => name = Some(text.clone()),
+            LinkAttribute::Address(bytes) => device.mac = mac(bytes),
+            LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
+            LinkAttribute::Group(group) => device.group = *group,
+            LinkAttribute::Controller(index) => device.master = Some(*index),
+            LinkAttribute::LinkInfo(list) => {
+                for info in list {
+                    add_device_info(&mut device, info);
+                }
+            }
+            _ => {}
+        }
+    }
+    Some((name?, device))
+}
+
+fn add_device_info(device: &mut ObservedDevice, info: &LinkInfo) {
+    match info {
+        LinkInfo::Kind(kind) => {
+            device.kind = kind_name(kind);
+            if device.kind == "tun" {
+                device.shape = Shape::Tun;
+            }
+        }
+        LinkInfo::Data(InfoData::Bridge(list)) => {
+            let filters_vlans = list.contains(&InfoBridge::VlanFiltering(true));
+            device.has_multicast = list.contains(&InfoBridge::MulticastSnooping(true));
+            device.is_querier = list.contains(&InfoBridge::MulticastQuerier(true));
+            device.shape = Shape::Bridge { plain: is_plain(list, device.has_multicast), filters_vlans };
+        }
+        LinkInfo::Data(InfoData::Vxlan(list)) => device.shape = vxlan_shape(list),
+        LinkInfo::PortData(InfoPortData::BridgePort(list)) => {
+            device.has_multicast = list.contains(&InfoBridgePort::MulticastFlood(true));
+            device.has_port_flags = has_port_flags(list, device.has_multicast);
+        }
+        _ => {}
+    }
+}
+
+fn kind_name(kind: &InfoKind) -> String {
+    match kind {
+        InfoKind::Other(text) => text.clone(),
+        _ => format!("{kind:?}").to_lowercase(),
+    }
+}
+
+fn is_plain(list: &[InfoBridge], has_multicast: bool) -> bool {
+    list.iter().all(|info| match info {
+        InfoBridge::StpState(state) => *state == BridgeStpState::Disabled,
+        InfoBridge::VlanFiltering(on) => !on,
+        InfoBridge::MulticastQuerier(on) => *on == has_multicast,
+        InfoBridge::MulticastHashMax(max) => !has_multicast || *max >= messages::MAX_BRIDGE_GROUPS,
+        _ => true,
+    })
+}
+
+/// Compares a VXLAN device with those of the agent. The kernel does not show whether the device uses IPv6.
+/// The agent relies on the device's name for that.
+fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
+    let mut id = 0;
+    let mut port = 0;
+    for info in list {
+        match info {
+            InfoVxlan::Id(found) => id = *found,
+            InfoVxlan::Port(found) => port = *found,
+            _ => {}
+        }
+    }
+    let mut difference = list.iter().find_map(unwanted_vxlan_setting).map(str::to_owned);
+    if id != VXLAN_ID {
+        difference = Some(format!("its network identifier is {id}"));
+    }
+    Shape::Vxlan { port, difference, inherits_tos: list.contains(&InfoVxlan::Tos(TOS_INHERIT)) }
+}
+
+/// Describes a setting that the agent's VXLAN devices do not have.
+fn unwanted_vxlan_setting(info: &InfoVxlan) -> Option<&'static str> {
+    match info {
+        InfoVxlan::Learning(true) => Some("it learns from packets"),
+        InfoVxlan::UDPCsum(false) => Some("it sends no UDP checksums"),
+        InfoVxlan::CollectMetadata(true) => Some("it has the option external"),
+        InfoVxlan::Proxy(true) => Some("it replies to ARP"),
+        InfoVxlan::Group(_) | InfoVxlan::Group6(_) => Some("it has a default destination"),
+        InfoVxlan::Link(index) if *index != 0 => Some("it is bound to a device"),
+        InfoVxlan::Local(address) if !address.is_unspecified() => Some("it has a local address"),
+        InfoVxlan::Local6(address) if !address.is_unspecified() => Some("it has a local address"),
+        _ => None,
+    }
+}
+
+/// Returns whether a port has the flags that [`messages`] gives the port of a pod.
+fn has_port_flags(list: &[InfoBridgePort], has_multicast: bool) -> bool {
+    let are_right = list.iter().all(|info| match info {
+        InfoBridgePort::Learning(on) | InfoBridgePort::UnicastFlood(on) | InfoBridgePort::Isolated(on) => !on,
+        InfoBridgePort::BroadcastFlood(on) => *on == has_multicast,
+        _ => true,
+    });
+    list.contains(&InfoBridgePort::HairpinMode(true)) && are_right
+}
+
+pub(super) fn mac(bytes: &[u8]) -> Option<Mac> {
+    bytes.try_into().ok().map(Mac)
+}

@@ -1,0 +1,177 @@
+//! Watches the agent's devices, addresses, routes, neighbours, forwarding entries and kernel settings.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use netlink_packet_core::NLM_F_REPLACE;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use weave_kernel::KernelError;
+use weave_kernel::names::is_own_device;
+use weave_kernel::netlink::{Header, Netlink, read_u32};
+use weave_kernel::uapi::*;
+use weave_nftables::octets;
+use weave_proto::ipv6::to_ipv4;
+use weave_proto::{Cidr, Ipv6Range, Names};
+
+use crate::net::observe::Scope;
+use crate::net::raw;
+use crate::net::step::Step;
+
+use super::subscription::{Subscription, notified_attribute};
+
+/// Devices, neighbours, IPv4 addresses, IPv4 routes, rules and settings.
+const ROUTE_GROUPS: [u32; 6] = [
+    RTNLGRP_LINK,
+    RTNLGRP_NEIGH,
+    RTNLGRP_IPV4_IFADDR,
+    RTNLGRP_IPV4_ROUTE,
+    RTNLGRP_IPV4_RULE,
+    RTNLGRP_IPV4_NETCONF,
+];
+
+/// IPv6 addresses, routes, rules and settings.
+const IPV6_GROUPS: [u32; 4] =
+    [RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE, RTNLGRP_IPV6_NETCONF];
+
+/// Which notifications [`RouteWatch`] reports.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(in crate::net) struct WatchFilter {
+    /// The names of the bridge and its ports.
+    pub(in crate::net) names: &'static Names,
+    /// The indices of the agent's devices and ports.
+    pub(in crate::net) devices: BTreeSet<u32>,
+    /// The indices of the tunnel devices.
+    pub(in crate::net) tunnels: BTreeSet<u32>,
+    /// The addresses of the pods.
+    pub(in crate::net) neighbours: BTreeSet<IpAddr>,
+    /// Routes that overlap this range are reported whichever program adds them.
+    pub(in crate::net) mesh_range: Option<Cidr>,
+    /// Routes that overlap this IPv6 range are reported, too.
+    pub(in crate::net) ipv6: Option<Ipv6Range>,
+}
+
+impl WatchFilter {
+    /// Returns which objects may have changed. `None` unless the notification is about an object of the
+    /// agent, or about a route that overlaps the range.
+    ///
+    /// `Scope::Complete` includes the objects of peers, and `Scope::Local` does not. A change of a tunnel
+    /// device or of an address needs `Complete`, because the kernel silently removes routes together with
+    /// their device or their source address.
+    pub(super) fn scope(&self, header: Header, payload: &[u8]) -> Option<Scope> {
+        let index = raw::device_index(payload);
+        let is_our_device = index.is_some_and(|index| self.devices.contains(&index));
+        let is_tunnel = index.is_some_and(|index| self.tunnels.contains(&index));
+        let is_forwarding_entry = raw::is_about_bridging(payload);
+        match header.kind {
+            RTM_NEWLINK | RTM_DELLINK => {
+                let name = raw::device_name(payload).unwrap_or_default();
+                if name == self.names.bridge || self.names.is_port(name) {
+                    return Some(Scope::Local);
+                }
+                if is_our_device || is_own_device(self.names, name) { Some(Scope::Complete) } else { None }
+            }
+            RTM_NEWADDR | RTM_DELADDR if is_our_device => Some(Scope::Complete),
+            RTM_NEWROUTE | RTM_DELROUTE
+                if raw::is_our_route(payload) || self.has_overlapping_route(payload) =>
+            {
+                Some(Scope::Complete)
+            }
+            // If another program replaces a route of the agent, the kernel reports only the new one. Outside
+            // the mesh's range, the agent has only routes to external pods.
+            RTM_NEWROUTE if header.flags & NLM_F_REPLACE != 0 => Some(Scope::Local),
+            RTM_NEWRULE | RTM_DELRULE => Some(Scope::Complete),
+            RTM_NEWNEIGH | RTM_DELNEIGH if is_tunnel => {
+                let is_peer = raw::destination(payload).is_some_and(|address| self.can_be_next_hop(address));
+                if is_forwarding_entry || is_peer { Some(Scope::Complete) } else { None }
+            }
+            // Only the neighbours of pods count, because others change whenever a program scans the range.
+            RTM_NEWNEIGH | RTM_DELNEIGH if is_our_device => {
+                let address = raw::destination(payload).map(|address| to_ipv4(self.ipv6, address));
+                let is_pod = address.is_some_and(|address| self.neighbours.contains(&address));
+                if is_forwarding_entry || is_pod { Some(Scope::Local) } else { None }
+            }
+            RTM_NEWNETCONF if self.has_our_setting(payload) => Some(Scope::Local),
+            _ => None,
+        }
+    }
+
+    /// Returns whether routes to a peer can have this gateway.
+    fn can_be_next_hop(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(_) => self.mesh_range.is_some_and(|mesh_range| mesh_range.contains(address)),
+            IpAddr::V6(address) => address.is_unicast_link_local(),
+        }
+    }
+
+    fn has_our_setting(&self, payload: &[u8]) -> bool {
+        let index = notified_attribute(payload, NETCONFA_IFINDEX).and_then(|value| read_u32(value, 0));
+        index.is_some_and(|index| index == NETCONFA_IFINDEX_ALL || self.devices.contains(&index))
+    }
+
+    /// Returns whether a notification is about a route that overlaps the mesh's range.
+    fn has_overlapping_route(&self, payload: &[u8]) -> bool {
+        let Some(route) = raw::route_destination(payload) else { return false };
+        self.mesh_range.is_some_and(|range| route.overlaps(range))
+            || self.ipv6.is_some_and(|range| route.overlaps(range.into()))
+    }
+}
+
+/// Waits for changes of devices, addresses, routes, neighbours and settings.
+pub(in crate::net) struct RouteWatch {
+    subscription: Subscription,
+    /// The port number of the socket by which the agent changes routes.
+    own_port: u32,
+}
+
+impl RouteWatch {
+    /// `own` is the socket by which the agent changes routes. Must be called in a tokio runtime.
+    pub(in crate::net) fn open(own: &Netlink) -> Result<Self, KernelError> {
+        Ok(Self { subscription: Subscription::open(NETLINK_ROUTE, &ROUTE_GROUPS)?, own_port: own.port()? })
+    }
+
+    /// Also receives notifications about IPv6 from now on.
+    pub(in crate::net) fn include_ipv6(&mut self) -> Result<(), KernelError> {
+        self.subscription.join(&IPV6_GROUPS)
+    }
+
+    /// Waits for a notification that the filter matches. Returns which objects may have changed.
+    pub(in crate::net) async fn changed(&mut self, filter: &WatchFilter) -> Scope {
+        let classify = &mut |header, payload: &[u8]| {
+            if is_own_route(self.own_port, header) { None } else { filter.scope(header, payload) }
+        };
+        self.subscription.wait(Scope::Complete, classify).await
+    }
+
+    /// Reads the queued notifications. Returns which objects may have changed, except by the `executed`
+    /// steps.
+    pub(in crate::net) fn drain(&mut self, filter: &WatchFilter, executed: &[Step]) -> Option<Scope> {
+        let keys = executed.iter().filter_map(neighbour_key).collect();
+        self.subscription.drain(Scope::Complete, &mut |header, payload| {
+            let is_own = is_own_route(self.own_port, header) || is_about_neighbour(&keys, header, payload);
+            if is_own { None } else { filter.scope(header, payload) }
+        })
+    }
+}
+
+/// Returns whether a notification is about a route that the socket with this port number has changed.
+const fn is_own_route(own_port: u32, header: Header) -> bool {
+    matches!(header.kind, RTM_NEWROUTE | RTM_DELROUTE) && header.sender == own_port
+}
+
+/// Returns the IP address of the neighbour, or the MAC address of the forwarding entry, that a step changes.
+/// The notifications about these objects do not name their sender.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other steps change no such object of a peer")]
+pub(super) fn neighbour_key(step: &Step) -> Option<Vec<u8>> {
+    match step {
+        Step::PutNeighbour { address, .. } | Step::DeleteNeighbour { address, .. } => Some(octets(*address)),
+        Step::PutTunnel { mac, .. } | Step::DeleteTunnel { mac, .. } => Some(mac.0.to_vec()),
+        _ => None,
+    }
+}
+
+/// Returns whether a notification is about a neighbour or a forwarding entry with one of these keys.
+pub(super) fn is_about_neighbour(keys: &BTreeSet<Vec<u8>>, header: Header, payload: &[u8]) -> bool {
+    let key = if raw::is_about_bridging(payload) { NDA_LLADDR } else { NDA_DST };
+    matches!(header.kind, RTM_NEWNEIGH | RTM_DELNEIGH)
+        && raw::attribute(payload, key).is_some_and(|key| keys.contains(key))
+}

@@ -1,0 +1,218 @@
+//! The handle by which other tasks send requests to the engine, and read its status.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
+use weave_os::sync::lock;
+use weave_policy::{ClusterState, Compiler, DomainName, ObjectName, Resolution, Resolutions};
+use weave_proto::Ipv6Range;
+use weave_proto::local::cni::PodPort;
+use weave_proto::local::status::PolicyStatus;
+
+use crate::policy::containers::ContainerNames;
+use crate::policy::domains::clock;
+use crate::policy::gate::AttachGate;
+
+/// How long an ADD waits for the policies.
+pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why the kernel does not have the rules that a request has asked for.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EnforceError {
+    /// No policies are known.
+    #[error("the API server has not listed the network policies yet: `weave status` shows the reason")]
+    PoliciesNotListed,
+    /// The [`AttachGate`] is closed.
+    #[error(
+        "the agent is still listing the pods that network policies select, which takes a while in a large \
+         cluster: the kubelet tries again, and `weave status` shows errors of the list"
+    )]
+    PodsNotListed,
+    /// The kernel has refused the rules, for this reason.
+    #[error("cannot enforce network policies: {0}")]
+    Refused(String),
+    /// The task has ended, which it does only with the agent.
+    #[error("the agent is stopping")]
+    Stopping,
+}
+
+/// Access to the task that enforces network policies. Without a task, all functions do nothing.
+#[derive(Debug, Clone, Default)]
+pub struct PolicyHandle {
+    connection: Option<Connection>,
+    gate: AttachGate,
+}
+
+#[derive(Debug, Clone)]
+struct Connection {
+    requests: mpsc::Sender<Request>,
+    status: watch::Receiver<PolicyStatus>,
+    resolutions: Arc<Mutex<Resolutions>>,
+}
+
+pub(super) enum Request {
+    /// A new pod.
+    Attach {
+        pod: PodPort,
+        uid: Option<String>,
+        reply: oneshot::Sender<Result<(), EnforceError>>,
+    },
+    Detach(String),
+    /// All objects of an agent without Kubernetes.
+    Containers {
+        cluster: Box<ClusterState>,
+        names: ContainerNames,
+        reply: oneshot::Sender<Result<(), EnforceError>>,
+    },
+    /// All pods of this node, as of some moments ago.
+    List(Vec<PodPort>),
+    /// The IPv6 addresses of pods.
+    Ipv6(Option<Ipv6Range>, oneshot::Sender<io::Result<bool>>),
+    /// Calls the function with the known objects.
+    Read(Box<dyn FnOnce(&Compiler) + Send>),
+}
+
+impl PolicyHandle {
+    pub(super) fn new(
+        requests: mpsc::Sender<Request>,
+        status: watch::Receiver<PolicyStatus>,
+        resolutions: Arc<Mutex<Resolutions>>,
+    ) -> Self {
+        Self { connection: Some(Connection { requests, status, resolutions }), gate: AttachGate::default() }
+    }
+
+    /// Returns when the kernel has the rules for a new pod.
+    ///
+    /// # Errors
+    /// Returns an error if the policies are not known or the kernel refuses them. The pod must not start
+    /// then.
+    pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
+        if pod.pod.is_none() {
+            // The policies of a cluster apply only to its pods.
+            return Ok(());
+        }
+        self.attach_container(pod, uid).await
+    }
+
+    /// Like [`Self::attach`], but also for a container that is no pod of Kubernetes.
+    pub async fn attach_container(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
+        let Some(Connection { requests, .. }) = &self.connection else { return Ok(()) };
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        timeout_at(deadline, self.gate.pass()).await.map_err(|_| EnforceError::PodsNotListed)?;
+        let (reply, committed) = oneshot::channel();
+        requests.send(Request::Attach { pod, uid, reply }).await.map_err(|_| EnforceError::Stopping)?;
+        match timeout_at(deadline, committed).await {
+            Ok(result) => result.map_err(|_| EnforceError::Stopping)?,
+            Err(_) => Err(EnforceError::PoliciesNotListed),
+        }
+    }
+
+    /// Replaces all objects of an agent without Kubernetes in one step. Returns when the kernel has their
+    /// rules. From then on, the rules isolate each container that `names` lacks.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses the rules. The task tries again by itself.
+    pub async fn set_containers(
+        &self,
+        cluster: ClusterState,
+        names: ContainerNames,
+    ) -> Result<(), EnforceError> {
+        let (reply, committed) = oneshot::channel();
+        self.send(Request::Containers { cluster: Box::new(cluster), names, reply }).await;
+        committed.await.map_err(|_| EnforceError::Stopping)?
+    }
+
+    /// Returns the gate at which [`Self::attach`] waits.
+    pub const fn gate(&self) -> &AttachGate {
+        &self.gate
+    }
+
+    /// Removes the rules of a pod that is gone.
+    pub async fn detach(&self, host_interface: String) {
+        self.send(Request::Detach(host_interface)).await;
+    }
+
+    /// Sets the pods of this node. This may be some moments old: it does not undo a later [`Self::attach`].
+    pub async fn list(&self, pods: Vec<PodPort>) {
+        self.send(Request::List(pods)).await;
+    }
+
+    /// Sets the IPv6 addresses of pods. When this returns, no packet with these addresses bypasses the
+    /// policies.
+    ///
+    /// Returns true if the kernel's rules were made for another IPv6 range. The next rules drop the packets
+    /// of that old range.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses. The node must not forward IPv6 then.
+    pub async fn set_ipv6(&self, range: Option<Ipv6Range>) -> io::Result<bool> {
+        if self.connection.is_none() {
+            return Ok(false);
+        }
+        let (reply, result) = oneshot::channel();
+        self.send(Request::Ipv6(range, reply)).await;
+        result.await.map_err(|_| io::Error::other("the agent is stopping"))?
+    }
+
+    /// Returns what the function returns for the known objects. `None` if policies are not enforced.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Compiler) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (reply, answer) = oneshot::channel();
+        let read = |compiler: &Compiler| drop(reply.send(read(compiler)));
+        self.send(Request::Read(Box::new(read))).await;
+        answer.await.ok()
+    }
+
+    /// Returns the domain names for which a pod of this node has got an address. Those that its policies
+    /// allow come first.
+    pub fn domain_names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
+        let Some(connection) = &self.connection else { return Vec::new() };
+        lock(&connection.resolutions).names(pod, address)
+    }
+
+    /// Returns the valid resolutions of each pod of this node whose policies have domain names. Times are
+    /// seconds since 1970.
+    pub async fn resolutions(&self) -> BTreeMap<ObjectName, Vec<Resolution>> {
+        let Some(connection) = &self.connection else { return BTreeMap::new() };
+        let mut by_address = lock(&connection.resolutions).valid_by_pod();
+        let boot_time = clock::boot_time();
+        for resolution in by_address.values_mut().flatten() {
+            resolution.expires += boot_time;
+        }
+
+        self.read(|compiler| by_pod_name(by_address, compiler)).await.unwrap_or_default()
+    }
+
+    /// Returns the status. `None` if policies are not enforced.
+    pub fn status(&self) -> Option<PolicyStatus> {
+        Some(self.connection.as_ref()?.status.borrow().clone())
+    }
+
+    async fn send(&self, request: Request) {
+        if let Some(Connection { requests, .. }) = &self.connection {
+            // The task ends only with the agent.
+            let _ = requests.send(request).await;
+        }
+    }
+}
+
+/// Replaces the addresses of pods with their names. Leaves out unknown pods.
+fn by_pod_name(
+    by_address: BTreeMap<Ipv4Addr, Vec<Resolution>>,
+    compiler: &Compiler,
+) -> BTreeMap<ObjectName, Vec<Resolution>> {
+    let mut by_name = BTreeMap::new();
+    for (pod, resolutions) in by_address {
+        if let Some(name) = compiler.pod_name(pod) {
+            by_name.insert(name.clone(), resolutions);
+        }
+    }
+    by_name
+}
