@@ -1,10 +1,12 @@
 //! Carries out the router's outputs in order, changes of the store first.
 //!
-//! An *effect* is one thing to do, such as a message to send or a reply to a caller. All queued changes of the store are committed
-//! in one transaction before any other effect, so a hundred pods that start together share a few commits.
+//! An *effect* is one thing to do, such as a message to send or a reply to a caller. All queued changes of
+//! the store are committed in one transaction before any other effect, so a hundred pods that start together
+//! share a few commits.
 //!
-//! While the disk cannot be written, the executor is *blocked*: it refuses new addresses, and delays messages about who owns
-//! which addresses. The admin node also delays its admissions and merges. Everything else continues.
+//! While the disk cannot be written, the executor is *blocked*: it refuses new addresses, and delays messages
+//! about who owns which addresses. The admin node also delays its admissions and merges. Everything else
+//! continues.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,15 +25,17 @@ use weave_router::{NodeSnapshot, Output, QueryId, StoreOp};
 use weave_store::{RETRY_INTERVAL, Store, StoreError};
 use weave_topology::LinkId;
 
-use super::lookup::resolve;
-use super::{Done, EventLoopError, Input, ReplySender};
+use crate::error::EventLoopError;
+use crate::input::{CommitSender, Input, ReplySender};
+use crate::lookup::resolve;
 
+/// One thing that the executor carries out.
 pub enum Effect {
     /// An output of the router, other than a reply, a notice or lost allocations.
     Output(Output),
     Reply(ReplySender, Box<Result<Answer, RequestError>>),
     /// Confirms that all changes before this one are on the disk.
-    Ack(Done),
+    Ack(CommitSender),
 }
 
 impl Effect {
@@ -40,6 +44,7 @@ impl Effect {
     }
 }
 
+/// The start or the end of a query that this agent should answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QueryEvent {
     /// The peer `from` has sent a [`Query`](weave_proto::peer::Query). `text` is its JSON.
@@ -48,6 +53,7 @@ pub enum QueryEvent {
     Ended { from: PeerName, id: QueryId },
 }
 
+/// The parts of the agent on which effects act.
 pub struct Executor {
     pub store: Arc<Store>,
     pub peers: PeerNet,
@@ -76,11 +82,18 @@ struct Blocked {
     messages: BTreeMap<LinkId, SendQueue>,
     /// The agent must restart as a new peer.
     rejoin: bool,
-    /// This node has signed a list that is not on the disk. Other lists must still spread, because they may revoke a node.
+    /// This node has signed a list that is not on the disk. Other lists must still spread, because they may
+    /// revoke a node.
     has_unstored_decision: bool,
 }
 
 impl Blocked {
+    /// Returns the error for a request whose change is not on the disk.
+    fn error(&self) -> EventLoopError {
+        EventLoopError::NotStored(self.reason.clone())
+    }
+
+    /// Returns whether the receiver of a message would rely on changes that are not on the disk.
     const fn delays(&self, message: &Message) -> bool {
         matches!(message, Message::Ipam(_) | Message::Donations(_) | Message::Directed(_))
             || (self.has_unstored_decision
@@ -94,7 +107,8 @@ const MAX_BATCHES: usize = 256;
 /// Carries out effects until the event loop has ended or `shutdown` changes. Then closes the links.
 ///
 /// # Errors
-/// Returns an error if the store was deleted or a change cannot be encoded. Nothing after that change is carried out.
+/// Returns an error if the store was deleted or a change cannot be encoded. Nothing after that change is
+/// carried out.
 pub async fn run_executor(
     mut effects: mpsc::Receiver<Vec<Effect>>,
     executor: Executor,
@@ -103,7 +117,8 @@ pub async fn run_executor(
     let mut lookups = task::TaskGroup::new("resolve");
     let mut batches = Vec::new();
     let mut blocked: Option<Blocked> = None;
-    // The write at the agent's start may have failed. The first commit repeats it, and so reports that before a pod arrives.
+    // The write at the agent's start may have failed. The first commit repeats it, and so reports that before
+    // a pod arrives.
     let mut is_first = true;
     loop {
         tokio::select! {
@@ -115,7 +130,8 @@ pub async fn run_executor(
         }
 
         let (ops, rest) = split_off_store_ops(batches.drain(..).flatten());
-        if std::mem::take(&mut is_first) || !ops.is_empty() || blocked.is_some() {
+        if is_first || !ops.is_empty() || blocked.is_some() {
+            is_first = false;
             let store = Arc::clone(&executor.store);
             match commit(store, ops).await {
                 Ok(()) => executor.unblock(blocked.take()),
@@ -131,8 +147,9 @@ pub async fn run_executor(
             }
         }
     }
-    // Close the store before the links. Closing links takes as long as the slowest peer, and the process may end
-    // earlier.
+
+    // Close the store before the links. Closing links takes as long as the slowest peer, and the process may
+    // end earlier.
     drop(executor.store);
     executor.peers.shutdown().await;
     Ok(())
@@ -210,9 +227,9 @@ impl Executor {
         drop(self.tunnel.send(command));
     }
 
-    /// Carries out an effect while earlier changes are not on the disk. Refuses requests whose answer a restart would
-    /// forget, and delays messages that other peers rely on. Freeing an address is allowed: at worst it is still in use
-    /// after a restart.
+    /// Carries out an effect while earlier changes are not on the disk. Refuses requests whose answer a
+    /// restart would forget, and delays messages that other peers rely on. Freeing an address is allowed: at
+    /// worst it is still in use after a restart.
     fn perform_blocked(&self, effect: Effect, blocked: &mut Blocked, lookups: &mut task::TaskGroup<()>) {
         match effect {
             Effect::Output(Output::Send { link, message }) if blocked.delays(&message) => {
@@ -223,18 +240,16 @@ impl Executor {
                 self.members.send_replace(view);
             }
             Effect::Output(Output::Rejoin) => blocked.rejoin = true,
-            Effect::Ack(done) => drop(done.send(Err(blocked.reason.clone()))),
+            Effect::Ack(done) => drop(done.send(Err(blocked.error()))),
             Effect::Reply(caller, result) => match *result {
                 Ok(Answer::Allocated { allocation, fresh }) => {
                     // An address that the container had before this request stays with it.
                     let generation = Some(allocation.generation);
                     let free =
                         if fresh { Some(Request::Free { key: allocation.key, generation }) } else { None };
-                    lookups.spawn(refuse(caller, blocked.reason.clone(), free, self.inputs.clone()));
+                    lookups.spawn(refuse(caller, blocked.error(), free, self.inputs.clone()));
                 }
-                Ok(Answer::Removed { .. }) => {
-                    drop(caller.send(Err(EventLoopError::NotStored(blocked.reason.clone()))))
-                }
+                Ok(Answer::Removed { .. }) => drop(caller.send(Err(blocked.error()))),
                 result => self.perform(Effect::Reply(caller, Box::new(result)), lookups),
             },
             Effect::Output(output) => self.perform_output(output, lookups),
@@ -269,12 +284,17 @@ impl Executor {
 }
 
 /// Refuses a request. Frees its address before the caller can repeat the request.
-async fn refuse(caller: ReplySender, reason: String, free: Option<Request>, inputs: mpsc::Sender<Input>) {
+async fn refuse(
+    caller: ReplySender,
+    error: EventLoopError,
+    free: Option<Request>,
+    inputs: mpsc::Sender<Input>,
+) {
     if let Some(free) = free {
         // Nobody waits for this answer. If the event loop has ended, no address was given out.
         let _ = inputs.send(Input::Request(free, oneshot::channel().0)).await;
     }
-    drop(caller.send(Err(EventLoopError::NotStored(reason))));
+    drop(caller.send(Err(error)));
 }
 
 #[cfg(test)]

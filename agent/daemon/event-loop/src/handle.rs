@@ -5,34 +5,24 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
 use weave_ipam::reclaim::RingSnapshot;
-use weave_ipam::{Answer, Request, RequestError};
+use weave_ipam::{Answer, Request};
 use weave_os::random::random_bytes;
-use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::control::Failure;
 use weave_proto::peer::Query;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
 use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
-use super::{Done, Input};
+use crate::error::{EventLoopError, internal};
+use crate::input::{CommitSender, Input, TargetOrigin};
 
-/// Sends inputs to the event loop. Cheap to clone. Each request fails if the agent is stopping, and a change also if the disk
-/// cannot be written.
+/// Sends inputs to the event loop. Cheap to clone. Each request fails if the agent is stopping, and a change
+/// also if the disk cannot be written.
 #[derive(Debug, Clone)]
 pub struct EventLoopHandle {
     inputs: mpsc::Sender<Input>,
     stop: mpsc::Sender<()>,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum EventLoopError {
-    #[error(transparent)]
-    Refused(#[from] RequestError),
-    /// The change cannot be written to the disk, so a restart would forget it.
-    #[error("{0}")]
-    NotStored(String),
-    #[error("the agent is stopping: try again when it runs")]
-    Stopping,
 }
 
 impl EventLoopHandle {
@@ -53,20 +43,22 @@ impl EventLoopHandle {
     }
 
     /// Sends a change, and waits until it is on the disk.
-    async fn store(&self, input: impl FnOnce(Done) -> Input) -> Result<(), Failure> {
+    async fn store(&self, input: impl FnOnce(CommitSender) -> Input) -> Result<(), Failure> {
         self.call(input).await.map_err(internal)?.map_err(internal)
     }
 
+    /// Returns all allocations of this node.
     pub async fn allocations(&self) -> Result<Vec<weave_ipam::Allocation>, EventLoopError> {
         self.call(Input::List).await
     }
 
-    /// Returns the owners of addresses and the peers in reach. In a large mesh, the status is too old and too brief for that.
+    /// Returns the owners of addresses and the peers in reach. In a large mesh, the status is too old and too
+    /// brief for that.
     pub async fn ring_snapshot(&self) -> Result<RingSnapshot, EventLoopError> {
         self.call(Input::Ring).await
     }
 
-    /// Returns what the function returns for the router. The event loop waits meanwhile.
+    /// Calls `read` with the router, and returns its result. The event loop is blocked meanwhile.
     pub async fn read<T: Send + 'static>(&self, read: fn(&Router) -> T) -> Result<T, EventLoopError> {
         self.call(|caller| Input::Read(Box::new(move |router| drop(caller.send(read(router)))))).await
     }
@@ -89,13 +81,13 @@ impl EventLoopHandle {
 
     /// Adds peers to connect to. With `replace`, removes all others. Returns when the change is on the disk.
     pub async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.store(|done| Input::Connect { targets, replace, is_for_all_nodes: false, done }).await
+        self.store(|done| Input::Connect { targets, replace, origin: TargetOrigin::Operator, done }).await
     }
 
-    /// Adds the Nodes of the cluster as peers to connect to. All agents get the same list, so in a large mesh each dials only
-    /// some.
+    /// Adds the Nodes of the cluster as peers to connect to. All agents get the same list, so in a large mesh
+    /// each dials only some.
     pub async fn connect_nodes(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.store(|done| Input::Connect { targets, replace, is_for_all_nodes: true, done }).await
+        self.store(|done| Input::Connect { targets, replace, origin: TargetOrigin::Cluster, done }).await
     }
 
     /// Removes peers to connect to. Returns when the change is on the disk.
@@ -115,7 +107,8 @@ impl EventLoopHandle {
         let _ = self.inputs.send(Input::DeletedNodes(peers)).await;
     }
 
-    /// Merges the cluster's roster of outside machines, and returns what to do about it. See [`Router::sync_roster`].
+    /// Merges the cluster's roster of outside machines, and returns what to do about it. See
+    /// [`Router::sync_roster`].
     pub async fn sync_roster(
         &self,
         stored: Option<Roster>,
@@ -124,8 +117,8 @@ impl EventLoopHandle {
         self.call(|caller| Input::Roster(stored.map(Box::new), of_nodes, caller)).await
     }
 
-    /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the answer in JSON.
-    /// Dropping the future cancels the work.
+    /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the
+    /// answer in JSON. Dropping the future cancels the work.
     pub async fn ask(&self, peer: PeerName, query: &Query, timeout: Duration) -> QueryResult {
         let text = serde_json::to_string(query).map_err(internal)?;
         let id = QueryId(u64::from_ne_bytes(random_bytes()));
@@ -133,18 +126,15 @@ impl EventLoopHandle {
         self.call(|caller| Input::Ask(question, caller)).await.map_err(internal)?
     }
 
+    /// Sends the result of a query to the peer that has asked.
     pub async fn answer(&self, from: PeerName, id: QueryId, result: QueryResult) {
         // Fails only if the agent is stopping.
         let _ = self.inputs.send(Input::Answer { from, id, result }).await;
     }
 
+    /// Asks the agent to stop, and returns at once.
     pub fn stop(&self) {
         // If the queue is full, the agent is stopping already.
         let _ = self.stop.try_send(());
     }
-}
-
-/// Returns the failure for an error that the caller cannot correct.
-pub fn internal(error: impl ToString) -> Failure {
-    Failure::new(FailureCode::Internal, error.to_string())
 }

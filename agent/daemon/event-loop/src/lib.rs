@@ -10,40 +10,43 @@
 //!                         status
 //! ```
 //!
-//! They are two tasks. The event loop never waits for a disk, socket or the kernel, so a slow disk delays replies but not the
-//! mesh. If a caller disconnects, its request is cancelled.
+//! They are two tasks. The event loop never waits for a disk, socket or the kernel, so a slow disk delays
+//! replies but not the mesh. If a caller disconnects, its request is cancelled.
 //!
-//! A *turn* is one pass of the loop: it handles what has arrived, and passes the router's outputs to the executor as one batch.
-//! Messages of peers and events of the data plane have their own queues ([`Inbox`]). Each turn handles them for at most
-//! [`MESSAGES_TIME`], so that a peer that sends too many does not delay timers and requests for addresses.
+//! A *turn* is one pass of the loop: it handles what has arrived, and passes the router's outputs to the
+//! executor as one batch. Messages of peers and events of the data plane have their own queues ([`Inbox`]).
+//! Each turn handles them for at most [`MESSAGES_TIME`], so that a peer that sends too many does not delay
+//! timers and requests for addresses.
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
+mod error;
 mod executor;
 mod handle;
+mod input;
 mod log;
 pub mod lookup;
 pub mod status_publisher;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use weave_dataplane::driver::DriverEvent;
-use weave_ipam::{Allocation, Answer, Request, RequestId};
+use weave_ipam::{Allocation, RequestId};
 use weave_members::MembersView;
 use weave_os::time::unix_time;
 use weave_peer::PeerEvent;
-use weave_proto::peer::directory::{Directory, Entries};
-use weave_proto::peer::labels::NodeLabels;
+use weave_proto::peer::directory::Directory;
 use weave_proto::peer::{PodAddress, RoutedBody};
-use weave_proto::{PeerKey, PeerName};
 use weave_reporting::recorder::recorder;
-use weave_router::{Output, QueryId, QueryResult, Question, Roster, RosterStep, Router};
-use weave_topology::{LookupError, Target};
+use weave_router::{Output, QueryId, Router};
 
+pub use error::{EventLoopError, internal};
 pub use executor::{Effect, Executor, QueryEvent, run_executor};
-pub use handle::{EventLoopError, EventLoopHandle, internal};
+pub use handle::EventLoopHandle;
+pub use input::{CommitSender, Inbox, Input, TargetOrigin};
+use input::{QuerySender, ReplySender};
 
 /// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.
 const INPUTS_PER_TURN: usize = 64;
@@ -51,85 +54,8 @@ const INPUTS_PER_TURN: usize = 64;
 /// Time per turn for messages and events of the data plane. A request for an address waits for a few turns.
 const MESSAGES_TIME: Duration = Duration::from_millis(5);
 
-/// The channel for the answer to a request to the allocator.
-pub(crate) type ReplySender = oneshot::Sender<Result<Answer, EventLoopError>>;
-
-/// The channel for the answer to a query: a question to an agent through the mesh, as `weave check` sends.
-pub(crate) type QuerySender = oneshot::Sender<QueryResult>;
-
-/// The channel that confirms that a change is on the disk, or says why it is not.
-pub type Done = oneshot::Sender<Result<(), String>>;
-
 /// The member list of a locked mesh. A change arrives after it is on the disk.
 pub type MembersReceiver = watch::Receiver<MembersView>;
-
-/// A function that changes the router.
-type RouterChange = Box<dyn FnOnce(&mut Router, Instant) + Send>;
-
-/// An input of the event loop.
-pub enum Input {
-    /// A link was established. Its later events come through the queue of events.
-    Peer(PeerEvent),
-    /// The result of resolving a host name.
-    Resolved(Target, Result<Vec<std::net::SocketAddr>, LookupError>),
-    /// A request to the allocator.
-    Request(Request, ReplySender),
-    /// The operator adds peers to connect to.
-    Connect {
-        targets: Vec<Target>,
-        /// Removes all earlier targets.
-        replace: bool,
-        /// All nodes get these targets, so each of a large mesh dials only a sample.
-        is_for_all_nodes: bool,
-        done: Done,
-    },
-    /// The operator removes peers to connect to.
-    Forget { targets: Vec<Target>, done: Done },
-    /// The fingerprints of the accepted cluster secrets.
-    Secrets(BTreeSet<u64>),
-    /// The keys that the Kubernetes Nodes list.
-    NodeKeys(BTreeSet<PeerKey>),
-    /// The unreachable owners that no Kubernetes Node names.
-    DeletedNodes(BTreeSet<PeerName>),
-    /// The cluster's roster of outside machines, and the peers that the Nodes name.
-    Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
-    /// Sends a query to a peer.
-    Ask(Question, QuerySender),
-    /// The answer to a query of another peer.
-    Answer {
-        from: PeerName,
-        /// The asking peer's number for the query.
-        id: QueryId,
-        result: QueryResult,
-    },
-    /// Requests all allocations of this node.
-    List(oneshot::Sender<Vec<Allocation>>),
-    /// Requests the owners of addresses and the peers in reach.
-    Ring(oneshot::Sender<weave_ipam::reclaim::RingSnapshot>),
-    /// The names and multicast groups of this node.
-    Entries(Entries),
-    /// The labels of this node's containers.
-    Labels(NodeLabels),
-    /// Calls the function with the router.
-    Read(Box<dyn FnOnce(&Router) + Send>),
-    /// Calls the function with the router, and confirms when its changes are on the disk.
-    Change(RouterChange, Done),
-    /// Another module has changed something that the status shows.
-    Refresh,
-}
-
-/// The queues that the event loop reads. A sender must report a new link in `inputs` before it puts anything about that link into
-/// another queue.
-pub struct Inbox {
-    /// New links, and requests of this node. All that are there are handled before anything else.
-    pub inputs: mpsc::Receiver<Input>,
-    /// Events of links, and failed attempts to connect.
-    pub events: mpsc::Receiver<PeerEvent>,
-    /// Reports of the data plane.
-    pub reports: mpsc::UnboundedReceiver<DriverEvent>,
-    /// New pods of this node. They are announced, so that all peers know them before the API server reports them.
-    pub new_pods: mpsc::Receiver<Vec<PodAddress>>,
-}
 
 /// Owns the router and the callers that wait for answers.
 pub struct EventLoop {
@@ -149,8 +75,9 @@ pub struct EventLoop {
 }
 
 impl EventLoop {
-    /// Creates the event loop for a new router. [`Self::run`] carries out the router's first outputs. `pods` gets the new pods
-    /// of other nodes. What it cannot hold is dropped, because the API server reports the same addresses later.
+    /// Creates the event loop for a new router. [`Self::run`] carries out the router's first outputs. `pods`
+    /// gets the new pods of other nodes. What it cannot hold is dropped, because the API server reports the
+    /// same addresses later.
     pub fn new(
         router: Router,
         inbox: Inbox,
@@ -183,8 +110,8 @@ impl EventLoop {
         self.label_changes.subscribe()
     }
 
-    /// Subscribes to this node's allocations. A change is published before its request is answered. The status of a large mesh
-    /// shows it only seconds later.
+    /// Subscribes to this node's allocations. A change is published before its request is answered. The
+    /// status of a large mesh shows it only seconds later.
     pub fn watch_allocations(&self) -> watch::Receiver<Vec<Allocation>> {
         self.publish_allocations();
         self.allocations.subscribe()
@@ -197,8 +124,8 @@ impl EventLoop {
         }
     }
 
-    /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time, because no caller
-    /// gets an answer before the executor has carried out what it depends on.
+    /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time,
+    /// because no caller gets an answer before the executor has carried out what it depends on.
     pub async fn run(mut self) {
         let mut batch = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
@@ -230,10 +157,12 @@ impl EventLoop {
                 self.handle_input(input, &mut changes, now);
             }
             self.handle_messages(event, report, &mut changes, now);
+
             if self.router.poll_timeout().is_some_and(|(at, _)| at <= now) {
                 self.router.handle_timeout(now);
             }
             self.drop_cancelled(now);
+
             if self.send_effects(changes).await.is_err() {
                 return;
             }
@@ -241,16 +170,18 @@ impl EventLoop {
         }
     }
 
-    /// Handles the event or report that has started the turn, and further ones until [`MESSAGES_TIME`] is over.
+    /// Handles the event or report that has started the turn, and further ones until [`MESSAGES_TIME`] is
+    /// over.
     fn handle_messages(
         &mut self,
         mut event: Option<PeerEvent>,
         mut report: Option<DriverEvent>,
-        changes: &mut Vec<Done>,
+        changes: &mut Vec<CommitSender>,
         now: Instant,
     ) {
         while event.is_some() || report.is_some() {
-            // Handle the inputs first. One of them may report the new link to which this event or report belongs.
+            // Handle the inputs first. One of them may report the new link to which this event or report
+            // belongs.
             while let Ok(input) = self.inbox.inputs.try_recv() {
                 self.handle_input(input, changes, now);
             }
@@ -270,11 +201,11 @@ impl EventLoop {
 
     fn wake_at(&self) -> Option<Instant> {
         let router = self.router.poll_timeout().map(|(at, _)| at);
-        [router, self.status.due()].into_iter().flatten().min()
+        status_publisher::earliest(router, self.status.due())
     }
 
     /// Handles an input. `changes` collects the callers that wait until their change is on the disk.
-    fn handle_input(&mut self, input: Input, changes: &mut Vec<Done>, now: Instant) {
+    fn handle_input(&mut self, input: Input, changes: &mut Vec<CommitSender>, now: Instant) {
         match input {
             Input::Peer(event) => self.on_event(event, now),
             Input::Resolved(target, found) => self.router.handle_resolved(&target, found, now),
@@ -284,9 +215,11 @@ impl EventLoop {
                 self.callers.insert(id, caller);
                 self.router.handle_request(RequestId(id), request, now);
             }
-            Input::Connect { targets, replace, is_for_all_nodes, done } => {
-                // In a large mesh, the router dials only some targets, but always those on which the operator insists.
-                self.router.insist(if is_for_all_nodes { &[] } else { &targets });
+            Input::Connect { targets, replace, origin, done } => {
+                match origin {
+                    TargetOrigin::Operator => self.router.insist(&targets),
+                    TargetOrigin::Cluster => self.router.insist(&[]),
+                }
                 self.router.connect(targets, replace, now);
                 changes.push(done);
             }
@@ -365,29 +298,36 @@ impl EventLoop {
         }
     }
 
-    /// Passes the router's outputs to the executor, and then the confirmations of `changes`. Updates the status if it is due.
-    async fn send_effects(&mut self, changes: Vec<Done>) -> Result<(), ExecutorGone> {
+    /// Passes the router's outputs to the executor, and then the confirmations of `changes`. Updates the
+    /// status if it is due.
+    async fn send_effects(&mut self, changes: Vec<CommitSender>) -> Result<(), ExecutorGone> {
         let mut effects = Vec::new();
         while let Some(output) = self.router.poll_output() {
             if let Output::Members(view) = &output {
                 self.status.set_members(view);
             }
-            effects.extend(self.effect(output));
+            if let Some(effect) = self.dispatch(output) {
+                effects.push(effect);
+            }
         }
         effects.extend(changes.into_iter().map(Effect::Ack));
+
         if effects.iter().any(Effect::is_store_change) {
             self.publish_allocations();
         }
         self.update_status(&effects);
+
         if effects.is_empty() {
             return Ok(());
         }
         self.effects.send(effects).await.map_err(|_| ExecutorGone)
     }
 
-    /// Publishes the status if that is due, or if the effects confirm a change: a caller that then reads the status must see it.
+    /// Publishes the status if that is due, or if the effects confirm a change: a caller that then reads the
+    /// status must see it.
     fn update_status(&mut self, effects: &[Effect]) {
-        // Probes change only measurements ("figures"), such as round-trip times. These are published less often.
+        // Probes change only measurements ("figures"), such as round-trip times. These are published less
+        // often.
         if effects.iter().any(|effect| !matches!(effect, Effect::Output(Output::Probe(_)))) {
             self.status.mark_changed();
         } else if !effects.is_empty() {
@@ -414,11 +354,13 @@ impl EventLoop {
         }
     }
 
-    /// Returns the effect of an output. `None` if the event loop itself has carried the output out.
-    fn effect(&mut self, output: Output) -> Option<Effect> {
+    /// Carries out an output that concerns only the event loop. Returns any other as an effect for the
+    /// executor.
+    fn dispatch(&mut self, output: Output) -> Option<Effect> {
         match output {
             Output::Reply { request, result } => {
-                Some(Effect::Reply(self.callers.remove(&request.0)?, Box::new(result)))
+                let caller = self.callers.remove(&request.0)?;
+                Some(Effect::Reply(caller, Box::new(result)))
             }
             Output::PodAddresses(pods) => {
                 // Sending fails if nothing enforces policies, or too many pods are new.

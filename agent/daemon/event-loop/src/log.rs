@@ -1,10 +1,12 @@
-//! Logs what the router reports for the operator: events such as a new link or a changed path, and addresses that pods have lost.
+//! Logs what the router reports for the operator: events such as a new link or a changed path, and addresses
+//! that pods have lost.
 
 use weave_proto::local::cni::AttachmentKey;
 use weave_router::Notice;
-use weave_topology::Notice as Mesh;
+use weave_topology::Notice as TopologyNotice;
 
-/// Logs a notice under the name of its module, so that `grep ipalloc` finds the allocator's lines, as in Weave Net.
+/// Logs a notice under the name of its module, so that `grep ipalloc` finds the allocator's lines, as in
+/// Weave Net.
 pub(super) fn notice(notice: &Notice) {
     match notice {
         Notice::Ipam(notice) => tracing::info!(target: "weave_ipam", "{notice}"),
@@ -13,32 +15,33 @@ pub(super) fn notice(notice: &Notice) {
             tracing::info!(target: "weave_paths", "to {}{nickname}, {moved}", moved.peer);
         }
         Notice::Topology(
-            mesh @ (Mesh::NameCollision { .. }
-            | Mesh::NodeKey { .. }
-            | Mesh::DuplicateIdentity(_)
-            | Mesh::Refused { .. }),
+            mesh @ (TopologyNotice::NameCollision { .. }
+            | TopologyNotice::NodeKey { .. }
+            | TopologyNotice::DuplicateIdentity(_)
+            | TopologyNotice::Refused { .. }),
         ) => tracing::warn!(target: "weave_topology", "{mesh}"),
         Notice::Topology(
-            mesh @ (Mesh::LinkUp { .. }
-            | Mesh::LinkDown { .. }
-            | Mesh::DialFailed { .. }
-            | Mesh::TcpDialFailed { .. }
-            | Mesh::Unresolved { .. }
-            | Mesh::DuplicateIdentityGone
-            | Mesh::PeerDeparted { .. }),
+            mesh @ (TopologyNotice::LinkUp { .. }
+            | TopologyNotice::LinkDown { .. }
+            | TopologyNotice::DialFailed { .. }
+            | TopologyNotice::TcpDialFailed { .. }
+            | TopologyNotice::Unresolved { .. }
+            | TopologyNotice::DuplicateIdentityGone
+            | TopologyNotice::PeerDeparted { .. }),
         ) => tracing::info!(target: "weave_topology", "{mesh}"),
     }
 }
 
 /// Logs the pods whose addresses now belong to another node.
 pub(super) fn lost(allocations: &[weave_ipam::Allocation]) {
-    for extra in allocations.iter().filter(|one| one.key == AttachmentKey::extra(one.address)) {
+    for extra in allocations.iter().filter(|lost| lost.key == AttachmentKey::extra(lost.address)) {
         tracing::error!(
             target: "weave_ipam",
             address = %extra.address,
             "node lost an extra address, because this peer was removed from the mesh: add it again with `weave expose`"
         );
     }
+
     // `weave status` shows the node's own address.
     for allocation in allocations.iter().filter(|allocation| !allocation.key.is_reserved()) {
         let pod = allocation.port.as_ref().and_then(|port| port.pod.as_deref()).unwrap_or("no pod known");

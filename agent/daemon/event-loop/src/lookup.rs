@@ -6,12 +6,13 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use weave_topology::{LookupError, Target};
 
-use super::Input;
+use crate::input::Input;
 
 /// Limit of lookups at the same time. Each blocks a thread for as long as the name server is silent.
 pub const MAX_LOOKUPS: usize = 16;
 
-/// How long a lookup waits for a free slot. It gives up before the router repeats it, so the queue cannot grow.
+/// How long a lookup waits for a free slot. It gives up before the router repeats it, so the queue cannot
+/// grow.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 static SLOTS: Semaphore = Semaphore::const_new(MAX_LOOKUPS);

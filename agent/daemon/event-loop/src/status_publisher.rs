@@ -1,12 +1,13 @@
 //! Publishes the agent's state for `weave status`.
 //!
-//! The event loop calls the publisher after each turn. A caller whose request was answered sees its change in the status at
-//! once. All other changes are published at a limited rate. Changes of *figures*, such as round-trip times, have a lower rate.
-//! The list of peers is costly, so it is never updated for an address request. With very many links, each update reads only a
-//! portion of them.
+//! The event loop calls the publisher after each turn. A caller whose request was answered sees its change in
+//! the status at once. All other changes are published at a limited rate. Changes of *figures*, such as
+//! round-trip times, have a lower rate. The list of peers is costly, so it is never updated for an address
+//! request. With very many links, each update reads only a portion of them.
 //!
-//! In a large mesh, the published status is *brief*: it lacks the peers and the targets. It is also updated rarely while pods
-//! can be attached. The *complete* status is computed only when a caller asks for it ([`weave_status::complete_status`]).
+//! In a large mesh, the published status is *brief*: it lacks the peers and the targets. It is also updated
+//! rarely while pods can be attached. The *complete* status is computed only when a caller asks for it
+//! ([`weave_status::complete_status`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,8 +33,8 @@ use weave_topology::LinkLists;
 /// Minimum time between two status updates, unless a caller waits for one.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The pause after an update is this many times as long as the update, up to [`FIGURES_INTERVAL`]. Updates then use at most 5 % of
-/// the time.
+/// The pause after an update is this many times as long as the update, up to [`FIGURES_INTERVAL`]. Updates
+/// then use at most 5 % of the time.
 const STATUS_COST_FACTOR: u32 = 20;
 
 /// Minimum time between two status updates if only figures have changed, such as round-trip times.
@@ -67,9 +68,22 @@ pub struct StaticStatus {
     pub warnings: Vec<String>,
 }
 
+/// What has changed since the last update. A later variant is published sooner, and covers the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Changed {
+    Nothing,
+    /// Only measurements, such as round-trip times.
+    Figures,
+    /// The state of the mesh or of the node.
+    State,
+    /// The problems that tasks raise.
+    Notes,
+}
+
 /// Collects the state of all modules and publishes it.
 pub struct StatusPublisher {
-    /// The first status. Each update takes the peer's name, the version, the start time and the member list from it.
+    /// The first status. Each update takes the peer's name, the version, the start time and the member list
+    /// from it.
     base: Status,
     fixed: StaticStatus,
     node: watch::Receiver<NodeStatus>,
@@ -83,10 +97,7 @@ pub struct StatusPublisher {
     /// The earliest time for the next complete status. `None` before the first request.
     next_answer: Option<Instant>,
     is_brief: bool,
-    /// What has changed since the last update: a warning, anything but figures, and figures.
-    notes_changed: bool,
-    changed: bool,
-    figures_changed: bool,
+    changed: Changed,
     last_update: Option<Instant>,
     last_update_took: Duration,
     stats: Option<DataplaneStats>,
@@ -100,7 +111,8 @@ pub struct StatusPublisher {
 }
 
 impl StatusPublisher {
-    /// Returns a publisher and the receiver of its status. `base` is the first status, and `notes` are the problems that tasks raise.
+    /// Returns a publisher and the receiver of its status. `base` is the first status, and `notes` are the
+    /// problems that tasks raise.
     pub fn new(
         base: Status,
         fixed: StaticStatus,
@@ -121,9 +133,7 @@ impl StatusPublisher {
             callers: Vec::new(),
             next_answer: None,
             is_brief: false,
-            notes_changed: false,
-            changed: true,
-            figures_changed: false,
+            changed: Changed::State,
             last_update: None,
             last_update_took: Duration::ZERO,
             stats: None,
@@ -148,31 +158,31 @@ impl StatusPublisher {
         Self { last_seen, ..self }
     }
 
-    pub(super) const fn mark_changed(&mut self) {
-        self.changed = true;
+    pub(super) fn mark_changed(&mut self) {
+        self.changed = self.changed.max(Changed::State);
     }
 
     pub(super) const fn mark_notes_changed(&mut self) {
-        (self.changed, self.notes_changed) = (true, true);
+        self.changed = Changed::Notes;
     }
 
-    pub(super) const fn mark_figures_changed(&mut self) {
-        self.figures_changed = true;
+    pub(super) fn mark_figures_changed(&mut self) {
+        self.changed = self.changed.max(Changed::Figures);
     }
 
     pub(super) fn set_stats(&mut self, stats: DataplaneStats) {
         self.stats = Some(stats);
-        self.changed = true;
+        self.mark_changed();
     }
 
     pub(super) fn set_members(&mut self, view: &MembersView) {
         self.base.membership = membership::status(view).map(Arc::new);
-        self.changed = true;
+        self.mark_changed();
     }
 
     pub(super) fn set_deleted_nodes(&mut self, peers: BTreeSet<PeerName>) {
         self.deleted_nodes = peers;
-        self.changed = true;
+        self.mark_changed();
     }
 
     pub(super) fn add_request(&mut self, request: StatusRequest) {
@@ -185,23 +195,27 @@ impl StatusPublisher {
 
     /// Returns the time of the next update, if something has changed since the last one or a caller waits.
     pub(super) fn due(&self) -> Option<Instant> {
-        let update = self.last_update.zip(self.interval()).map(|(last, interval)| {
-            if self.changed || interval < FIGURES_INTERVAL {
-                last + interval
-            } else {
-                weave_os::tick::align(last + interval)
-            }
-        });
-        [update, self.answer_due()].into_iter().flatten().min()
+        earliest(self.update_due(), self.answer_due())
+    }
+
+    /// Returns the time of the next update. `None` if nothing has changed.
+    fn update_due(&self) -> Option<Instant> {
+        let interval = self.interval()?;
+        let due = self.last_update? + interval;
+        if self.changed >= Changed::State || interval < FIGURES_INTERVAL {
+            Some(due)
+        } else {
+            Some(weave_os::tick::align(due))
+        }
     }
 
     /// Returns the time from the last update to the next. `None` if nothing has changed.
     fn interval(&self) -> Option<Duration> {
         if self.is_brief {
             self.brief_interval()
-        } else if self.changed || self.links.is_outdated() {
+        } else if self.changed >= Changed::State || self.links.is_outdated() {
             Some(STATUS_INTERVAL.max(pause_after(self.last_update_took)))
-        } else if self.figures_changed {
+        } else if self.changed == Changed::Figures {
             Some(FIGURES_INTERVAL)
         } else {
             None
@@ -210,20 +224,25 @@ impl StatusPublisher {
 
     /// Returns [`Self::interval`] for a large mesh.
     fn brief_interval(&self) -> Option<Duration> {
-        if !self.changed && !self.figures_changed {
+        if self.changed == Changed::Nothing {
             return None;
         }
+
         // Other tasks wait for warnings and for the node's state.
-        let is_awaited = self.notes_changed || self.node.has_changed().unwrap_or(false);
-        Some(if self.changed && is_awaited {
-            STATUS_INTERVAL.max(pause_after(self.last_update_took))
+        let is_awaited = match self.changed {
+            Changed::Notes => true,
+            Changed::State => self.node.has_changed().unwrap_or(false),
+            Changed::Figures | Changed::Nothing => false,
+        };
+        if is_awaited {
+            Some(STATUS_INTERVAL.max(pause_after(self.last_update_took)))
         } else if !self.status.borrow().is_ready() {
-            UNREADY_BRIEF_INTERVAL
-        } else if self.changed {
-            BRIEF_INTERVAL
+            Some(UNREADY_BRIEF_INTERVAL)
+        } else if self.changed == Changed::State {
+            Some(BRIEF_INTERVAL)
         } else {
-            BRIEF_FIGURES_INTERVAL
-        })
+            Some(BRIEF_FIGURES_INTERVAL)
+        }
     }
 
     /// Returns when to answer the callers. `None` if no caller waits.
@@ -231,7 +250,8 @@ impl StatusPublisher {
         if self.callers.is_empty() { None } else { self.next_answer.or(self.last_update) }
     }
 
-    /// Publishes the status if an update is due, and answers the callers if that is due. Returns whether it has published.
+    /// Publishes the status if an update is due, and answers the callers if that is due. Returns whether it
+    /// has published.
     pub(super) fn publish_if_due(&mut self, router: &Router, now: Instant) -> bool {
         let is_due = self.last_update.is_none() || self.due().is_some_and(|at| at <= now);
         if is_due {
@@ -244,11 +264,11 @@ impl StatusPublisher {
     }
 
     pub(super) fn publish(&mut self, router: &Router, now: Instant) {
-        if self.changed || self.figures_changed {
+        if self.changed != Changed::Nothing {
             self.links.mark_changed();
         }
-        (self.changed, self.notes_changed) = (false, false);
         self.last_update = Some(now);
+
         let begun = Instant::now();
         let other_peers = router.topology().peers().count() - 1;
         self.is_brief = is_large_mesh(other_peers);
@@ -258,6 +278,7 @@ impl StatusPublisher {
             self.last_seen.update(&ipam.shares, unix_time());
             document.router.absent_peers = self.absent_peers(router, ipam);
         }
+
         let snapshot = if self.is_brief {
             let raised = self.raised(router);
             let found = self.problems.update_brief(&mut document, raised, unix_time());
@@ -266,8 +287,10 @@ impl StatusPublisher {
             let found = self.complete(&mut document, router, now);
             StatusSnapshot::complete(document, found)
         };
-        // A problem about dropped packets ends only in a later update, so one must follow even without a change.
-        self.figures_changed = self.problems.awaits_end_of_drops();
+
+        // A problem about dropped packets ends only in a later update, so one must follow even without a
+        // change.
+        self.changed = if self.problems.awaits_end_of_drops() { Changed::Figures } else { Changed::Nothing };
         self.status.send_replace(snapshot.with_names(self.namer.clone()));
         self.last_update_took = begun.elapsed();
     }
@@ -303,7 +326,12 @@ impl StatusPublisher {
     /// Returns the router's status without peers and targets.
     fn router_status(&self, router: &Router, now: Instant) -> RouterStatus {
         let mut connections = router.connections(self.node.borrow().mtu, now);
-        self.add_sessions(connections.iter_mut().filter_map(|it| Some((it.peer?, it.method.as_mut()?))));
+        for connection in &mut connections {
+            if let Some(peer) = connection.peer {
+                self.add_session(peer, connection.method.as_mut());
+            }
+        }
+
         RouterStatus {
             port: self.fixed.port,
             tcp_port: self.fixed.tcp_port,
@@ -324,23 +352,30 @@ impl StatusPublisher {
     /// Adds the peers, the targets and the problems, and returns the problems.
     fn complete(&mut self, document: &mut Status, router: &Router, now: Instant) -> Problems {
         let mut peers = router.peers(document.node.mtu, now);
-        self.add_sessions(peers.iter_mut().filter_map(|it| Some((it.name, it.method.as_mut()?))));
+        for peer in &mut peers {
+            self.add_session(peer.name, peer.method.as_mut());
+        }
+
         let links_of = |peer| router.topology().links_of(peer);
         self.links.update(&mut peers, links_of);
-        // One call reads only a portion of the links. In a large mesh no later update reads the rest, so read a second portion
-        // now. Two portions hold the links of the largest mesh.
+        // One call reads only a portion of the links. In a large mesh no later update reads the rest, so read
+        // a second portion now. Two portions hold the links of the largest mesh.
         if self.is_brief && self.links.is_outdated() {
             self.links.update(&mut peers, links_of);
         }
-        (document.router.peers, document.router.targets) = (peers, router.targets());
+
+        document.router.peers = peers;
+        document.router.targets = router.targets();
         let raised = self.raised(router);
         self.problems.update(document, raised, unix_time())
     }
 
     /// Returns the problems that other modules have found.
     fn raised(&self, router: &Router) -> Vec<Problem> {
-        let mut raised =
-            Vec::from_iter(self.fixed.warnings.iter().map(|text| Problem::new(ProblemKind::Options, text)));
+        let mut raised = Vec::new();
+        for text in &self.fixed.warnings {
+            raised.push(Problem::new(ProblemKind::Options, text));
+        }
         for (&kind, note) in self.notes.borrow().iter() {
             if kind == ProblemKind::Options {
                 raised.extend(note.lines().map(|line| Problem::new(kind, line)));
@@ -348,12 +383,16 @@ impl StatusPublisher {
                 raised.push(Problem::new(kind, note));
             }
         }
+
         let is_locked = membership::is_locked(router.members());
-        let plaintext =
-            router.plaintext_peers().as_ref().and_then(|peers| encryption::warning(peers, is_locked));
-        raised.extend(plaintext.map(|text| Problem::new(ProblemKind::PlaintextPeers, text)));
-        raised
-            .extend(router.warnings().into_iter().map(|text| Problem::new(ProblemKind::MeshConflict, text)));
+        if let Some(peers) = router.plaintext_peers()
+            && let Some(text) = encryption::warning(&peers, is_locked)
+        {
+            raised.push(Problem::new(ProblemKind::PlaintextPeers, text));
+        }
+        for text in router.warnings() {
+            raised.push(Problem::new(ProblemKind::MeshConflict, text));
+        }
         raised
     }
 
@@ -371,9 +410,11 @@ impl StatusPublisher {
         absent
     }
 
-    fn add_sessions<'a>(&self, methods: impl Iterator<Item = (PeerName, &'a mut MethodStatus)>) {
-        let Some(stats) = &self.stats else { return };
-        for (peer, method) in methods {
+    /// Adds the state of the encrypted session to the status of a peer's path.
+    fn add_session(&self, peer: PeerName, method: Option<&mut MethodStatus>) {
+        if let Some(stats) = &self.stats
+            && let Some(method) = method
+        {
             method.session = stats.sessions.get(&peer).copied();
         }
     }
@@ -390,8 +431,9 @@ impl StatusPublisher {
     fn without_mesh(&mut self, router: &Router, now: Instant) -> Status {
         let mut node = self.node.borrow_and_update().clone();
         let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
-        node.pods =
-            attached.map(|allocation| &allocation.key.container).collect::<BTreeSet<_>>().len() as u64;
+        let containers: BTreeSet<_> = attached.map(|allocation| &allocation.key.container).collect();
+        node.pods = containers.len() as u64;
+
         let mut ipam = router.ipam_status(now);
         for share in &mut ipam.shares {
             share.node_deleted = !share.reachable && self.deleted_nodes.contains(&share.peer);
@@ -406,7 +448,16 @@ impl StatusPublisher {
     }
 }
 
-/// Returns the pause after an update that took this long. It leaves the event loop time for other work if updates are slow.
+/// Returns the pause after an update that took this long. It leaves the event loop time for other work if
+/// updates are slow.
 fn pause_after(took: Duration) -> Duration {
     took.saturating_mul(STATUS_COST_FACTOR).min(FIGURES_INTERVAL)
+}
+
+/// Returns the earlier of two deadlines.
+pub(super) fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        _ => first.or(second),
+    }
 }

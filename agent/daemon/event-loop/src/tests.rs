@@ -1,7 +1,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
-use tokio::sync::watch;
-use weave_ipam::Mode;
+use tokio::sync::{oneshot, watch};
+use weave_ipam::{Mode, Request};
 use weave_os::task;
 use weave_paths::EncryptionPolicy;
 use weave_proto::codec::{advertisement_text, pods_text};
@@ -22,7 +22,8 @@ use super::*;
 /// How many advertisements a member sends at once, and how many reports its invented peers cause.
 const ADVERTISEMENTS: usize = 100_000;
 
-/// How many batches of effects may be performed before the answer: one waits to be performed, the next one waits for a place.
+/// How many batches of effects may be performed before the answer: one waits to be performed, the next one
+/// waits for a place.
 const MAX_BATCHES: usize = 3;
 
 #[tokio::test]

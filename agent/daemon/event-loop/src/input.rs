@@ -1,0 +1,105 @@
+//! The inputs of the event loop, and the queues in which they arrive.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use tokio::sync::{mpsc, oneshot};
+use weave_dataplane::driver::DriverEvent;
+use weave_ipam::reclaim::RingSnapshot;
+use weave_ipam::{Allocation, Answer, Request};
+use weave_peer::PeerEvent;
+use weave_proto::peer::PodAddress;
+use weave_proto::peer::directory::Entries;
+use weave_proto::peer::labels::NodeLabels;
+use weave_proto::{PeerKey, PeerName};
+use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
+use weave_topology::{LookupError, Target};
+
+use crate::error::EventLoopError;
+
+/// The channel for the answer to a request to the allocator.
+pub(crate) type ReplySender = oneshot::Sender<Result<Answer, EventLoopError>>;
+
+/// The channel for the answer to a query: a question to an agent through the mesh, as `weave check` sends.
+pub(crate) type QuerySender = oneshot::Sender<QueryResult>;
+
+/// The channel that confirms that a change is on the disk, or says why it is not.
+pub type CommitSender = oneshot::Sender<Result<(), EventLoopError>>;
+
+/// A function that changes the router.
+type RouterChange = Box<dyn FnOnce(&mut Router, Instant) + Send>;
+
+/// Who has named the peers to connect to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TargetOrigin {
+    /// The operator of this node. The router always dials these targets.
+    Operator,
+    /// The Kubernetes cluster. All nodes get the same targets, so in a large mesh each dials only a sample.
+    Cluster,
+}
+
+/// An input of the event loop.
+pub enum Input {
+    /// A link was established. Its later events come through the queue of events.
+    Peer(PeerEvent),
+    /// The result of resolving a host name.
+    Resolved(Target, Result<Vec<SocketAddr>, LookupError>),
+    /// A request to the allocator.
+    Request(Request, ReplySender),
+    /// Adds peers to connect to.
+    Connect {
+        targets: Vec<Target>,
+        /// Removes all earlier targets.
+        replace: bool,
+        origin: TargetOrigin,
+        done: CommitSender,
+    },
+    /// The operator removes peers to connect to.
+    Forget { targets: Vec<Target>, done: CommitSender },
+    /// The fingerprints of the accepted cluster secrets.
+    Secrets(BTreeSet<u64>),
+    /// The keys that the Kubernetes Nodes list.
+    NodeKeys(BTreeSet<PeerKey>),
+    /// The unreachable owners that no Kubernetes Node names.
+    DeletedNodes(BTreeSet<PeerName>),
+    /// The cluster's roster of outside machines, and the peers that the Nodes name.
+    Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
+    /// Sends a query to a peer.
+    Ask(Question, QuerySender),
+    /// The answer to a query of another peer.
+    Answer {
+        from: PeerName,
+        /// The asking peer's number for the query.
+        id: QueryId,
+        result: QueryResult,
+    },
+    /// Requests all allocations of this node.
+    List(oneshot::Sender<Vec<Allocation>>),
+    /// Requests the owners of addresses and the peers in reach.
+    Ring(oneshot::Sender<RingSnapshot>),
+    /// The names and multicast groups of this node.
+    Entries(Entries),
+    /// The labels of this node's containers.
+    Labels(NodeLabels),
+    /// Calls the function with the router.
+    Read(Box<dyn FnOnce(&Router) + Send>),
+    /// Calls the function with the router, and confirms when its changes are on the disk.
+    Change(RouterChange, CommitSender),
+    /// Another module has changed something that the status shows.
+    Refresh,
+}
+
+/// The queues that the event loop reads. A sender must report a new link in `inputs` before it puts anything
+/// about that link into another queue.
+pub struct Inbox {
+    /// New links, and requests of this node. All that are there are handled before anything else.
+    pub inputs: mpsc::Receiver<Input>,
+    /// Events of links, and failed attempts to connect.
+    pub events: mpsc::Receiver<PeerEvent>,
+    /// Reports of the data plane.
+    pub reports: mpsc::UnboundedReceiver<DriverEvent>,
+    /// New pods of this node. They are announced, so that all peers know them before the API server reports
+    /// them.
+    pub new_pods: mpsc::Receiver<Vec<PodAddress>>,
+}
