@@ -1,8 +1,9 @@
-//! Keeps the files that are next to the store in the data directory. They remain when the agent restarts as a new peer.
+//! Keeps the files that are next to the store in the data directory. They remain when the agent restarts as a
+//! new peer.
 //!
-//! Each file is an entry of one table, and [`DataFile`] treats all alike. A missing file is no error. A write replaces the file in
-//! one step, and only its owner can read it. An error names the content and the path. The module that uses a file decides what is
-//! in it, and when to write it.
+//! Each file is an entry of one table, and [`DataFile`] treats all alike. A missing file is no error. A write
+//! replaces the file in one step, and only its owner can read it. An error names the content and the path.
+//! The module that uses a file decides what is in it, and when to write it.
 
 mod kinds;
 
@@ -20,7 +21,9 @@ use weave_proto::local::cni::PENDING_DELS;
 pub use self::kinds::*;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-const MODE: u32 = 0o600;
+/// Only the agent's user may read the files, because some hold secrets.
+const FILE_MODE: u32 = 0o600;
+const FOLDER_MODE: u32 = 0o700;
 /// How long the status names an unreadable file that needs nothing from the operator.
 const DAMAGE_WARNING_LIFETIME: Duration = Duration::from_secs(3600);
 
@@ -61,25 +64,34 @@ impl DataFile {
     /// # Errors
     /// Returns an error if the file is unreadable, is damaged, or has the format of another version.
     pub fn read<T>(&self, parse: impl FnOnce(BufReader<File>) -> io::Result<T>) -> io::Result<Option<T>> {
-        let parsed = File::open(&self.path).and_then(|file| {
-            let mut reader = BufReader::new(file);
-            let mut header = Vec::new();
-            reader.by_ref().take(self.kind.header.len() as u64).read_to_end(&mut header)?;
-            if header != self.kind.header.as_bytes() {
-                return Err(io::Error::other("it is damaged, or has the format of another version"));
-            }
-            parse(reader)
-        });
-        match parsed {
+        match self.open().and_then(parse) {
             Ok(content) => Ok(Some(content)),
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
             Err(error) => Err(self.describe("read", &error)),
         }
     }
 
-    /// Like [`Self::read`], for a file without which the agent can run. Passes an error to [`Self::handle_damage`].
+    /// Opens the file, and checks and skips its header.
+    fn open(&self) -> io::Result<BufReader<File>> {
+        let mut reader = BufReader::new(File::open(&self.path)?);
+        let mut header = Vec::new();
+        reader.by_ref().take(self.kind.header.len() as u64).read_to_end(&mut header)?;
+        if header != self.kind.header.as_bytes() {
+            return Err(io::Error::other("it is damaged, or has the format of another version"));
+        }
+        Ok(reader)
+    }
+
+    /// Like [`Self::read`], for a file without which the agent can run. Passes an error to
+    /// [`Self::handle_damage`].
     pub fn load<T>(&self, parse: impl FnOnce(BufReader<File>) -> io::Result<T>) -> Option<T> {
-        self.read(parse).inspect_err(|error| self.handle_damage(error)).ok().flatten()
+        match self.read(parse) {
+            Ok(content) => content,
+            Err(error) => {
+                self.handle_damage(&error);
+                None
+            }
+        }
     }
 
     /// Shows an error of [`Self::read`] in the status. Renames the file if its content has no other source.
@@ -93,7 +105,8 @@ impl DataFile {
         self.notes.append(self.kind.unread, format!("{error}{kept}; {}", self.kind.loss));
     }
 
-    /// Replaces the file with what `encode` writes, and returns its length in bytes. Sets or ends the warning of a failed write.
+    /// Replaces the file with what `encode` writes, and returns its length in bytes. Sets or ends the warning
+    /// of a failed write.
     ///
     /// # Errors
     /// Returns an error if `encode` fails or the disk cannot be written. The old file is unchanged then.
@@ -103,7 +116,7 @@ impl DataFile {
     ) -> io::Result<u64> {
         let mut length = 0;
         let written = self.create_folder().and_then(|()| {
-            weave_files::replace_with(&self.path, MODE, |file| {
+            weave_files::replace_with(&self.path, FILE_MODE, |file| {
                 let mut writer = BufWriter::new(file);
                 writer.write_all(self.kind.header.as_bytes())?;
                 encode(&mut writer)?;
@@ -131,9 +144,10 @@ impl DataFile {
         tokio::task::spawn_blocking(move || file.write_with(|writer| writer.write_all(&text?))).await?
     }
 
-    /// Adds to a file that has no header, and does not wait for the disk. After an error, a part may have been added.
+    /// Adds to a file that has no header, and does not wait for the disk. After an error, a part may have
+    /// been added.
     pub fn append(&self, content: &[u8]) -> io::Result<()> {
-        let file = File::options().create(true).append(true).mode(MODE).open(&self.path);
+        let file = File::options().create(true).append(true).mode(FILE_MODE).open(&self.path);
         self.report_write(file.and_then(|mut file| file.write_all(content)))
     }
 
@@ -153,8 +167,12 @@ impl DataFile {
     }
 
     fn create_folder(&self) -> io::Result<()> {
-        let missing = self.own_folder().filter(|folder| !folder.is_dir());
-        missing.map_or(Ok(()), |folder| DirBuilder::new().mode(0o700).create(folder))
+        if let Some(folder) = self.own_folder()
+            && !folder.is_dir()
+        {
+            DirBuilder::new().mode(FOLDER_MODE).create(folder)?;
+        }
+        Ok(())
     }
 
     fn damaged_path(&self) -> Option<PathBuf> {
@@ -183,7 +201,8 @@ pub fn json<T: DeserializeOwned>(reader: BufReader<File>) -> io::Result<T> {
     Ok(serde_json::from_reader(reader)?)
 }
 
-/// Waits, and then ends the warnings of the files that were unreadable at the start. That of lost DNS names stays.
+/// Waits, and then ends the warnings of the files that were unreadable at the start. That of lost DNS names
+/// stays.
 pub async fn expire_damage_warnings(notes: Notes) {
     tokio::time::sleep(DAMAGE_WARNING_LIFETIME).await;
     notes.set(ProblemKind::DamagedFiles, None);
@@ -192,31 +211,51 @@ pub async fn expire_damage_warnings(notes: Notes) {
 
 /// Returns the files and folders that weave may have created in a data directory, except those of the store.
 pub fn own_entries(data_dir: &Path) -> BTreeSet<PathBuf> {
+    let mut entries = BTreeSet::from_iter(files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX));
     // The attachments of pods are in the same folder as the pending DELs.
-    let names = ALL.iter().map(|kind| kind.name).chain([PENDING_DELS]);
-    let entries = names.filter_map(|name| name.split('/').next()).map(|name| data_dir.join(name));
-    let damaged = ALL.iter().filter_map(|kind| kind.at(data_dir).damaged_path());
-    let temporary = files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX);
-    entries.chain(damaged.filter(|path| path.parent() == Some(data_dir))).chain(temporary).collect()
+    entries.insert(data_dir.join(first_component(PENDING_DELS)));
+    for kind in ALL {
+        entries.insert(data_dir.join(first_component(kind.name)));
+        if let Some(damaged) = kind.at(data_dir).damaged_path()
+            && damaged.parent() == Some(data_dir)
+        {
+            entries.insert(damaged);
+        }
+    }
+    entries
 }
 
-/// Removes the temporary files of writes that a crash has interrupted. The caller must have locked the data directory.
+fn first_component(path: &str) -> &str {
+    path.split_once('/').map_or(path, |(first, _)| first)
+}
+
+/// Removes the temporary files of writes that a crash has interrupted. The caller must have locked the data
+/// directory.
 pub fn remove_temporary_files(data_dir: &Path) {
-    // Releases up to 0.2.0 use a prefix that other programs use, too. It is safe to match only in weave's own folders.
-    let in_folders =
-        ALL.iter().filter_map(|kind| Some(files_with_prefix(kind.at(data_dir).own_folder()?, ".")));
-    for path in in_folders.flatten().chain(files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX)) {
+    let mut temporary = files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX);
+    for kind in ALL {
+        // Releases up to 0.2.0 use a prefix that other programs use, too. It is safe to match only in weave's
+        // own folders.
+        if let Some(folder) = kind.at(data_dir).own_folder() {
+            temporary.extend(files_with_prefix(folder, "."));
+        }
+    }
+
+    for path in temporary {
         // If the disk cannot be written, the next write reports that.
         let _ = fs::remove_file(path);
     }
 }
 
 fn files_with_prefix(folder: &Path, prefix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
-        .map(|entry| entry.path())
-        .collect()
+    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+    let mut files = Vec::new();
+    for entry in entries.flatten() {
+        if entry.file_name().to_string_lossy().starts_with(prefix) {
+            files.push(entry.path());
+        }
+    }
+    files
 }
 
 #[cfg(test)]

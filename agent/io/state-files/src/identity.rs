@@ -1,8 +1,9 @@
 //! The peer's identity: an Ed25519 key pair, created at the first start and bound to the machine.
 //!
-//! The [`PeerName`] is the first 48 bits of the public key's SHA-256. Every address range and advertisement belongs to a name, so
-//! two machines must never use the same key. A cloned disk, or an image of a running node, would cause that. So the store
-//! records the [`Machine`] that it was created on. If the agent finds the store on another machine, it creates a new identity.
+//! The [`PeerName`] is the first 48 bits of the public key's SHA-256. Every address range and advertisement
+//! belongs to a name, so two machines must never use the same key. A cloned disk, or an image of a running
+//! node, would cause that. So the store records the [`Machine`] that it was created on. If the agent finds
+//! the store on another machine, it creates a new identity.
 //!
 //! A machine is recognised by two numbers. Either may be missing, for example in a container:
 //!
@@ -11,8 +12,8 @@
 //! | product | `/sys/class/dmi/id/product_uuid` | a virtual machine is cloned, a board is replaced |
 //! | installation | `/etc/machine-id` | the system is installed, or cloned with the proper tool |
 //!
-//! Two machines differ if a part that is known of both differs. Only hashes are stored, because the machine-id is
-//! confidential (machine-id(5)).
+//! Two machines differ if a part that is known of both differs. Only hashes are stored, because the
+//! machine-id is confidential (machine-id(5)).
 
 use std::fmt;
 use std::path::Path;
@@ -30,6 +31,9 @@ use zeroize::{Zeroize as _, Zeroizing};
 const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";
 /// The file with the installation's number.
 const MACHINE_ID: &str = "/etc/machine-id";
+
+/// How many bytes of its SHA-256 are stored for each number of a machine.
+const FINGERPRINT_LEN: usize = 16;
 
 /// Why the identity cannot be created or read.
 #[derive(Debug, thiserror::Error)]
@@ -201,14 +205,15 @@ fn read_fingerprint(path: &Path) -> Option<String> {
     fingerprint(&std::fs::read_to_string(path).ok()?)
 }
 
-/// Returns the hash of a number. `None` for a machine without one: the text is empty or `uninitialized` (machine-id(5)).
+/// Returns the hash of a number. `None` for a machine without one: the text is empty or `uninitialized`
+/// (machine-id(5)).
 fn fingerprint(text: &str) -> Option<String> {
     let text = text.trim();
     if text.is_empty() || text == "uninitialized" {
         return None;
     }
     let hash = sha256(&[b"weave machine\0", text.to_ascii_lowercase().as_bytes()]);
-    Some(bytes_to_hex(&hash[..16]))
+    Some(bytes_to_hex(&hash[..FINGERPRINT_LEN]))
 }
 
 fn sha256(parts: &[&[u8]]) -> [u8; 32] {

@@ -1,8 +1,8 @@
 //! Shows which agents run on a node, and which have been killed.
 //!
-//! An agent that stands by has no socket. So each agent holds a shared lock on the *presence file*. It also adds
-//! its start time to that file, and empties the file at its end. The start times that are left belong to killed
-//! agents.
+//! An agent that stands by has no socket. So each agent holds a shared lock on the *presence file*. It also
+//! adds its start time to that file, and empties the file at its end. The start times that are left belong to
+//! killed agents.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -12,8 +12,12 @@ use std::path::Path;
 /// The name of the presence file in the run directory.
 pub const PRESENCE_FILE: &str = "agents";
 
-/// For how long a start counts, in the kernel's ticks of 10 ms. The kubelet waits up to five minutes between two starts.
-const START_LIFETIME: u64 = 15 * 60 * 100;
+/// For how long a start counts, in the kernel's ticks of 10 ms. The kubelet waits up to five minutes between
+/// two starts.
+const START_LIFETIME_TICKS: u64 = 15 * 60 * 100;
+
+/// The index of `starttime` among the fields after the program's name. It is field 22 in proc_pid_stat(5).
+const START_TIME_INDEX: usize = 19;
 
 /// This process's entry in the presence file.
 #[derive(Debug)]
@@ -24,7 +28,8 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// Locks the file, and adds this process to it. The agent also runs without the file, so errors are ignored.
+    /// Locks the file, and adds this process to it. The agent also runs without the file, so errors are
+    /// ignored.
     pub fn enter(run_dir: &Path) -> Self {
         let path = run_dir.join(PRESENCE_FILE);
         let Ok(file) = File::options().read(true).append(true).create(true).mode(0o600).open(path) else {
@@ -40,7 +45,8 @@ impl Presence {
         Self { file: Some(file), killed_agents }
     }
 
-    /// Returns how many agents were killed recently. It is 0 if another agent runs, and after a restart in place.
+    /// Returns how many agents were killed recently. It is 0 if another agent runs, and after a restart in
+    /// place.
     pub const fn killed_agents(&self) -> usize {
         self.killed_agents
     }
@@ -53,7 +59,8 @@ impl Presence {
     }
 }
 
-/// Adds this process to the presence file. Returns the number of recent starts without an end, or `None` at a restart in place.
+/// Adds this process to the presence file. Returns the number of recent starts without an end, or `None` at a
+/// restart in place.
 fn note_start(mut file: &File) -> Option<usize> {
     let own = start_time()?;
     let noted = io::read_to_string(file).ok()?;
@@ -62,12 +69,13 @@ fn note_start(mut file: &File) -> Option<usize> {
         return None;
     }
     writeln!(file, "{own}").ok()?;
-    Some(starts.iter().filter(|&&start| own.abs_diff(start) < START_LIFETIME).count())
+    Some(starts.iter().filter(|&&start| own.abs_diff(start) < START_LIFETIME_TICKS).count())
 }
 
-/// Returns the field `starttime` of proc_pid_stat(5), which stays when the process executes its program again.
+/// Returns the field `starttime` of proc_pid_stat(5), which stays when the process executes its program
+/// again.
 pub fn start_time() -> Option<u64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     let (_, after_name) = stat.rsplit_once(')')?;
-    after_name.split_whitespace().nth(19)?.parse().ok()
+    after_name.split_whitespace().nth(START_TIME_INDEX)?.parse().ok()
 }
