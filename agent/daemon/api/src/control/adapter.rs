@@ -1,7 +1,6 @@
 //! Carries out the operator's requests, which arrive on the control socket.
 //!
-//! `api::control` decodes each request and calls the trait `Control`. This file passes the call to the responsible part of the
-//! agent.
+//! [`ControlAdapter`] passes each call of [`Control`] to the responsible part of the agent.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -32,8 +31,9 @@ use weave_status::answers::policies::Resolved;
 use weave_status::peers::{admin_name, locked_membership};
 use weave_topology::Target;
 
-use crate::control::Control;
+use super::backend::Control;
 
+/// The [`Control`] of an agent whose event loop runs.
 #[derive(Debug, Clone)]
 pub struct ControlAdapter {
     pub event_loop: EventLoopHandle,
@@ -52,12 +52,13 @@ pub struct ControlAdapter {
 }
 
 impl ControlAdapter {
-    /// Requests the removal of a peer, possibly this one. Returns the peer that takes over its addresses, and their number.
+    /// Requests the removal of a peer, possibly this one. Returns the peer that takes over its addresses, and
+    /// their number.
     async fn remove(&self, request: Request) -> Result<(PeerName, u64), Failure> {
         match self.event_loop.request(request).await {
             Ok(Answer::Removed { heir, addresses }) => Ok((heir, addresses)),
             Ok(other) => Err(internal(unexpected(&other))),
-            Err(error) => Err(Failure::new(code(&error), error.to_string())),
+            Err(error) => Err(Failure::new(failure_code(&error), error.to_string())),
         }
     }
 }
@@ -79,7 +80,9 @@ impl Control for ControlAdapter {
             );
             return Err(Failure::new(FailureCode::Refused, message));
         }
-        self.remove(Request::RemovePeer { peer }).await.map(|(_, addresses)| addresses)
+
+        let (_heir, addresses) = self.remove(Request::RemovePeer { peer }).await?;
+        Ok(addresses)
     }
 
     async fn leave(&self) -> Result<(PeerName, u64), Failure> {
@@ -105,6 +108,7 @@ impl Control for ControlAdapter {
             );
             return Err(Failure::new(FailureCode::Refused, message));
         }
+
         self.inviter
             .command(addresses, None)
             .map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
@@ -112,6 +116,7 @@ impl Control for ControlAdapter {
 
     async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
         self.hidden.set(is_hidden).map_err(|error| internal(format!("{error:#}")))?;
+
         let mut status = self.status.clone();
         let reported = status.wait_for(|status| status.node.hidden == is_hidden).await;
         let status = reported.map_err(|_| internal(EventLoopError::Stopping))?;
@@ -128,6 +133,7 @@ impl Control for ControlAdapter {
             );
             return Err(Failure::new(FailureCode::Refused, message));
         }
+
         let key = AttachmentKey::extra(address);
         let stored = if is_wanted {
             self.addresses.allocate(key, Some(address), None).await.map(drop)
@@ -138,6 +144,7 @@ impl Control for ControlAdapter {
             AddressError::Later(message) => Failure::new(FailureCode::NotReady, message),
             AddressError::Failed(message) => Failure::new(FailureCode::Refused, message),
         })?;
+
         let mut status = self.status.clone();
         let applied =
             status.wait_for(|status| status.node.extra_addresses.contains(&address) == is_wanted).await;
@@ -196,7 +203,7 @@ impl Control for ControlAdapter {
     }
 }
 
-fn code(error: &EventLoopError) -> FailureCode {
+fn failure_code(error: &EventLoopError) -> FailureCode {
     match error {
         EventLoopError::NotStored(_) | EventLoopError::Stopping => FailureCode::Internal,
         EventLoopError::Refused(

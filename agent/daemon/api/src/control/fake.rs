@@ -116,7 +116,7 @@ impl Control for FakeAgent {
             if replace {
                 status.router.targets.clear();
             }
-            let new = targets.iter().map(|it| TargetStatus { target: it.to_string(), problem: None });
+            let new = targets.iter().map(|target| TargetStatus { target: target.to_string(), problem: None });
             status.router.targets.extend(new);
         });
         Ok(())
@@ -125,14 +125,14 @@ impl Control for FakeAgent {
     async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
         self.record(format!("forget {targets:?}")).await;
         let names: Vec<_> = targets.iter().map(ToString::to_string).collect();
-        self.change(|status| status.router.targets.retain(|it| !names.contains(&it.target)));
+        self.change(|status| status.router.targets.retain(|listed| !names.contains(&listed.target)));
         Ok(())
     }
 
     async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
         self.record(format!("remove {peer}")).await;
         let status = self.status.borrow().clone();
-        let is_reachable = status.router.peers.iter().any(|it| it.name == peer && it.reachable);
+        let is_reachable = status.router.peers.iter().any(|known| known.name == peer && known.reachable);
         if is_reachable {
             let error = weave_ipam::RequestError::StillAlive(peer);
             return Err(Failure::new(FailureCode::Refused, error.to_string()));
@@ -162,12 +162,14 @@ impl Control for FakeAgent {
         self.change_list(|list| {
             list.locked |= matches!(request, MembersRequest::Lock { .. });
             if let MembersRequest::Cancel { invitation } = &request {
-                list.invitations.iter_mut().find(|it| it.id == *invitation).unwrap().state =
+                list.invitations.iter_mut().find(|listed| listed.id == *invitation).unwrap().state =
                     InvitationState::Cancelled;
             }
             if let MembersRequest::Revoke { peers, .. } = &request {
                 let revoked = list.members.extract_if(.., |member| peers.contains(&member.name));
-                list.revoked.extend(revoked.map(|it| RevokedStatus { name: it.name, nickname: it.nickname }));
+                list.revoked.extend(
+                    revoked.map(|member| RevokedStatus { name: member.name, nickname: member.nickname }),
+                );
             }
         });
         Ok(MembersAnswer::Changed(Box::new(self.status.borrow().membership.as_deref().unwrap().clone())))
@@ -253,7 +255,7 @@ impl Control for FakeAgent {
         self.record(format!("ask {peer} {text}")).await;
         let status = self.status.borrow().clone();
         let is_silent = *self.silent_peer.lock().unwrap() == Some(peer);
-        if !is_silent && status.router.peers.iter().any(|it| it.name == peer && it.reachable) {
+        if !is_silent && status.router.peers.iter().any(|known| known.name == peer && known.reachable) {
             if let Query::Check { peers, only } = query {
                 let tested =
                     if only.is_empty() || only.contains(&peer) { peers.len() - 1 } else { only.len() };

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 use weave_proto::Nickname;
 use weave_proto::local::control::{Answer, Done, FailureCode, MAX_REQUEST, PeerQuery, Request, SOCKET};
 use weave_proto::local::status::Status;
+use weave_proto::peer::Query;
 use weave_status::peers::resolve_peer;
 use weave_status::samples::{peer, sample};
 

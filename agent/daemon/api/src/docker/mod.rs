@@ -5,44 +5,39 @@
 //!   docker run ───────────── RequestAddress, CreateEndpoint, Join ──> weave_cni_server::endpoints
 //!                       <─── which container has this endpoint? ───── weave_controllers::identity::docker
 //! ```
-//! The calls are those of libnetwork's `remote.md` and `ipam.md`. The drivers have local scope, so they need no swarm.
+//! The calls are those of libnetwork's `remote.md` and `ipam.md`. The drivers have local scope, so they need
+//! no swarm.
 //!
-//! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a *sandbox*.
-//! A *pool* is the subnet from which a network gets its addresses.
+//! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a
+//! *sandbox*. A *pool* is the subnet from which a network gets its addresses.
 
+mod network;
+mod request;
 mod requester;
 mod response;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use axum::body::Bytes;
 use axum::extract::State;
 use http::{StatusCode, Uri, header};
-use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
-use weave_cni_server::{AddressAllocator, BridgeInfo, Cni, IPV4_GROUPS, PortManager};
+use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_controllers::identity::docker::describe_leaving;
 use weave_proto::Cidr;
-use weave_proto::local::cni::{CniError, mac_from_text};
-use weave_proto::ports::DNS_ADDRESS;
+use weave_proto::local::cni::CniError;
 use weave_settings::DOCKER_SOCKET;
-use weave_settings::table::{IPV6_PREFIX, MULTICAST};
 
-use self::response::{EndpointInfo, InterfaceName, Joined, PoolData, Response, StaticRoute};
+use self::network::{IPV6_POOL, NAME, check_network, ipv6_twin, pool, routes};
+use self::request::Request;
+use self::response::{EndpointInfo, InterfaceName, Joined, Response};
 
-/// The name of both drivers, and of their address space.
-const NAME: &str = "weave";
-/// The ID of the pool with IPv6 addresses. The IPv4 pool has the ID [`NAME`].
-const IPV6_POOL: &str = "weave-ipv6";
-/// The option of Weave Net's plugin for multicast. It needs `--multicast`, and has no other effect.
-const MULTICAST_OPTION: &str = "works.weave.multicast";
-
+/// Serves Docker's calls to both drivers.
 pub struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
     /// Notified when a container has joined, so that its names are looked up.
@@ -65,6 +60,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let listener = weave_files::listen(&run_dir.join(DOCKER_SOCKET))?;
         listener.set_nonblocking(true)?;
         let listener = UnixListener::from_std(listener)?;
+
         let plugin = Arc::new(Self {
             cni,
             joined,
@@ -82,8 +78,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         body: Bytes,
     ) -> impl axum::response::IntoResponse {
         let call = uri.path().trim_start_matches('/');
-        // Some calls have no body.
-        let request = serde_json::from_slice(&body).unwrap_or(Value::Null);
+        let request = Request::parse(&body);
         let answer = match call.split_once('.') {
             Some(("Plugin", "Activate")) => {
                 Ok(Some(Response::Activated { implements: ["NetworkDriver", "IpamDriver"] }))
@@ -92,6 +87,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             Some(("NetworkDriver", method)) => plugin.network_call(method, &request).await,
             Some(_) | None => Ok(None),
         };
+
         let (status, answer) = match answer {
             Ok(Some(answer)) => (StatusCode::OK, answer),
             Ok(None) => (StatusCode::NOT_FOUND, Response::Error { err: format!("weave has no call {call}") }),
@@ -106,7 +102,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     }
 
     /// Performs a call of the IPAM driver. `None` if it is unknown.
-    async fn ipam_call(&self, method: &str, request: &Value) -> Result<Option<Response>> {
+    async fn ipam_call(&self, method: &str, request: &Request) -> Result<Option<Response>> {
         Ok(Some(match method {
             "GetCapabilities" => {
                 Response::IpamCapabilities { requires_mac_address: true, requires_request_replay: false }
@@ -123,7 +119,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
                 Response::Address { address: self.request_address(request).await?.to_string() }
             }
             "ReleaseAddress" => {
-                self.cni.release_address(address(&request["Address"])?).await.map_err(refusal)?;
+                self.cni.release_address(request.address()?).await.map_err(refusal)?;
                 Response::Empty {}
             }
             "ReleasePool" => Response::Empty {},
@@ -132,37 +128,35 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     }
 
     /// Answers `RequestAddress`. Docker calls it once per family.
-    async fn request_address(&self, request: &Value) -> Result<Cidr> {
-        // Only the request for a container has a MAC address.
-        let mac =
-            request["Options"]["com.docker.network.endpoint.macaddress"].as_str().and_then(mac_from_text);
+    async fn request_address(&self, request: &Request) -> Result<Cidr> {
+        let mac = request.requester_mac();
         let mac = mac.context(
             "weave does not support --gateway and --aux-address: the gateway is the node's own address",
         )?;
-        let wanted = if is_unset(&request["Address"]) { None } else { Some(address(&request["Address"])?) };
+        let wanted = request.wanted_address()?;
         let (bridge, _) = self.cni.ready_bridge().await.map_err(refusal)?;
-        if request["PoolID"] != IPV6_POOL {
+
+        if request.pool_id() != Some(IPV6_POOL) {
             let name = self.requester.name(request, self.engine.as_deref(), &self.cni.former_holders()).await;
-            return self
-                .cni
-                .request_address(mac, wanted, name.as_deref())
-                .await
-                .map(Cidr::host)
-                .map_err(refusal);
+            let address = self.cni.request_address(mac, wanted, name.as_deref()).await.map_err(refusal)?;
+            return Ok(Cidr::host(address));
         }
-        let assigned = ipv6_twin(&bridge, self.cni.request_ipv6(mac).await.map_err(refusal)?)?;
+
+        let ipv4 = self.cni.request_ipv6(mac).await.map_err(refusal)?;
+        let assigned = ipv6_twin(&bridge, ipv4)?;
         ensure!(
-            wanted.is_none_or(|it| it == assigned),
+            wanted.is_none_or(|wanted| wanted == assigned),
             "a container's IPv6 address ends with its IPv4 address: use only --ip"
         );
         Ok(Cidr::host(assigned))
     }
 
-    /// Answers `Join` with the interface that Docker moves into the container, and with the container's routes.
-    async fn join(&self, request: &Value) -> Result<Response> {
+    /// Answers `Join` with the interface that Docker moves into the container, and with the container's
+    /// routes.
+    async fn join(&self, request: &Request) -> Result<Response> {
         let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
-        let id = endpoint_id(request)?;
-        let sandbox = request["SandboxKey"].as_str().unwrap_or_default();
+        let id = request.endpoint_id()?;
+        let sandbox = request.sandbox_key().unwrap_or_default();
         let interface = self.cni.join_endpoint(id, sandbox).await.map_err(refusal)?;
         self.endpoints.lock().await.insert(id.to_owned());
         self.joined.notify_one();
@@ -178,7 +172,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         };
         // A container that publishes ports gets no gateway. Docker then also connects it to Docker's own
         // bridge, and publishes the ports there.
-        if is_unset(&request["Options"]["com.docker.network.portmap"]) {
+        if !request.publishes_ports() {
             joined.gateway = Some(gateway);
             joined.gateway_ipv6 = ipv6_gateway;
         }
@@ -197,8 +191,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     }
 
     /// Performs a call of the network driver. `None` if it is unknown.
-    async fn network_call(&self, method: &str, request: &Value) -> Result<Option<Response>> {
-        let id = || endpoint_id(request);
+    async fn network_call(&self, method: &str, request: &Request) -> Result<Option<Response>> {
         match method {
             "GetCapabilities" => {
                 return Ok(Some(Response::NetworkCapabilities {
@@ -213,125 +206,22 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
                 check_network(request, &bridge)?;
             }
             "CreateEndpoint" => {
-                let interface = &request["Interface"];
-                let mac = interface["MacAddress"].as_str().and_then(mac_from_text);
-                let mac = mac.context("the request has no MacAddress")?;
-                let created = self.cni.create_endpoint(id()?, address(&interface["Address"])?, mac).await;
+                let mac = request.interface_mac().context("the request has no MacAddress")?;
+                let created =
+                    self.cni.create_endpoint(request.endpoint_id()?, request.interface_address()?, mac).await;
                 created.map_err(refusal)?;
             }
-            "Leave" => self.leave(id()?).await,
+            "Leave" => self.leave(request.endpoint_id()?).await,
             "DeleteEndpoint" => {
-                self.endpoints.lock().await.remove(id()?);
-                self.cni.delete_endpoint(id()?).await.map_err(refusal)?;
+                let id = request.endpoint_id()?;
+                self.endpoints.lock().await.remove(id);
+                self.cni.delete_endpoint(id).await.map_err(refusal)?;
             }
             "DeleteNetwork" | "DiscoverNew" | "DiscoverDelete" => {}
             "ProgramExternalConnectivity" | "RevokeExternalConnectivity" => {}
             _ => return Ok(None),
         }
         Ok(Some(Response::Empty {}))
-    }
-}
-
-fn pool(request: &Value, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Response> {
-    ensure!(
-        is_unset(&request["SubPool"]),
-        "weave does not support --ip-range: each node has its own share of the range"
-    );
-    let is_ipv6 = request["V6"] == true;
-    let (id, range, gateway) = if is_ipv6 {
-        (IPV6_POOL, bridge.ipv6.with_context(no_ipv6)?.cidr(), ipv6_twin(bridge, gateway)?)
-    } else {
-        (NAME, bridge.range, gateway)
-    };
-    let pool = match request["Pool"].as_str().filter(|pool| !pool.is_empty()) {
-        Some(subnet) if subnet.parse().ok() == Some(range) => range.to_string(),
-        Some(subnet) => {
-            bail!("cannot use the subnet {subnet}: all containers are in {range} and reach each other")
-        }
-        None if is_ipv6 => range.to_string(),
-        // The range overlaps a route of the node. Docker would reject such a pool and ask again without end.
-        // It skips that check for 0.0.0.0/0.
-        None => "0.0.0.0/0".to_owned(),
-    };
-    Ok(Response::Pool { data: PoolData { gateway: Cidr::host(gateway).to_string() }, pool, pool_id: id })
-}
-
-/// Refuses a network whose addresses or options the driver cannot honour.
-fn check_network(request: &Value, bridge: &BridgeInfo) -> Result<()> {
-    ensure!(
-        request["IPv4Data"][0]["AddressSpace"] == NAME,
-        "the agents choose the IPv4 addresses: add --ipam-driver {NAME}, or in Compose `ipam: {{driver: {NAME}}}`"
-    );
-    let options = &request["Options"];
-    ensure!(
-        is_unset(&options["com.docker.network.internal"]),
-        "weave does not support --internal: all its containers reach each other"
-    );
-    let generic = &options["com.docker.network.generic"];
-    ensure!(
-        bridge.has_multicast || generic.get(MULTICAST_OPTION).is_none_or(|value| value == "false"),
-        "containers of this node have no multicast: {}; in a locked mesh, {}",
-        MULTICAST.advice_for_all("true", false),
-        MULTICAST.advice("true", true)
-    );
-    for (name, _) in generic.as_object().into_iter().flatten() {
-        ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
-    }
-    Ok(())
-}
-
-/// Returns the routes for `Join`.
-fn routes(bridge: &BridgeInfo, gateway: IpAddr, ipv6_gateway: Option<IpAddr>) -> Vec<StaticRoute> {
-    let mut routes = vec![
-        StaticRoute::connected(Cidr::host(gateway).to_string()),
-        StaticRoute::via(bridge.range.to_string(), gateway),
-    ];
-    if let (Some(range), Some(gateway)) = (bridge.ipv6, ipv6_gateway) {
-        routes.push(StaticRoute::connected(Cidr::host(gateway).to_string()));
-        routes.push(StaticRoute::via(range.cidr().to_string(), gateway));
-    }
-    if bridge.has_dns {
-        // Another network of the container may have the default route.
-        routes.push(StaticRoute::via(Cidr::host(DNS_ADDRESS.into()).to_string(), gateway));
-    }
-    if bridge.has_multicast {
-        for groups in IPV4_GROUPS {
-            routes.push(StaticRoute::connected(groups.to_owned()));
-        }
-    }
-    routes
-}
-
-fn endpoint_id(request: &Value) -> Result<&str> {
-    request["EndpointID"].as_str().filter(|id| !id.is_empty()).context("the request has no EndpointID")
-}
-
-/// Returns the IPv6 address that belongs to an IPv4 address of the range.
-fn ipv6_twin(bridge: &BridgeInfo, address: IpAddr) -> Result<IpAddr> {
-    Ok(bridge.ipv6.and_then(|range| range.address(address)).with_context(no_ipv6)?.into())
-}
-
-fn no_ipv6() -> String {
-    format!(
-        "containers of this node have no IPv6: {}; in a locked mesh, {}",
-        IPV6_PREFIX.advice_for_all("auto", false),
-        IPV6_PREFIX.advice("auto", true)
-    )
-}
-
-/// Parses an address, with or without a prefix length.
-fn address(value: &Value) -> Result<IpAddr> {
-    let text = value.as_str().and_then(|text| text.split('/').next());
-    text.and_then(|text| text.parse().ok()).with_context(|| format!("{value} is not an address"))
-}
-
-fn is_unset(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(is_set) => !is_set,
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Number(_) | Value::Object(_) => false,
     }
 }
 

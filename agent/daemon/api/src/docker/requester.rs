@@ -1,8 +1,9 @@
 //! Finds the container for which Docker requests an address, so that a restarted one gets its former address.
 //!
-//! Recent versions of Docker name it in the request. Older ones pass only a random MAC address. But Docker has locked that container,
-//! and does not describe it until the request has ended. So if Docker describes all containers except one, that one is the requester.
-//! While several containers start, the requester stays unknown: a guess could give one service the clients of another.
+//! Recent versions of Docker name it in the request. Older ones pass only a random MAC address. But Docker
+//! has locked that container, and does not describe it until the request has ended. So if Docker describes
+//! all containers except one, that one is the requester. While several containers start, the requester stays
+//! unknown: a guess could give one service the clients of another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,72 +12,78 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use serde_json::Value;
 use tokio::time::timeout;
 use weave_controllers::identity::docker::own_names;
 use weave_http_client::get_json;
 use weave_os::sync::lock;
+
+use super::request::Request;
 
 /// How long the search may delay a container. Docker describes an unlocked one within milliseconds.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits the open requests, because each needs a socket.
 const MAX_REQUESTS: usize = 16;
 
-/// Docker requests the addresses of a project one after the other, so their waits would add up. After a search that has timed out,
-/// those in this period get only [`SHORT_SEARCH_TIMEOUT`].
-const HURRY_PERIOD: Duration = Duration::from_secs(5);
+/// Docker requests the addresses of a project one after the other, so their waits would add up. After a
+/// search that has timed out, those in this period get only [`SHORT_SEARCH_TIMEOUT`].
+const SHORT_SEARCH_PERIOD: Duration = Duration::from_secs(5);
 const SHORT_SEARCH_TIMEOUT: Duration = Duration::from_millis(150);
 
+/// Finds requesters, and remembers whether a recent search has timed out.
 #[derive(Default)]
 pub(super) struct RequesterSearch {
-    hurries_until: Mutex<Option<Instant>>,
+    short_searches_until: Mutex<Option<Instant>>,
 }
 
 impl RequesterSearch {
-    /// Returns the name of the container behind a `RequestAddress`. The search ends early if it is none of `candidates`.
+    /// Returns the name of the container behind a `RequestAddress`. The search ends early if it is none of
+    /// `candidates`.
     pub(super) async fn name(
         &self,
-        request: &Value,
+        request: &Request,
         engine: Option<&Path>,
         candidates: &BTreeSet<String>,
     ) -> Option<String> {
-        if let Some(name) = request["Options"]["com.docker.network.endpoint.name"].as_str() {
+        if let Some(name) = request.requester_name() {
             return Some(name.to_owned());
         }
         if candidates.is_empty() {
             return None;
         }
-        let hurries = lock(&self.hurries_until).is_some_and(|end| Instant::now() < end);
-        let limit = if hurries { SHORT_SEARCH_TIMEOUT } else { SEARCH_TIMEOUT };
+
+        let is_short = lock(&self.short_searches_until).is_some_and(|end| Instant::now() < end);
+        let limit = if is_short { SHORT_SEARCH_TIMEOUT } else { SEARCH_TIMEOUT };
         let found = timeout(limit, only_locked_container(engine?, candidates)).await;
         if found.is_err() {
-            *lock(&self.hurries_until) = Some(Instant::now() + HURRY_PERIOD);
+            *lock(&self.short_searches_until) = Some(Instant::now() + SHORT_SEARCH_PERIOD);
         }
         found.ok()?
     }
 }
 
+/// Returns the name of the one container that Docker does not describe, if it is one of `candidates`.
 async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Option<String> {
     let list = get_json(engine, "/containers/json?all=1").await.ok()?;
     // These are the names of the containers that Docker has not described yet, by ID.
-    let mut silent = BTreeMap::new();
+    let mut undescribed = BTreeMap::new();
     for listed in list.as_array()? {
-        silent.insert(listed["Id"].as_str()?, own_names(listed).next().unwrap_or_default());
+        undescribed.insert(listed["Id"].as_str()?, own_names(listed).next().unwrap_or_default());
     }
-    let mut unasked: Vec<_> = silent.keys().copied().collect();
-    unasked.sort_by_key(|id| candidates.contains(silent[id]));
+
+    let mut unasked: Vec<_> = undescribed.keys().copied().collect();
+    unasked.sort_by_key(|id| candidates.contains(undescribed[id]));
     let mut requests = FuturesUnordered::new();
-    while silent.values().any(|name| candidates.contains(*name)) {
-        if silent.len() == 1 {
-            return silent.into_values().next().map(str::to_owned);
+    while undescribed.values().any(|name| candidates.contains(*name)) {
+        if undescribed.len() == 1 {
+            return undescribed.into_values().next().map(str::to_owned);
         }
         while requests.len() < MAX_REQUESTS
             && let Some(id) = unasked.pop()
         {
             requests.push(wait_for_description(engine, id));
         }
-        let described = requests.next().await??;
-        silent.remove(described);
+        let described = requests.next().await.flatten()?;
+        undescribed.remove(described);
     }
     None
 }

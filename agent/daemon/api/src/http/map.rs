@@ -1,4 +1,5 @@
-//! Answers `/ui/flows`: the flow log of the whole mesh, which the map of workloads draws. Also answers `/ui/health` and `/ui/containers`.
+//! Answers `/ui/flows`: the flow log of the whole mesh, which the map of workloads draws. Also answers
+//! `/ui/health` and `/ui/containers`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,7 +24,8 @@ use weave_status::{StatusReceiver, absence};
 
 use super::response::{json_response, plain};
 
-/// How long the answers of the nodes are used again, at least and per node. Every local user can request them.
+/// How long the answers of the nodes are used again, at least and per node. Every local user can request
+/// them.
 const MIN_HEALTH_LIFETIME: Duration = Duration::from_secs(5);
 const HEALTH_LIFETIME_PER_NODE: Duration = Duration::from_millis(200);
 
@@ -37,8 +39,8 @@ struct HealthCache {
 #[derive(Debug, Clone)]
 pub struct MapSource {
     key_file: AccessKeyFile,
-    /// Empty until the event loop runs. In Kubernetes, the HTTP server starts earlier. The lock lets one request at a time
-    /// query the mesh, which limits the memory and the work of all agents.
+    /// Empty until the event loop runs. In Kubernetes, the HTTP server starts earlier. The lock lets one
+    /// request at a time query the mesh, which limits the memory and the work of all agents.
     mesh_flows: Arc<OnceLock<Mutex<MeshFlows>>>,
     health: Arc<Mutex<HealthCache>>,
 }
@@ -52,6 +54,11 @@ impl MapSource {
     /// Makes the flow log available. Later calls have no effect.
     pub fn connect(&self, mesh_flows: MeshFlows) {
         self.mesh_flows.get_or_init(|| Mutex::new(mesh_flows));
+    }
+
+    /// Returns whether a request has the access key.
+    fn has_access_key(&self, headers: &HeaderMap) -> bool {
+        bearer_token(headers).is_some_and(|offered| self.key_file.accepts(offered))
     }
 }
 
@@ -82,7 +89,7 @@ pub(super) async fn flows(
     headers: HeaderMap,
     Query(query): Query<MapQuery>,
 ) -> Response {
-    if !bearer_token(&headers).is_some_and(|offered| source.key_file.accepts(offered)) {
+    if !source.has_access_key(&headers) {
         let message = "The map needs an access key. Run `weave ui` as root on this node, and open the map's \
                        address that it prints.\n";
         let mut response = plain(StatusCode::UNAUTHORIZED, message.to_owned());
@@ -93,6 +100,7 @@ pub(super) async fn flows(
         let message = "The agent has not joined its mesh yet. `weave status` says what it waits for.\n";
         return plain(StatusCode::SERVICE_UNAVAILABLE, message.to_owned());
     };
+
     let MapQuery { since, namespace, denied } = query;
     let filter = FlowFilter { since_seconds: since, namespace, denied, ..FlowFilter::default() };
     let report = mesh_flows.lock().await.gather(&filter).await;
@@ -102,7 +110,7 @@ pub(super) async fn flows(
 
 /// Returns the containers of all nodes if the request has the access key, and otherwise those of this node.
 pub(super) async fn containers(State(source): State<MapSource>, headers: HeaderMap) -> Response {
-    let has_key = bearer_token(&headers).is_some_and(|offered| source.key_file.accepts(offered));
+    let has_key = source.has_access_key(&headers);
     let fleet = match source.mesh_flows.get() {
         None => Fleet::default(),
         Some(mesh) if has_key => mesh.lock().await.all_containers().await,
@@ -138,26 +146,32 @@ pub(super) async fn health(
         // This also holds if the client ends the request early.
         cache.expires = Some(Instant::now() + MIN_HEALTH_LIFETIME);
         cache.nodes = mesh.lock().await.health().await;
-        cache.expires = Some(
-            Instant::now() + MIN_HEALTH_LIFETIME.max(HEALTH_LIFETIME_PER_NODE * cache.nodes.len() as u32),
-        );
+        let lifetime = MIN_HEALTH_LIFETIME.max(HEALTH_LIFETIME_PER_NODE * cache.nodes.len() as u32);
+        cache.expires = Some(Instant::now() + lifetime);
     }
+
     let mut nodes = cache.nodes.clone();
     // The texts name containers and their destinations, as the flow log does.
-    if !bearer_token(&headers).is_some_and(|offered| source.key_file.accepts(offered)) {
-        for problem in nodes.values_mut().flat_map(|node| node.problems.iter_mut().flatten()) {
-            problem.summary = problem.category.name().replace('_', " ");
-            problem.detail = None;
-            problem.remedy = Some(
-                "for the details, run `weave nodes`, or first open the map's address of `weave ui`"
-                    .to_owned(),
-            );
+    if !source.has_access_key(&headers) {
+        for node in nodes.values_mut() {
+            redact(node);
         }
     }
 
     let document = HealthDocument { excused: absence::excused(&status.borrow()), nodes };
     // A `Value` sorts the keys at every level.
     json_response(StatusCode::OK, serde_json::to_value(document).map(|value| value.to_string()))
+}
+
+/// Reduces the problems of a node to their categories.
+fn redact(node: &mut NodeHealth) {
+    let Some(problems) = &mut node.problems else { return };
+    let remedy = "for the details, run `weave nodes`, or first open the map's address of `weave ui`";
+    for problem in problems {
+        problem.summary = problem.category.name().replace('_', " ");
+        problem.detail = None;
+        problem.remedy = Some(remedy.to_owned());
+    }
 }
 
 /// Returns the value of the header `Authorization: Bearer VALUE`.

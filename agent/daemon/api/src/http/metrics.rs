@@ -1,12 +1,14 @@
 //! Encodes the status document as metrics for Prometheus, at each scrape.
 //!
-//! Dashboards and alerts for Weave Net must still work, so the metrics that Weave Net had keep their names, labels and
-//! meanings. Two are left out: `weave_flows` counted flows of Open vSwitch, which the agent does not use. `weave_dns_entries` counted
-//! DNS names, which are not in the status document; `weave status dns` lists them.
+//! Dashboards and alerts for Weave Net must still work, so the metrics that Weave Net had keep their names,
+//! labels and meanings. Two are left out: `weave_flows` counted flows of Open vSwitch, which the agent does
+//! not use. `weave_dns_entries` counted DNS names, which are not in the status document; `weave status dns`
+//! lists them.
 //!
-//! [`table`] defines all metrics, and [`samples`] their values. The [`Recorder`] has the values that are not in the status
-//! document.
+//! [`table`] defines all metrics, and [`samples`] and [`peers`] their values. The [`Recorder`] has the values
+//! that are not in the status document.
 
+mod peers;
 mod process;
 mod samples;
 mod table;
@@ -63,7 +65,8 @@ fn encode(snapshot: Snapshot, format: Format) -> Result<String, fmt::Error> {
     })
 }
 
-/// Converts OpenMetrics, the only text format that the library writes, to the classic format. They differ in two points:
+/// Converts OpenMetrics, the only text format that the library writes, to the classic format. They differ in
+/// two points:
 ///
 /// | | OpenMetrics | classic |
 /// |---|---|---|
@@ -158,6 +161,11 @@ impl Writer<'_> {
 #[expect(clippy::cast_precision_loss, reason = "Prometheus stores doubles")]
 fn float(count: impl TryInto<u128>) -> f64 {
     count.try_into().unwrap_or(u128::MAX) as f64
+}
+
+/// Converts a condition to the value of a gauge.
+const fn flag(value: bool) -> f64 {
+    if value { 1.0 } else { 0.0 }
 }
 
 #[cfg(test)]

@@ -80,12 +80,12 @@ async fn refuse_changes(request: Request, next: Next) -> Response {
     response
 }
 
-/// Refuses a request that names a host other than an IP address or `localhost`. This stops DNS rebinding: a web page can
-/// point its own host name to this machine, but the browser still sends that name.
+/// Refuses a request that names a host other than an IP address or `localhost`. This stops DNS rebinding: a
+/// web page can point its own host name to this machine, but the browser still sends that name.
 async fn require_local_host(request: Request, next: Next) -> Response {
     let is_local = |host: &HeaderValue| host.to_str().is_ok_and(is_local_name);
-    let by_uri = request.uri().host().is_none_or(is_local_name);
-    if by_uri && request.headers().get_all(HOST).iter().all(is_local) {
+    let has_local_uri = request.uri().host().is_none_or(is_local_name);
+    if has_local_uri && request.headers().get_all(HOST).iter().all(is_local) {
         return next.run(request).await;
     }
     let message = "the Host header is neither an address nor localhost: use http://127.0.0.1:6784\n";
@@ -174,7 +174,8 @@ async fn addresses(State(receiver): State<StatusReceiver>) -> Response {
     let status = complete_status(&receiver).await;
     let mut owned = Vec::new();
     for (container, allocations) in render::containers(&status, &[]) {
-        let addrs = allocations.iter().map(|it| render::with_prefix(&status, it.address)).collect();
+        let addrs =
+            allocations.iter().map(|allocation| render::with_prefix(&status, allocation.address)).collect();
         owned.push(ContainerAddresses { addrs, containerid: container });
     }
     json_response(StatusCode::OK, serde_json::to_string(&OwnedAddresses { owned }).map(|text| text + "\n"))
@@ -184,11 +185,13 @@ async fn addresses_of(State(receiver): State<StatusReceiver>, Path(container): P
     let status = complete_status(&receiver).await;
     let found = render::containers(&status, &[])
         .into_iter()
-        .find(|(_, all)| all.iter().any(|it| is_called(it, &container)));
+        .find(|(_, all)| all.iter().any(|allocation| is_called(allocation, &container)));
     match found {
         Some((_, allocations)) => {
-            let addresses: Vec<_> =
-                allocations.iter().map(|it| render::with_prefix(&status, it.address)).collect();
+            let addresses: Vec<_> = allocations
+                .iter()
+                .map(|allocation| render::with_prefix(&status, allocation.address))
+                .collect();
             plain(StatusCode::OK, addresses.join(" ") + "\n")
         }
         None => plain(
@@ -217,6 +220,7 @@ async fn ring(State(mut receiver): State<StatusReceiver>) -> Response {
     if let Ok(Ok(_)) = tokio::time::timeout(RING_TIMEOUT, receiver.wait_for(split)).await {
         return plain(StatusCode::OK, "the range is split\n".to_owned());
     }
+
     let state =
         receiver.borrow().ipam.as_ref().map_or_else(|| "starting".to_owned(), |ipam| ipam.state.clone());
     let mut response = plain(
@@ -250,6 +254,7 @@ async fn metrics(State(receiver): State<StatusReceiver>, headers: HeaderMap) -> 
     } else {
         metrics::Format::Classic
     };
+
     let status = complete_status(&receiver).await;
     let problems = receiver.borrow().found.clone();
     match metrics::render(status, problems, format) {

@@ -1,19 +1,21 @@
-//! Answers queries: questions that an operator sends to any peer of the mesh, through the agent of their own node.
+//! Answers queries: questions that an operator sends to any peer of the mesh, through the agent of their own
+//! node.
 //!
 //! ```text
 //!   weave … ──unix socket──> control ──> event_loop ──> router ── messages ──> router ──> event_loop ──> this module
 //! ```
 //!
-//! [`weave_router`] forwards the messages, repeats lost ones and limits how many queries others have here at a time. This module
-//! runs one task per query and cancels it when nobody waits for the answer any more.
+//! [`weave_router`] forwards the messages, repeats lost ones and limits how many queries others have here at
+//! a time. This module runs one task per query and cancels it when nobody waits for the answer any more.
 //!
 //! To add a query:
 //!
-//! 1. Add a variant to [`Query`], with a doc that says what the answer is. Fields may be added later, with `#[serde(default)]`.
-//!    Agents of earlier versions answer with [`FailureCode::Unsupported`].
-//! 2. Answer it in [`Responder::answer`] by any value that `serde` can write. Every member can ask, so the answer must not contain a
-//!    secret, and the work must be limited. Say in docs/development/security.md what a member can read or cause.
-//!    If only the readers of a locked mesh may have the answer, add the query to [`shows_connections`].
+//! 1. Add a variant to [`Query`], with a doc that says what the answer is. Fields may be added later, with
+//!    `#[serde(default)]`. Agents of earlier versions answer with [`FailureCode::Unsupported`].
+//! 2. Answer it in [`Responder::answer`] by any value that `serde` can write. Every member can ask, so the
+//!    answer must not contain a secret, and the work must be limited. Say in docs/development/security.md
+//!    what a member can read or cause. If only the readers of a locked mesh may have the answer, add the
+//!    query to [`shows_connections`].
 //! 3. Send it by `AgentClient::ask` from a command, or by [`EventLoopHandle::ask`] from the agent.
 //! 4. Describe it in docs/development/wire.md.
 
@@ -46,6 +48,7 @@ use weave_status::answers::{health, settings};
 use weave_status::applied::AppliedHandle;
 use weave_status::{StatusReceiver, complete_status, render, selection};
 
+/// The task that answers queries, with the parts of the agent that know the answers.
 #[derive(Clone)]
 pub struct Responder {
     pub status: StatusReceiver,
@@ -59,8 +62,9 @@ pub struct Responder {
     pub tracer: Tracer,
     pub flow_log: FlowLogHandle,
     pub identities: Identities,
-    /// The destination of the last test packet. In a large mesh, the answer to `Query::Status` lists only some peers.
-    /// It includes the peer of this address, because `weave trace` reads the path to that peer next.
+    /// The destination of the last test packet. In a large mesh, the answer to `Query::Status` lists only
+    /// some peers. It includes the peer of this address, because `weave trace` reads the path to that peer
+    /// next.
     pub traced: watch::Sender<Option<IpAddr>>,
 }
 
@@ -100,6 +104,30 @@ impl Responder {
         selection::excerpt(&status, *self.traced.borrow())
     }
 
+    /// Returns how far this node has applied the member list. `None` if it has no list.
+    fn list_progress(&self) -> Option<ListProgress> {
+        let status = self.status.borrow().clone();
+        let list = self.members.borrow().list.clone()?;
+        Some(ListProgress {
+            admin_key: list.admin_key,
+            seen: list.seen.clone(),
+            applied: self.applied.state(&list, &status.node),
+            is_unsaved: self.applied.has_unsaved_state(),
+        })
+    }
+
+    /// Returns this node's containers that have this name or ID.
+    async fn find_containers(&self, container: String) -> Vec<FoundContainer> {
+        let status = complete_status(&self.status).await;
+        let mut found = Vec::new();
+        for allocation in render::allocations(&status, &[container]) {
+            let published_ports = Vec::from_iter(self.identities.published_ports_at(allocation.address));
+            found.push(FoundContainer { allocation: allocation.clone(), published_ports });
+        }
+        found
+    }
+
+    /// Answers a query. `signed` is its envelope, if it has arrived with a signature.
     async fn answer(&self, from: PeerName, query: Query, signed: Option<&SignedQuery>) -> QueryResult {
         if shows_connections(&query)
             && let Err(denial) = self.access.check(from, signed)
@@ -107,6 +135,7 @@ impl Responder {
             let Query::Status { brief } = query else { return Err(denial) };
             return to_json(&only_paths(self.status_excerpt(brief).await, &denial));
         }
+
         match query {
             Query::Signed(_) => Err(Failure::new(FailureCode::Invalid, "the query is signed twice")),
             Query::Status { brief } => to_json(&self.status_excerpt(brief).await),
@@ -121,29 +150,10 @@ impl Responder {
                     Deployment::of_this_node(),
                 ))
             }
-            Query::Rollout {} => {
-                let status = self.status.borrow().clone();
-                let view = self.members.borrow().clone();
-                let progress = view.list.as_ref().map(|list| ListProgress {
-                    admin_key: list.admin_key,
-                    seen: list.seen.clone(),
-                    applied: self.applied.state(list, &status.node),
-                    is_unsaved: self.applied.has_unsaved_state(),
-                });
-                to_json(&progress)
-            }
+            Query::Rollout {} => to_json(&self.list_progress()),
             Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
             Query::Probe { send_to } => to_json(&self.checker.answer_probe(from, send_to).await?),
-            Query::Find { container } => {
-                let status = complete_status(&self.status).await;
-                let mut found = Vec::new();
-                for allocation in render::allocations(&status, &[container]) {
-                    let published_ports =
-                        Vec::from_iter(self.identities.published_ports_at(allocation.address));
-                    found.push(FoundContainer { allocation: allocation.clone(), published_ports });
-                }
-                to_json(&found)
-            }
+            Query::Find { container } => to_json(&self.find_containers(container).await),
             Query::Send(packet) => {
                 self.traced.send_replace(Some(self.status.borrow().node.to_ipv4(packet.to)));
                 to_json(&self.tracer.send(from, packet).await?)
@@ -171,8 +181,8 @@ fn parse(text: &str) -> Result<Query, Failure> {
         .map_err(|error| Failure::new(FailureCode::Invalid, format!("the query is invalid: {error}")))
 }
 
-/// Returns the part of a status that every member may read, and that `weave trace` needs. Problems and counters name containers
-/// and their destinations.
+/// Returns the part of a status that every member may read, and that `weave trace` needs. Problems and
+/// counters name containers and their destinations.
 fn only_paths(status: Status, denial: &Failure) -> Status {
     Status {
         version: status.version,

@@ -1,0 +1,84 @@
+//! The operations that the control socket offers to the operator.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_policy::ClusterState;
+use weave_policy_advice::ProbePorts;
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::migration::MigrationStatus;
+use weave_proto::peer::Query;
+use weave_settings::Target;
+use weave_status::answers::policies::Resolved;
+
+/// Carries out the operator's requests. Each method returns when the change is applied and saved.
+#[expect(async_fn_in_trait, reason = "the caller of `serve` knows the type, and that its futures are `Send`")]
+pub trait Control {
+    /// Adds targets. If `replace` is true, removes all others.
+    async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure>;
+
+    /// Removes targets.
+    async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure>;
+
+    /// Removes a peer that will never return. Returns the number of addresses taken over from it.
+    async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure>;
+
+    /// Gives all addresses of this peer to another one. Returns that peer and the number of addresses.
+    async fn leave(&self) -> Result<(PeerName, u64), Failure>;
+
+    /// Returns the command that adds a node to the mesh. It contains the cluster secret. `addresses` are
+    /// those of this node. If there are none, the agent finds them.
+    async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure>;
+
+    /// Changes the member list of a locked mesh, or its admin key.
+    async fn members(&self, _request: MembersRequest) -> Result<MembersAnswer, Failure> {
+        Err(Failure::new(
+            FailureCode::NotReady,
+            "the agent is not in a mesh yet: `weave status` says what it waits for",
+        ))
+    }
+
+    /// Closes the node's own address to containers, or opens it.
+    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure>;
+
+    /// Adds an extra address to the node, or removes it.
+    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure>;
+
+    /// Returns the objects on which network policies depend.
+    async fn policies(&self) -> Result<ClusterState, Failure>;
+
+    /// Asks the API server of Kubernetes for all namespaces and nodes, and for the workloads of these
+    /// namespaces.
+    async fn workloads(&self, namespaces: &[String]) -> Result<(ClusterState, ProbePorts), Failure>;
+
+    /// Returns the addresses that this node's pods have got for domain names.
+    async fn resolved(&self) -> Resolved {
+        Resolved::new()
+    }
+
+    /// Reads or changes DNS names.
+    async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure>;
+
+    /// Returns the multicast groups with their members.
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure>;
+
+    /// Asks the API server of Kubernetes how far the migration from another network is.
+    async fn migration(&self) -> Result<MigrationStatus, Failure>;
+
+    /// Asks the API server of Kubernetes for a Service.
+    async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure>;
+
+    /// Sends a query to a peer, possibly this one, and returns its answer.
+    async fn ask(
+        &self,
+        peer: PeerName,
+        query: &Query,
+        timeout: Duration,
+    ) -> Result<serde_json::Value, Failure>;
+
+    /// Stops the agent soon after it returns. The kernel still forwards the pods' packets.
+    async fn shutdown(&self) -> Result<(), Failure>;
+}

@@ -1,0 +1,101 @@
+//! Maps the mesh's one range to Docker's networks: their pools, their options and the routes of their
+//! containers.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use weave_cni_server::{BridgeInfo, IPV4_GROUPS};
+use weave_proto::Cidr;
+use weave_proto::ports::DNS_ADDRESS;
+use weave_settings::table::{IPV6_PREFIX, MULTICAST};
+
+use super::request::Request;
+use super::response::{PoolData, Response, StaticRoute};
+
+/// The name of both drivers, and of their address space.
+pub(super) const NAME: &str = "weave";
+/// The ID of the pool with IPv6 addresses. The IPv4 pool has the ID [`NAME`].
+pub(super) const IPV6_POOL: &str = "weave-ipv6";
+/// The option of Weave Net's plugin for multicast. It needs `--multicast`, and has no other effect.
+const MULTICAST_OPTION: &str = "works.weave.multicast";
+
+/// Answers `RequestPool`.
+pub(super) fn pool(request: &Request, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Response> {
+    ensure!(
+        !request.has_ip_range(),
+        "weave does not support --ip-range: each node has its own share of the range"
+    );
+
+    let is_ipv6 = request.is_for_ipv6();
+    let pool_id = if is_ipv6 { IPV6_POOL } else { NAME };
+    let range = if is_ipv6 { bridge.ipv6.with_context(no_ipv6)?.cidr() } else { bridge.range };
+    let gateway = if is_ipv6 { ipv6_twin(bridge, gateway)? } else { gateway };
+
+    let pool = match request.subnet() {
+        Some(subnet) if subnet.parse().ok() == Some(range) => range.to_string(),
+        Some(subnet) => {
+            bail!("cannot use the subnet {subnet}: all containers are in {range} and reach each other")
+        }
+        None if is_ipv6 => range.to_string(),
+        // The range overlaps a route of the node. Docker would reject such a pool and ask again without end.
+        // It skips that check for 0.0.0.0/0.
+        None => "0.0.0.0/0".to_owned(),
+    };
+    Ok(Response::Pool { data: PoolData { gateway: Cidr::host(gateway).to_string() }, pool, pool_id })
+}
+
+/// Refuses a network whose addresses or options the driver cannot honour.
+pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<()> {
+    ensure!(
+        request.address_space() == Some(NAME),
+        "the agents choose the IPv4 addresses: add --ipam-driver {NAME}, or in Compose `ipam: {{driver: {NAME}}}`"
+    );
+    ensure!(!request.is_internal(), "weave does not support --internal: all its containers reach each other");
+
+    let Some(options) = request.driver_options() else { return Ok(()) };
+    ensure!(
+        bridge.has_multicast || options.get(MULTICAST_OPTION).is_none_or(|value| value == "false"),
+        "containers of this node have no multicast: {}; in a locked mesh, {}",
+        MULTICAST.advice_for_all("true", false),
+        MULTICAST.advice("true", true)
+    );
+    for name in options.keys() {
+        ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
+    }
+    Ok(())
+}
+
+/// Returns the routes for `Join`.
+pub(super) fn routes(bridge: &BridgeInfo, gateway: IpAddr, ipv6_gateway: Option<IpAddr>) -> Vec<StaticRoute> {
+    let mut routes = vec![
+        StaticRoute::connected(Cidr::host(gateway).to_string()),
+        StaticRoute::via(bridge.range.to_string(), gateway),
+    ];
+    if let (Some(range), Some(gateway)) = (bridge.ipv6, ipv6_gateway) {
+        routes.push(StaticRoute::connected(Cidr::host(gateway).to_string()));
+        routes.push(StaticRoute::via(range.cidr().to_string(), gateway));
+    }
+    if bridge.has_dns {
+        // Another network of the container may have the default route.
+        routes.push(StaticRoute::via(Cidr::host(DNS_ADDRESS.into()).to_string(), gateway));
+    }
+    if bridge.has_multicast {
+        for groups in IPV4_GROUPS {
+            routes.push(StaticRoute::connected(groups.to_owned()));
+        }
+    }
+    routes
+}
+
+/// Returns the IPv6 address that belongs to an IPv4 address of the range.
+pub(super) fn ipv6_twin(bridge: &BridgeInfo, address: IpAddr) -> Result<IpAddr> {
+    Ok(bridge.ipv6.and_then(|range| range.address(address)).with_context(no_ipv6)?.into())
+}
+
+fn no_ipv6() -> String {
+    format!(
+        "containers of this node have no IPv6: {}; in a locked mesh, {}",
+        IPV6_PREFIX.advice_for_all("auto", false),
+        IPV6_PREFIX.advice("auto", true)
+    )
+}
