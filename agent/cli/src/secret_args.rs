@@ -1,19 +1,20 @@
-//! Keeps secrets out of messages, and out of the agent's command line, which every user of the machine can read.
+//! Keeps secrets out of messages, and out of the agent's command line, which every user of the machine can
+//! read.
 //!
-//! `hide` runs first. It executes the program again, with the options in `SECRETS` moved into environment variables.
-//! `refusal` runs before the parser. It finds misplaced and damaged tokens, which the parser would print in its errors.
+//! `hide` runs first. It executes the program again, with the options in `SECRETS` moved into environment
+//! variables. `refusal` runs before the parser. It finds misplaced and damaged tokens, which the parser would
+//! print in its errors.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 
+use weave_os::exec::NextRun;
 use weave_os::text::trim;
 use weave_peer::{JoinToken, TOKEN_PREFIXES, TokenError};
 use weave_settings::sources::{PASSWORD, SECRETS, TOKEN, option_marker};
 
-/// Returns why the secrets of a command line or of the environment cannot be used. This must precede the parser, whose
-/// errors repeat the words. The text has no part of a secret.
+/// Returns why the secrets of a command line or of the environment cannot be used. This must precede the
+/// parser, whose errors repeat the words. The text has no part of a secret.
 pub(super) fn refusal(words: &[OsString]) -> Option<String> {
     let (other_words, secrets) = split(words);
     let invalid_secret = secrets.iter().find_map(|(variable, value)| match *variable {
@@ -37,7 +38,8 @@ fn has_token(word: &OsStr) -> bool {
     JoinToken::is_in(&word.to_string_lossy())
 }
 
-/// Checks the value of `--token`. `words` are the whole command line, which may have further pieces of the token.
+/// Checks the value of `--token`. `words` are the whole command line, which may have further pieces of the
+/// token.
 fn token_refusal(token: &OsStr, words: &[OsString]) -> Option<String> {
     let error = token.to_string_lossy().parse::<JoinToken>().err()?;
     Some(if matches!(error, TokenError::Damaged | TokenError::DamagedInvitation) && is_cut(words) {
@@ -53,24 +55,28 @@ fn password_refusal(password: &OsStr) -> Option<String> {
     if has_token(password) {
         return Some("the password is a join token: write --token instead of --password".to_owned());
     }
-    trim(&password.to_string_lossy()).is_empty().then(|| super::values::empty_option("password"))
+    if trim(&password.to_string_lossy()).is_empty() {
+        return Some(super::values::empty_option("password"));
+    }
+    None
 }
 
-/// Finds `--password $UNSET --other`. The shell drops the variable, and the next option would become the password.
+/// Finds `--password $UNSET --other`. The shell drops the variable, and the next option would become the
+/// password.
 fn missing_password(words: &[OsString]) -> Option<String> {
     let is_missing =
         words.windows(2).any(|pair| pair[0] == "--password" && pair[1].as_bytes().starts_with(b"--"));
     let message = "--password is followed by an option: is a variable not set? Write --password=PASSWORD";
-    is_missing.then(|| message.to_owned())
+    if is_missing { Some(message.to_owned()) } else { None }
 }
 
 /// Finds a token among words that are not the value of `--token`.
 fn misplaced_token(words: &[OsString]) -> Option<String> {
     let Some(word) = words.iter().find(|word| has_token(word)) else {
-        return is_cut(words).then(|| MISPLACED.to_owned());
+        return if is_cut(words) { Some(MISPLACED.to_owned()) } else { None };
     };
     // The shell does not split words at a special space, so the option and the token arrive as one word.
-    let special_space = word.to_string_lossy().chars().find(|it| it.is_whitespace() && !it.is_ascii());
+    let special_space = word.to_string_lossy().chars().find(|c| c.is_whitespace() && !c.is_ascii());
     Some(match special_space.map(u32::from) {
         Some(code) => {
             format!("the command has a no-break or other special space (U+{code:04X}): type a normal one")
@@ -79,44 +85,58 @@ fn misplaced_token(words: &[OsString]) -> Option<String> {
     })
 }
 
-/// Finds a token in the variable of another option. The words of EXTRA_ARGS are checked as a part of the command line.
+/// Finds a token in the variable of another option. The words of EXTRA_ARGS are checked as a part of the
+/// command line.
 fn token_in_wrong_variable() -> Option<String> {
-    let is_of_other_option =
-        |name: &str| ![TOKEN, "EXTRA_ARGS"].contains(&name) && super::args::variables().contains(name);
-    let with_token = std::env::vars_os().filter(|(_, value)| has_token(value));
-    let name =
-        with_token.filter_map(|(name, _)| name.into_string().ok()).find(|name| is_of_other_option(name))?;
-    Some(format!("the variable {name} contains a join token: set {TOKEN} instead"))
+    for (name, value) in std::env::vars_os() {
+        if has_token(&value)
+            && let Some(name) = name.to_str()
+            && name != TOKEN
+            && name != "EXTRA_ARGS"
+            && super::args::variables().contains(name)
+        {
+            return Some(format!("the variable {name} contains a join token: set {TOKEN} instead"));
+        }
+    }
+    None
 }
 
-/// Returns whether the words contain a valid token if they are joined, as when blanks have cut a token into pieces.
+/// Returns whether the words contain a valid token if they are joined, as when blanks have cut a token into
+/// pieces.
 fn is_cut(words: &[OsString]) -> bool {
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
     let Some(first) = words.iter().position(|word| has_token_prefix(word)) else { return false };
     let mut joined = String::new();
-    words.iter().skip(first).any(|word| {
+    for word in &words[first..] {
         joined.push_str(word);
-        joined.parse::<JoinToken>().is_ok()
-    })
+        if joined.parse::<JoinToken>().is_ok() {
+            return true;
+        }
+    }
+    false
 }
 
-/// Executes this program again, with the secrets of its command line in environment variables. Only root and the
-/// agent's own user can read those. Returns if the command line has no secrets, if they are refused, or if the execution fails.
+/// Executes this program again, with the secrets of its command line in environment variables. Only root and
+/// the agent's own user can read those. Returns if the command line has no secrets, if they are refused, or
+/// if the execution fails.
 pub(super) fn hide() {
     let all: Vec<_> = std::env::args_os().collect();
     let (words, variables) = split(&all);
-    // A refused secret stays in the command line, so that it is reported. As a variable, an empty one would count as not set.
+    // A refused secret stays in the command line, so that it is reported. As a variable, an empty one would
+    // count as not set.
     if variables.is_empty() || refusal(&all).is_some() {
-        // The second execution also ends up here. It runs as /proc/self/exe, so `ps` and `top` would call the process "exe".
+        // The second execution also ends up here. It runs as /proc/self/exe, so `ps` and `top` would call the
+        // process "exe".
         let _unnamed = rustix::thread::set_name(c"weave");
         return;
     }
-    let mut words = words.into_iter();
-    let mut command = Command::new("/proc/self/exe");
-    command.envs(variables.iter().map(|(variable, _)| (option_marker(variable), "1")));
-    command.arg0(words.next().unwrap_or_default()).args(words).envs(variables);
+
+    let mut next_run = NextRun::running_binary(words);
+    for (variable, value) in variables {
+        next_run = next_run.with_variable(option_marker(variable), "1").with_variable(variable, value);
+    }
     // `exec` returns only if it fails, for example because /proc is missing. Then the secrets stay visible.
-    let _error = command.exec();
+    let _error = next_run.exec();
 }
 
 /// Splits a command line into the remaining arguments and the environment variables for its secrets.

@@ -1,5 +1,7 @@
-//! What the agent takes from the operating system: tasks, locks, clocks, random bytes, listening sockets and text files.
+//! What the agent takes from the operating system: tasks, locks, clocks, random bytes, listening sockets,
+//! text files, and the execution of its own binary.
 
+pub mod exec;
 pub mod listen;
 pub mod random;
 pub mod sync;
