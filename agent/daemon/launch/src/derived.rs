@@ -1,6 +1,6 @@
 //! Derives the settings of the agent's parts from those of the whole agent. No part sees more than its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU16, NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
 use std::time::Instant;
@@ -29,13 +29,15 @@ use weave_settings::{Accelerate, IpallocInit, Settings, Target};
 use weave_state_files::identity::{self, Identity};
 use weave_store::Loaded;
 
+use crate::tcp_port::TcpPortError;
+
 /// Returns whether the settings make packets pass through the agent, and not only through the kernel.
 pub(super) fn carries_packets(settings: &Settings) -> bool {
     settings.network.encrypt || !settings.tunnels.allows(Method::FastDp)
 }
 
-/// Creates the router from the stored state. `founding` is the first split of a Kubernetes cluster. `has_tun` is true if the node
-/// has the TUN device that encrypted tunnels need.
+/// Creates the router from the stored state. `founding` is the first split of a Kubernetes cluster. `has_tun`
+/// is true if the node has the TUN device that encrypted tunnels need.
 pub(super) fn router(
     settings: &Settings,
     trust: &TrustPlan,
@@ -51,6 +53,7 @@ pub(super) fn router(
         if let Mode::Consensus { founders } = &mode { founders.map(NonZeroU16::get) } else { None };
     let alone = targets.is_empty();
     let signer = Arc::new(loaded.identity.clone());
+
     let config = weave_router::Config {
         topology: weave_topology::Config {
             name: me,
@@ -80,6 +83,7 @@ pub(super) fn router(
         trust: loaded.trust,
         members,
     };
+
     let mut router = match Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now()) {
         // The usual advice includes `weave reset`, which would cut this node's pods off.
         Err(RestoreError::Range { stored, given }) if settings.kubernetes.kubernetes => bail!(
@@ -152,7 +156,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         is_gateway: !settings.network.no_gateway,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
-        translations: (!settings.kubernetes.kubernetes).then(Default::default),
+        translations: if settings.kubernetes.kubernetes { None } else { Some(BTreeMap::new()) },
         control_port: settings.mesh.port.get(),
         tcp_port,
         tcp_listeners: BTreeSet::new(),
@@ -174,30 +178,38 @@ pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
     }
 }
 
-/// Returns the part of the status that never changes. `tunnel_error` says why the node has no tunnels in user space.
+/// Returns the part of the status that never changes. `tunnel_error` says why the node has no tunnels in user
+/// space.
 pub(super) fn static_status(
     settings: &Settings,
     secrets: &Secrets,
     trust: &TrustPlan,
-    tcp_error: Option<&String>,
-    tunnel_error: Option<&String>,
+    tcp_error: Option<&TcpPortError>,
+    tunnel_error: Option<&str>,
 ) -> StaticStatus {
     let mut warnings = secrets.warnings();
-    for warning in trust.warning.iter().chain(tcp_error) {
+    if let Some(warning) = &trust.warning {
         tracing::warn!("{warning}");
         warnings.push(warning.clone());
+    }
+    let mut tcp_port = settings.network.tcp_port.map(NonZeroU16::get);
+    if let Some(error) = tcp_error {
+        tracing::warn!("{error}");
+        warnings.push(error.to_string());
+        tcp_port = None;
     }
     if settings.tunnels.allows_user_space()
         && let Some(reason) = tunnel_error
     {
         warnings.push(format!("encrypted tunnels (sleeve and quic) are not available: {reason}"));
     }
+
     let data = if settings.network.encrypt { DataEncryption::Enabled } else { DataEncryption::Disabled };
     let control = if secrets.is_public() { ControlTrust::PublicSecret } else { ControlTrust::ClusterSecret };
     StaticStatus {
         names: settings.names,
         port: settings.mesh.port.get(),
-        tcp_port: settings.network.tcp_port.map(NonZeroU16::get).filter(|_| tcp_error.is_none()),
+        tcp_port,
         discovery: !settings.mesh.no_discovery,
         conn_limit: settings.mesh.conn_limit.0.map(NonZeroU32::get),
         encryption: EncryptionStatus { data, control },
@@ -205,9 +217,14 @@ pub(super) fn static_status(
     }
 }
 
-/// Returns a warning if `--host-dns` would hide a name that the agent dials. The agent would then never find its mesh.
+/// Returns a warning if `--host-dns` would hide a name that the agent dials. The agent would then never find
+/// its mesh.
 pub(super) fn hidden_peer_warning(settings: &Settings, targets: &[Target]) -> Option<String> {
-    let domain = settings.dns.host_dns.then_some(&settings.network.dns_domain)?;
+    if !settings.dns.host_dns {
+        return None;
+    }
+
+    let domain = &settings.network.dns_domain;
     let proxy = settings.tcp.proxy().address();
     let mut names = targets.iter().chain(&proxy).filter_map(Target::name);
     let hidden =

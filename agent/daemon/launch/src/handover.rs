@@ -1,15 +1,18 @@
 //! Passes a node from a running agent, the *predecessor*, to its *successor* (`--handover`).
 //!
 //! 1. The successor checks that it can work. If it cannot, it ends, and the predecessor has noticed nothing.
-//! 2. The successor takes the [`Claim`], asks the predecessor to stop, and starts as soon as the store is free.
-//! 3. The predecessor sees the claim, and *stands by*: its process stays, and starts again whenever the store is free.
-//! 4. The successor is on trial until it works as well as the predecessor did. If that takes too long, it ends.
+//! 2. The successor takes the [`Claim`], asks the predecessor to stop, and starts as soon as the store is
+//!    free.
+//! 3. The predecessor sees the claim, and *stands by*: its process stays, and starts again whenever the store
+//!    is free.
+//! 4. The successor is on trial until it works as well as the predecessor did. If that takes too long, it
+//!    ends.
 //!
 //! An agent of 0.3.0 ends in step 3. docs/adr/0033-the-old-agent-stands-by.md has the reasons.
 
+mod sockets;
+
 use std::fs::{File, TryLockError};
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -20,19 +23,18 @@ use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 use weave_controllers::mesh_settings::restart;
 use weave_proto::local::control::{Request, SOCKET};
-use weave_proto::ports::SLEEVE_PORT;
-use weave_settings::sources::{HTTP_PORTS, Invocation};
-use weave_settings::{ListenAddress, PathSettings, Settings};
+use weave_settings::PathSettings;
+use weave_settings::sources::Invocation;
 use weave_state_files::run_dir;
 
+pub(crate) use self::sockets::note_http_ports;
+use self::sockets::{check_http_ports, wait_for_sockets};
 use crate::plan;
 
 /// Is set in a process that has been replaced. It never replaces another agent.
 pub(crate) const STANDBY_VARIABLE: &str = "_WEAVE_STANDBY";
 /// Time limit for an answer of the other agent, and for its end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit for the end of the former agent's sockets.
-const SOCKETS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two checks of the store while the predecessor stops.
 const STOP_INTERVAL: Duration = Duration::from_millis(5);
 /// Time between two checks of the store while an agent stands by.
@@ -112,8 +114,10 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<Turn> {
 
     let stands_by = std::env::var_os(STANDBY_VARIABLE).is_some();
     if !stands_by && weave_store::is_in_use(&paths.data_dir) {
-        let checked = plan::check_successor(own.clone()).await.and_then(|()| check_http_ports(&own.settings));
-        checked.context("the running agent keeps this node, because this one could not work")?;
+        let refusal = "the running agent keeps this node, because this one could not work";
+        plan::check_successor(own.clone()).await.context(refusal)?;
+        check_http_ports(&own.settings).context(refusal)?;
+
         let turn = stop_predecessor(paths).await?;
         wait_for_sockets(&own.settings).await;
         return Ok(turn);
@@ -130,39 +134,6 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<Turn> {
     }
 }
 
-fn http_addresses(settings: &Settings) -> Vec<SocketAddr> {
-    let mut addresses = Vec::new();
-    for address in [&settings.watch.http_addr, &settings.watch.metrics_addr] {
-        if let ListenAddress::Tcp(address) = address {
-            addresses.push(*address);
-        }
-    }
-    addresses
-}
-
-/// Tells a successor which ports this agent has. Without the file, the successor tries none.
-pub(crate) fn note_http_ports(settings: &Settings) {
-    if settings.paths.handover {
-        let ports = Vec::from_iter(http_addresses(settings).iter().map(|address| address.port().to_string()));
-        let _ = std::fs::write(settings.paths.run_dir.join(HTTP_PORTS), ports.join("\n"));
-    }
-}
-
-/// Fails if another program than the predecessor has a port for HTTP.
-fn check_http_ports(settings: &Settings) -> Result<()> {
-    let noted = std::fs::read_to_string(settings.paths.run_dir.join(HTTP_PORTS)).unwrap_or_default();
-    if noted.is_empty() {
-        return Ok(());
-    }
-
-    for address in http_addresses(settings) {
-        if noted.lines().all(|port| port.parse() != Ok(address.port())) {
-            TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
-        }
-    }
-    Ok(())
-}
-
 /// Takes the claim, asks the running agent to stop, and waits until it has closed the store.
 async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
     let deadline = Instant::now() + STOP_TIMEOUT;
@@ -177,49 +148,13 @@ async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
             stopped = request_stop(&paths.run_dir).await.ok();
         } else {
             // Requests of runtimes wait while this mark exists. An agent of 0.3.0 removes it when it stops.
-            restart::mark(&paths.run_dir, true);
+            restart::hold_clients(&paths.run_dir);
         }
         sleep(STOP_INTERVAL).await;
     }
 
     tracing::info!("taking the node over from the previous agent");
     Ok(Turn { claim, predecessor: stopped.unwrap_or_default() })
-}
-
-/// Waits until the former agent has closed its sockets, which outlast its store. If another program has one, the start says so.
-async fn wait_for_sockets(settings: &Settings) {
-    let deadline = Instant::now() + SOCKETS_TIMEOUT;
-    while is_any_socket_taken(settings) && Instant::now() < deadline {
-        sleep(STOP_INTERVAL).await;
-    }
-}
-
-fn is_any_socket_taken(settings: &Settings) -> bool {
-    let host = settings.mesh.host.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
-    for port in [settings.mesh.port.get(), SLEEVE_PORT] {
-        if is_in_use(UdpSocket::bind((host, port))) {
-            return true;
-        }
-    }
-
-    let run_dir = &settings.paths.run_dir;
-    has_listener(&settings.watch.http_addr)
-        || has_listener(&settings.watch.metrics_addr)
-        || has_listener(&ListenAddress::Unix(run_dir.join(SOCKET)))
-        || has_listener(&ListenAddress::Unix(run_dir.join("cni.sock")))
-}
-
-fn has_listener(address: &ListenAddress) -> bool {
-    match address {
-        ListenAddress::Tcp(address) => is_in_use(TcpListener::bind(address)),
-        ListenAddress::Unix(path) => std::os::unix::net::UnixStream::connect(path).is_ok(),
-        ListenAddress::Off => false,
-    }
-}
-
-/// Returns whether a bind has failed because another socket has the address.
-fn is_in_use<T>(bound: io::Result<T>) -> bool {
-    bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// Asks the running agent to stop. Returns how well it worked.
@@ -241,7 +176,8 @@ async fn ask(run_dir: &Path, request: &Request) -> Result<Value> {
     Ok(serde_json::from_slice(&answer)?)
 }
 
-/// Waits until this agent works as well as its predecessor. From then on, `weave prime` succeeds in its container.
+/// Waits until this agent works as well as its predecessor. From then on, `weave prime` succeeds in its
+/// container.
 ///
 /// # Errors
 /// Returns an error after [`TRIAL_TIMEOUT`]. The agent must then end, so that its predecessor returns.

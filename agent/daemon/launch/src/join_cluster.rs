@@ -1,25 +1,17 @@
 //! Joins a Kubernetes cluster. Until then, status, metrics and the command line say what the agent waits for.
 
-use std::net::IpAddr;
-use std::time::Duration;
+mod not_joined;
 
 use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
-use weave_api::control::{Control, ControlSocket};
+use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
 use weave_controllers::membership::trust;
 use weave_kernel::KernelError;
 use weave_kube::{Cluster, JoinResult, PodCidrChoice, has_pods};
 use weave_os::task;
-use weave_policy::ClusterState;
-use weave_policy_advice::ProbePorts;
-use weave_proto::PeerName;
-use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
-use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
-use weave_proto::local::migration::MigrationStatus;
-use weave_proto::peer::Query;
 use weave_proto::peer::ipam::Founding;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::IpallocInit;
@@ -29,6 +21,7 @@ use weave_status::problems::Problem;
 use weave_store::Loaded;
 use weave_topology::Target;
 
+use self::not_joined::NotJoined;
 use super::derived::first_status;
 use super::exit::Exit;
 use super::plan::StartPlan;
@@ -38,7 +31,8 @@ pub(super) struct ClusterMembership {
     pub(super) cluster: Cluster,
     /// The first split, from the store or the API server.
     pub(super) founding: Option<Founding>,
-    /// The own Node lacks the annotations that show this peer as a member. So the others may have removed the peer.
+    /// The own Node lacks the annotations that show this peer as a member. So the others may have removed the
+    /// peer.
     pub(super) is_unregistered: bool,
     /// The peers that the operator named.
     pub(super) given: Vec<Target>,
@@ -64,22 +58,14 @@ pub(super) async fn join(
     for server in HttpServer::bind_all(&settings.watch)? {
         servers.spawn(server.serve(status.clone(), map_source.clone()));
     }
-    let show_waiting = |reason: String| {
-        served_status.send_if_modified(|status| {
-            if status.waiting_for == [reason.as_str()] {
-                return false;
-            }
-            tracing::info!(reason, "waiting to join the cluster");
-            let problem = Problem::new(ProblemKind::NotInCluster, reason);
-            *status = StatusSnapshot::waiting(status.make_mut().clone(), problem);
-            true
-        });
-    };
+
+    let show_waiting = |reason| publish_waiting(&served_status, reason);
     let result = tokio::select! {
         result = cluster.join(choice, settings.names, show_waiting) => result,
         () = control.serve(status, NotJoined) => bail!("the operators' socket has ended"),
     };
     let JoinResult { pod_cidr, founding, targets, secret_file, is_unregistered } = result;
+
     let range = pod_cidr.unwrap_or(settings.network.range);
     // The store may be from a former cluster with another range. A new peer has a new store.
     let has_other_range = loaded.ipam.state.as_ref().is_some_and(|state| state.universe != range);
@@ -91,11 +77,13 @@ pub(super) async fn join(
         own.use_cluster_range(range);
         *plan = StartPlan::new(own, loaded, None)?;
     }
+
     let kube_peers = &settings.kubernetes.kube_peers.0;
     let given = [settings.mesh.peers.concat(), kube_peers.clone()].concat();
     plan.trust.targets =
         trust::targets(settings, loaded, kube_peers.iter().cloned().chain(targets).collect());
     plan.trust.secret_file = secret_file.or_else(|| plan.trust.secret_file.take());
+
     let founding = loaded.founding().cloned().or(founding);
     Ok(ControlFlow::Continue(ClusterMembership {
         cluster,
@@ -107,13 +95,27 @@ pub(super) async fn join(
     }))
 }
 
+/// Shows in the status, and logs, what the agent waits for. Does nothing if the reason is unchanged.
+fn publish_waiting(served_status: &watch::Sender<StatusSnapshot>, reason: String) {
+    served_status.send_if_modified(|status| {
+        if status.waiting_for == [reason.as_str()] {
+            return false;
+        }
+        tracing::info!(reason, "waiting to join the cluster");
+        let problem = Problem::new(ProblemKind::NotInCluster, reason);
+        *status = StatusSnapshot::waiting(status.make_mut().clone(), problem);
+        true
+    });
+}
+
 fn pod_cidr_choice(own: &Invocation, loaded: &Loaded) -> PodCidrChoice {
     // A store that was written before the first split has a pod CIDR, too.
     let has_unused_range = loaded.ipam.state.is_some() && loaded.founding().is_none();
     if !own.leaves_range_to_cluster() || has_unused_range {
         return PodCidrChoice::Settings;
     }
-    // During a migration, the cluster's pod CIDR belongs to the old network. With seeds, no ConfigMap makes the agents agree.
+    // During a migration, the cluster's pod CIDR belongs to the old network. With seeds, no ConfigMap makes
+    // the agents agree.
     if own.settings.migration.migrate_from.is_some()
         || !matches!(own.settings.ipam.init, IpallocInit::Consensus(_))
     {
@@ -127,78 +129,6 @@ fn can_become_new_peer(has_pods: Result<bool, KernelError>) -> Result<bool> {
     let has_pods =
         has_pods.context("cannot find out whether pods still use the range of a former cluster")?;
     Ok(!has_pods)
-}
-
-/// Answers the command line until the agent has joined.
-struct NotJoined;
-
-impl NotJoined {
-    fn failure() -> Failure {
-        let message = "the agent has not joined its cluster yet: `weave status` says what it waits for";
-        Failure::new(FailureCode::NotReady, message)
-    }
-}
-
-impl Control for NotJoined {
-    async fn connect(&self, _: Vec<Target>, _: bool) -> Result<(), Failure> {
-        Err(Self::failure())
-    }
-
-    async fn forget(&self, _: Vec<Target>) -> Result<(), Failure> {
-        Err(Self::failure())
-    }
-
-    async fn remove_peer(&self, _: PeerName) -> Result<u64, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
-        Err(Self::failure())
-    }
-
-    async fn token(&self, _: Vec<Target>) -> Result<String, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn set_hidden(&self, _: bool) -> Result<(), Failure> {
-        Err(Self::failure())
-    }
-
-    async fn set_extra_address(&self, _: IpAddr, _: bool) -> Result<(), Failure> {
-        Err(Self::failure())
-    }
-
-    async fn policies(&self) -> Result<ClusterState, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn workloads(&self, _: &[String]) -> Result<(ClusterState, ProbePorts), Failure> {
-        Err(Self::failure())
-    }
-
-    async fn dns(&self, _: DnsRequest) -> Result<DnsStatus, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn migration(&self) -> Result<MigrationStatus, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn ask(&self, _: PeerName, _: &Query, _: Duration) -> Result<serde_json::Value, Failure> {
-        Err(Self::failure())
-    }
-
-    async fn shutdown(&self) -> Result<(), Failure> {
-        Err(Self::failure())
-    }
 }
 
 #[cfg(test)]

@@ -6,20 +6,18 @@
 //!       └──────────── execve(2) ────────────┘ Exit::Restart, Exit::StandBy, Exit::NewIdentity
 //! ```
 //!
-//! A process that executes itself keeps its ID, its terminal and its unit, and releases all ports, devices and
-//! locks. A variable tells the next agent why it runs.
+//! [`NextRun`] executes the binary again in the same process. A variable tells the next agent why it runs.
 
 use std::io;
 use std::ops::ControlFlow;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use futures_util::FutureExt as _;
 use weave_controllers::mesh_settings::restart;
 use weave_event_loop::lookup::MAX_LOOKUPS;
+use weave_os::exec::NextRun;
 use weave_settings::PathSettings;
 use weave_settings::sources::{Invocation, RESTART_VARIABLE};
 use weave_store::Store;
@@ -35,7 +33,12 @@ const TRIAL_PERIOD: Duration = Duration::from_secs(30);
 
 /// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits
 /// for them.
-const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKUPS + 8;
+const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKUPS + OTHER_BLOCKING_THREADS;
+/// The threads that are left for the store, files and periodic checks.
+const OTHER_BLOCKING_THREADS: usize = 8;
+
+/// Threads of the async runtime. Two are enough, because the tunnels have their own packet threads.
+const WORKER_THREADS: usize = 2;
 
 /// Runs the agent until it is stopped. The caller has set up logging.
 ///
@@ -44,7 +47,7 @@ const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKU
 pub fn launch(own: Invocation) -> Result<()> {
     weave_kernel::sys::share_heap_between_threads();
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+        .worker_threads(WORKER_THREADS)
         .max_blocking_threads(MAX_BLOCKING_THREADS)
         .thread_name("weave")
         .enable_all()
@@ -57,7 +60,7 @@ pub fn launch(own: Invocation) -> Result<()> {
     let ended = runtime.block_on(run(own));
     park_threads_that_panic();
 
-    let mut next_agent = match ended {
+    let next_agent = match ended {
         Ok(Exit::Stop) => {
             runtime.shutdown_background();
             return Ok(());
@@ -69,12 +72,13 @@ pub fn launch(own: Invocation) -> Result<()> {
         Ok(Exit::Restart(restart)) => {
             tracing::info!("{}", restart::REASON);
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-            running_binary_with(RESTART_VARIABLE, &serde_json::to_string(&restart)?)
+            NextRun::running_binary(std::env::args_os())
+                .with_variable(RESTART_VARIABLE, serde_json::to_string(&restart)?)
         }
         Ok(Exit::StandBy) => {
             tracing::info!("a new agent takes the node over; this one stands by");
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-            running_binary_with(STANDBY_VARIABLE, "1")
+            NextRun::running_binary(std::env::args_os()).with_variable(STANDBY_VARIABLE, "1")
         }
         Ok(Exit::NewIdentity) => {
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -88,8 +92,8 @@ pub fn launch(own: Invocation) -> Result<()> {
 
 /// Keeps other threads from aborting the process while the runtime shuts down.
 ///
-/// tokio cannot cancel a task inside `block_in_place`. Such a task continues afterwards, and panics at its next timer. An abort would
-/// leave the node without the next agent.
+/// tokio cannot cancel a task inside `block_in_place`. Such a task continues afterwards, and panics at its
+/// next timer. An abort would leave the node without the next agent.
 fn park_threads_that_panic() {
     let main_thread = std::thread::current().id();
     let default_hook = std::panic::take_hook();
@@ -104,16 +108,8 @@ fn park_threads_that_panic() {
     }));
 }
 
-/// Returns this process's command with one more variable. An upgrade of the file on the disk has no effect on it.
-fn running_binary_with(variable: &str, value: &str) -> Command {
-    let mut args = std::env::args_os();
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(args.next().unwrap_or_default()).args(args).env(variable, value);
-    command
-}
-
 /// Archives the store, which must be closed. Returns the command for an ordinary first start.
-fn prepare_new_peer(binary: io::Result<PathBuf>, data_dir: &Path) -> Result<Command> {
+fn prepare_new_peer(binary: io::Result<PathBuf>, data_dir: &Path) -> Result<NextRun> {
     let binary = binary.context("cannot find this program to start it again")?;
     match Store::archive(data_dir)? {
         Some(archive) => {
@@ -122,9 +118,7 @@ fn prepare_new_peer(binary: io::Result<PathBuf>, data_dir: &Path) -> Result<Comm
         None => tracing::warn!("restarting as a new peer"),
     }
 
-    let mut command = Command::new(binary);
-    command.args(std::env::args_os().skip(1)).env_remove(RESTART_VARIABLE);
-    Ok(command)
+    Ok(NextRun::installed_binary(&binary).without_variable(RESTART_VARIABLE))
 }
 
 /// Takes the node over, starts the agent, runs it, and ends its tasks. Returns why it has ended.
@@ -162,7 +156,11 @@ async fn run(own: Invocation) -> Result<Exit> {
     }
 
     let is_restarting = ended.as_ref().is_ok_and(Exit::keeps_clients_waiting);
-    restart::mark(&paths.run_dir, is_restarting);
+    if is_restarting {
+        restart::hold_clients(&paths.run_dir);
+    } else {
+        restart::release_clients(&paths.run_dir);
+    }
     if let Some(agent) = running {
         let stored = agent.end().await;
         // If a replaced agent exited, the kubelet would start it again, and it would replace its successor.
@@ -173,7 +171,7 @@ async fn run(own: Invocation) -> Result<Exit> {
 
     // The next agent would not get a signal that has arrived meanwhile.
     if is_restarting && signals.any().now_or_never().is_some() {
-        restart::mark(&paths.run_dir, false);
+        restart::release_clients(&paths.run_dir);
         return Ok(Exit::Stop);
     }
     ended
@@ -190,7 +188,7 @@ async fn serve(
         // systemd then reports the unit as failed.
         tracing::warn!(%error, "cannot notify systemd");
     }
-    restart::mark(&paths.run_dir, false);
+    restart::release_clients(&paths.run_dir);
 
     tokio::select! {
         ended = agent.run(signals, paths) => ended,

@@ -1,6 +1,8 @@
-//! Decides how an agent starts, from its command line, its store and its node. Nothing here changes any of them.
+//! Decides how an agent starts, from its command line, its store and its node. Nothing here changes any of
+//! them.
 //!
-//! A start and a [`check`] make the same [`StartPlan`], so a check finds the reasons for which a start is refused.
+//! A start and a [`check`] make the same [`StartPlan`], so a check finds the reasons for which a start is
+//! refused.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -47,7 +49,7 @@ impl StartPlan {
         }
 
         let membership = locked::plan(&own.settings, loaded)?;
-        let start = StartSettings::new(own, loaded, membership.founds, restart)?;
+        let start = StartSettings::new(own, loaded, membership.origin, restart)?;
         let settings = &start.resolved.settings;
 
         old_network::check_names(settings.names, &settings.paths.data_dir)?;
@@ -55,8 +57,8 @@ impl StartPlan {
         let policy_dir = settings.network.policy_dir.as_deref();
         let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;
 
-        // After the initial allocation the pod CIDR is fixed, so the agent only warns of an overlap with a route.
-        // The cluster's pod CIDR is checked when the agent joins.
+        // After the initial allocation the pod CIDR is fixed, so the agent only warns of an overlap with a
+        // route. The cluster's pod CIDR is checked when the agent joins.
         if loaded.founding().is_none() && !leaves_range_to_cluster {
             check_overlaps(settings)?;
         }
@@ -141,7 +143,8 @@ pub(crate) fn machine(settings: &Settings) -> Machine {
     settings.identity.machine_id.as_deref().map_or_else(Machine::this, Machine::named)
 }
 
-/// Checks whether an agent could work with these options, also next to a running one. Returns the warnings about its settings.
+/// Checks whether an agent could work with these options, also next to a running one. Returns the warnings
+/// about its settings.
 ///
 /// # Errors
 /// Returns the reason why the agent would not start, or could not encrypt.
@@ -160,7 +163,8 @@ pub fn check(own: Invocation) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-/// Like [`check`], for an agent that is about to replace a running one. It also derives its keys, while no packet waits for that.
+/// Like [`check`], for an agent that is about to replace a running one. It also derives its keys, while no
+/// packet waits for that.
 pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     let StartPlan { start, mut trust, .. } = StartPlan::rehearse(own)?;
     let settings = &start.resolved.settings;
@@ -188,7 +192,8 @@ fn check_tunnels(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the file that the operator has named is unreadable. A start accepts that, because DHCP may write the file later.
+/// Fails if the file that the operator has named is unreadable. A start accepts that, because DHCP may write
+/// the file later.
 fn check_resolv_conf(settings: &Settings) -> Result<()> {
     let file = settings.dns.resolv_conf.as_path();
     if settings.serves_dns() && file != Path::new(weave_dns::RESOLV_CONF) {

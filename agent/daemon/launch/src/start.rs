@@ -6,7 +6,7 @@ use anyhow::Result;
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
 use weave_controllers::attachment::lost_pods;
-use weave_controllers::membership::locked;
+use weave_controllers::membership::locked::{self, ListOrigin};
 use weave_controllers::mesh_settings::restart::{Fallback, Restart};
 use weave_node::net::{NodeNetwork, NodeSettings};
 use weave_settings::advice;
@@ -21,8 +21,8 @@ use crate::plan::{self, StartPlan};
 use crate::wiring::{self, Prepared, RuleSources};
 use crate::{join_cluster, tcp_port};
 
-/// Returns the running agent, or the reason to end before any task runs. If the start fails, the kernel's state
-/// is unchanged.
+/// Returns the running agent, or the reason to end before any task runs. If the start fails, the kernel's
+/// state is unchanged.
 ///
 /// Sets `fallback` before the first step that shared settings can make fail.
 pub(crate) async fn start(
@@ -73,7 +73,7 @@ pub(crate) async fn start(
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
     let former_peer = lost_pods::find(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
 
-    *fallback = start.fallback.take();
+    *fallback = start.take_fallback();
     let policies = if settings.has_mesh_policies { loaded.members.policies.clone() } else { None };
     let prepared = Prepared {
         tcp_listener: tcp_port::listen(settings),
@@ -85,7 +85,7 @@ pub(crate) async fn start(
         node,
         cluster,
         former_peer,
-        founds_mesh: trust.founds() || membership.founds,
+        founds_mesh: trust.founds() || membership.origin == ListOrigin::Founded,
         must_join: membership.must_join,
         trust,
         rules: RuleSources { folder, policies, start, published, tunnel_error: None },

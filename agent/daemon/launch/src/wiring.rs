@@ -1,6 +1,6 @@
 //! Creates the channels between the agent's parts, and starts their tasks. [`start`] has the order.
 //!
-//! This file hands out the settings. Its submodules, and the parts themselves, get only those that they use.
+//! Each submodule starts the tasks of one area. The parts themselves get only the settings that they use.
 
 mod flow_log;
 mod host_dns;
@@ -8,8 +8,10 @@ mod identity;
 mod kubernetes;
 mod membership;
 mod mesh;
+mod node;
 mod policy_dir;
 mod services;
+mod sockets;
 
 use std::sync::Arc;
 
@@ -17,25 +19,18 @@ use anyhow::{Context, Result, bail};
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use weave_api::control::ControlSocket;
-use weave_api::control::adapter::ControlAdapter;
 use weave_api::http::{HttpServer, MapSource};
 use weave_api::queries::Responder;
-use weave_cni_server::server::Server;
-use weave_cni_server::{Cni, Paths, pending_dels};
-use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_cni_server::Paths;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::attachment::standing::Membership;
-use weave_controllers::flow_log::{FlowLogHandle, LogAccess, MeshFlows};
-use weave_controllers::identity::{ContainerUpdates, Identities};
+use weave_controllers::flow_log::{FlowLogHandle, LogAccess};
+use weave_controllers::identity::Identities;
 use weave_controllers::membership::invitation::Inviter;
-use weave_controllers::membership::locked::MemberCommands;
 use weave_controllers::membership::trust::TrustPlan;
 use weave_controllers::mesh_settings::differences;
 use weave_controllers::migration::{old_network, weave_net_pods};
 use weave_controllers::network::hidden::HiddenSetting;
-use weave_controllers::network::ipv6::Ipv6Gate;
-use weave_controllers::network::node_sync::NodeSync;
-use weave_controllers::network::shared_limits::LimitWatch;
 use weave_dataplane::driver::DriverCommand;
 use weave_diagnose::check::{AskPeer, Checker};
 use weave_diagnose::trace::Tracer;
@@ -45,10 +40,8 @@ use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use weave_event_loop::{
     Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, MembersReceiver, run_executor,
 };
-use weave_flow_cache::FlowCache;
-use weave_kernel::tun::Steering;
 use weave_members::MembersView;
-use weave_node::net::{NodeNetwork, own};
+use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
 use weave_peer::{PeerNet, Secrets};
 use weave_policy::Change;
@@ -59,27 +52,23 @@ use weave_proto::peer::directory::Directory;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 use weave_settings::resolve::Resolved;
-use weave_settings::{Accelerate, PathSettings, Settings};
+use weave_settings::{PathSettings, Settings};
 use weave_state_files::data_dir::expire_damage_warnings;
 use weave_state_files::identity::Identity;
 use weave_status::StatusReceiver;
 use weave_status::applied::AppliedHandle;
 use weave_status::last_seen::LastSeen;
-use weave_status::processor;
-use weave_store::{Loaded, Presence, Store};
+use weave_store::{Loaded, Store};
 
 use self::kubernetes::PodChannels;
 use self::mesh::{Credentials, MeshChannels, Tunnels};
+use self::node::NodeParts;
 pub(super) use self::policy_dir::RuleSources;
 use super::agent::{Agent, EXECUTOR, TaskExit};
 use super::derived;
 use super::exit::Exit;
 use super::join_cluster::ClusterMembership;
-
-/// The task that passes on the desired state of the node's network. At the end, it leaves the pods' packets to the kernel.
-const NODE_SYNC: &str = "the node's network";
-/// The task that serves container runtimes. At the end, it finishes their requests, because a refused ADD must remove its device.
-const CNI_SOCKET: &str = "the CNI socket";
+use super::tcp_port::TcpPortError;
 
 /// Capacity of the event loop's queue. It holds a burst of a few hundred requests. Further senders wait.
 const INPUTS: usize = 1024;
@@ -87,8 +76,8 @@ const INPUTS: usize = 1024;
 /// Capacity of the executor's queue, in batches. If it is full, the event loop waits.
 const EFFECTS: usize = 256;
 
-/// Capacity of the queue of link events, and of the queue from there to the event loop. A message can have several
-/// megabytes. If a queue is full, the sender waits.
+/// Capacity of the queue of link events, and of the queue from there to the event loop. A message can have
+/// several megabytes. If a queue is full, the sender waits.
 const PEER_EVENTS: usize = 32;
 
 /// Capacity of the queue of other nodes' new pods. It holds those that the router accepts within a second.
@@ -103,7 +92,7 @@ pub(super) struct Prepared {
     /// Empty in Kubernetes, where the servers run since the agent began to wait for its cluster.
     pub(super) http_servers: Vec<HttpServer>,
     /// `None` without `--tcp-port`. The error is a warning.
-    pub(super) tcp_listener: Result<Option<tokio::net::TcpListener>, String>,
+    pub(super) tcp_listener: Result<Option<tokio::net::TcpListener>, TcpPortError>,
     pub(super) trust: TrustPlan,
     pub(super) node: NodeNetwork,
     /// `None` outside Kubernetes.
@@ -126,10 +115,12 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
     let tcp_error = prepared.tcp_listener.as_ref().err();
     let tunnel_error = tunnels.opened.as_ref().err().map(ToString::to_string);
-    let static_status = derived::static_status(settings, &secrets, &trust, tcp_error, tunnel_error.as_ref());
+    let static_status =
+        derived::static_status(settings, &secrets, &trust, tcp_error, tunnel_error.as_deref());
     let has_tun = tunnels.opened.is_ok();
     rules.tunnel_error = tunnel_error;
     let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
+
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
     let router = derived::router(settings, &trust, loaded, founding, has_tun)?;
     for warning in router.warnings() {
@@ -168,9 +159,10 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings);
     wiring.spawn_http(prepared.http_servers, &map_source);
+
     if let Some(cluster) = cluster {
-        // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the cluster's tasks
-        // decide when the former peer can be removed.
+        // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the
+        // cluster's tasks decide when the former peer can be removed.
         let is_migrating = settings.migration.migrate_from.is_some();
         wiring.spawn_cluster(&settings.kubernetes, is_migrating, cluster, former_peer);
         wiring.watch_kube_proxy(settings.network.range);
@@ -237,15 +229,6 @@ struct Core {
     rejoin: mpsc::Sender<()>,
 }
 
-/// What [`NodeSync`] needs from the parts that have started before it.
-struct NodeParts {
-    name: PeerName,
-    has_tun: bool,
-    steering: Option<Steering>,
-    presence: Presence,
-    status: watch::Sender<NodeStatus>,
-}
-
 impl Wiring {
     /// Creates all channels, and the event loop around the router.
     fn new(
@@ -261,9 +244,14 @@ impl Wiring {
         let notes = Notes::default();
         rules.published.publish(&rules.start.resolved, &notes);
         identity::prepare_router(&mut router, settings, tcp_port, &notes);
-        let open_names = || NameRegistry::open(&data_dir, settings.network.dns_domain.clone(), notes.clone());
-        let dns_names = (!settings.kubernetes.kubernetes).then(open_names);
+
+        let dns_names = if settings.kubernetes.kubernetes {
+            None
+        } else {
+            Some(NameRegistry::open(&data_dir, settings.network.dns_domain.clone(), notes.clone()))
+        };
         let identities = Identities::new(settings.kubernetes.kubernetes);
+
         let (node_status, node_reader) = watch::channel(NodeStatus::default());
         let first_status = derived::first_status(settings, identity);
         let (publisher, status) =
@@ -271,7 +259,8 @@ impl Wiring {
 
         let (inputs, input_queue) = mpsc::channel(INPUTS);
         let (events, event_queue) = mpsc::channel(PEER_EVENTS);
-        // These two are unbounded, because the driver and the event loop must never wait for each other. Both send little.
+        // These two are unbounded, because the driver and the event loop must never wait for each other. Both
+        // send little.
         let (reports, report_queue) = mpsc::unbounded_channel();
         let (commands, command_queue) = mpsc::unbounded_channel();
         let (new_pods, pod_queue) = mpsc::channel(INPUTS);
@@ -282,6 +271,7 @@ impl Wiring {
         let (snapshots, snapshot_reader) = watch::channel(None);
         let (stop, stop_requests) = mpsc::channel(1);
         let (rejoin, rejoin_requests) = mpsc::channel(1);
+
         let inbox =
             Inbox { inputs: input_queue, events: event_queue, reports: report_queue, new_pods: pod_queue };
         let publisher = publisher.with_names(identity::namer(dns_names.clone(), identities.clone()));
@@ -365,14 +355,16 @@ impl Wiring {
         self.spawn(task, work.then(|()| std::future::pending()));
     }
 
-    /// Starts the task that enforces the policies of a cluster or of a folder. Without either, removes those of an earlier run.
+    /// Starts the task that enforces the policies of a cluster or of a folder. Without either, removes those
+    /// of an earlier run.
     fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
         let multicast_range = settings.multicast_rate().map(|_| settings.network.range);
         let domains = settings.domains.options(derived::pod_network(settings));
         if settings.kubernetes.kubernetes {
             self.spawn_policies(settings.kubernetes.expect_npc, multicast_range, domains, pods)
         } else if settings.has_container_policies() {
-            // The directory of labels has all containers, so the engine neither sends nor receives announcements of pods.
+            // The directory of labels has all containers, so the engine neither sends nor receives
+            // announcements of pods.
             let unused = PodChannels { announced: mpsc::channel(1).1, new_pods: mpsc::channel(1).0 };
             self.spawn_policies(true, multicast_range, domains, unused)
         } else {
@@ -383,6 +375,7 @@ impl Wiring {
     /// Starts the event loop, the executor, and the task that answers the queries of other peers.
     fn spawn_event_loop(&mut self, store: Arc<Store>, peers: PeerNet, port: u16, core: Core) {
         self.spawn_endless("the event loop", "the executor has ended", core.event_loop.run());
+
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
         let status = self.status.clone();
@@ -409,6 +402,7 @@ impl Wiring {
             traced: watch::Sender::default(),
         };
         self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
+
         let executor = Executor {
             store,
             peers,
@@ -427,60 +421,6 @@ impl Wiring {
         self.agent.closing.insert(EXECUTOR);
     }
 
-    /// Starts the task that applies the router's snapshots to the node's network.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel's present state cannot be read.
-    fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
-        let flow_cache = match settings.node.accelerate {
-            Accelerate::Auto => {
-                let (cache, thread) =
-                    FlowCache::start(settings.names, parts.steering, !settings.network.no_shortcut)
-                        .context("cannot start the flow cache")?;
-                self.agent.flow_cache = Some(thread);
-                cache
-            }
-            Accelerate::Never => FlowCache::off(),
-        };
-        let sysctl_root = settings.paths.proc_sys.clone();
-        let limits = LimitWatch { sysctl_root, node: self.node.clone(), notes: self.notes.clone() };
-        self.spawn_endless("limit watch", "it has stopped", limits.run());
-        let processor_watch = processor::watch(self.notes.clone(), settings.kubernetes.kubernetes);
-        self.spawn_endless("processor watch", "it has stopped", processor_watch);
-        let node_sync = NodeSync {
-            name: parts.name,
-            bridge_mac: own::bridge_mac(settings.names)?,
-            node: self.node.clone(),
-            flow_cache,
-            flow_log: self.flow_log.clone(),
-            policies: self.policies.clone(),
-            data_dir: settings.paths.data_dir.clone(),
-            presence: parts.presence,
-            mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
-            encrypts: derived::carries_packets(settings),
-            has_tun: parts.has_tun,
-            ends_multicast: !settings.network.multicast
-                && weave_kernel::sys::device_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),
-            options: derived::host_options(settings, self.tcp_port),
-            ipv6: Ipv6Gate::new(
-                settings.paths.proc_sys.clone(),
-                &settings.paths.data_dir,
-                self.notes.clone(),
-            ),
-            is_ipv6_only: settings.ipam.ipv6_only,
-            hidden: self.hidden.subscribe(),
-            identities: self.identities.clone(),
-            snapshots: self.snapshots.clone(),
-            status: parts.status,
-            notes: self.notes.clone(),
-            inputs: self.inputs.clone(),
-            shutdown: self.shutdown.clone(),
-        };
-        self.spawn_endless(NODE_SYNC, "the event loop or the reconciler has ended", node_sync.run());
-        self.agent.closing.insert(NODE_SYNC);
-        Ok(())
-    }
-
     fn inviter(&self, settings: &Settings, credentials: &Credentials, encrypts: bool) -> Inviter {
         Inviter {
             names: settings.names,
@@ -495,112 +435,6 @@ impl Wiring {
         }
     }
 
-    /// Gives the map of workloads its flows, and starts the HTTP servers that do not run yet.
-    fn spawn_http(&mut self, servers: Vec<HttpServer>, map_source: &MapSource) {
-        map_source.connect(MeshFlows::new(
-            self.event_loop.clone(),
-            self.status.clone(),
-            self.log_access.clone(),
-            self.policies.clone(),
-        ));
-        for server in servers {
-            let serving = server.serve(self.status.clone(), map_source.clone());
-            self.spawn_endless("an HTTP server", "it has ended", serving);
-        }
-    }
-
-    /// Starts DNS and multicast, and the sockets for the command line, for Docker and for the CNI plugin.
-    fn spawn_sockets(
-        &mut self,
-        settings: &Settings,
-        control: ControlSocket,
-        members: MemberCommands,
-        rules: RuleSources,
-    ) -> Result<()> {
-        let addresses = AllocatorAdapter {
-            event_loop: self.event_loop.clone(),
-            status: self.status.clone(),
-            membership: self.membership.subscribe(),
-        };
-        let adapter = ControlAdapter {
-            directory: self.spawn_directory(settings)?,
-            range: settings.network.range,
-            access: self.log_access.clone(),
-            old_network: settings.migration.migrate_from,
-            notes: self.notes.clone(),
-            addresses: addresses.clone(),
-            event_loop: self.event_loop.clone(),
-            policies: self.policies.clone(),
-            inviter: members.inviter.clone(),
-            members,
-            kubernetes: settings.kubernetes.clone(),
-            hidden: self.hidden.clone(),
-            status: self.status.clone(),
-        };
-        self.spawn_host_dns(settings, &adapter.directory);
-        let status = self.status.clone();
-        self.spawn_endless("the operators' socket", "it has ended", async move {
-            control.serve(status, adapter).await
-        });
-
-        self.spawn_runtime_sockets(settings, addresses, rules)
-    }
-
-    /// Starts the sockets for Docker and for the CNI plugin, and the tasks that follow the containers of both.
-    fn spawn_runtime_sockets(
-        &mut self,
-        settings: &Settings,
-        addresses: AllocatorAdapter,
-        rules: RuleSources,
-    ) -> Result<()> {
-        let (identity_updates, identity_requests) =
-            ContainerUpdates::new("the agent cannot list its containers");
-        let engine = settings
-            .has_container_policies()
-            .then(|| ContainerUpdates::new("the network policies are not in force yet"));
-        let ports = NodeAdapter {
-            identity_updates: (!settings.kubernetes.kubernetes).then_some(identity_updates),
-            applied: self.applied.clone(),
-            policy_updates: engine.as_ref().map(|(updates, _)| updates.clone()),
-            flow_log: self.flow_log.clone(),
-            names: settings.names,
-            node: self.node.clone(),
-            policies: self.policies.clone(),
-            range: settings.network.range,
-            is_ipv6_only: settings.ipam.ipv6_only,
-            has_multicast: settings.network.multicast,
-            dns_domain: derived::dns_domain(settings),
-            is_hidden: self.hidden.subscribe(),
-            notes: self.notes.clone(),
-        };
-        let cni = Cni::new(addresses, ports, self.paths.clone());
-        let cni = Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()));
-        if !settings.kubernetes.kubernetes {
-            let mut rules = rules;
-            if self.tcp_port.is_some() {
-                rules.published.confirm_tcp_port(&rules.start.resolved, &self.notes);
-            }
-            let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), engine);
-            self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
-            self.spawn_runtimes(settings, &cni, policy_hash)?;
-        }
-        self.spawn_cni(cni)
-    }
-
-    fn spawn_cni(&mut self, cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>) -> Result<()> {
-        let server = Server::bind(Arc::clone(&cni))
-            .with_context(|| format!("cannot create the CNI socket in {}", self.paths.run_dir.display()))?;
-        let mut shutdown = self.shutdown.clone();
-        let stopping = async move { drop(shutdown.wait_for(|stops| *stops).await) };
-        self.spawn_endless(CNI_SOCKET, "it has ended", server.run(stopping));
-        self.agent.closing.insert(CNI_SOCKET);
-        self.spawn("the watch for pending DELs", async move {
-            pending_dels::watch(cni).await.context("cannot watch their directory")?;
-            bail!("it has ended")
-        });
-        Ok(())
-    }
-
     /// Starts the task that warns of peers with other settings.
     fn watch_differences(&mut self) {
         let task = differences::watch(
@@ -612,7 +446,8 @@ impl Wiring {
         self.spawn("the comparison of settings", task);
     }
 
-    /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has left.
+    /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has
+    /// left.
     fn watch_old_network(&mut self, settings: &Settings) {
         if let Some(old) = settings.migration.migrate_from {
             let proc_sys = settings.paths.proc_sys.clone();

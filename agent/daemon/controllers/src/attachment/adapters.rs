@@ -1,7 +1,8 @@
 //! Connects the server of the CNI plugin to the allocator in the event loop, and to the node's network.
 //!
-//! That server (`weave_cni_server`) knows neither part. It calls the traits `AddressAllocator` and `PortManager`, which this file
-//! implements. The *allocator* is `weave_ipam`, which gives out this peer's addresses.
+//! That server (`weave_cni_server`) knows neither part. It calls the traits `AddressAllocator` and
+//! `PortManager`, which this file implements. The *allocator* is `weave_ipam`, which gives out this peer's
+//! addresses.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -27,9 +28,11 @@ use crate::identity::{ContainerUpdates, UpdateError};
 /// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
 const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long an ADD waits until this peer may give out addresses. Connecting to the other peers takes a second or two.
+/// How long an ADD waits until this peer may give out addresses. Connecting to the other peers takes a second
+/// or two.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Gives the CNI server addresses from the event loop's allocator.
 #[derive(Debug, Clone)]
 pub struct AllocatorAdapter {
     pub event_loop: EventLoopHandle,
@@ -37,6 +40,7 @@ pub struct AllocatorAdapter {
     pub membership: watch::Receiver<Membership>,
 }
 
+/// Attaches the CNI server's pods to the node's network, its policies and its flow log.
 #[derive(Debug, Clone)]
 pub struct NodeAdapter {
     pub names: &'static Names,
@@ -91,6 +95,7 @@ impl AllocatorAdapter {
     }
 }
 
+/// Returns the error for an answer that does not match its request.
 pub fn unexpected(answer: &Answer) -> AddressError {
     AddressError::Failed(format!("the allocator returned an answer of the wrong kind: {answer:?}"))
 }
@@ -107,6 +112,7 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
         if let Some(reason) = self.membership.borrow().refusal() {
             return Err(AddressError::Later(reason.to_owned()));
         }
+
         let request = match address {
             Some(address) => Request::Claim { key, address, port },
             None => Request::Allocate { key, port },
@@ -163,8 +169,9 @@ impl weave_cni_server::PortManager for NodeAdapter {
 
         let mut bridge = self.node.watch_bridge();
         let has_address =
-            |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|it| it.address.is_some());
-        // After a timeout, the next line returns an error if the bridge is missing, and otherwise a bridge without an address.
+            |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|state| state.address.is_some());
+        // After a timeout, the next line returns an error if the bridge is missing, and otherwise a bridge
+        // without an address.
         let _ = timeout(BRIDGE_TIMEOUT, bridge.wait_for(has_address)).await;
         self.bridge_for_new_pods()
     }
@@ -180,7 +187,8 @@ impl weave_cni_server::PortManager for NodeAdapter {
 
     async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), PortError> {
         self.flow_log.before_attach(port.address).await;
-        // The guard drops the pod's packets until the port is attached, so the pod is isolated from its first packet on.
+        // The guard drops the pod's packets until the port is attached, so the pod is isolated from its first
+        // packet on.
         if self.policy_updates.is_some() {
             self.update_containers().await?;
             self.policies

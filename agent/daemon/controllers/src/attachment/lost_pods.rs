@@ -1,12 +1,12 @@
 //! Restores pods whose attachments are missing because the agent's state was deleted.
 //!
-//! After such a deletion the agent starts as a new peer. The ring still assigns the pods' addresses to the former peer,
-//! and an address must never have two owners. So the pods are first stored as containers with lost addresses. They
-//! have no network, and `weave status` names them with the remedy.
+//! After such a deletion the agent starts as a new peer. The ring still assigns the pods' addresses to the
+//! former peer, and an address must never have two owners. So the pods are first stored as containers with
+//! lost addresses. They have no network, and `weave status` names them with the remedy.
 //!
-//! Then this peer requests the removal of the former one, as `weave rmpeer` does. Most other owners must agree, and
-//! they do so only if they cannot reach it. The removal gives the former peer's addresses to this one, and the pods get
-//! their network back.
+//! Then this peer requests the removal of the former one, as `weave rmpeer` does. Most other owners must
+//! agree, and they do so only if they cannot reach it. The removal gives the former peer's addresses to this
+//! one, and the pods get their network back.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,8 +22,12 @@ use weave_router::StoreOp;
 use weave_status::{StatusReceiver, StatusSnapshot};
 use weave_store::{Loaded, Store};
 
-/// Time between two requests for the removal. Other peers may consider the former peer alive for some seconds.
+/// Time between two requests for the removal. Other peers may consider the former peer alive for some
+/// seconds.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// No ADD has this generation. It marks containers that get their address back if this peer comes to own it.
+const RESTORED_GENERATION: u64 = 0;
 
 /// Returns the peer that this node was before, if the kernel knows another one than the loaded state.
 pub fn other_peer(loaded: &Loaded) -> Result<Option<PeerName>> {
@@ -31,15 +35,17 @@ pub fn other_peer(loaded: &Loaded) -> Result<Option<PeerName>> {
     Ok(former.filter(|former| *former != loaded.identity.name()))
 }
 
-/// Adds the pods that only the kernel knows to the loaded state. Returns the peer that this node was before, if some of
-/// them have its addresses.
+/// Adds the pods that only the kernel knows to the loaded state. Returns the peer that this node was before,
+/// if some of them have its addresses.
 pub fn find(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) -> Result<Option<PeerName>> {
     let files = AttachmentFiles::new(data_dir);
     let stored = loaded.ipam.allocations.iter().chain(&loaded.ipam.lost).map(|allocation| &allocation.key);
     let in_files = files.list().into_iter().filter(|attachment| !attachment.is_only_description());
     let known: BTreeSet<_> = stored.cloned().chain(in_files.map(|attachment| attachment.key)).collect();
+
     let mut found = running_pods().context("cannot look for running pods")?;
     found.retain(|attachment| !known.contains(&attachment.key));
+
     let mut lost = Vec::new();
     for attachment in found {
         let Some(port) = attachment.port.clone() else { continue };
@@ -47,8 +53,7 @@ pub fn find(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) ->
         let address = port.address;
         tracing::warn!(container = %key, %address, "running pod is missing in the agent's state; was the data directory deleted?");
         if range.contains(address) {
-            // No ADD has this generation. It marks containers that get their address back if this peer comes to own it.
-            lost.push(Allocation { key, address, port: Some(port), generation: 0 });
+            lost.push(Allocation { key, address, port: Some(port), generation: RESTORED_GENERATION });
         } else {
             // Another IPAM plugin gave the address, and still knows that it is in use.
             files.put(&attachment)?;
@@ -57,13 +62,15 @@ pub fn find(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) ->
     if lost.is_empty() {
         return Ok(None);
     }
+
     let save = |allocation: &Allocation| StoreOp::Ipam(weave_ipam::StoreOp::PutLost(allocation.clone()));
     store.commit(lost.iter().map(save).collect())?;
     loaded.ipam.lost.extend(lost);
     other_peer(loaded)
 }
 
-/// Requests the removal of the former peer, so that this one gets its addresses. Returns when that is decided, or cannot be.
+/// Requests the removal of the former peer, so that this one gets its addresses. Returns when that is
+/// decided, or cannot be.
 pub async fn take_over_addresses(former: PeerName, event_loop: EventLoopHandle, mut status: StatusReceiver) {
     let has_ring = |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
     if status.wait_for(has_ring).await.is_err() {

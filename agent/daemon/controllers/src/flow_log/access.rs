@@ -1,5 +1,5 @@
-//! Decides who may read what shows a node's connections. In a locked mesh, these *readers* are the admin node and the nodes of the
-//! setting `flow-readers`. They prove themselves by a [`signed_query`].
+//! Decides who may read what shows a node's connections. In a locked mesh, these *readers* are the admin node
+//! and the nodes of the setting `flow-readers`. They prove themselves by a [`signed_query`].
 
 use std::time::Duration;
 
@@ -44,6 +44,7 @@ impl LogAccess {
         let Some(peer_key) = peer_key else {
             return event_loop.ask(peer, query, timeout).await;
         };
+
         let key = AnswerKey::generate().ok_or_else(|| internal("cannot create a key for the answer"))?;
         let signed = key.sign_query(&self.identity, peer, serde_json::to_string(query).map_err(internal)?);
         let sealed = event_loop.ask(peer, &Query::Signed(signed.clone()), timeout).await?;
@@ -54,16 +55,22 @@ impl LogAccess {
     /// Returns `None` also if the mesh is not locked.
     fn key_of_other_member(&self, peer: PeerName) -> Option<PeerKey> {
         let view = self.members.borrow();
-        let list = view.list.as_ref().filter(|list| list.locked.value && peer != self.identity.name())?;
+        let list = view.list.as_ref()?;
+        if !list.locked.value || peer == self.identity.name() {
+            return None;
+        }
         Some(list.member(peer)?.key)
     }
 
-    /// Fails unless `from` may read. A query in this node's own name needs no signature, because its answer never leaves the node.
+    /// Fails unless `from` may read. A query in this node's own name needs no signature, because its answer
+    /// never leaves the node.
     pub fn check(&self, from: PeerName, signed: Option<&SignedQuery>) -> Result<(), Failure> {
         let list = self.members.borrow().list.clone();
-        let Some(list) = list.filter(|list| list.locked.value && from != self.identity.name()) else {
+        let Some(list) = list else { return Ok(()) };
+        if !list.locked.value || from == self.identity.name() {
             return Ok(());
-        };
+        }
+
         let is_authentic = signed.is_some_and(|query| {
             list.admits(from, &query.signature.key) && signed_query::verify(&self.identity, from, query)
         });
@@ -72,12 +79,14 @@ impl LogAccess {
                 "the mesh is locked, and the query has no valid signature of a member: see `weave status`";
             return Err(Failure::new(FailureCode::Denied, message));
         }
+
         let setting =
             list.settings.value.get(weave_settings::table::FLOW_READERS.name).map_or("", String::as_str);
         let mut readers: Vec<PeerName> = setting.split(',').filter_map(|name| name.parse().ok()).collect();
         if setting == "all" || from == list.admin_node.value || readers.contains(&from) {
             return Ok(());
         }
+
         // The advice keeps the present readers.
         readers.push(from);
         let host_name = |peer: &PeerName| Some(list.member(*peer)?.nickname.as_str());

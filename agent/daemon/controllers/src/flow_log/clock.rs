@@ -1,10 +1,14 @@
-//! The flow log's steady clock. It begins at the time of day, and does not follow later steps of the wall clock.
+//! The flow log's steady clock. It begins at the time of day, and does not follow later steps of the wall
+//! clock.
 
 use std::sync::LazyLock;
 
 use rustix::time::{ClockId, clock_gettime};
 use weave_flow_log::{Clocks, Uptime};
 use weave_os::time::unix_time_ms;
+
+pub(super) const MS_PER_SECOND: u64 = 1000;
+const NS_PER_MS: i64 = 1_000_000;
 
 /// The years 2001 and 2096. The log needs room before its clock's start, and keeps seconds in 32 bits.
 const MIN_WALL_MS: u64 = 1_000_000_000_000;
@@ -15,7 +19,7 @@ static BOOTED_MS: LazyLock<u64> = LazyLock::new(|| wall_ms().saturating_sub(upti
 
 /// Returns the steady time in seconds.
 pub(super) fn now() -> u64 {
-    now_ms() / 1000
+    now_ms() / MS_PER_SECOND
 }
 
 /// Returns the steady time in milliseconds.
@@ -26,8 +30,8 @@ pub(super) fn now_ms() -> u64 {
 /// Reads all clocks, for the log's file.
 pub(super) fn read_all() -> Clocks {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let uptime = Uptime { boot_id: boot_id.trim().to_owned(), seconds: uptime_ms() / 1000 };
-    Clocks { steady: now(), wall: wall_ms() / 1000, uptime }
+    let uptime = Uptime { boot_id: boot_id.trim().to_owned(), seconds: uptime_ms() / MS_PER_SECOND };
+    Clocks { steady: now(), wall: wall_ms() / MS_PER_SECOND, uptime }
 }
 
 fn wall_ms() -> u64 {
@@ -36,5 +40,5 @@ fn wall_ms() -> u64 {
 
 fn uptime_ms() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    time.tv_sec.unsigned_abs() * 1000 + u64::try_from(time.tv_nsec / 1_000_000).unwrap_or(0)
+    time.tv_sec.unsigned_abs() * MS_PER_SECOND + u64::try_from(time.tv_nsec / NS_PER_MS).unwrap_or(0)
 }

@@ -21,6 +21,8 @@ use super::clock::now_ms;
 
 /// With this many sightings, further readings wait for the next round.
 const MAX_UNNAMED: usize = 16_384;
+/// The time that is allowed for one reading, during which the counters age.
+const MAX_READING_TIME: Duration = Duration::from_secs(1);
 
 pub(super) type SharedCounters = Arc<Mutex<CounterReader>>;
 
@@ -31,7 +33,8 @@ pub(super) struct CounterReader {
     pub(super) findings: Findings,
     policies: PolicyHandle,
     snapshots: watch::Receiver<Option<NodeSnapshot>>,
-    /// Stays open between successful readings. After a change of the rules, closing it would wait about 10 ms for the kernel.
+    /// Stays open between successful readings. After a change of the rules, closing it would wait about 10 ms
+    /// for the kernel.
     netfilter: Option<Netlink>,
     /// When the last reading began.
     last_read: Option<Instant>,
@@ -65,12 +68,14 @@ impl InheritedTable {
 /// What the readings since the last round have found.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// Each has the names for which its source had got its destination. The policies forget these with the pod.
+    /// Each has the names for which its source had got its destination. The policies forget these with the
+    /// pod.
     pub(super) sightings: Vec<(Sighting, Vec<DomainName>)>,
     pub(super) losses: BTreeSet<Loss>,
     /// The pods with untracked packets, and the time of the last one.
     pub(super) untracked: BTreeMap<IpAddr, u64>,
-    /// The times of the readings that other nodes have requested, by the address and the departure of its holder.
+    /// The times of the readings that other nodes have requested, by the address and the departure of its
+    /// holder.
     pub(super) handovers: BTreeMap<(IpAddr, u64), u64>,
 }
 
@@ -84,14 +89,24 @@ impl Findings {
 
 impl CounterReader {
     pub(super) fn new(policies: PolicyHandle, snapshots: watch::Receiver<Option<NodeSnapshot>>) -> Self {
-        let (findings, handles) = Default::default();
         let netfilter = Netlink::open_netfilter().ok();
         // If the kernel refuses this reading, it also refuses the first round's, which reports that.
-        let inherited = [TABLE, POLICY_TABLE]
-            .into_iter()
-            .filter_map(|table| Some((table, InheritedTable::read(table).ok()?)))
-            .collect();
-        Self { baseline: None, findings, policies, snapshots, netfilter, last_read: None, handles, inherited }
+        let mut inherited = BTreeMap::new();
+        for table in [TABLE, POLICY_TABLE] {
+            if let Ok(found) = InheritedTable::read(table) {
+                inherited.insert(table, found);
+            }
+        }
+        Self {
+            baseline: None,
+            findings: Findings::default(),
+            policies,
+            snapshots,
+            netfilter,
+            last_read: None,
+            handles: BTreeMap::new(),
+            inherited,
+        }
     }
 
     /// Adds sightings that are not from this run's counters.
@@ -101,7 +116,8 @@ impl CounterReader {
         }
     }
 
-    /// Reads the counters between two rounds, unless a reading has begun after `requested`. So pods that end together share one.
+    /// Reads the counters between two rounds, unless a reading has begun after `requested`. So pods that end
+    /// together share one.
     pub(super) fn catch_up(&mut self, requested: Instant) {
         if self.last_read <= Some(requested)
             && self.findings.sightings.len() < MAX_UNNAMED
@@ -113,26 +129,32 @@ impl CounterReader {
 
     /// Adds the connections that the counters have gained to the findings.
     pub(super) fn read(&mut self) -> Result<(), KernelError> {
-        let Some(has_ipv6) = self.snapshots.borrow().as_ref().map(|it| it.ipv6.is_some()) else {
+        let Some(has_ipv6) = self.snapshots.borrow().as_ref().map(|snapshot| snapshot.ipv6.is_some()) else {
             return Ok(());
         };
-        let netfilter = self.netfilter.take().map_or_else(Netlink::open_netfilter, Ok)?;
+        let netfilter = match self.netfilter.take() {
+            Some(netfilter) => netfilter,
+            None => Netlink::open_netfilter()?,
+        };
         let families = IpFamily::enabled(has_ipv6);
         let pause = self.last_read.replace(Instant::now()).map_or(Duration::MAX, |last| last.elapsed());
+
         self.read_table(&netfilter, TABLE, families)?;
         self.read_table(&netfilter, POLICY_TABLE, families)?;
-        self.baseline.iter_mut().for_each(Baseline::end_reading);
-        let time_if_new = |counter: &FlowCounter| {
-            // The second allows for the time that this reading takes.
-            let is_new = counter.idle <= pause.saturating_add(Duration::from_secs(1));
-            is_new.then(|| now_ms().saturating_sub(counter.idle.as_millis().try_into().unwrap_or(0)))
-        };
+        if let Some(baseline) = &mut self.baseline {
+            baseline.end_reading();
+        }
+
         for &family in families {
             for_each_counter(&netfilter, POLICY_TABLE, CounterSet::Untracked, family, |counter| {
-                self.findings.untracked.extend(counter.source.zip(time_if_new(&counter)));
+                if let Some(source) = counter.source
+                    && let Some(time_ms) = time_if_new(&counter, pause)
+                {
+                    self.findings.untracked.insert(source, time_ms);
+                }
             })?;
             for_each_counter(&netfilter, TABLE, CounterSet::LateReplies, family, |counter| {
-                if let Some(time_ms) = time_if_new(&counter) {
+                if let Some(time_ms) = time_if_new(&counter, pause) {
                     self.findings.push(Sighting::late_reply(&counter, time_ms), &self.policies);
                 }
             })?;
@@ -152,7 +174,8 @@ impl CounterReader {
         };
         let is_denied = table == POLICY_TABLE;
         let handle = table_handle(netfilter, table)?;
-        if let Some(replaced) = inherited.remove(table).filter(|it| it.handle != handle) {
+
+        if let Some(replaced) = inherited.remove(table).filter(|found| found.handle != handle) {
             for counter in &replaced.counters {
                 if let Some(sighting) = baseline.update(counter, is_denied, replaced.read_at_ms) {
                     findings.push(sighting, policies);
@@ -164,33 +187,43 @@ impl CounterReader {
             baseline.forget_table(is_denied);
             findings.losses.insert(Loss::Counters);
         }
-        for (set, &family) in
-            CounterSet::ALL.into_iter().flat_map(|set| families.iter().map(move |it| (set, it)))
-        {
-            let mut counters = 0;
-            for_each_counter(netfilter, table, set, family, |counter| {
-                counters += 1;
-                if let Some(sighting) = baseline.update(&counter, is_denied, now_ms()) {
-                    findings.push(sighting, policies);
+
+        for set in CounterSet::ALL {
+            for &family in families {
+                let mut counters = 0;
+                for_each_counter(netfilter, table, set, family, |counter| {
+                    counters += 1;
+                    if let Some(sighting) = baseline.update(&counter, is_denied, now_ms()) {
+                        findings.push(sighting, policies);
+                    }
+                })?;
+                if counters > 0 {
+                    handles.insert(table, handle.clone());
                 }
-            })?;
-            if counters > 0 {
-                handles.insert(table, handle.clone());
-            }
-            if set == CounterSet::Keys && counters >= CROWDED_KEYS {
-                // All pods can add keys again. The connections since the reading are lost.
-                clear_set(netfilter, table, &set.name(family))?;
-                baseline.forget_keys(family, is_denied);
-                findings.losses.insert(Loss::Overflow);
-            }
-            if matches!(set, CounterSet::SourceExcess | CounterSet::DestinationExcess)
-                && counters >= MAX_SHARES
-            {
-                findings.losses.insert(Loss::Overflow);
+                if set == CounterSet::Keys && counters >= CROWDED_KEYS {
+                    // All pods can add keys again. The connections since the reading are lost.
+                    clear_set(netfilter, table, &set.name(family))?;
+                    baseline.forget_keys(family, is_denied);
+                    findings.losses.insert(Loss::Overflow);
+                }
+                if matches!(set, CounterSet::SourceExcess | CounterSet::DestinationExcess)
+                    && counters >= MAX_SHARES
+                {
+                    findings.losses.insert(Loss::Overflow);
+                }
             }
         }
         Ok(())
     }
+}
+
+/// Returns the time of a counter's last packet, if that was during the `pause` since the last reading.
+fn time_if_new(counter: &FlowCounter, pause: Duration) -> Option<u64> {
+    if counter.idle > pause.saturating_add(MAX_READING_TIME) {
+        return None;
+    }
+    let idle_ms = counter.idle.as_millis().try_into().unwrap_or(0);
+    Some(now_ms().saturating_sub(idle_ms))
 }
 
 /// Returns whether the kernel has the table that counts allowed connections.
@@ -203,7 +236,7 @@ pub(super) fn has_table() -> bool {
 /// Returns the number of a table. It is empty if the kernel has no such table.
 fn table_handle(netfilter: &Netlink, table: &str) -> Result<Vec<u8>, KernelError> {
     let listed = list(netfilter, kind::TABLE, TableFamily::Inet, &[table])?;
-    Ok(listed.first().and_then(|it| it.value(NFTA_TABLE_HANDLE)).unwrap_or_default().to_vec())
+    Ok(listed.first().and_then(|table| table.value(NFTA_TABLE_HANDLE)).unwrap_or_default().to_vec())
 }
 
 fn for_each_counter(

@@ -27,18 +27,20 @@ pub struct LocalEnds {
     /// `None` in Kubernetes.
     dns_names: Option<NameRegistry>,
     identities: Identities,
-    /// Whether containers are ends of the type `workload`. The JSON of a node with `--policy-dir` has that form.
+    /// Whether containers are ends of the type `workload`. The JSON of a node with `--policy-dir` has that
+    /// form.
     merges_replicas: bool,
     data_dir: PathBuf,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<HolderState>>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct HolderState {
     holders: Holders,
     /// The pods whose addresses are from another IPAM plugin. The allocator does not know them.
     external: Vec<AllocationStatus>,
-    /// The holders with provisional names, by address and ID. The proper name of a short job may be known only after its end.
+    /// The holders with provisional names, by address and ID. The proper name of a short job may be known
+    /// only after its end.
     unnamed: BTreeMap<(IpAddr, String), AllocationStatus>,
 }
 
@@ -62,7 +64,8 @@ impl LocalEnds {
         }
     }
 
-    /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Ends with the event loop.
+    /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Ends
+    /// with the event loop.
     pub async fn follow(self) {
         let mut allocations = self.allocations.clone();
         let mut own_pods = self.identities.own_pods().subscribe();
@@ -113,8 +116,8 @@ impl LocalEnds {
             .allocations
             .borrow()
             .iter()
-            .find(|it| it.address == address)
-            .map(|it| it.key.container.clone());
+            .find(|allocation| allocation.address == address)
+            .map(|allocation| allocation.key.container.clone());
         // One update notes all pods that start together.
         if !id.is_some_and(|id| self.known().holders.is_held_by(address, &id)) {
             self.refresh(address);
@@ -124,7 +127,7 @@ impl LocalEnds {
 
     /// Notes the present holder of an address, with its present name.
     pub(super) fn refresh(&self, address: IpAddr) {
-        let is_allocated = self.allocations.borrow().iter().any(|it| it.address == address);
+        let is_allocated = self.allocations.borrow().iter().any(|allocation| allocation.address == address);
         if is_allocated {
             self.update();
         } else {
@@ -137,7 +140,7 @@ impl LocalEnds {
         self.known().holders.answer(addresses, now_ms())
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, HolderState> {
         lock(&self.known)
     }
 
@@ -151,7 +154,8 @@ impl LocalEnds {
         if let Some(names) = &self.dns_names {
             names.describe(&mut allocations);
         }
-        let Known { holders, unnamed, .. } = &mut *known;
+
+        let HolderState { holders, unnamed, .. } = &mut *known;
         let held: BTreeSet<_> = holders.addresses().collect();
         let mut occupants = BTreeMap::new();
         let mut departed = std::mem::take(unnamed);
@@ -159,15 +163,17 @@ impl LocalEnds {
             let occupant = self.occupant(&allocation, held.contains(&allocation.address));
             let key = (allocation.address, occupant.id.clone());
             // A container loses its DNS names before its address.
-            let allocation = departed.remove(&key).filter(|it| !it.names.is_empty()).unwrap_or(allocation);
+            let allocation =
+                departed.remove(&key).filter(|earlier| !earlier.names.is_empty()).unwrap_or(allocation);
             let address = allocation.address;
             if occupant.is_provisional {
                 unnamed.insert(key, allocation);
             }
             occupants.insert(address, occupant);
         }
+
         holders.update(occupants, now_ms());
-        departed.retain(|_, it| holders.rename_former(it.address, self.occupant(it, true)));
+        departed.retain(|_, former| holders.rename_former(former.address, self.occupant(former, true)));
         unnamed.append(&mut departed);
     }
 
@@ -178,15 +184,16 @@ impl LocalEnds {
             let end = Arc::new(End::Node { name: self.node_name.clone(), address: Some(allocation.address) });
             return Occupant { id, end, is_provisional: false };
         }
+
         let is_in_kubernetes = self.dns_names.is_none();
         let pod = if is_in_kubernetes { allocation.pod.as_ref() } else { None };
         let Some(pod) = pod else {
-            let (end, is_provisional) = self.container_end(allocation, was_held);
-            return Occupant { id, end: Arc::new(end), is_provisional };
+            return self.container_occupant(allocation, was_held);
         };
         if let Some(workload) = self.identities.own_pods().borrow().get(pod) {
             return Occupant { id, end: Arc::clone(workload), is_provisional: false };
         }
+
         let (namespace, name) = pod.split_once('/').unwrap_or(("", pod));
         let namespace = namespace.to_owned();
         let name = name.to_owned();
@@ -195,28 +202,30 @@ impl LocalEnds {
         Occupant { id, end: Arc::new(End::Workload(unreported)), is_provisional: true }
     }
 
-    /// Returns the end for a container, and whether a better one is expected.
-    fn container_end(&self, allocation: &AllocationStatus, was_held: bool) -> (End, bool) {
+    /// Returns the occupant for a container. It is provisional while a better name is expected.
+    fn container_occupant(&self, allocation: &AllocationStatus, was_held: bool) -> Occupant {
+        let id = allocation.container.clone();
         let container =
             self.identities.container_of(allocation).or_else(|| self.identities.departed_of(allocation));
         let name = container_name(allocation);
-        if let Some(Ok(identity)) = container.as_ref().map(|it| &it.identity) {
+        if let Some(Ok(identity)) = container.as_ref().map(|container| &container.identity) {
             let workload = Workload::from(&to_pod(identity));
-            if self.merges_replicas {
-                return (End::Workload(workload), false);
-            }
-            let name = name.unwrap_or_else(|| identity.name.clone());
-            return (End::Container { name, workload: Some(Box::new(workload)) }, false);
+            let end = if self.merges_replicas {
+                End::Workload(workload)
+            } else {
+                let name = name.unwrap_or_else(|| identity.name.clone());
+                End::Container { name, workload: Some(Box::new(workload)) }
+            };
+            return Occupant { id, end: Arc::new(end), is_provisional: false };
         }
+
         // Outside Kubernetes, each container with a port gets an identity, a moment after its address.
         let expects_identity = self.dns_names.is_some() && allocation.host_interface.is_some();
-        let is_pending = container.map_or(expects_identity, |it| it.is_pending);
+        let is_pending = container.map_or(expects_identity, |container| container.is_pending);
         // A container that is being detached has lost its DNS names, which must not be replaced by its ID.
         let is_provisional = is_pending || (name.is_none() && (is_endpoint(allocation) || was_held));
-        (
-            End::Container { name: name.unwrap_or_else(|| short_id(allocation)), workload: None },
-            is_provisional,
-        )
+        let end = End::Container { name: name.unwrap_or_else(|| short_id(allocation)), workload: None };
+        Occupant { id, end: Arc::new(end), is_provisional }
     }
 }
 

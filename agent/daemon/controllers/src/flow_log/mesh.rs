@@ -1,10 +1,11 @@
-//! Collects the flows and the problems of all nodes inside the agent, for the web page. The command line collects them itself.
+//! Collects the flows and the problems of all nodes inside the agent, for the web page. The command line
+//! collects them itself.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, Stream, StreamExt};
 use tokio::time::sleep;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::FlowReport;
@@ -12,6 +13,7 @@ use weave_node::policy::PolicyHandle;
 use weave_proto::PeerName;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
+use weave_router::QueryResult;
 use weave_status::answers::fleet::{self, Fleet};
 use weave_status::answers::flows::{FlowCollector, NODE_TIMEOUT};
 use weave_status::answers::health::{self, NodeHealth};
@@ -59,17 +61,27 @@ impl MeshFlows {
         let mut peers = reachable_peers(&status);
         peers.remove(&status.name);
         let timeout = Duration::from_secs(health::NODE_TIMEOUT.into());
-        let ask = |peer| async move {
-            (peer, self.access.ask(&self.event_loop, peer, &fleet::QUERY, timeout).await)
-        };
-        let mut answers =
-            pin!(stream::iter(peers).map(ask).buffer_unordered(MAX_PARALLEL).take_until(sleep(MESH_TIMEOUT)));
+
+        let query = fleet::QUERY;
+        let mut answers = pin!(self.ask_all(Vec::from_iter(peers), &query, timeout));
         while let Some((peer, answer)) = answers.next().await {
             fleet.add(peer, answer.map(|text| serde_json::from_str(&text)));
         }
         self.with_isolation(fleet).await
     }
 
+    /// Sends a query to the peers, and yields their answers until [`MESH_TIMEOUT`]. `timeout` limits each
+    /// peer.
+    fn ask_all<'a>(
+        &'a self,
+        peers: Vec<PeerName>,
+        query: &'a Query,
+        timeout: Duration,
+    ) -> impl Stream<Item = (PeerName, QueryResult)> + 'a {
+        stream::iter(peers).map(move |peer| async move { (peer, self.access.ask(&self.event_loop, peer, query, timeout).await) }).buffer_unordered(MAX_PARALLEL).take_until(sleep(MESH_TIMEOUT))
+    }
+
+    /// Adds which containers the network policies isolate.
     async fn with_isolation(&self, mut fleet: Fleet) -> Fleet {
         fleet.finish(&self.policies.read(|compiler| compiler.cluster().clone()).await.unwrap_or_default());
         fleet
@@ -85,12 +97,12 @@ impl MeshFlows {
         };
         let mut nodes = BTreeMap::from_iter(peers.iter().map(|&peer| (peer, late.clone())));
         let timeout = Duration::from_secs(health::NODE_TIMEOUT.into());
-        let ask = |peer| async move {
-            let answer = self.access.ask(&self.event_loop, peer, &health::QUERY, timeout).await;
-            (peer, NodeHealth::from_answer(answer.map(|text| serde_json::from_str(&text))))
-        };
-        let answers = stream::iter(peers).map(ask).buffer_unordered(MAX_PARALLEL);
-        nodes.extend(answers.take_until(sleep(MESH_TIMEOUT)).collect::<Vec<_>>().await);
+
+        let query = health::QUERY;
+        let mut answers = pin!(self.ask_all(Vec::from_iter(peers), &query, timeout));
+        while let Some((peer, answer)) = answers.next().await {
+            nodes.insert(peer, NodeHealth::from_answer(answer.map(|text| serde_json::from_str(&text))));
+        }
         nodes
     }
 
@@ -100,9 +112,8 @@ impl MeshFlows {
         let peers: Vec<PeerName> = nodes.keys().copied().collect();
         let query = &Query::Flows(filter.clone());
         let timeout = Duration::from_secs(NODE_TIMEOUT.into());
-        let ask = |peer| async move { (peer, self.access.ask(&self.event_loop, peer, query, timeout).await) };
-        let answers = stream::iter(peers).map(ask).buffer_unordered(MAX_PARALLEL);
-        let mut answers = pin!(answers.take_until(sleep(MESH_TIMEOUT)));
+
+        let mut answers = pin!(self.ask_all(peers, query, timeout));
         let mut collector = FlowCollector::new(nodes, MAX_REPORT_BYTES);
         while let Some((peer, answer)) = answers.next().await {
             collector.add(peer, answer.map(|text| serde_json::from_str(&text)));

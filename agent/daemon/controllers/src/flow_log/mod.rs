@@ -6,8 +6,9 @@
 //!                               local    peers            └── queries of any node: `weave flows`, and mesh
 //! ```
 //!
-//! A counter has addresses, and only the time of its last connection. So it must be read between two holders of an address. A
-//! node reads its counters before a pod leaves. Before it reuses the address within seconds, it has all other nodes read theirs.
+//! A counter has addresses, and only the time of its last connection. So it must be read between two holders
+//! of an address. A node reads its counters before a pod leaves. Before it reuses the address within seconds,
+//! it has all other nodes read theirs.
 
 mod access;
 mod clock;
@@ -42,16 +43,17 @@ pub use mesh::MeshFlows;
 pub use naming::Namer;
 pub use task::FlowLogger;
 
-/// An address that was free for this long needs no handover, because all nodes have had several rounds. Only an address that the
-/// operator chooses, or one of a full range, is reused sooner.
+/// An address that was free for this long needs no handover, because all nodes have had several rounds. Only
+/// an address that the operator chooses, or one of a full range, is reused sooner.
 const MIN_UNUSED_MS: u64 = 20_000;
 
 /// Access to the flow log. The default is that of an agent whose log is off. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct FlowLogHandle(Option<Connection>);
+pub struct FlowLogHandle(Option<RunningLog>);
 
+/// What the handle shares with the flow log's task.
 #[derive(Debug, Clone)]
-struct Connection {
+struct RunningLog {
     queries: mpsc::Sender<task::Query>,
     status: watch::Receiver<FlowLogStatus>,
     local: LocalEnds,
@@ -63,7 +65,7 @@ struct Connection {
 impl FlowLogHandle {
     /// Returns the handle for a task.
     pub fn new(logger: &FlowLogger, local: LocalEnds) -> Self {
-        Self(Some(Connection {
+        Self(Some(RunningLog {
             queries: logger.queries(),
             status: logger.status(),
             local,
@@ -75,22 +77,25 @@ impl FlowLogHandle {
 
     /// Returns when the connections of a new pod cannot be confused with those of its address's last holder.
     pub(crate) async fn before_attach(&self, address: IpAddr) {
-        let Some(Connection { local, counters, event_loop, snapshots, .. }) = &self.0 else { return };
-        let Some(until_ms) =
-            local.note_arrival(address).filter(|until_ms| clock::now_ms() < until_ms + MIN_UNUSED_MS)
-        else {
+        let Some(RunningLog { local, counters, event_loop, snapshots, .. }) = &self.0 else { return };
+        let Some(until_ms) = local.note_arrival(address) else { return };
+        if clock::now_ms() >= until_ms + MIN_UNUSED_MS {
             return;
+        }
+
+        let peers = match &*snapshots.borrow() {
+            Some(snapshot) => snapshot.table.routes.iter().map(|route| route.peer).collect(),
+            None => Vec::new(),
         };
-        let peers =
-            snapshots.borrow().iter().flat_map(|it| &it.table.routes).map(|route| route.peer).collect();
         if !peers::notify_all(event_loop, peers, &Query::Handover { address, until_ms }).await {
             counters.lock().await.findings.losses.insert(Loss::Counters);
         }
     }
 
-    /// Notes what a pod has done, while its name and its domain names are still known. Its device must be gone.
+    /// Notes what a pod has done, while its name and its domain names are still known. Its device must be
+    /// gone.
     pub(crate) async fn before_detach(&self, address: IpAddr) {
-        let Some(Connection { local, counters, .. }) = &self.0 else { return };
+        let Some(RunningLog { local, counters, .. }) = &self.0 else { return };
         let requested = Instant::now();
         local.refresh(address);
         let mut counters = counters.lock().await;
@@ -100,7 +105,7 @@ impl FlowLogHandle {
     /// Reads the last connections of another node's pod, whose address is about to be reused.
     pub async fn hand_over(&self, address: IpAddr, until_ms: u64) -> Result<(), Failure> {
         let requested = Instant::now();
-        let mut counters = self.connection()?.counters.lock().await;
+        let mut counters = self.running()?.counters.lock().await;
         block_in_place(|| counters.catch_up(requested));
         counters.findings.handovers.entry((address, until_ms)).or_insert_with(clock::now_ms);
         Ok(())
@@ -110,20 +115,21 @@ impl FlowLogHandle {
     pub async fn flows(&self, filter: FlowFilter) -> Result<NodeFlows, Failure> {
         let stopping = || Failure::new(FailureCode::Internal, "its agent is stopping");
         let (reply, answer) = oneshot::channel();
-        self.connection()?.queries.send((filter, reply)).await.map_err(|_| stopping())?;
+        self.running()?.queries.send((filter, reply)).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())
     }
 
-    /// Returns who has these addresses of this node, and who had them in the last minutes. Without any, returns the node's own.
+    /// Returns who has these addresses of this node, and who had them in the last minutes. Without any,
+    /// returns the node's own.
     pub fn holders(&self, addresses: &[IpAddr]) -> Result<HoldersAnswer, Failure> {
         if addresses.len() > MAX_ADDRESSES {
             let message = format!("a query may have at most {MAX_ADDRESSES} addresses");
             return Err(Failure::new(FailureCode::Invalid, message));
         }
-        let Connection { local, snapshots, .. } = self.connection()?;
+        let RunningLog { local, snapshots, .. } = self.running()?;
         let mut answer = local.answer(addresses);
         if addresses.is_empty() {
-            let has_ipv6 = snapshots.borrow().as_ref().is_some_and(|it| it.ipv6.is_some());
+            let has_ipv6 = snapshots.borrow().as_ref().is_some_and(|snapshot| snapshot.ipv6.is_some());
             answer.node_addresses = block_in_place(|| peers::own_addresses(has_ipv6))?;
         }
         Ok(answer)
@@ -138,7 +144,7 @@ impl FlowLogHandle {
         Some(self.0.as_ref()?.status.borrow().clone())
     }
 
-    fn connection(&self) -> Result<&Connection, Failure> {
+    fn running(&self) -> Result<&RunningLog, Failure> {
         self.0.as_ref().ok_or_else(|| Failure::new(FailureCode::Unsupported, "it is off (--flow-log=false)"))
     }
 }

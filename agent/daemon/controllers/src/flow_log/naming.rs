@@ -1,9 +1,10 @@
 //! Turns sightings into flows: names both ends, and the policy that denied a connection.
 //!
-//! An address of another node is named by that node's agent. Until it has answered, the sighting is *pending*.
+//! An address of another node is named by that node's agent. Until it has answered, the sighting is
+//! *pending*.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -30,16 +31,19 @@ const PENDING_TIMEOUT_MS: u64 = 60_000;
 const MAX_PENDING: usize = 8192;
 /// Limits the queries for holders in one round.
 const MAX_QUERIES: usize = 512;
-/// How much older than its time the last packet of an open connection may be. The kernel reports whole seconds.
+/// How much older than its time the last packet of an open connection may be. The kernel reports whole
+/// seconds.
 const OPEN_PRECISION_MS: u64 = 2000;
 /// For at least this long, a node still names a pod that has left.
 const NAME_LIFETIME_MS: u64 = 120_000;
-/// For how long an answer also names later connections, per peer of the mesh. So even if all nodes connect to one, it gets about
-/// ten queries per second. Up to 600 peers, this is less than the minute for which a freed address stays unused.
+/// For how long an answer also names later connections, per peer of the mesh. So even if all nodes connect to
+/// one, it gets about ten queries per second. Up to 600 peers, this is less than the minute for which a freed
+/// address stays unused.
 const TRUST_PER_PEER_MS: u64 = 100;
 /// In a mesh with up to this many peers, no answer names later connections.
 const SMALL_MESH: usize = 10;
-/// How many sightings are named in one step. The task that enforces policies explains their denials, and new pods wait meanwhile.
+/// How many sightings are named in one step. The task that enforces policies explains their denials, and new
+/// pods wait meanwhile.
 const BATCH: usize = 256;
 
 /// Names sightings.
@@ -84,14 +88,13 @@ impl Namer {
         status: StatusReceiver,
         policies: PolicyHandle,
     ) -> Self {
-        let (remote, node_addresses) = Default::default();
         Self {
             local,
             event_loop,
             status,
             policies,
-            remote,
-            node_addresses,
+            remote: RemoteHolders::default(),
+            node_addresses: NodeAddresses::default(),
             own_addresses: Vec::new(),
             pending: Vec::new(),
         }
@@ -99,7 +102,7 @@ impl Namer {
 
     /// Adds a sighting to the pending ones. Multicast and broadcast are no connections.
     pub(super) fn push(&mut self, sighting: Sighting, domains: Vec<DomainName>) {
-        let is_group = |address: IpAddr| address.is_multicast() || address == IpAddr::from([255; 4]);
+        let is_group = |address: IpAddr| address.is_multicast() || address == Ipv4Addr::BROADCAST;
         if !sighting.key.destination.is_some_and(is_group) {
             self.pending.push(Pending {
                 sighting,
@@ -115,7 +118,7 @@ impl Namer {
 
     /// Returns whether a pending sighting has an address outside the overlay, which may be that of a node.
     pub(super) fn has_outside_address(&self, snapshot: &NodeSnapshot) -> bool {
-        let mut addresses = self.pending().flat_map(|it| it.key.source.into_iter().chain(it.key.destination));
+        let mut addresses = self.pending().flat_map(|sighting| known_addresses(sighting.key));
         addresses.any(|address| !snapshot.universe.contains(to_ipv4(snapshot.ipv6, address)))
     }
 
@@ -128,6 +131,7 @@ impl Namer {
             let due = self.node_addresses.take_due(snapshot, clock::now_ms());
             queries.extend(due.into_iter().map(|peer| (peer, Vec::new())));
         }
+
         let event_loop = &self.event_loop;
         let asks = queries.into_iter().map(|(peer, addresses)| async move {
             let answer = ask_holders(event_loop, peer, &addresses).await;
@@ -151,14 +155,17 @@ impl Namer {
     fn queries(&self, snapshot: &NodeSnapshot) -> Vec<(PeerName, Vec<IpAddr>)> {
         let mut wanted = BTreeSet::new();
         for Sighting { key, observation } in self.pending() {
-            let addresses =
-                key.source.into_iter().chain(key.destination).map(|it| to_ipv4(snapshot.ipv6, it));
-            wanted
-                .extend(addresses.filter(|&it| self.remote.name(it, observation.time_ms) == Naming::Pending));
+            for address in known_addresses(key) {
+                let address = to_ipv4(snapshot.ipv6, address);
+                if self.remote.name(address, observation.time_ms) == Naming::Pending {
+                    wanted.insert(address);
+                }
+            }
         }
         if wanted.is_empty() {
             return Vec::new();
         }
+
         let mut queries = Vec::new();
         for route in &snapshot.table.routes {
             let in_ranges = route.ranges.iter().flat_map(|range| wanted.range(range.first()..=range.last()));
@@ -184,16 +191,22 @@ impl Namer {
             let mut named = Vec::new();
             for pending in batch {
                 let may_wait = now_ms < pending.deadline_ms && self.pending.len() < MAX_PENDING;
-                match self.flow_key(&network, pending, may_wait) {
-                    Some(key)
-                        if is_between_nodes(&key) || self.may_be_left_over(&network, pending.sighting) => {}
-                    Some(key) if is_abandoned(&key, pending.sighting.observation, now_ms) => {}
-                    Some(key) => named.push((pending.sighting, key)),
-                    None => self.pending.push(pending.clone()),
+                let Some(key) = self.flow_key(&network, pending, may_wait) else {
+                    self.pending.push(pending.clone());
+                    continue;
+                };
+                let is_ignored = is_between_nodes(&key)
+                    || self.may_be_left_over(&network, pending.sighting)
+                    || is_abandoned(&key, pending.sighting.observation, now_ms);
+                if !is_ignored {
+                    named.push((pending.sighting, key));
                 }
             }
+
             self.explain_denials(&mut named).await;
-            named.iter().for_each(|(sighting, key)| add(key, sighting.observation));
+            for (sighting, key) in &named {
+                add(key, sighting.observation);
+            }
             // A scan brings thousands of sightings at once, and other tasks share this thread.
             tokio::task::yield_now().await;
         }
@@ -202,45 +215,64 @@ impl Namer {
     fn network<'a>(&self, snapshot: &'a NodeSnapshot) -> Network<'a> {
         let status = self.status.borrow().clone();
         let names = host_names(&status);
-        let in_overlay = status.router.peers.iter().filter_map(|peer| Some((peer.overlay?, peer.name)));
-        let others =
-            self.node_addresses.owners(snapshot).into_iter().chain(in_overlay).map(|(address, peer)| {
-                (address, names.get(&peer).cloned().unwrap_or_else(|| peer.to_string()))
-            });
-        let own = self.own_addresses.iter().map(|&address| (address, status.nickname.to_string()));
-        Network { snapshot, nodes: others.chain(own).collect() }
+        let mut owners = self.node_addresses.owners(snapshot);
+        for peer in &status.router.peers {
+            if let Some(overlay) = peer.overlay {
+                owners.insert(overlay, peer.name);
+            }
+        }
+
+        let mut nodes = BTreeMap::new();
+        for (address, peer) in owners {
+            nodes.insert(address, names.get(&peer).cloned().unwrap_or_else(|| peer.to_string()));
+        }
+        for &address in &self.own_addresses {
+            nodes.insert(address, status.nickname.to_string());
+        }
+        Network { snapshot, nodes }
     }
 
-    /// Returns whether open connections may be those of a pod that has just left. Only its own node stops tracking them.
+    /// Returns whether open connections may be those of a pod that has just left. Only its own node stops
+    /// tracking them.
     fn may_be_left_over(&self, network: &Network<'_>, Sighting { key, observation }: Sighting) -> bool {
         let has_changed = |address| {
             let name = |time_ms| self.name(network, to_ipv4(network.snapshot.ipv6, address), time_ms);
             name(observation.time_ms) != name(observation.time_ms.saturating_sub(OPEN_PRECISION_MS))
         };
-        !observation.is_new && key.source.into_iter().chain(key.destination).any(has_changed)
+        !observation.is_new && known_addresses(key).any(has_changed)
     }
 
     /// Returns the flow of a sighting, without the name of a policy. `None` if it should wait for a name.
     fn flow_key(&self, network: &Network<'_>, pending: &Pending, may_wait: bool) -> Option<FlowKey> {
         let Pending { sighting, domains, .. } = pending;
         let SightingKey { source, destination, protocol, port, is_denied } = sighting.key;
-        let end = |address: Option<IpAddr>| {
-            let Some(address) = address else { return Some(Arc::new(End::Many)) };
-            let address = to_ipv4(network.snapshot.ipv6, address);
-            match self.name(network, address, sighting.observation.time_ms) {
-                Naming::Known(end) => Some(end),
-                Naming::Pending if may_wait => None,
-                Naming::Pending | Naming::Nobody => {
-                    Some(Arc::new(network.node(address).unwrap_or(End::Unnamed { address })))
-                }
-            }
-        };
+        let end = |address| self.end(network, address, sighting.observation.time_ms, may_wait);
+
         let mut destination_end = end(destination)?;
         if let End::Outside { address, .. } = *destination_end {
             destination_end = Arc::new(End::outside(address, domains.iter().map(ToString::to_string)));
         }
         let source_end = self.with_gateway(end(source)?, destination, network.snapshot);
         Some(FlowKey { protocol, port, ..FlowKey::between(source_end, destination_end, is_denied) })
+    }
+
+    /// Returns one end of a flow. `None` if it should wait for a name.
+    fn end(
+        &self,
+        network: &Network<'_>,
+        address: Option<IpAddr>,
+        time_ms: u64,
+        may_wait: bool,
+    ) -> Option<Arc<End>> {
+        let Some(address) = address else { return Some(Arc::new(End::Many)) };
+        let address = to_ipv4(network.snapshot.ipv6, address);
+        match self.name(network, address, time_ms) {
+            Naming::Known(end) => Some(end),
+            Naming::Pending if may_wait => None,
+            Naming::Pending | Naming::Nobody => {
+                Some(Arc::new(network.node(address).unwrap_or(End::Unnamed { address })))
+            }
+        }
     }
 
     /// Names this node as the gateway of an outside source, if the destination is on another node.
@@ -251,7 +283,7 @@ impl Namer {
         snapshot: &NodeSnapshot,
     ) -> Arc<End> {
         if let End::Outside { address, .. } = *source
-            && let Some(pod) = destination.map(|it| to_ipv4(snapshot.ipv6, it))
+            && let Some(pod) = destination.map(|address| to_ipv4(snapshot.ipv6, address))
             && snapshot.universe.contains(pod)
             && !snapshot.own_ranges.iter().any(|range| range.contains(pod))
         {
@@ -292,10 +324,16 @@ impl Namer {
     }
 }
 
-/// Returns whether idle open connections are those of a pod that has left long ago. Other nodes track them for days.
+/// Returns the source and the destination of a sighting, except those that stand for many addresses.
+fn known_addresses(key: SightingKey) -> impl Iterator<Item = IpAddr> {
+    key.source.into_iter().chain(key.destination)
+}
+
+/// Returns whether idle open connections are those of a pod that has left long ago. Other nodes track them
+/// for days.
 fn is_abandoned(key: &FlowKey, observation: Observation, now_ms: u64) -> bool {
     let has_unnamed_end =
-        [&*key.source, &*key.destination].iter().any(|end| matches!(end, End::Unnamed { .. }));
+        matches!(*key.source, End::Unnamed { .. }) || matches!(*key.destination, End::Unnamed { .. });
     has_unnamed_end && !observation.is_new && now_ms.saturating_sub(observation.time_ms) > NAME_LIFETIME_MS
 }
 

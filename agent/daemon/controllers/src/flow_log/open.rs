@@ -1,7 +1,7 @@
 //! Lists the open connections from connection tracking.
 //!
-//! If the kernel has forgotten a connection, it tracks it again, and takes the end that sends next for the client. This module finds
-//! the true client.
+//! If the kernel has forgotten a connection, it tracks it again, and takes the end that sends next for the
+//! client. This module finds the true client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,7 +19,7 @@ use weave_node::firewall::{FIRST_CLIENT_PORT, FLOW_REQUESTS};
 use weave_proto::ipv6::to_ipv4;
 use weave_router::NodeSnapshot;
 
-use super::clock::now_ms;
+use super::clock::{MS_PER_SECOND, now_ms};
 
 /// Limits the keys that are remembered until the next listing.
 const MAX_KEYS: usize = 2048;
@@ -39,7 +39,8 @@ pub(super) struct OpenLister {
 }
 
 impl OpenLister {
-    /// Returns the open connections that this node counts. UDP has no end, so it must have had a packet within `max_idle`.
+    /// Returns the open connections that this node counts. UDP has no end, so it must have had a packet
+    /// within `max_idle`.
     pub(super) fn list(&mut self, own: &OwnAddresses<'_>, max_idle: Duration) -> io::Result<OpenConnections> {
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
         let requests = read_requests(&netfilter)?;
@@ -54,12 +55,13 @@ impl OpenLister {
             if keys.len() < MAX_KEYS {
                 keys.insert(key, original.source_port);
             }
-            // The kernel also tracks a single datagram for a while, such as a test packet. A stream was in the last listing, too.
+            // The kernel also tracks a single datagram for a while, such as a test packet. A stream was in
+            // the last listing, too.
             let is_lasting = is_assured
                 || self.last_keys.get(&key) == Some(&original.source_port)
                 || self.last_keys.len() >= MAX_KEYS;
             if is_lasting && (key.protocol != Protocol::Udp || idle <= max_idle) {
-                open.add(key, origin, now_ms.saturating_sub(idle.as_secs() * 1000), is_assured);
+                open.add(key, origin, now_ms.saturating_sub(idle.as_secs() * MS_PER_SECOND), is_assured);
             }
         })?;
         self.last_keys = keys;
@@ -73,19 +75,33 @@ impl OpenLister {
         requests: &BTreeSet<Vec<u8>>,
     ) -> Option<OpenConnection> {
         let reversed = OpenConnection { original: tracked.replies, replies: tracked.original, ..tracked };
-        let is_known = |it: &OpenConnection| self.last_keys.contains_key(&key(it));
-        let has_usual_ports = |it: &OpenConnection| {
-            it.original.source_port >= FIRST_CLIENT_PORT && it.replies.source_port < FIRST_CLIENT_PORT
-        };
         if tracked.is_picked_up {
-            let both = [tracked, reversed];
-            return both.into_iter().find(is_known).or_else(|| both.into_iter().find(has_usual_ports));
+            if self.was_listed(&tracked) {
+                return Some(tracked);
+            }
+            if self.was_listed(&reversed) {
+                return Some(reversed);
+            }
+            if has_usual_ports(&tracked) {
+                return Some(tracked);
+            }
+            return if has_usual_ports(&reversed) { Some(reversed) } else { None };
         }
+
         let is_reply = key(&tracked).protocol == Protocol::Udp
             && has_usual_ports(&reversed)
-            && (is_known(&reversed) || requests.contains(&request_key(&reversed)));
+            && (self.was_listed(&reversed) || requests.contains(&request_key(&reversed)));
         Some(if is_reply { reversed } else { tracked })
     }
+
+    fn was_listed(&self, connection: &OpenConnection) -> bool {
+        self.last_keys.contains_key(&key(connection))
+    }
+}
+
+/// Returns whether a connection goes from an ephemeral port to a lower one, as that of a client does.
+const fn has_usual_ports(OpenConnection { original, replies, .. }: &OpenConnection) -> bool {
+    original.source_port >= FIRST_CLIENT_PORT && replies.source_port < FIRST_CLIENT_PORT
 }
 
 impl OwnAddresses<'_> {
@@ -110,9 +126,15 @@ impl OwnAddresses<'_> {
         let is_counted_here = is_gateway
             || self.is_local(destination)
             || (self.is_local(source) && (is_masqueraded || !self.is_in_range(destination)));
-        let origin =
-            if self.is_local(source) || self.is_in_range(source) { Origin::Overlay } else { Origin::Outside };
-        is_counted_here.then_some(origin)
+        if !is_counted_here {
+            return None;
+        }
+
+        if self.is_local(source) || self.is_in_range(source) {
+            Some(Origin::Overlay)
+        } else {
+            Some(Origin::Outside)
+        }
     }
 }
 
@@ -132,7 +154,8 @@ fn read_requests(netfilter: &Netlink) -> io::Result<BTreeSet<Vec<u8>>> {
     for family in [IpFamily::V4, IpFamily::V6] {
         let id =
             SetId { table_family: TableFamily::Inet, table: TABLE, set: &set_name(FLOW_REQUESTS, family) };
-        keys.extend(unsorted_elements(netfilter, id).map_err(io::Error::other)?.into_iter().map(|it| it.key));
+        let elements = unsorted_elements(netfilter, id).map_err(io::Error::other)?;
+        keys.extend(elements.into_iter().map(|element| element.key));
     }
     Ok(keys)
 }

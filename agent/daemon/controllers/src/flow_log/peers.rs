@@ -21,7 +21,8 @@ pub(super) const MAX_PARALLEL_QUERIES: usize = 32;
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);
 /// Limits the addresses of one node.
 const MAX_NODE_ADDRESSES: usize = 64;
-/// How long the addresses of a node count, per peer of the mesh. So an agent sends two such queries per minute, on average.
+/// How long the addresses of a node count, per peer of the mesh. So an agent sends two such queries per
+/// minute, on average.
 const ADDRESS_LIFETIME_PER_PEER_MS: u64 = 30_000;
 /// Time until a node that has not answered is asked for them again.
 const RETRY_INTERVAL_MS: u64 = 30_000;
@@ -58,22 +59,33 @@ impl NodeAddresses {
         self.0.insert(peer, ReportedAddresses { addresses, due_ms });
     }
 
-    /// Returns the node of each address. An address that several report, such as that of Docker's bridge, has none.
+    /// Returns the node of each address. An address that several report, such as that of Docker's bridge, has
+    /// none.
     pub(super) fn owners(&self, snapshot: &NodeSnapshot) -> BTreeMap<IpAddr, PeerName> {
         let mut owners = BTreeMap::new();
         for route in &snapshot.table.routes {
             let Some(ReportedAddresses { addresses, .. }) = self.0.get(&route.peer) else { continue };
             // Hosts of this site may have the same private addresses as a node behind NAT.
-            let is_direct = route.underlay.is_some_and(|it| addresses.contains(&it));
-            let is_private = |address: IpAddr| matches!(address, IpAddr::V4(it) if it.is_private());
-            for &address in addresses.iter().filter(|&&it| is_direct || !is_private(it)) {
-                owners.entry(address).and_modify(|owner| *owner = None).or_insert(Some(route.peer));
+            let is_direct = route.underlay.is_some_and(|underlay| addresses.contains(&underlay));
+            for &address in addresses {
+                if is_direct || !is_private_ipv4(address) {
+                    owners.entry(address).and_modify(|owner| *owner = None).or_insert(Some(route.peer));
+                }
             }
         }
-        let reported = owners.into_iter().filter_map(|(address, peer)| Some((address, peer?)));
-        reported
-            .chain(snapshot.table.routes.iter().filter_map(|route| Some((route.underlay?, route.peer))))
-            .collect()
+
+        let mut nodes = BTreeMap::new();
+        for (address, owner) in owners {
+            if let Some(peer) = owner {
+                nodes.insert(address, peer);
+            }
+        }
+        for route in &snapshot.table.routes {
+            if let Some(underlay) = route.underlay {
+                nodes.insert(underlay, route.peer);
+            }
+        }
+        nodes
     }
 }
 
@@ -81,11 +93,18 @@ impl NodeAddresses {
 pub(super) fn own_addresses(has_ipv6: bool) -> Result<Vec<IpAddr>, Failure> {
     let all = own::all_addresses(has_ipv6)
         .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
-    let is_routable = |address: &IpAddr| match address {
-        IpAddr::V4(it) => !it.is_loopback() && !it.is_link_local(),
-        IpAddr::V6(it) => !it.is_loopback() && !it.is_unicast_link_local(),
-    };
     Ok(BTreeSet::from_iter(all).into_iter().filter(is_routable).take(MAX_NODE_ADDRESSES).collect())
+}
+
+fn is_routable(address: &IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => !v4.is_loopback() && !v4.is_link_local(),
+        IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),
+    }
+}
+
+const fn is_private_ipv4(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(v4) if v4.is_private())
 }
 
 /// Asks a peer for the holders of addresses. `None` if it should be asked again.
@@ -105,13 +124,21 @@ pub(super) async fn ask_holders(
     }
 }
 
-/// Sends a query to the peers, and waits a limited time for their answers. Returns false if that time is over.
+/// Sends a query to the peers, and waits a limited time for their answers. Returns false if that time is
+/// over.
 pub(super) async fn notify_all(event_loop: &EventLoopHandle, peers: Vec<PeerName>, query: &Query) -> bool {
-    let notify = |peer| async move {
-        while event_loop.ask(peer, query, 2 * ASK_TIMEOUT).await.is_err_and(|it| it.code == FailureCode::Busy)
-        {
-            sleep(BUSY_INTERVAL).await;
-        }
-    };
-    timeout(ASK_TIMEOUT, stream::iter(peers).for_each_concurrent(MAX_PARALLEL_QUERIES, notify)).await.is_ok()
+    let notified =
+        stream::iter(peers).for_each_concurrent(MAX_PARALLEL_QUERIES, |peer| notify(event_loop, peer, query));
+    timeout(ASK_TIMEOUT, notified).await.is_ok()
+}
+
+/// Sends a query to a peer, and retries while the peer is busy.
+async fn notify(event_loop: &EventLoopHandle, peer: PeerName, query: &Query) {
+    // The caller's limit must expire first, so that a silent peer counts as a timeout.
+    let limit = 2 * ASK_TIMEOUT;
+    while let Err(failure) = event_loop.ask(peer, query, limit).await
+        && failure.code == FailureCode::Busy
+    {
+        sleep(BUSY_INTERVAL).await;
+    }
 }

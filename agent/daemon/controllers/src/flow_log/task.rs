@@ -1,5 +1,7 @@
-//! The task that owns the flow log. In each *round* it reads the kernel, adds what it can name, and answers the waiting queries.
+//! The task that owns the flow log. In each *round* it reads the kernel, adds what it can name, and answers
+//! the waiting queries.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +9,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until, timeout};
-use weave_flow_log::{Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, Protocol, Sighting};
+use weave_flow_log::{
+    Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, OpenConnections, Protocol, Sighting,
+};
 use weave_node::net::own;
 use weave_os::time::unix_time;
 use weave_proto::ipv6::to_ipv4;
@@ -28,12 +32,15 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(400);
 /// Minimum time between two readings of the open connections.
 const OPEN_INTERVAL: Duration = Duration::from_secs(60);
-/// The pause after such a reading is at least this many times as long as the reading, because a node can have a million.
+/// The pause after such a reading is at least this many times as long as the reading, because a node can have
+/// a million.
 const OPEN_COST_FACTOR: u32 = 200;
 /// The first such reading skips UDP connections that were idle for longer.
 const MAX_FIRST_IDLE: Duration = Duration::from_secs(120);
-/// Time between two writes, per started mebibyte of the file. The kernel's counters live longer, so a crash loses nothing.
+/// Time between two writes, per started mebibyte of the file. The kernel's counters live longer, so a crash
+/// loses nothing.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const MEBIBYTE: u64 = 1 << 20;
 /// How long the first round waits for the node's rules.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the queue of queries. Further ones wait.
@@ -109,19 +116,21 @@ impl FlowLogger {
     /// Runs until `shutdown` is true, and then saves the log. The kernel counts on.
     pub async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
         block_in_place(|| self.load());
+
         let mut status = self.namer.status.clone();
         let set_up = async { drop(status.wait_for(|status| status.node.mtu.is_some()).await) };
         tokio::select! {
             _ = timeout(SETUP_TIMEOUT, set_up) => {}
-            () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {}
+            () = wait_for_shutdown(&mut shutdown) => {}
         }
         // After an early crash, the next run must know when the log began, and what it has lost.
         block_in_place(|| self.save());
+
         let mut last_round = Instant::now();
         loop {
             let (snapshot, queries) = tokio::select! {
                 begun = self.begin_round(&mut last_round) => begun,
-                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => return block_in_place(|| self.save()),
+                () = wait_for_shutdown(&mut shutdown) => return block_in_place(|| self.save()),
             };
             if let Some(snapshot) = snapshot {
                 self.add_named(&snapshot).await;
@@ -152,8 +161,8 @@ impl FlowLogger {
         self.publish();
     }
 
-    /// Waits until a round is due, reads the kernel, and asks other nodes for names. Returns the node's state if it is known, and
-    /// the queries that wait for this round. May be cancelled.
+    /// Waits until a round is due, reads the kernel, and asks other nodes for names. Returns the node's state
+    /// if it is known, and the queries that wait for this round. May be cancelled.
     async fn begin_round(&mut self, last_round: &mut Instant) -> (Option<NodeSnapshot>, Vec<Query>) {
         let mut queries = Vec::new();
         tokio::select! {
@@ -161,8 +170,11 @@ impl FlowLogger {
             Some(query) = self.queries.recv() => queries.push(query),
         }
         sleep_until(*last_round + MIN_ROUND_INTERVAL).await;
-        queries.extend(std::iter::from_fn(|| self.queries.try_recv().ok()));
+        while let Ok(query) = self.queries.try_recv() {
+            queries.push(query);
+        }
         *last_round = Instant::now();
+
         let snapshot = self.snapshots.borrow().clone();
         if let Some(snapshot) = &snapshot {
             block_in_place(|| self.read_kernel(snapshot));
@@ -174,8 +186,10 @@ impl FlowLogger {
     /// Passes the kernel's new and open connections to the namer.
     fn read_kernel(&mut self, snapshot: &NodeSnapshot) {
         self.namer.local.update_with_external();
-        // A connection that has just begun is both open and in a counter, and must count once. The log ignores an open connection
-        // whose flow it has. So the open ones are listed before the counters are read, but are passed on after them.
+
+        // A connection that has just begun is both open and in a counter, and must count once. The log
+        // ignores an open connection whose flow it has. So the open ones are listed before the counters are
+        // read, but are passed on after them.
         let is_open_due = self.open_due <= Instant::now();
         let open = if is_open_due { self.read_open(snapshot) } else { Vec::new() };
         let mut counters = self.counters.blocking_lock();
@@ -184,12 +198,15 @@ impl FlowLogger {
         let findings = std::mem::take(&mut counters.findings);
         drop(counters);
         self.handle_findings(findings);
-        // The node may have got an address a moment ago. The next listing of open connections reports an error.
+
+        // The node may have got an address a moment ago. The next listing of open connections reports an
+        // error.
         if self.namer.has_outside_address(snapshot)
             && let Ok(addresses) = own::all_addresses(snapshot.ipv6.is_some())
         {
             self.namer.own_addresses = addresses;
         }
+
         if counted.is_ok() {
             self.log.note_reading(clock::now());
         }
@@ -225,15 +242,9 @@ impl FlowLogger {
     fn read_open(&mut self, snapshot: &NodeSnapshot) -> Vec<Sighting> {
         let begun = Instant::now();
         self.log.expire(clock::now());
-        let read =
-            own::all_addresses(snapshot.ipv6.is_some()).map_err(std::io::Error::other).and_then(|own| {
-                self.namer.own_addresses = own;
-                let max_idle = self.last_open.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL);
-                let in_overlay = self.namer.local.addresses();
-                let of_devices = &self.namer.own_addresses;
-                self.open.list(&OwnAddresses { snapshot, in_overlay, of_devices }, max_idle)
-            });
+        let read = self.list_open(snapshot);
         self.open_due = begun + OPEN_INTERVAL.max(begun.elapsed() * OPEN_COST_FACTOR);
+
         // The next listing makes up for a single failure.
         if read.is_err() && self.open_error.is_some() {
             self.log.note_loss(Loss::Counters, None, clock::now());
@@ -244,14 +255,25 @@ impl FlowLogger {
         open.into_sightings().collect()
     }
 
+    /// Reads the node's addresses, and lists the open connections that this node counts.
+    fn list_open(&mut self, snapshot: &NodeSnapshot) -> io::Result<OpenConnections> {
+        self.namer.own_addresses = own::all_addresses(snapshot.ipv6.is_some()).map_err(io::Error::other)?;
+        let max_idle = self.last_open.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL);
+        let in_overlay = self.namer.local.addresses();
+        let of_devices = &self.namer.own_addresses;
+        self.open.list(&OwnAddresses { snapshot, in_overlay, of_devices }, max_idle)
+    }
+
+    /// Adds the pending sightings whose names are known to the log.
     async fn add_named(&mut self, snapshot: &NodeSnapshot) {
         let log = &mut self.log;
         let totals = &mut self.totals;
         let now = clock::now();
         let naming = self.namer.name_pending(snapshot, |key, mut observation| {
-            // The time of its last packet names the ends of an open connection. But it is in use until it is closed.
+            // The time of its last packet names the ends of an open connection. But it is in use until it is
+            // closed.
             if !observation.is_new && key.protocol != Protocol::Udp {
-                observation.time_ms = now * 1000;
+                observation.time_ms = now * clock::MS_PER_SECOND;
             }
             log.add(key, observation, now);
             if observation.is_new {
@@ -289,24 +311,31 @@ impl FlowLogger {
         self.status.send_replace(FlowLogStatus { flows, unlisted, connections: self.totals.list() });
     }
 
-    /// Writes the file, even without new flows, because its time tells the next start how long the agent was stopped. After a
-    /// failure, each round tries again.
+    /// Writes the file, even without new flows, because its time tells the next start how long the agent was
+    /// stopped. After a failure, each round tries again.
     fn save(&mut self) {
         // Nothing was counted yet. With a file, the next run would take the missing table for a loss.
         if !self.file.0.exists() && !has_table() {
             return;
         }
+
         // The baseline includes the readings since the last round, so the file must have their sightings.
         let mut counters = self.counters.blocking_lock();
         let baseline = counters.baseline.clone().unwrap_or_default();
         let findings = std::mem::take(&mut counters.findings);
         drop(counters);
         self.handle_findings(findings);
+
         let pending: Vec<_> = self.namer.pending().collect();
         let saved = self.file.save(&self.log, baseline, pending, &clock::read_all());
         if let Ok(length) = saved {
-            let mebibytes = u32::try_from(length.div_ceil(1 << 20)).unwrap_or(u32::MAX);
+            let mebibytes = u32::try_from(length.div_ceil(MEBIBYTE)).unwrap_or(u32::MAX);
             self.save_due = Instant::now() + SAVE_INTERVAL * mebibytes;
         }
     }
+}
+
+async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
+    // An error means that the agent has ended, too.
+    let _ = shutdown.wait_for(|stops| *stops).await;
 }

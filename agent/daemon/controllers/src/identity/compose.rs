@@ -6,27 +6,33 @@ use serde_json::Value;
 use weave_proto::identity::COMPOSE_SERVICE;
 use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
-use super::api::labels;
+use super::api::{labels, networks};
 use super::rules::{COMPOSE_PROJECT, named_namespace};
 
 /// The label with a service's dependencies, such as `db:service_started:false,cache:service_healthy:false`.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 
-/// Returns the services of its own namespace on which a container depends. A container that has left the namespace of its project
-/// has none, because their namespace is unknown.
+/// Returns the services of its own namespace on which a container depends. A container that has left the
+/// namespace of its project has none, because their namespace is unknown.
 pub(super) fn dependencies(labels: &ContainerLabels) -> impl Iterator<Item = &str> {
     let list = if labels.contains_key(NAMESPACE_LABEL) { None } else { labels.get(DEPENDS_ON) };
     list.into_iter().flat_map(|list| list.split_terminator(',')).filter_map(|item| item.split(':').next())
 }
 
-/// Returns the path in Docker's API that lists the project of a listed container, with the containers that do not run.
+/// Returns the path in Docker's API that lists the project of a listed container, with the containers that do
+/// not run.
 pub(super) fn project_path(listed: &Value) -> Option<String> {
     let project = listed["Labels"][COMPOSE_PROJECT].as_str()?;
     // Compose allows no other characters, and these need no escaping.
-    let is_valid = project.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it));
-    is_valid.then(|| {
-        format!("/containers/json?all=1&filters=%7B%22label%22:%5B%22{COMPOSE_PROJECT}%3D{project}%22%5D%7D")
-    })
+    let is_valid = project.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    if !is_valid {
+        return None;
+    }
+
+    // The filter is `{"label":["COMPOSE_PROJECT=PROJECT"]}` in percent-encoding.
+    Some(format!(
+        "/containers/json?all=1&filters=%7B%22label%22:%5B%22{COMPOSE_PROJECT}%3D{project}%22%5D%7D"
+    ))
 }
 
 /// Returns the service and the namespace of a container in Docker's list.
@@ -34,14 +40,16 @@ pub(super) fn service(listed: &Value) -> Option<(&str, String)> {
     Some((listed["Labels"][COMPOSE_SERVICE].as_str()?, named_namespace(&labels(&listed["Labels"]))?))
 }
 
-/// Returns a warning if two projects have the same service on one network of weave. Docker answers that name without asking the
-/// agent. `endpoint_ids` are weave's endpoints.
+/// Returns a warning if two projects have the same service on one network of weave. Docker answers that name
+/// without asking the agent. `endpoint_ids` are weave's endpoints.
 pub(super) fn mixed_projects_warning(list: &[Value], endpoint_ids: &[String]) -> Option<String> {
     let mut first_projects = BTreeMap::new();
     for listed in list {
         let Some((service, project)) = service(listed) else { continue };
-        let networks = listed["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-        for (network, _) in networks.filter(|(_, it)| endpoint_ids.iter().any(|id| it["EndpointID"] == *id)) {
+        for (network, endpoint) in networks(listed) {
+            if !endpoint_ids.iter().any(|id| endpoint["EndpointID"] == *id) {
+                continue;
+            }
             let first = first_projects.entry((network, service)).or_insert_with(|| project.clone());
             if *first != project {
                 return Some(format!(

@@ -1,16 +1,20 @@
-//! Names the containers that Docker or podman lists in a network of weave, but that have no interface, as after `weave reset`.
+//! Names the containers that Docker or podman lists in a network of weave, but that have no interface, as
+//! after `weave reset`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
+use serde_json::Value;
 use tokio::time::sleep;
 use weave_cni_server::descriptions::Runtime;
 use weave_http_client::get_json;
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 
+use super::api::items;
 use super::registry::Identities;
 use super::rules::{LocalContainer, is_recovered};
 
@@ -32,33 +36,31 @@ pub async fn watch(
     loop {
         let mut attached = Vec::from_iter(local.borrow_and_update().values().cloned());
         let mut found = BTreeSet::new();
-        // A connection to the socket of a stopped Docker would make systemd start it.
-        let may_ask_docker =
-            Path::new("/run/docker.pid").exists() || !Path::new("/run/systemd/system").exists();
-        let docker_socket = if may_ask_docker { docker.as_ref() } else { None };
-        for socket in [docker_socket, podman.as_ref()] {
-            if let Some(socket) = socket
-                && let Ok(names) = find_detached(socket, &attached).await
-            {
-                found.extend(names);
-            }
+        if let Some(socket) = &docker
+            && may_ask_docker()
+        {
+            found.extend(find_detached(socket, &attached).await.unwrap_or_default());
         }
+        if let Some(socket) = &podman {
+            found.extend(find_detached(socket, &attached).await.unwrap_or_default());
+        }
+
         let names = abridged(found.intersection(&earlier), MAX_NAMED);
-        let note = format!("running containers have lost their interface of weave: {names}; restart them");
-        notes.set(ProblemKind::DetachedContainers, (!names.is_empty()).then_some(note));
+        notes.set(ProblemKind::DetachedContainers, warning(&names));
         earlier = found;
-        let has_left = |it: &LocalContainer| {
-            it.attached.runtime() == Runtime::Docker
-                && !identities.local.borrow().contains_key(&it.attached.key)
-        };
-        while earlier.is_empty() && !attached.iter().any(has_left) {
+
+        while earlier.is_empty() && !attached.iter().any(|container| has_left_docker(container, &identities))
+        {
             attached = Vec::from_iter(local.borrow_and_update().values().cloned());
             local.changed().await?;
         }
+
         // These need no first check, because the agent knows of their loss without asking Docker.
-        earlier.extend(
-            local.borrow().values().filter(|it| it.attached.has_lost_interface).map(LocalContainer::name),
-        );
+        for container in local.borrow().values() {
+            if container.attached.has_lost_interface {
+                earlier.insert(container.name());
+            }
+        }
         sleep(CHECK_INTERVAL).await;
     }
 }
@@ -67,27 +69,54 @@ pub async fn watch(
 async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec<String>> {
     let networks = get_json(socket, "/networks").await?;
     let containers = get_json(socket, "/containers/json").await?;
-    let own = networks.as_array().into_iter().flatten().filter(|network| network["Driver"] == "weave");
+
     let mut names = Vec::new();
-    for network in own.filter_map(|network| network["Name"].as_str()) {
-        for container in containers.as_array().into_iter().flatten().filter(|it| it["State"] == "running") {
+    for network in items(&networks).iter().filter(|network| network["Driver"] == "weave") {
+        let Some(network) = network["Name"].as_str() else { continue };
+        for container in items(&containers).iter().filter(|container| container["State"] == "running") {
             let endpoint = &container["NetworkSettings"]["Networks"][network];
-            let Some(Ok(address)) = endpoint["IPAddress"].as_str().map(str::parse::<std::net::IpAddr>) else {
-                continue;
-            };
-            // A newer container may have got the same address.
-            let mut holders = attached
-                .iter()
-                .map(|it| &it.attached)
-                .filter(|it| it.port.address == address && !it.has_lost_interface);
-            if !holders.any(|it| {
-                it.runtime() == Runtime::Podman || is_recovered(it) || endpoint["EndpointID"] == it.port.netns
-            }) {
-                names.extend(
-                    container["Names"][0].as_str().map(|name| name.trim_start_matches('/').to_owned()),
-                );
+            if is_detached(endpoint, attached)
+                && let Some(name) = container["Names"][0].as_str()
+            {
+                names.push(name.trim_start_matches('/').to_owned());
             }
         }
     }
     Ok(names)
+}
+
+/// Returns whether the runtime lists an address for an endpoint that has no interface in `attached`.
+fn is_detached(endpoint: &Value, attached: &[LocalContainer]) -> bool {
+    let Some(Ok(address)) = endpoint["IPAddress"].as_str().map(str::parse::<IpAddr>) else { return false };
+    for LocalContainer { attached: holder, .. } in attached {
+        if holder.port.address != address || holder.has_lost_interface {
+            continue;
+        }
+        // A newer container may have got the same address.
+        if holder.runtime() == Runtime::Podman
+            || is_recovered(holder)
+            || endpoint["EndpointID"] == holder.port.netns
+        {
+            return false;
+        }
+    }
+    true
+}
+
+/// Returns false if systemd would start a stopped Docker for a connection to its socket.
+fn may_ask_docker() -> bool {
+    Path::new("/run/docker.pid").exists() || !Path::new("/run/systemd/system").exists()
+}
+
+/// Returns whether this is a container of Docker that is no longer attached.
+fn has_left_docker(container: &LocalContainer, identities: &Identities) -> bool {
+    container.attached.runtime() == Runtime::Docker
+        && !identities.local.borrow().contains_key(&container.attached.key)
+}
+
+fn warning(names: &str) -> Option<String> {
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("running containers have lost their interface of weave: {names}; restart them"))
 }

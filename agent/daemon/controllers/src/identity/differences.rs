@@ -7,7 +7,7 @@ use weave_proto::identity::DEFAULT_NAMESPACE;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_proto::text::abridged_with;
 
-use super::api::labels;
+use super::api::{self, labels};
 use super::rules::named_namespace;
 
 /// The most differences that a warning names.
@@ -26,29 +26,45 @@ pub(super) struct ContainerNetworks {
 impl ContainerNetworks {
     /// Reads an entry of Docker's list.
     pub(super) fn from_docker(listed: &Value) -> Self {
-        let networks = listed["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-        let of_weave = networks.filter(|(_, it)| is_of_weave(it)).map(|(name, _)| name.clone()).collect();
+        let networks = api::networks(listed);
+        let of_weave =
+            networks.filter(|(_, endpoint)| is_of_weave(endpoint)).map(|(name, _)| name.clone()).collect();
         Self { namespace: namespace(&listed["Labels"]), of_weave, dns_warning: None }
     }
 
     /// Reads podman's details of a container and of its networks.
     pub(super) fn from_podman(details: &Value, networks: &[Value]) -> Self {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let asks_agent = networks.iter().any(|it| it["ipam_options"]["weave_dns"] == "true");
-        let dns_warning = networks.iter().find(|it| asks_agent && it["dns_enabled"] == true).map(|bridge| {
-            format!(
-                "the container {} finds either the names of weave or those of the network {}, because podman gives it both DNS \
-                 servers in any order; create that network with `--driver weave`, or with `--disable-dns`",
-                text(&details["Name"]), text(&bridge["name"])
-            )
-        });
-        let of_weave =
-            networks.iter().filter(|it| it["driver"] == "weave").map(|it| text(&it["name"])).collect();
+        let dns_warning = mixed_dns_warning(details, networks);
+        let of_weave = networks
+            .iter()
+            .filter(|network| network["driver"] == "weave")
+            .map(|network| text(&network["name"]))
+            .collect();
         Self { namespace: namespace(&details["Config"]["Labels"]), of_weave, dns_warning }
     }
 }
 
-/// Returns whether an endpoint is weave's. Docker names no driver there, but its own give no address the prefix length 32.
+/// Returns a warning if a container of podman has both the agent's DNS server and that of a bridge.
+fn mixed_dns_warning(details: &Value, networks: &[Value]) -> Option<String> {
+    if !networks.iter().any(|network| network["ipam_options"]["weave_dns"] == "true") {
+        return None;
+    }
+
+    let bridge = networks.iter().find(|network| network["dns_enabled"] == true)?;
+    Some(format!(
+        "the container {} finds either the names of weave or those of the network {}, because podman gives it both DNS \
+         servers in any order; create that network with `--driver weave`, or with `--disable-dns`",
+        text(&details["Name"]),
+        text(&bridge["name"])
+    ))
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns whether an endpoint is weave's. Docker names no driver there, but its own give no address the
+/// prefix length 32.
 pub(super) fn is_of_weave(endpoint: &Value) -> bool {
     endpoint["IPPrefixLen"] == 32
 }
@@ -61,12 +77,13 @@ fn namespace(object: &Value) -> String {
 pub(super) fn unreachable_dns_warning(details: &Value) -> Option<String> {
     let [server] = details["HostConfig"]["Dns"].as_array()?.as_slice() else { return None };
     let name = details["Name"].as_str()?.trim_start_matches('/');
-    (server.as_str()?.parse() == Ok(DNS_ADDRESS)).then(|| {
-        format!(
-            "the container {name} finds no outside names, because {DNS_ADDRESS} answers only in networks of weave; give its \
-             network weave's drivers, or remove its `dns:`"
-        )
-    })
+    if server.as_str()?.parse() != Ok(DNS_ADDRESS) {
+        return None;
+    }
+    Some(format!(
+        "the container {name} finds no outside names, because {DNS_ADDRESS} answers only in networks of weave; give its \
+         network weave's drivers, or remove its `dns:`"
+    ))
 }
 
 /// Returns the warning about all containers of one runtime, which ends with `further`.
@@ -85,6 +102,7 @@ pub(super) fn warning<'a>(
             used.entry(namespace).or_default().extend(of_weave.iter().map(String::as_str));
         }
     }
+
     for (namespace, networks) in used {
         if networks.len() > 1 && !policy_namespaces.contains(namespace) {
             warnings.push(format!(
@@ -94,6 +112,7 @@ pub(super) fn warning<'a>(
             ));
         }
     }
+
     warnings.extend(further);
-    (!warnings.is_empty()).then(|| abridged_with(". Also, ", &warnings, MAX_NAMED))
+    if warnings.is_empty() { None } else { Some(abridged_with(". Also, ", &warnings, MAX_NAMED)) }
 }

@@ -1,12 +1,15 @@
-//! Asks Docker's API for the names and labels of new containers. Docker's calls to a network driver do not contain them.
+//! Asks Docker's API for the names and labels of new containers. Docker's calls to a network driver do not
+//! contain them.
 //!
-//! An *endpoint* is a container's interface in a network, and `Join` is the driver call that connects it. Docker describes a
-//! container only after its start, and the start waits for `Join`. So the agent asks afterwards, until each endpoint has a name.
-//! A short job ends before that, so the driver asks once more when an endpoint leaves.
-//! A driver does not learn of `docker rename`, so the agent also reads Docker's events while it has endpoints.
+//! An *endpoint* is a container's interface in a network, and `Join` is the driver call that connects it.
+//! Docker describes a container only after its start, and the start waits for `Join`. So the agent asks
+//! afterwards, until each endpoint has a name. A short job ends before that, so the driver asks once more
+//! when an endpoint leaves. A driver does not learn of `docker rename`, so the agent also reads Docker's
+//! events while it has endpoints.
+
+mod containers;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,28 +23,38 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_dns::{ClientNetworks, HOST_NAME_SUFFIX, ServiceRegistry};
+use weave_dns::ServiceRegistry;
 use weave_http_client::{API_TIMEOUT, BodyReader};
 use weave_proto::local::cni::ContainerDescription;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use super::api::{NetworkSharer, description, labels};
+pub use self::containers::own_names;
+use self::containers::{
+    client_networks, endpoint_addresses, endpoints, is_listed_only_as, is_unhealthy, names, weave_addresses,
+};
+use super::api::{NetworkSharer, description, items, labels};
 use super::compose;
 use super::differences::{self, ContainerNetworks};
 use super::local_answers::{self, ResolverClient, ResolverOptions};
 use super::published_ports;
 use super::registry::Identities;
 
-/// The shortest and the longest time between two attempts. It grows slowly, because most containers start within a second.
+/// The shortest and the longest time between two attempts. It grows slowly, because most containers start
+/// within a second.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(2);
+/// Each attempt without a result makes the interval longer by one part in this many.
+const INTERVAL_GROWTH_DIVISOR: u32 = 8;
 /// How long the end of a container waits for its description.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The path of the events `start`, `rename`, `die` and `disconnect`.
+/// The path of the events `start`, `rename`, `die`, `disconnect` and `health_status`.
 const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22,%22die%22,%22disconnect%22,%22health_status%22%5D%7D";
 
 /// Docker's answer for [`EVENTS`], with one event per line.
 type Events = Lines<BodyReader>;
+
+/// The name of each of weave's endpoints by its ID. `None` until Docker has reported it.
+type EndpointNames = BTreeMap<String, Option<String>>;
 
 /// What Docker has last reported, for the warning about differences from one host.
 #[derive(Default)]
@@ -69,7 +82,8 @@ pub struct DockerWatch<A, P> {
 }
 
 impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
-    /// Updates the names of the endpoints: now, at each `Join`, and after a container has started or was renamed. Never returns.
+    /// Updates the names of the endpoints: now, at each `Join`, and after a container has started or was
+    /// renamed. Never returns.
     pub async fn run(self) {
         let Some(engine) = &self.socket else {
             self.identities.set_failing(Runtime::Docker, true);
@@ -77,6 +91,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         };
         // This cannot fail, because `self` has the sender.
         drop(self.identities.table().wait_for(|table| !table.is_starting).await);
+
         let mut interval = MIN_INTERVAL;
         let mut events = None;
         let mut observed = ObservedContainers::default();
@@ -92,6 +107,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 )
             });
             self.notes.set(ProblemKind::DockerNames, warning);
+
             let change = async {
                 tokio::select! {
                     () = self.joined.notified() => {}
@@ -107,15 +123,16 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             } else if timeout(interval, change).await.is_ok() {
                 interval = MIN_INTERVAL;
             } else {
-                interval = (interval + interval / 8).min(MAX_INTERVAL);
+                interval = (interval + interval / INTERVAL_GROWTH_DIVISOR).min(MAX_INTERVAL);
             }
         }
     }
 
-    /// Returns when a container has started or was renamed. Closes the event stream when the last endpoint is gone, because an open stream
-    /// delays Docker's shutdown by 5 s.
+    /// Returns when a container has started or was renamed. Closes the event stream when the last endpoint is
+    /// gone, because an open stream delays Docker's shutdown by 5 s.
     ///
-    /// Only the next `Join` opens the stream again. If Docker was stopped, a connection to its socket would make systemd start it.
+    /// Only the next `Join` opens the stream again. If Docker was stopped, a connection to its socket would
+    /// make systemd start it.
     async fn wait_for_event(&self, events: &mut Option<Events>) {
         while let Some(lines) = events {
             let Ok(Some(line)) = lines.next_line().await else {
@@ -123,18 +140,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 break;
             };
             let event: Value = serde_json::from_str(&line).unwrap_or_default();
-            let may_end_warning = event["Action"] == "die"
-                && (self.notes.has(ProblemKind::DockerSharedNetwork)
-                    || self.notes.has(ProblemKind::DockerDifferences)
-                    || self.notes.has(ProblemKind::MixedProjects));
-            let may_change_health =
-                event["Action"].as_str().is_some_and(|action| action.starts_with("health_status"))
-                    || self.dns_services.as_ref().is_some_and(ServiceRegistry::has_unhealthy);
-            if may_change_health
-                || event["Action"] == "start"
-                || event["Action"] == "rename"
-                || may_end_warning
-            {
+            if self.needs_update_after(event["Action"].as_str().unwrap_or_default()) {
                 return;
             }
             if self.cni.endpoint_names().await.unwrap_or_default().is_empty() {
@@ -144,16 +150,28 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         std::future::pending().await
     }
 
-    /// Names the endpoints whose name is missing or outdated. Returns whether all endpoints have their names now.
+    /// Returns whether an event with this action can change a name, the health of a container, or a warning.
+    fn needs_update_after(&self, action: &str) -> bool {
+        let may_end_warning = action == "die"
+            && (self.notes.has(ProblemKind::DockerSharedNetwork)
+                || self.notes.has(ProblemKind::DockerDifferences)
+                || self.notes.has(ProblemKind::MixedProjects));
+        let may_change_health = action.starts_with("health_status")
+            || self.dns_services.as_ref().is_some_and(ServiceRegistry::has_unhealthy);
+        may_change_health || may_end_warning || matches!(action, "start" | "rename")
+    }
+
+    /// Names the endpoints whose name is missing or outdated. Returns whether all endpoints have their names
+    /// now.
     async fn name_endpoints(
         &self,
         engine: &Path,
         events: &mut Option<Events>,
         observed: &mut ObservedContainers,
     ) -> Result<bool> {
-        // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it is updated below.
+        // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it
+        // is updated below.
         let mut known = self.cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?;
-        let have_names = |endpoints: &BTreeMap<_, Option<_>>| endpoints.values().all(Option::is_some);
         if known.is_empty() {
             self.notes.set(ProblemKind::DockerSharedNetwork, None);
             self.notes.set(ProblemKind::MixedProjects, None);
@@ -163,6 +181,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             *observed = ObservedContainers::default();
             return Ok(true);
         }
+
         if events.is_none() {
             *events = open_events(engine).await;
         }
@@ -171,50 +190,54 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             Err(_) if have_names(&known) => return Ok(true),
             list => list?,
         };
-        let list = list.as_array().map_or(&[][..], Vec::as_slice);
+
+        let list = items(&list);
         self.record_published_ports(list);
         // The networks come before the labels, which release a new container's first query.
         if let Some(services) = &self.dns_services {
             services.set_networks(client_networks(list));
-            services.set_unhealthy(list.iter().filter(|it| is_unhealthy(it)).flat_map(weave_addresses));
+            services
+                .set_unhealthy(list.iter().filter(|listed| is_unhealthy(listed)).flat_map(weave_addresses));
         }
         let endpoint_ids: Vec<_> = known.keys().cloned().collect();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
+
         for listed in list {
-            let needs_update = |endpoint_id: &str| match known.get(endpoint_id) {
-                Some(Some(name)) => !is_listed_only_as(listed, name),
-                Some(None) => true,
-                None => false,
-            };
-            if !endpoints(listed).any(|(endpoint_id, _)| needs_update(endpoint_id)) {
-                continue;
-            }
-            let Some(id) = listed["Id"].as_str() else { continue };
-            self.add_services_of_project(engine, listed).await?;
-            // Ask for the container's details, because the list has no aliases.
-            let container = get(engine, &format!("/containers/{id}/json")).await?;
-            for (endpoint_id, endpoint) in endpoints(&container) {
-                if known.remove(endpoint_id).is_some() {
-                    let address = |field| endpoint[field].as_str()?.parse::<IpAddr>().ok();
-                    let addresses: Vec<_> =
-                        ["IPAddress", "GlobalIPv6Address"].into_iter().filter_map(address).collect();
-                    let names = names(&container, endpoint);
-                    // The labels come first, because network policies isolate the container until then.
-                    let described = self.cni.describe_endpoint(endpoint_id, description(&container)).await;
-                    let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
-                    described.and(named).map_err(|error| anyhow!("{error}"))?;
-                }
+            if has_outdated_name(listed, &known) {
+                self.name_container(engine, listed, &mut known).await?;
             }
         }
+
         if self.policy_hash.borrow().is_some() {
             self.read_dns_options(engine, list, &endpoint_ids).await?;
             self.notes.set(
                 ProblemKind::DockerSharedNetwork,
-                list.iter().find_map(|it| self.sharing_warning(it, list)),
+                list.iter().find_map(|listed| self.sharing_warning(listed, list)),
             );
         }
         self.observe(engine, list, observed).await;
         Ok(have_names(&known))
+    }
+
+    /// Describes and names the endpoints of a listed container, and removes them from `known`.
+    async fn name_container(&self, engine: &Path, listed: &Value, known: &mut EndpointNames) -> Result<()> {
+        let Some(id) = listed["Id"].as_str() else { return Ok(()) };
+        self.add_services_of_project(engine, listed).await?;
+
+        // Ask for the container's details, because the list has no aliases.
+        let container = get(engine, &format!("/containers/{id}/json")).await?;
+        for (endpoint_id, endpoint) in endpoints(&container) {
+            if known.remove(endpoint_id).is_none() {
+                continue;
+            }
+            let addresses = endpoint_addresses(endpoint);
+            let names = names(&container, endpoint);
+            // The labels come first, because network policies isolate the container until then.
+            let described = self.cni.describe_endpoint(endpoint_id, description(&container)).await;
+            let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
+            described.and(named).map_err(|error| anyhow!("{error}"))?;
+        }
+        Ok(())
     }
 
     fn record_published_ports(&self, list: &[Value]) {
@@ -235,12 +258,13 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             let id = listed["Id"].as_str().unwrap_or_default();
             let path = format!("/containers/{id}/json");
             let mut networks = ContainerNetworks::from_docker(listed);
-            let has_address = endpoints(listed).any(|(_, it)| it["IPPrefixLen"] != 0);
+            let has_address = endpoints(listed).any(|(_, endpoint)| endpoint["IPPrefixLen"] != 0);
             // `weave attach` adds an interface that Docker does not know.
             let is_in_weave = !networks.of_weave.is_empty()
                 || self.identities.local.borrow().keys().any(|key| key.container == id);
             if has_address && !is_in_weave && compose::service(listed).is_some() {
-                // A container that hangs is not asked for again, because the names of new ones would wait each time.
+                // A container that hangs is not asked for again, because the names of new ones would wait
+                // each time.
                 networks.dns_warning = match earlier.dns_warnings.remove(id) {
                     Some(warning) => warning,
                     None => {
@@ -268,7 +292,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
     }
 
-    /// Keeps the warning about differences up to date while containers of other nodes start and end. Never returns.
+    /// Keeps the warning about differences up to date while containers of other nodes start and end. Never
+    /// returns.
     async fn report_differences(&self, observed: &ObservedContainers) {
         let mut table = self.identities.table();
         loop {
@@ -298,11 +323,12 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         Ok(())
     }
 
-    /// Reports the services of a new container's project to DNS. Compose creates all containers before it starts the first.
+    /// Reports the services of a new container's project to DNS. Compose creates all containers before it
+    /// starts the first.
     async fn add_services_of_project(&self, engine: &Path, listed: &Value) -> Result<()> {
         if let (Some(services), Some(path)) = (&self.dns_services, compose::project_path(listed)) {
             let members = get(engine, &path).await?;
-            for (name, namespace) in members.as_array().into_iter().flatten().filter_map(compose::service) {
+            for (name, namespace) in items(&members).iter().filter_map(compose::service) {
                 services.add(name, &namespace);
             }
         }
@@ -312,18 +338,21 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     /// Returns a warning if a listed container uses the network of an attached one in another namespace.
     fn sharing_warning(&self, listed: &Value, list: &[Value]) -> Option<String> {
         let sharer = NetworkSharer::new(listed, &listed["HostConfig"])?;
-        let owner =
-            list.iter().find(|it| it["Id"] == *sharer.owner || is_listed_only_as(it, &sharer.owner))?;
+        let owner = list
+            .iter()
+            .find(|other| other["Id"] == *sharer.owner || is_listed_only_as(other, &sharer.owner))?;
         let local = self.identities.local.borrow();
-        let attached =
-            local.values().find(|it| endpoints(owner).any(|(id, _)| id == it.attached.port.netns))?;
+        let attached = local
+            .values()
+            .find(|container| endpoints(owner).any(|(id, _)| id == container.attached.port.netns))?;
         let identity = attached.identity.as_ref().ok()?;
         sharer.warning(&identity.namespace, &identity.name)
     }
 }
 
-/// Describes the container of an endpoint that is leaving, unless that is done. Docker has locked the container, so it does not
-/// answer a request for its details. But it still lists the container with its endpoint.
+/// Describes the container of an endpoint that is leaving, unless that is done. Docker has locked the
+/// container, so it does not answer a request for its details. But it still lists the container with its
+/// endpoint.
 pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     engine: &Path,
@@ -333,84 +362,30 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
         return Ok(());
     }
     let list = timeout(LEAVE_TIMEOUT, get(engine, "/containers/json")).await??;
-    let mut list = list.as_array().into_iter().flatten();
-    let listed =
-        list.find(|it| endpoints(it).any(|(id, _)| id == endpoint_id)).context("Docker does not list it")?;
+    let mut list = items(&list).iter();
+    let listed = list
+        .find(|listed| endpoints(listed).any(|(id, _)| id == endpoint_id))
+        .context("Docker does not list it")?;
     let name = own_names(listed).next().map(str::to_owned);
     let description = ContainerDescription { name, labels: labels(&listed["Labels"]) };
     cni.describe_endpoint(endpoint_id, description).await.map_err(|error| anyhow!("{error}"))
 }
 
-fn is_unhealthy(listed: &Value) -> bool {
-    listed["Status"].as_str().is_some_and(|text| text.ends_with("(unhealthy)"))
+fn have_names(endpoints: &EndpointNames) -> bool {
+    endpoints.values().all(Option::is_some)
 }
 
-/// Returns whether a container of Docker's list has this name and no other. Docker reports a rename before it releases the old
-/// name, so the list can still have both.
-fn is_listed_only_as(listed: &Value, name: &str) -> bool {
-    own_names(listed).eq([name])
+/// Returns whether a listed container has an endpoint of weave whose name is missing or outdated.
+fn has_outdated_name(listed: &Value, known: &EndpointNames) -> bool {
+    endpoints(listed).any(|(endpoint_id, _)| match known.get(endpoint_id) {
+        Some(Some(name)) => !is_listed_only_as(listed, name),
+        Some(None) => true,
+        None => false,
+    })
 }
 
-/// Returns the names of a container in Docker's list.
-pub fn own_names(listed: &Value) -> impl Iterator<Item = &str> {
-    let names = listed["Names"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    // A name such as `/web/db` comes from `--link`, and is not the container's own.
-    names.map(|name| name.trim_start_matches('/')).filter(|name| !name.contains('/'))
-}
-
-fn client_networks(list: &[Value]) -> ClientNetworks {
-    let mut clients = ClientNetworks::new();
-    for listed in list {
-        let networks = ContainerNetworks::from_docker(listed).of_weave;
-        clients.extend(weave_addresses(listed).map(|address| (address, networks.clone())));
-    }
-    clients
-}
-
-/// Returns the IPv4 addresses of a container in the networks of weave.
-fn weave_addresses(container: &Value) -> impl Iterator<Item = IpAddr> {
-    let own = endpoints(container).filter(|(_, it)| differences::is_of_weave(it));
-    own.filter_map(|(_, it)| it["IPAddress"].as_str()?.parse::<IpAddr>().ok())
-}
-
-/// Returns the ID and the description of each endpoint of a container.
-fn endpoints(container: &Value) -> impl Iterator<Item = (&str, &Value)> {
-    let endpoints = container["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-    endpoints.filter_map(|(_, endpoint)| Some((endpoint["EndpointID"].as_str()?, endpoint)))
-}
-
-/// Returns the container's name, the aliases of the endpoint, and the host name. The host name also follows with its
-/// domain and a final dot, which counts only in the agent's domain.
-fn names(container: &Value, endpoint: &Value) -> Vec<String> {
-    let id = container["Id"].as_str().unwrap_or_default();
-    let name = container["Name"].as_str().unwrap_or_default();
-    let host_name = container["Config"]["Hostname"].as_str().unwrap_or_default();
-    let domain = container["Config"]["Domainname"].as_str().unwrap_or_default();
-
-    let mut names = vec![name.trim_start_matches('/').to_owned()];
-    for alias in endpoint["Aliases"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        if is_chosen_name(alias, id) {
-            names.push(alias.to_owned());
-        }
-    }
-
-    let plain_host_name = host_name.trim_end_matches('.');
-    if is_chosen_name(plain_host_name, id) {
-        names.push(format!("{plain_host_name}{HOST_NAME_SUFFIX}"));
-    }
-
-    let full_name = format!("{host_name}.{domain}");
-    names.push(format!("{}.", full_name.trim_end_matches('.')));
-    names
-}
-
-/// Returns whether the user has chosen a name. The short ID is the default host name, and in some versions an
-/// alias. DNS finds it without an entry.
-fn is_chosen_name(name: &str, container_id: &str) -> bool {
-    !name.is_empty() && container_id.get(..12) != Some(name)
-}
-
-/// Subscribes to Docker's events. Returns `None` if that fails: then only renamed containers keep their old names.
+/// Subscribes to Docker's events. Returns `None` if that fails: then only renamed containers keep their old
+/// names.
 async fn open_events(engine: &Path) -> Option<Events> {
     let request = async { weave_http_client::get(UnixStream::connect(engine).await?, EVENTS).await };
     let (status, body) = timeout(API_TIMEOUT, request).await.ok()?.ok()?;
@@ -420,18 +395,4 @@ async fn open_events(engine: &Path) -> Option<Events> {
 /// Returns the JSON at a path of the API. `Null` if the object is gone.
 async fn get(engine: &Path, path: &str) -> Result<Value> {
     weave_http_client::get_json(engine, path).await.context("cannot ask Docker for them")
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::is_listed_only_as;
-
-    #[test]
-    fn old_name_is_outdated_while_docker_lists_both() {
-        assert!(is_listed_only_as(&json!({"Names": ["/old", "/web/db"]}), "old"));
-        assert!(!is_listed_only_as(&json!({"Names": ["/old", "/new"]}), "old"));
-        assert!(!is_listed_only_as(&json!({"Names": ["/new"]}), "old"));
-    }
 }

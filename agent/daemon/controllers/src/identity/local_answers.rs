@@ -1,6 +1,8 @@
-//! Warns where Docker's own resolver hides containers of other nodes: replicas, and the targets of links. It has no I/O.
+//! Warns where Docker's own resolver hides containers of other nodes: replicas, and the targets of links. It
+//! has no I/O.
 //!
-//! Compose passes an entry of `links` to Docker only if the target has a container on this node. The agent cannot see the others.
+//! Compose passes an entry of `links` to Docker only if the target has a container on this node. The agent
+//! cannot see the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,6 +11,7 @@ use serde_json::Value;
 use weave_proto::identity::{COMPOSE_SERVICE, IdentityTable};
 use weave_proto::peer::labels::LabelledContainer;
 
+use super::api::{networks, texts};
 use super::differences::is_of_weave;
 
 /// The options of a container for Docker's resolver.
@@ -24,19 +27,16 @@ impl ResolverOptions {
     /// Reads Docker's details of a container. `Null` leads to no warning.
     pub(super) fn new(details: &Value) -> Self {
         let config = &details["HostConfig"];
-        let searches_first = texts(&config["DnsSearch"]).any(|it| it != ".")
-            && texts(&config["DnsOptions"]).any(|it| it.starts_with("ndots:") && it != "ndots:0");
-        let networks = details["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-        let links = networks.filter(|(_, it)| is_of_weave(it)).flat_map(|(_, it)| texts(&it["Links"]));
+        let searches_first = texts(&config["DnsSearch"]).any(|domain| domain != ".")
+            && texts(&config["DnsOptions"]).any(|option| option.starts_with("ndots:") && option != "ndots:0");
+        let links = networks(details)
+            .filter(|(_, endpoint)| is_of_weave(endpoint))
+            .flat_map(|(_, endpoint)| texts(&endpoint["Links"]));
         Self {
             asks_docker_first: config.is_object() && !searches_first,
             links: links.map(str::to_owned).collect(),
         }
     }
-}
-
-fn texts(array: &Value) -> impl Iterator<Item = &str> {
-    array.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// A container of Docker in networks of weave.
@@ -49,8 +49,10 @@ pub(super) struct ResolverClient {
 
 /// Returns the warnings about the clients that still run.
 pub(super) fn warnings(clients: &[ResolverClient], table: &IdentityTable) -> Vec<String> {
-    let local: Vec<_> =
-        clients.iter().filter_map(|it| Some((it, table.local.get(&it.address)?.as_ref()?))).collect();
+    let local: Vec<_> = clients
+        .iter()
+        .filter_map(|client| Some((client, table.local.get(&client.address)?.as_ref()?)))
+        .collect();
     if local.is_empty() {
         return Vec::new();
     }
@@ -66,8 +68,8 @@ fn link_warnings(
     let mut warnings = BTreeSet::new();
     for (client, identity) in local {
         for (target, alias) in client.options.links.iter().filter_map(|link| link.split_once(':')) {
-            if local.iter().all(|(_, it)| it.name != target)
-                && remote.iter().any(|it| it.name == target && is_chosen_alias(alias, it))
+            if local.iter().all(|(_, other)| other.name != target)
+                && remote.iter().any(|other| other.name == target && is_chosen_alias(alias, other))
             {
                 warnings.insert(format!(
                     "the container {} does not find {target} as {alias}, because Docker's links end at the node; replace \
@@ -80,7 +82,8 @@ fn link_warnings(
     warnings
 }
 
-/// Returns false for the target's own names, and for `SERVICE-1` and `PROJECT-SERVICE-1`, which Compose adds to each link.
+/// Returns false for the target's own names, and for `SERVICE-1` and `PROJECT-SERVICE-1`, which Compose adds
+/// to each link.
 fn is_chosen_alias(alias: &str, target: &LabelledContainer) -> bool {
     let (workload, _kind) = target.workload();
     let is_numbered = alias
@@ -89,7 +92,8 @@ fn is_chosen_alias(alias: &str, target: &LabelledContainer) -> bool {
     alias != target.name && alias != workload && !is_numbered
 }
 
-/// Returns a warning for each service that runs here and on another node, if another service of its network asks Docker for it.
+/// Returns a warning for each service that runs here and on another node, if another service of its network
+/// asks Docker for it.
 fn replica_warnings(
     local: &[(&ResolverClient, &LabelledContainer)],
     remote: &[&LabelledContainer],
@@ -97,7 +101,9 @@ fn replica_warnings(
     let elsewhere: BTreeSet<_> = remote.iter().copied().filter_map(service).collect();
     let mut warnings = BTreeMap::new();
     for &(replica, identity) in local {
-        let Some((namespace, name)) = service(identity).filter(|it| elsewhere.contains(it)) else { continue };
+        let Some((namespace, name)) = service(identity).filter(|key| elsewhere.contains(key)) else {
+            continue;
+        };
         let neighbour = local.iter().find(|(client, other)| {
             client.options.asks_docker_first
                 && service(other) != service(identity)

@@ -1,10 +1,12 @@
-//! Asks podman's API for the labels of its containers. podman passes them neither to CNI plugins nor to those of netavark.
+//! Asks podman's API for the labels of its containers. podman passes them neither to CNI plugins nor to those
+//! of netavark.
 //!
-//! podman answers only when the container has started, and the start waits for the ADD. So the agent asks next to the ADD.
-//! A short job may be removed by then. Its labels are still in podman's events.
+//! podman answers only when the container has started, and the start waits for the ADD. So the agent asks
+//! next to the ADD. A short job may be removed by then. Its labels are still in podman's events.
 //!
-//! Of a pod, podman attaches only the *infra container*, which has the pod's labels. If these name no namespace, the pod gets
-//! that of a member. No plugin is called when a member joins a running pod, so an agent with policies checks regularly.
+//! Of a pod, podman attaches only the *infra container*, which has the pod's labels. If these name no
+//! namespace, the pod gets that of a member. No plugin is called when a member joins a running pod, so an
+//! agent with policies checks regularly.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,13 +37,22 @@ const LIBPOD: &str = "/v4.0.0/libpod";
 const REMEDY: &str = "run `systemctl enable --now podman.socket`, or set --podman-api";
 /// The time until podman is asked again after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two checks while a pod is attached. It is below the five idle seconds after which podman's service ends.
+/// The time between two checks while a pod is attached. It is below the five idle seconds after which
+/// podman's service ends.
 const POD_INTERVAL: Duration = Duration::from_secs(3);
 /// The time between two requests that are not urgent. Each can make systemd start podman's service.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The result of [`NetworkSharer::new`] by the container's ID. It does not change, and needs a request.
 type SharerCache = BTreeMap<String, Option<NetworkSharer>>;
+
+/// When the containers that share a network are checked again, unless the attached ones change.
+enum NextCheck {
+    /// After [`POD_INTERVAL`], because a pod is attached or a warning may end.
+    Soon,
+    /// After [`IDLE_INTERVAL`].
+    Idle,
+}
 
 /// The task that asks podman.
 pub struct PodmanWatch<A, P> {
@@ -73,21 +84,26 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let mut policies = self.identities.policy_namespaces.subscribe();
         let mut known = BTreeMap::<(String, usize), ContainerNetworks>::new();
         loop {
-            // With the number of its interfaces in the key, a container is read again after `podman network connect`.
+            // With the number of its interfaces in the key, a container is read again after `podman network
+            // connect`.
             let mut interfaces = BTreeMap::<_, usize>::new();
             for LocalContainer { attached, .. } in self.containers() {
                 if attached.description.is_some() {
                     *interfaces.entry(attached.key.container).or_default() += 1;
                 }
             }
+
             let mut earlier = std::mem::take(&mut known);
             for key in interfaces {
                 let networks = match earlier.remove(&key) {
                     Some(networks) => Some(networks),
                     None => self.networks_of(&key.0).await.ok(),
                 };
-                known.extend(networks.map(|networks| (key, networks)));
+                if let Some(networks) = networks {
+                    known.insert(key, networks);
+                }
             }
+
             let warning = differences::warning(known.values(), &policies.borrow_and_update(), Vec::new());
             self.notes.set(ProblemKind::PodmanDifferences, warning);
             // These cannot fail, because `self` has the senders.
@@ -122,7 +138,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     fn containers(&self) -> Vec<LocalContainer> {
         let local = self.identities.local.borrow();
-        local.values().filter(|it| it.attached.runtime() == Runtime::Podman).cloned().collect()
+        local.values().filter(|container| container.attached.runtime() == Runtime::Podman).cloned().collect()
     }
 
     async fn describe_new_containers(&self) {
@@ -130,9 +146,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let mut dns_warnings = BTreeMap::new();
         loop {
             let mut waiting = self.containers();
-            dns_warnings.retain(|key, _| waiting.iter().any(|it| it.attached.key == *key));
+            dns_warnings.retain(|key, _| waiting.iter().any(|container| container.attached.key == *key));
             waiting.retain(|container| container.attached.description.is_none());
-            let results = join_all(waiting.iter().map(|it| self.describe(&it.attached.key))).await;
+            let results =
+                join_all(waiting.iter().map(|container| self.describe(&container.attached.key))).await;
             for (container, result) in waiting.iter().zip(&results) {
                 if let Ok(details) = result
                     && let Some(warning) = ignored_dns_warning(details)
@@ -141,13 +158,17 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 }
             }
             self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
-            let is_attached =
-                |it: &LocalContainer| self.identities.local.borrow().contains_key(&it.attached.key);
-            let error = waiting.iter().zip(results).find_map(|(it, result)| match result {
-                Err(error) if is_attached(it) => Some(error),
-                Ok(_) | Err(_) => None,
-            });
+
+            // A container that has ended meanwhile is no reason for a warning.
+            let mut error = None;
+            for (container, result) in waiting.iter().zip(results) {
+                if result.is_err() && self.identities.local.borrow().contains_key(&container.attached.key) {
+                    error = result.err();
+                    break;
+                }
+            }
             self.identities.set_failing(Runtime::Podman, error.is_some());
+
             let interval =
                 if self.has_policies() && error.is_some() { RETRY_INTERVAL } else { IDLE_INTERVAL };
             if self.has_policies() {
@@ -163,7 +184,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     async fn describe_departed_containers(&self) {
         let mut departed = self.identities.departed();
         loop {
-            let next = departed.borrow_and_update().iter().find(|it| it.is_pending).cloned();
+            let next = departed.borrow_and_update().iter().find(|container| container.is_pending).cloned();
             let Some(LocalContainer { mut attached, .. }) = next else {
                 // This cannot fail, because `self` has the sender.
                 let _ = departed.changed().await;
@@ -173,8 +194,11 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             attached.description = self.description_after_end(&attached.key.container).await;
             let described = LocalContainer::new(attached);
             self.identities.departed.send_modify(|all| {
-                let same = all.iter_mut().filter(|it| it.attached.key == described.attached.key);
-                same.for_each(|container| container.clone_from(&described));
+                for container in all {
+                    if container.attached.key == described.attached.key {
+                        container.clone_from(&described);
+                    }
+                }
             });
         }
     }
@@ -194,7 +218,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         Some(ContainerDescription { name: Some(name), labels })
     }
 
-    /// Warns if DNS needs the namespaces that podman does not report. Otherwise, a node without policies needs no such socket.
+    /// Warns if DNS needs the namespaces that podman does not report. Otherwise, a node without policies
+    /// needs no such socket.
     fn check_shared_services(&self) {
         let mut service = None;
         if self.identities.failing.borrow().contains(&Runtime::Podman) {
@@ -220,7 +245,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             let mut members = self.list().await?;
             members.retain(|listed| listed["Pod"] == details["Pod"]);
             let pod_name = members.first().and_then(|listed| listed["PodName"].as_str());
-            description.name = pod_name.filter(|it| !it.is_empty()).map(str::to_owned).or(description.name);
+            description.name =
+                pod_name.filter(|name| !name.is_empty()).map(str::to_owned).or(description.name);
             let sharers = self.sharers(&members, &mut SharerCache::new()).await?;
             adopt_namespace(&mut description, key, &sharers);
         }
@@ -235,7 +261,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         }
     }
 
-    /// Looks for containers that have joined the network of another, regularly and after each change of the attached ones.
+    /// Looks for containers that have joined the network of another, regularly and after each change of the
+    /// attached ones.
     async fn watch_sharers(&self) {
         let mut cache = SharerCache::new();
         let mut checked = Vec::new();
@@ -249,23 +276,29 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 continue;
             }
             let result = self.check_sharers(&owners, &mut cache).await;
-            due = Instant::now() + if matches!(result, Ok(false)) { IDLE_INTERVAL } else { Duration::ZERO };
+            due = Instant::now();
+            if matches!(result, Ok(NextCheck::Idle)) {
+                due += IDLE_INTERVAL;
+            }
+
             // A single request can fail while podman removes a container.
             if has_failed && let Err(error) = &result {
                 let warning =
                     format!("cannot check the namespaces of containers in podman's pods: {error:#}");
                 self.notes.set(ProblemKind::PodmanSharedNetwork, Some(warning));
             }
-            (checked, has_failed) = (owners, result.is_err());
+            checked = owners;
+            has_failed = result.is_err();
         }
     }
 
-    /// Moves pods into the namespaces of their members, and warns of the other differences. Returns whether the next check is
-    /// due soon, because a pod is attached or the warning may end.
-    async fn check_sharers(&self, owners: &[LocalContainer], cache: &mut SharerCache) -> Result<bool> {
+    /// Moves pods into the namespaces of their members, and warns of the other differences. Returns when the
+    /// next check is due.
+    async fn check_sharers(&self, owners: &[LocalContainer], cache: &mut SharerCache) -> Result<NextCheck> {
         let mut list = if owners.is_empty() { Vec::new() } else { self.list().await? };
         list.retain(|listed| listed["State"] != "exited");
         let sharers = self.sharers(&list, cache).await?;
+
         let mut has_pods = false;
         let mut warning = None;
         for LocalContainer { attached, identity, .. } in owners {
@@ -277,18 +310,21 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 self.store(&attached.key, description).await?;
             } else if let Ok(owner) = identity {
                 let mut own = sharers.iter().filter(|sharer| sharer.owner == id);
-                warning = warning.or_else(|| own.find_map(|it| it.warning(&owner.namespace, &owner.name)));
+                warning =
+                    warning.or_else(|| own.find_map(|sharer| sharer.warning(&owner.namespace, &owner.name)));
             }
         }
-        let is_due_soon = has_pods || warning.is_some();
+
+        let next_check = if has_pods || warning.is_some() { NextCheck::Soon } else { NextCheck::Idle };
         self.notes.set(ProblemKind::PodmanSharedNetwork, warning);
-        Ok(is_due_soon)
+        Ok(next_check)
     }
 
     /// Returns the sharers among the listed containers.
     async fn sharers(&self, list: &[Value], cache: &mut SharerCache) -> Result<Vec<NetworkSharer>> {
         let mut earlier = std::mem::take(cache);
-        for listed in list.iter().filter(|it| named_namespace(&api::labels(&it["Labels"])).is_some()) {
+        for listed in list.iter().filter(|listed| named_namespace(&api::labels(&listed["Labels"])).is_some())
+        {
             let id = listed["Id"].as_str().unwrap_or_default();
             let sharer = match earlier.remove(id) {
                 Some(known) => known,
@@ -315,18 +351,20 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     }
 }
 
-/// Returns a warning if podman has given a container only the agent's DNS server, although `--dns` names another.
+/// Returns a warning if podman has given a container only the agent's DNS server, although `--dns` names
+/// another.
 fn ignored_dns_warning(details: &Value) -> Option<String> {
     let mut wanted = details["HostConfig"]["Dns"].as_array()?.iter().filter_map(Value::as_str);
     let server = wanted.find(|server| server.parse() != Ok(DNS_ADDRESS))?;
     let used = weave_dns::resolvers(Path::new(details["ResolvConfPath"].as_str()?)).ok()?;
     let name = details["Name"].as_str()?;
-    used.iter().map(std::net::SocketAddr::ip).eq([DNS_ADDRESS]).then(|| {
-        format!(
-            "podman ignores `--dns {server}` of the container {name}, because its network names the agent's DNS server; use a \
-             network from `podman network create --driver weave --disable-dns`"
-        )
-    })
+    if !used.iter().map(std::net::SocketAddr::ip).eq([DNS_ADDRESS]) {
+        return None;
+    }
+    Some(format!(
+        "podman ignores `--dns {server}` of the container {name}, because its network names the agent's DNS server; use a \
+         network from `podman network create --driver weave --disable-dns`"
+    ))
 }
 
 /// Gives a pod without a namespace that of a member. Returns whether it has got one.

@@ -25,11 +25,13 @@ pub struct Identities {
     is_in_kubernetes: bool,
     pub(super) table: watch::Sender<IdentityTable>,
     pub(super) local: watch::Sender<LocalContainers>,
-    /// The containers that have ended before podman has reported them, the oldest first. The flow log still needs their names.
+    /// The containers that have ended before podman has reported them, the oldest first. The flow log still
+    /// needs their names.
     pub(super) departed: watch::Sender<Vec<LocalContainer>>,
     /// The runtimes whose API has failed at the last attempt. Nothing waits for their containers.
     pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
-    /// Whether the container of each endpoint of Docker was started with `--dns`. Only known with `--policy-dir`.
+    /// Whether the container of each endpoint of Docker was started with `--dns`. Only known with
+    /// `--policy-dir`.
     pub(super) has_own_dns: watch::Sender<BTreeMap<String, bool>>,
     /// The ports that Docker publishes, by the ID of the container and by that of each of its endpoints.
     pub(super) published_ports: watch::Sender<BTreeMap<String, BTreeSet<PublishedPort>>>,
@@ -71,7 +73,11 @@ impl Identities {
 
     /// Returns the container that had an allocation, if it has ended before podman has reported it.
     pub(crate) fn departed_of(&self, allocation: &AllocationStatus) -> Option<LocalContainer> {
-        self.departed.borrow().iter().rfind(|it| it.attached.key.container == allocation.container).cloned()
+        self.departed
+            .borrow()
+            .iter()
+            .rfind(|container| container.attached.key.container == allocation.container)
+            .cloned()
     }
 
     /// Returns where the client of Kubernetes reports this node's pods.
@@ -79,8 +85,8 @@ impl Identities {
         &self.own_pods
     }
 
-    /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for servers of the host: recent
-    /// versions for all of them, and older ones for those on the loopback device.
+    /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for
+    /// servers of the host: recent versions for all of them, and older ones for those on the loopback device.
     pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
         self.has_own_dns.borrow().get(&container.attached.port.netns) == Some(&false)
     }
@@ -98,8 +104,8 @@ impl Identities {
     /// Returns the ports that Docker publishes for the container of this node with this address.
     pub fn published_ports_at(&self, address: std::net::IpAddr) -> BTreeSet<PublishedPort> {
         let local = self.local.borrow();
-        let container = local.values().find(|it| it.attached.port.address == address);
-        container.map(|it| self.published_ports(it)).unwrap_or_default()
+        let container = local.values().find(|container| container.attached.port.address == address);
+        container.map(|container| self.published_ports(container)).unwrap_or_default()
     }
 
     pub(super) fn set_failing(&self, runtime: Runtime, is_failing: bool) {
@@ -119,10 +125,11 @@ impl Identities {
         if !self.is_in_kubernetes {
             return Some(ContainerIdentity::from(&self.container_of(allocation)?.identity.ok()?));
         }
+
         let pod = allocation.pod.as_ref()?;
         let (namespace, name) = pod.split_once('/')?;
         let pods = self.own_pods.borrow();
-        let workload = pods.get(pod).and_then(|end| end.workload()).map_or(name, |it| &it.name);
+        let workload = pods.get(pod).and_then(|end| end.workload()).map_or(name, |workload| &workload.name);
         Some(ContainerIdentity { namespace: namespace.into(), workload: workload.into(), name: name.into() })
     }
 }

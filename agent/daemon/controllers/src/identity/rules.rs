@@ -16,7 +16,9 @@ use weave_proto::peer::labels::{
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
 pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// How many characters of its ID name a container that has no name. Runtimes show as many.
-const SHORT_ID_LEN: usize = 12;
+pub(super) const SHORT_ID_LEN: usize = 12;
+/// The lengths of the groups of digits in a UUID.
+const UUID_GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
 
 /// Why a container has no identity. Network policies isolate it then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -52,20 +54,24 @@ impl LocalContainer {
         name(&self.attached)
     }
 
-    /// Returns the namespace of the project that has built the image, if the container itself names no namespace.
+    /// Returns the namespace of the project that has built the image, if the container itself names no
+    /// namespace.
     pub(crate) fn ignored_project(&self) -> Option<String> {
         let labels = &self.attached.description.as_ref()?.labels;
-        project_namespace(labels).filter(|it| it != DEFAULT_NAMESPACE && named_namespace(labels).is_none())
+        if named_namespace(labels).is_some() {
+            return None;
+        }
+        project_namespace(labels).filter(|project| project != DEFAULT_NAMESPACE)
     }
 
-    /// Returns whether this is an allocation of Nomad whose namespace was not passed. Its ID is a UUID. Nomad names the network
-    /// namespace by that ID, or lets Docker create it.
+    /// Returns whether this is an allocation of Nomad whose namespace was not passed. Its ID is a UUID. Nomad
+    /// names the network namespace by that ID, or lets Docker create it.
     pub(crate) fn lacks_nomad_namespace(&self) -> bool {
         let AttachedContainer { key, port, description, .. } = &self.attached;
-        key.container.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+        key.container.split('-').map(str::len).eq(UUID_GROUPS)
             && (port.netns.ends_with(&key.container) || port.netns.contains("/docker/netns/"))
             && port.pod.is_none()
-            && description.as_ref().is_none_or(|it| named_namespace(&it.labels).is_none())
+            && description.as_ref().is_none_or(|description| named_namespace(&description.labels).is_none())
     }
 }
 
@@ -79,6 +85,7 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
         None => return Err(Unidentified::Unreported),
     };
     let address = ipv4(container.port.address).ok_or(Unidentified::NoIpv4)?;
+
     if let Some((namespace, _)) = pod(container) {
         labels.entry(NAMESPACE_LABEL.to_owned()).or_insert_with(|| namespace.to_owned());
     }
@@ -86,6 +93,7 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
     if !is_valid_namespace(&namespace) {
         return Err(Unidentified::InvalidNamespace);
     }
+
     if is_only_built_by_compose(&labels) {
         labels.retain(|key, _| !key.starts_with(COMPOSE_PREFIX));
     }
@@ -96,7 +104,8 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
     Ok(LabelledContainer { address, namespace, name: name(container), labels })
 }
 
-/// Returns whether the agent has found a container only in the kernel, which does not have the path of its network namespace.
+/// Returns whether the agent has found a container only in the kernel, which does not have the path of its
+/// network namespace.
 pub(super) const fn is_recovered(container: &AttachedContainer) -> bool {
     container.port.netns.is_empty()
 }
@@ -116,7 +125,7 @@ fn name(container: &AttachedContainer) -> String {
         Some(name) if !name.is_empty() => (name, MAX_NAME_LEN),
         Some(_) | None => (container.key.container.as_str(), SHORT_ID_LEN),
     };
-    text.chars().take(max_len).map(|it| if is_name_character(it) { it } else { '-' }).collect()
+    text.chars().take(max_len).map(|c| if is_name_character(c) { c } else { '-' }).collect()
 }
 
 /// Returns the namespace that a container's labels name, if any.
@@ -137,36 +146,41 @@ fn project_namespace(labels: &ContainerLabels) -> Option<String> {
     Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
 }
 
-/// Returns a warning if two projects of Compose are one namespace, because their names differ only in `_` and `-`.
+/// Returns a warning if two projects of Compose are one namespace, because their names differ only in `_` and
+/// `-`.
 pub(super) fn merged_projects_warning<'a>(
-    mut containers: impl Iterator<Item = &'a LabelledContainer>,
+    containers: impl Iterator<Item = &'a LabelledContainer>,
 ) -> Option<String> {
     let mut first_projects = BTreeMap::new();
-    containers.find_map(|LabelledContainer { namespace, labels, .. }| {
-        let project = labels.get(COMPOSE_PROJECT)?;
+    for LabelledContainer { namespace, labels, .. } in containers {
+        let Some(project) = labels.get(COMPOSE_PROJECT) else { continue };
         if project_namespace(labels).as_ref() != Some(namespace) {
-            return None;
+            continue;
         }
 
         let other = *first_projects.entry(namespace).or_insert(project);
-        (other != project).then(|| {
-            format!(
+        if other != project {
+            return Some(format!(
                 "the projects {} and {} of Compose are both the namespace {namespace}, so they share their services and \
                  network policies; rename one of them",
-                other.min(project), other.max(project)
-            )
-        })
-    })
+                other.min(project),
+                other.max(project)
+            ));
+        }
+    }
+    None
 }
 
-/// Returns whether a container has the labels of Compose only from its image. Compose writes its version, the project and the
-/// service into each image that it builds. It gives further labels to the containers that it starts, as podman-compose does.
+/// Returns whether a container has the labels of Compose only from its image. Compose writes its version, the
+/// project and the service into each image that it builds. It gives further labels to the containers that it
+/// starts, as podman-compose does.
 fn is_only_built_by_compose(labels: &ContainerLabels) -> bool {
     let has = |name: &str| labels.contains_key(&format!("{COMPOSE_PREFIX}{name}"));
     has("version") && !has("config-hash") && !has("container-number")
 }
 
-/// Returns whether selectors see a label. Most labels of Compose have paths, or hashes that change with each start.
+/// Returns whether selectors see a label. Most labels of Compose have paths, or hashes that change with each
+/// start.
 fn is_selectable(key: &str, value: &str) -> bool {
     let is_internal = key.starts_with(COMPOSE_PREFIX) && ![COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&key);
     is_valid_label(key, value) && key != NAMESPACE_LABEL && !is_internal

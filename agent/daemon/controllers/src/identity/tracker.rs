@@ -23,7 +23,8 @@ use super::registry::{Identities, LocalContainers};
 use super::rules::{LocalContainer, Unidentified, is_recovered, merged_projects_warning};
 use super::updates::UpdateRequests;
 
-/// How long an identity is pending at most. The time includes the start of the container, which is slow on a busy node.
+/// How long an identity is pending at most. The time includes the start of the container, which is slow on a
+/// busy node.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the ended containers whose descriptions are kept. The flow log takes each at once.
@@ -32,6 +33,7 @@ const MAX_DEPARTED: usize = 64;
 /// When each unreported container stops being pending.
 type Deadlines = BTreeMap<AttachmentKey, Instant>;
 
+/// Derives the identities of this node's containers, and merges them with those that the peers list.
 pub struct IdentityTracker<A, P> {
     pub identities: Identities,
     pub cni: Arc<Cni<A, P>>,
@@ -41,7 +43,8 @@ pub struct IdentityTracker<A, P> {
     pub requests: UpdateRequests,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
     pub label_changes: watch::Receiver<()>,
-    /// The hash of this node's policies, which is in the same listing as its containers. `None` without `--policy-dir`.
+    /// The hash of this node's policies, which is in the same listing as its containers. `None` without
+    /// `--policy-dir`.
     pub policy_hash: watch::Receiver<Option<u64>>,
     /// The TCP port for links, which is also in that listing.
     pub tcp_port: Option<u16>,
@@ -59,7 +62,9 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         loop {
             if has_local_change {
                 let mut local = self.read_containers().await?;
-                local.values().for_each(|container| self.add_dependencies(container));
+                for container in local.values() {
+                    self.add_dependencies(container);
+                }
                 next_deadline = self.mark_pending(&mut local, &mut deadlines);
                 let listing = self.listing(&local);
                 if listed.as_ref() != Some(&listing) {
@@ -72,7 +77,8 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
             self.publish_table().await?;
             self.requests.confirm();
 
-            // In a busy mesh, the last two are always ready. A waiting container comes first. Each round reads the peers' labels.
+            // In a busy mesh, the last two are always ready. A waiting container comes first. Each round
+            // reads the peers' labels.
             has_local_change = tokio::select! {
                 biased;
                 Some(()) = self.requests.accept() => true,
@@ -131,18 +137,21 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         }
     }
 
-    /// Reports the services on which a container depends to DNS, before its identity releases its first query.
+    /// Reports the services on which a container depends to DNS, before its identity releases its first
+    /// query.
     fn add_dependencies(&self, container: &LocalContainer) {
         if let Some(services) = &self.dns_services
             && let Some(description) = &container.attached.description
             && let Ok(identity) = &container.identity
         {
-            compose::dependencies(&description.labels)
-                .for_each(|name| services.add(name, &identity.namespace));
+            for name in compose::dependencies(&description.labels) {
+                services.add(name, &identity.namespace);
+            }
         }
     }
 
-    /// Marks the containers whose descriptions are still expected. Returns when the first of them stops being pending.
+    /// Marks the containers whose descriptions are still expected. Returns when the first of them stops being
+    /// pending.
     fn mark_pending(&self, local: &mut LocalContainers, deadlines: &mut Deadlines) -> Option<Instant> {
         let now = Instant::now();
         let failing = self.identities.failing.borrow();
@@ -161,7 +170,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
     fn listing(&self, local: &LocalContainers) -> NodeLabels {
         let containers = local.values().filter_map(|container| container.identity.clone().ok());
         let snapshot = self.snapshots.borrow();
-        let extra_addresses = snapshot.iter().flat_map(|it| it.extra_addresses.iter().copied());
+        let extra_addresses = snapshot.iter().flat_map(|snapshot| snapshot.extra_addresses.iter().copied());
         NodeLabels {
             policies: *self.policy_hash.borrow(),
             containers: containers.take(MAX_CONTAINERS).collect(),

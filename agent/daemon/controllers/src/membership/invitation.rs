@@ -1,5 +1,5 @@
-//! Creates the command with which another node joins this mesh. `weave token` and `weave invite` print it, and so does the
-//! founder of a mesh that is not locked.
+//! Creates the command with which another node joins this mesh. `weave token` and `weave invite` print it,
+//! and so does the founder of a mesh that is not locked.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -21,6 +21,7 @@ use weave_topology::Target;
 /// Maximum number of addresses in a token. Some of the nodes may be down when it is used.
 const MAX_ADDRESSES: usize = 4;
 
+/// Creates join commands from the present state of the agent.
 #[derive(Debug, Clone)]
 pub struct Inviter {
     pub names: &'static Names,
@@ -38,13 +39,15 @@ pub struct Inviter {
 }
 
 impl Inviter {
-    /// Returns the command. `named` are addresses of this node from the operator. If empty, the routing table decides.
+    /// Returns the command. `named` are addresses of this node from the operator. If empty, the routing table
+    /// decides.
     pub fn command(&self, named: Vec<Target>, invitation: Option<InvitationKeys>) -> Result<String> {
         let status = self.status.borrow().clone();
         let universe = status.ipam.as_ref().and_then(|ipam| ipam.universe);
         let universe = universe.context(
             "this node is not in a mesh yet: see `weave status` for the reason, or run `weave token` on another node",
         )?;
+
         let own = if named.is_empty() { self.own_addresses()? } else { named };
         let peers = addresses(own, &status);
         if peers.is_empty() {
@@ -53,8 +56,10 @@ impl Inviter {
                 "no address of this node is known: give one that other nodes can reach, as in `weave {command} 10.0.0.1`"
             );
         }
+
         let secrets = self.present_secrets()?;
-        // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted pair.
+        // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted
+        // pair.
         let mut values = self.settings.borrow().token_values();
         if !secrets.is_public() && (self.encrypts || status.router.plaintext_peers.is_some()) {
             values.insert(ENCRYPT.name.to_owned(), "true".to_owned());
@@ -65,8 +70,9 @@ impl Inviter {
         if self.is_cluster {
             words.push("--outside-cluster".to_owned());
         }
-        // The command repeats the token's options, so that the operator sees them, and an agent of 0.2.0 gets them.
-        // In a locked mesh, they would stay in the node's start script after `weave set` has changed them.
+        // The command repeats the token's options, so that the operator sees them, and an agent of 0.2.0 gets
+        // them. In a locked mesh, they would stay in the node's start script after `weave set` has changed
+        // them.
         if invitation.is_none() && !options.is_empty() {
             words.push(options.clone());
         }
@@ -82,10 +88,14 @@ impl Inviter {
     }
 
     pub(super) fn present_secrets(&self) -> Result<Secrets> {
-        Ok(self.secret_file.as_deref().map_or_else(|| Ok(self.secrets.clone()), Secrets::from_file)?)
+        match &self.secret_file {
+            Some(path) => Ok(Secrets::from_file(path)?),
+            None => Ok(self.secrets.clone()),
+        }
     }
 
-    /// Returns the addresses at which others reach this node: the one to listen on, else those of its default routes, else all.
+    /// Returns the addresses at which others reach this node: the one to listen on, else those of its default
+    /// routes, else all.
     fn own_addresses(&self) -> Result<Vec<Target>> {
         let mut addresses = match self.host {
             Some(host) if !host.is_unspecified() => vec![host],
@@ -98,18 +108,21 @@ impl Inviter {
         Ok(addresses.into_iter().filter_map(to_target).collect())
     }
 
-    /// Prints the command to standard output once the mesh exists. The command holds a secret, so it must not get into
-    /// the log. The systemd unit discards standard output.
+    /// Prints the command to standard output once the mesh exists. The command holds a secret, so it must not
+    /// get into the log. The systemd unit discards standard output.
     pub async fn announce(mut self) -> Result<()> {
         let is_founded =
             |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
-        if self.status.wait_for(is_founded).await?.membership.as_ref().is_some_and(|it| it.locked) {
+        let is_locked =
+            self.status.wait_for(is_founded).await?.membership.as_ref().is_some_and(|mesh| mesh.locked);
+        if is_locked {
             tracing::info!(
                 "Founded a locked mesh; `weave invite` prints the command that adds a node, and `weave admin backup FILE` saves \
                  the admin key"
             );
             return Ok(());
         }
+
         tracing::info!("Founded a mesh; `weave token` prints the command that adds a node");
         let text = match self.command(Vec::new(), None) {
             Ok(command) => format!(
@@ -125,19 +138,22 @@ impl Inviter {
     }
 }
 
-/// Returns this node's addresses and those of connected peers, and then the TCP targets of this node and of those that it knows.
+/// Returns this node's addresses and those of connected peers, and then the TCP targets of this node and of
+/// those that it knows.
 fn addresses(own: Vec<Target>, status: &Status) -> Vec<Target> {
     let router = &status.router;
     let (named_tcp, own): (Vec<_>, Vec<_>) = own.into_iter().partition(Target::is_tcp);
     let own_tcp = own.iter().filter_map(|target| Some(target.with_tcp_port(router.tcp_port?)));
-    let known = router.targets.iter().filter_map(|it| it.target.parse().ok());
+    let known = router.targets.iter().filter_map(|listed| listed.target.parse().ok());
     let tcp = first_few(named_tcp.into_iter().chain(own_tcp).chain(known.filter(Target::is_tcp)));
+
     let connected = router.connections.iter().filter(|connection| can_be_dialled(connection));
     let others = connected.filter_map(|connection| connection.address.to_string().parse().ok());
     [first_few(own.into_iter().chain(others)), tcp].concat()
 }
 
-/// Returns whether a new node can dial the address of a connection. A peer that has dialled this one through a NAT does not answer.
+/// Returns whether a new node can dial the address of a connection. A peer that has dialled this one through
+/// a NAT does not answer.
 fn can_be_dialled(connection: &ConnectionStatus) -> bool {
     let obstacle = connection.method.as_ref().and_then(|method| method.obstacle);
     let is_direct = obstacle.is_none() || (connection.outbound && obstacle == Some(Obstacle::Nat));
@@ -152,13 +168,19 @@ fn first_few(targets: impl Iterator<Item = Target>) -> Vec<Target> {
 
 /// Returns the source addresses of the default routes of IPv4 and IPv6.
 fn default_route_sources() -> Vec<IpAddr> {
-    // Connecting a UDP socket sends nothing, but selects the route's source address (targets from RFC 5737, RFC 3849).
-    let source = |(from, to): (&str, &str)| {
-        let socket = UdpSocket::bind(from).ok()?;
-        socket.connect(to).ok()?;
-        socket.local_addr().ok().map(|address| address.ip())
-    };
-    [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")].into_iter().filter_map(source).collect()
+    let mut sources = Vec::new();
+    // The destinations are addresses for documentation (RFC 5737, RFC 3849), which take the default route.
+    sources.extend(route_source("0.0.0.0:0", "192.0.2.1:9"));
+    sources.extend(route_source("[::]:0", "[2001:db8::1]:9"));
+    sources
+}
+
+/// Returns the source address of the route to `destination`. Connecting a UDP socket selects it, and sends
+/// nothing.
+fn route_source(unspecified: &str, destination: &str) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(unspecified).ok()?;
+    socket.connect(destination).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 #[cfg(test)]

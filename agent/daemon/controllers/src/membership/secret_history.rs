@@ -48,7 +48,9 @@ pub async fn watch(mut trust: MeshTrust, file: DataFile, notes: Notes) {
             // The file reports its own failure.
             is_saved = file.write_json_async(&history).await.is_ok();
         }
-        notes.set(ProblemKind::RetiredSecret, history.uses_retired().then(|| WARNING.to_owned()));
+
+        let warning = if history.uses_retired() { Some(WARNING.to_owned()) } else { None };
+        notes.set(ProblemKind::RetiredSecret, warning);
         tokio::select! {
             () = trust.changed() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if !is_saved => {}

@@ -11,17 +11,18 @@
 //! | – | yes | given | connect to them |
 //! | – | yes | not given | continue as before; refuse if the store is new, because the secret is then from a copied disk |
 //!
-//! The third row also fits the only node of a mesh that has lost its secret. It keeps its ring, and no peer needs the old
-//! secret: the store never forgets a peer that owns addresses.
+//! The third row also fits the only node of a mesh that has lost its secret. It keeps its ring, and no peer
+//! needs the old secret: the store never forgets a peer that owns addresses.
 //!
-//! Only the node that creates the secret founds a mesh. All other nodes wait until they get addresses from it. Two
-//! nodes with the same secret therefore never found two meshes, in whatever order they start.
+//! Only the node that creates the secret founds a mesh. All other nodes wait until they get addresses from
+//! it. Two nodes with the same secret therefore never found two meshes, in whatever order they start.
 //!
-//! If the kernel still has the tunnel device of another peer, this node has lost its state, and its former mesh still
-//! exists. Then it does not found a mesh, with any kind of secret: both meshes would give out the same addresses.
+//! If the kernel still has the tunnel device of another peer, this node has lost its state, and its former
+//! mesh still exists. Then it does not found a mesh, with any kind of secret: both meshes would give out the
+//! same addresses.
 //!
-//! The secret is saved in the same file as the copy of a Kubernetes cluster's Secret. The file has the form of
-//! `--secret-file` and is watched for changes.
+//! The secret is saved in the same file as the copy of a Kubernetes cluster's Secret. The file has the form
+//! of `--secret-file` and is watched for changes.
 
 mod token;
 
@@ -92,8 +93,8 @@ pub struct TrustPlan {
     pub warning: Option<String>,
 }
 
-/// Decides on the secret and the peers. Changes nothing. `has_lost_state` is true if the kernel has the tunnel device of
-/// another peer.
+/// Decides on the secret and the peers. Changes nothing. `has_lost_state` is true if the kernel has the
+/// tunnel device of another peer.
 pub fn plan(settings: &Settings, loaded: &Loaded, has_lost_state: bool) -> Result<TrustPlan> {
     let mut plan = TrustPlan {
         action: Action::UseConfigured,
@@ -109,6 +110,7 @@ pub fn plan(settings: &Settings, loaded: &Loaded, has_lost_state: bool) -> Resul
         ensure!(!(founds && settings.kubernetes.is_outside()), NO_CLUSTER);
         return Ok(plan);
     }
+
     let file = SECRET.at(&settings.paths.data_dir);
     plan.action = decide(settings.identity.join.clone(), settings, loaded, file.exists(), has_lost_state)?;
     plan.secret_file = Some(file.path().to_owned());
@@ -124,6 +126,7 @@ pub fn plan(settings: &Settings, loaded: &Loaded, has_lost_state: bool) -> Resul
         Action::Resume => plan.targets = loaded.targets.clone().unwrap_or_default(),
         Action::UseConfigured | Action::Found | Action::ConnectToGiven => {}
     }
+
     // A node that knows of other peers waits for addresses from them, so that it never founds a second mesh.
     if !plan.targets.is_empty() || !settings.mesh.peers.is_empty() || has_saved_peers(loaded) {
         plan.init = IpallocInit::Observer;
@@ -161,10 +164,12 @@ impl TrustPlan {
         } else if settings.kubernetes.is_outside() && !mark.exists() {
             mark.write("")?;
         }
+
         match &self.action {
             Action::Join(token) => save_token(settings, store, loaded, token)?,
             Action::Found => {
-                // A stored list of targets, even an empty one, tells the next start that the secret belongs to this store.
+                // A stored list of targets, even an empty one, tells the next start that the secret belongs
+                // to this store.
                 store.commit(vec![StoreOp::Targets(Vec::new())])?;
                 let secret = Zeroizing::new(weave_peer::random_secret());
                 secret_copy::write(&SECRET.at(&settings.paths.data_dir), &secret)?;
@@ -212,6 +217,7 @@ fn decide(
     if universe.is_none() {
         check_init(&settings.ipam.init, founds)?;
     }
+
     // Both joining and founding store a list of targets.
     let is_store_new = universe.is_none() && loaded.targets.is_none();
     Ok(match token {
@@ -240,7 +246,8 @@ pub(crate) fn has_saved_peers(loaded: &Loaded) -> bool {
     loaded.targets.as_ref().is_some_and(|targets| !targets.is_empty()) || !loaded.peers.is_empty()
 }
 
-/// Returns true if a new node with these settings founds a mesh at once. In Kubernetes the API server decides.
+/// Returns true if a new node with these settings founds a mesh at once. In Kubernetes the API server
+/// decides.
 pub(crate) fn founds_alone(settings: &Settings) -> bool {
     let is_alone = match &settings.ipam.init {
         IpallocInit::Consensus(founders) => founders.is_none_or(|founders| founders.get() == 1),

@@ -1,7 +1,7 @@
 //! Warns of peers that differ from this one in a setting that the table compares.
 //!
-//! A difference is normal for a moment, until the listings of a new peer have arrived or files are copied to all nodes. So a
-//! warning needs two checks in a row.
+//! A difference is normal for a moment, until the listings of a new peer have arrived or files are copied to
+//! all nodes. So a warning needs two checks in a row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,12 +33,14 @@ struct Difference {
 }
 
 fn compare(router: &Router) -> Vec<Difference> {
-    let find = |setting: &'static Setting| {
-        let comparison = setting.comparison?;
+    let mut differences = Vec::new();
+    for setting in TABLE {
+        let Some(comparison) = setting.comparison else { continue };
         let own = router.own_setting(comparison.advertised);
-        Some(Difference { setting, comparison, own, peers: router.peers_with_other(comparison.advertised) })
-    };
-    TABLE.iter().filter_map(find).collect()
+        let peers = router.peers_with_other(comparison.advertised);
+        differences.push(Difference { setting, comparison, own, peers });
+    }
+    differences
 }
 
 /// Keeps the warnings up to date. Runs until the agent stops.
@@ -52,25 +54,31 @@ pub async fn watch(
     loop {
         let owners = status.borrow().ipam.as_ref().map_or(0, |ipam| ipam.shares.len());
         weave_os::tick::sleep(CHECK_INTERVAL + INTERVAL_PER_OWNER * owners as u32).await;
+
         for Difference { setting, comparison, own, mut peers } in event_loop.read(compare).await? {
             let resolved = settings.borrow();
-            // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has its own warning.
+            // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has
+            // its own warning.
             if resolved.chosen(setting).source.is_locked_mesh() {
                 peers.clear();
             }
             let found = BTreeSet::from_iter(peers.iter().map(|(peer, value)| format!("{peer} has {value}")));
-            let lasting = &found & &last_found.insert(setting.name, found.clone()).unwrap_or_default();
-            let warning = own.filter(|_| !lasting.is_empty()).map(|own| {
+            let earlier = last_found.insert(setting.name, found.clone()).unwrap_or_default();
+            let lasting = &found & &earlier;
+
+            let mut warning = None;
+            if let Some(own) = own
+                && !lasting.is_empty()
+            {
+                let others = abridged(lasting, MAX_NAMED);
                 let remedy = remedy(&resolved, setting, comparison.placeholder);
-                format!(
-                    "{}: this peer has {own}, {}; {remedy}",
-                    comparison.effect,
-                    abridged(lasting, MAX_NAMED)
-                )
-            });
+                warning = Some(format!("{}: this peer has {own}, {others}; {remedy}", comparison.effect));
+            }
             notes.set(comparison.problem, warning);
         }
-        // Only policies change while the agents run. All other differences begin with a start, which changes the status.
+
+        // Only policies change while the agents run. All other differences begin with a start, which changes
+        // the status.
         let has_policies = settings.borrow().chosen(&POLICY_DIR).value != POLICY_DIR.default;
         if !has_policies && last_found.values().all(BTreeSet::is_empty) {
             status.changed().await?;

@@ -1,7 +1,7 @@
 //! Makes this node follow the settings and policies in the member list.
 //!
-//! [`ListFollower`] passes new policies to the engine. For new settings it restarts the agent, once it has checked that the next
-//! one can start. New containers wait until both are done.
+//! [`ListFollower`] passes new policies to the engine. For new settings it restarts the agent, once it has
+//! checked that the next one can start. New containers wait until both are done.
 
 use std::time::Duration;
 
@@ -24,15 +24,20 @@ use super::start::StartSettings;
 use crate::identity::ContainerUpdates;
 use crate::policy_dir::MeshPolicies;
 
-/// The shortest delay of a restart. The agent passes the list on meanwhile, and finishes the attachments that have begun.
+/// The shortest delay of a restart. The agent passes the list on meanwhile, and finishes the attachments that
+/// have begun.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(300);
-/// Agents restart at random times, so that most links stay. The period has this length for each member, up to the next limit.
+/// Agents restart at random times, so that most links stay. The period has this length for each member, up to
+/// the next limit.
 const SPREAD_PER_MEMBER: Duration = Duration::from_millis(100);
 const MAX_SPREAD_MEMBERS: usize = 100;
+/// The period is divided into one slot per value of a random byte.
+const SPREAD_SLOTS: u32 = 256;
 /// The time until a list is tried again that the node could not apply or save.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Checks whether an agent could start now, and changes nothing. Returns the values of the mesh that it would find in the store.
+/// Checks whether an agent could start now, and changes nothing. Returns the values of the mesh that it would
+/// find in the store.
 pub type StartCheck = fn(Invocation) -> Result<Option<MeshValues>>;
 
 /// The task that applies each new member list.
@@ -61,7 +66,8 @@ enum Progress {
 }
 
 impl ListFollower {
-    /// Holds new containers at once if the mesh is locked. Returns the work, which ends when the agent must restart.
+    /// Holds new containers at once if the mesh is locked. Returns the work, which ends when the agent must
+    /// restart.
     pub fn start(self) -> impl Future<Output = Result<Restart>> {
         if self.start.resolved.settings.is_locked {
             self.applied.hold(Some("the agent waits for the settings of its mesh"));
@@ -102,8 +108,8 @@ impl ListFollower {
         let mut errors = wanted.refusals.clone();
         let mut restart_error = None;
 
-        self.start.failure.take_if(|failure| failure.values != mesh.values);
-        if let Some(failure) = &self.start.failure {
+        self.start.forget_outdated_failure(&mesh.values);
+        if let Some(failure) = self.start.failure() {
             errors.push(format!("the agent has failed with the new values: {}", failure.error));
         } else if self.start.resolved.needs_restart_for(&wanted) {
             let Err(error) = block_in_place(|| self.check_restart(&mesh)) else {
@@ -121,8 +127,10 @@ impl ListFollower {
         }
 
         errors.extend(restart_error.clone());
-        if SharedSettings::parse(&self.start.running).encrypts() {
-            errors.extend(self.tunnel_error.iter().map(|error| format!("encrypt=true: {error}")));
+        if SharedSettings::parse(&self.start.running).encrypts()
+            && let Some(error) = &self.tunnel_error
+        {
+            errors.push(format!("encrypt=true: {error}"));
         }
 
         let is_enforced = self.follow_policies(list, view, wanted.settings.has_mesh_policies, errors).await;
@@ -143,13 +151,13 @@ impl ListFollower {
         let restart = Restart { last_good: self.start.running.clone(), failure: None };
         self.applied.hold(Some(restart::REASON));
         let members = u32::try_from(list.members.len().min(MAX_SPREAD_MEMBERS))?;
-        let share = u32::from(u8::from_ne_bytes(random_bytes()));
-        sleep(MIN_RESTART_DELAY + SPREAD_PER_MEMBER * members * share / 256).await;
+        let slot = u32::from(u8::from_ne_bytes(random_bytes()));
+        sleep(MIN_RESTART_DELAY + SPREAD_PER_MEMBER * members * slot / SPREAD_SLOTS).await;
         Ok(restart)
     }
 
-    /// Passes the policies to the engine, and publishes the result with the `errors` of the settings. Returns false if the
-    /// engine has not confirmed them.
+    /// Passes the policies to the engine, and publishes the result with the `errors` of the settings. Returns
+    /// false if the engine has not confirmed them.
     async fn follow_policies(
         &mut self,
         list: &MemberList,
@@ -162,13 +170,18 @@ impl ListFollower {
             return false;
         }
         let bundle = if has_policies { view.policies.clone() } else { None };
-        errors.extend(block_in_place(|| self.policies.set(bundle)).err());
-        self.applied.hold(if has_policies && (self.engine.is_none() || self.policies.is_missing()) {
+        if let Err(error) = block_in_place(|| self.policies.set(bundle)) {
+            errors.push(error.to_string());
+        }
+
+        let hold_reason = if has_policies && (self.engine.is_none() || self.policies.is_missing()) {
             Some("the agent cannot enforce the policies of the mesh")
+        } else if view.is_comparing && list.locked.value {
+            Some("the agent asks its peers for the settings of the mesh")
         } else {
-            (view.is_comparing && list.locked.value)
-                .then_some("the agent asks its peers for the settings of the mesh")
-        });
+            None
+        };
+        self.applied.hold(hold_reason);
         self.update_warnings(&errors);
 
         // The engine has its own warnings.
@@ -198,13 +211,15 @@ impl ListFollower {
     }
 
     fn update_warnings(&self, errors: &[String]) {
-        let unapplied = (!errors.is_empty()).then(|| {
-            format!(
-                "this node cannot follow the settings of the mesh: {}; remove the cause and restart the agent, or use `weave set` \
-                 on the admin node",
-                errors.join("; ")
-            )
-        });
-        self.notes.set(ProblemKind::UnappliedSettings, unapplied);
+        if errors.is_empty() {
+            return self.notes.set(ProblemKind::UnappliedSettings, None);
+        }
+
+        let warning = format!(
+            "this node cannot follow the settings of the mesh: {}; remove the cause and restart the agent, or use `weave set` \
+             on the admin node",
+            errors.join("; ")
+        );
+        self.notes.set(ProblemKind::UnappliedSettings, Some(warning));
     }
 }

@@ -1,4 +1,5 @@
-//! Publishes the settings of the running agent, and their warnings. Saves the values that the next start expects.
+//! Publishes the settings of the running agent, and their warnings. Saves the values that the next start
+//! expects.
 
 use std::collections::BTreeSet;
 
@@ -72,7 +73,9 @@ impl PublishedSettings {
         warnings.extend(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
         if resolved.settings.network.tcp_port.is_some() && !self.has_tcp_port {
             self.expected.remove(TCP_PORT.name);
-            self.expected.extend(last_port.map(|port| (TCP_PORT.name.to_owned(), port)));
+            if let Some(port) = last_port {
+                self.expected.insert(TCP_PORT.name.to_owned(), port);
+            }
         }
 
         warnings.extend(resolved.ignored_options());
@@ -94,6 +97,7 @@ impl PublishedSettings {
         self.saved.as_ref() == Some(&self.expected)
     }
 
+    /// Publishes the settings and their warnings, and saves the expected values if they have changed.
     pub fn publish(&mut self, resolved: &Resolved, notes: &Notes) {
         let mut warnings = self.warnings(resolved);
         if !self.is_saved() {
@@ -119,14 +123,18 @@ impl PublishedSettings {
     }
 }
 
-/// Returns whether the last run encrypted its packets to all peers that have VXLAN. An agent of 0.2.0 saves no options, so this is the
-/// only sign of its `--encrypt`.
+/// Returns whether the last run encrypted its packets to all peers that have VXLAN. An agent of 0.2.0 saves
+/// no options, so this is the only sign of its `--encrypt`.
 fn was_encrypted(loaded: &Loaded) -> bool {
     let has_vxlan =
         |features: Features| features.has(Features::FASTDP) && !features.has(Features::BEHIND_NAT);
     let peers: BTreeSet<_> =
-        loaded.peers.iter().filter(|it| has_vxlan(it.features)).map(|it| it.name).collect();
-    let mut paths =
-        loaded.paths.iter().filter(|it| peers.contains(&it.peer)).filter_map(|it| it.path).peekable();
+        loaded.peers.iter().filter(|peer| has_vxlan(peer.features)).map(|peer| peer.name).collect();
+    let mut paths = loaded
+        .paths
+        .iter()
+        .filter(|saved| peers.contains(&saved.peer))
+        .filter_map(|saved| saved.path)
+        .peekable();
     paths.peek().is_some() && paths.all(PeerPath::is_encrypted)
 }

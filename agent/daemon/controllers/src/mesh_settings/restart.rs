@@ -1,7 +1,8 @@
 //! Describes a restart in place, with which the agent applies other shared settings.
 //!
-//! The process executes its own program again. So it keeps its ID, its terminal and its unit, and an update on the disk has no
-//! effect. If the new settings make it fail, it restarts once more with the *last good* ones, and reports that.
+//! The process executes its own program again. So it keeps its ID, its terminal and its unit, and an update
+//! on the disk has no effect. If the new settings make it fail, it restarts once more with the *last good*
+//! ones, and reports that.
 
 use std::path::Path;
 
@@ -59,8 +60,13 @@ impl Restart {
     }
 }
 
-/// Sets whether commands and the CNI plugin wait for the next agent. After an error they fail instead, as with a stopped agent.
-pub fn mark(run_dir: &Path, is_restarting: bool) {
-    let marker = run_dir.join(MARKER);
-    let _ = if is_restarting { std::fs::write(marker, "") } else { std::fs::remove_file(marker) };
+/// Makes commands and the CNI plugin wait for the next agent. If the marker cannot be written, they fail
+/// instead, as with a stopped agent.
+pub fn hold_clients(run_dir: &Path) {
+    let _ = std::fs::write(run_dir.join(MARKER), "");
+}
+
+/// Ends the wait that [`hold_clients`] has begun, if any.
+pub fn release_clients(run_dir: &Path) {
+    let _ = std::fs::remove_file(run_dir.join(MARKER));
 }

@@ -1,4 +1,7 @@
-//! Collects the sources of a start's settings from the node's files and its store. Changes nothing.
+//! Resolves the settings with which the agent starts, from its command line, its files and its store.
+//!
+//! The shared settings of a locked mesh can make an agent fail. So each start also knows the *last good*
+//! values, to which it can return. This module only reads.
 
 use std::sync::Arc;
 
@@ -11,59 +14,111 @@ use weave_settings::{Settings, token_options};
 use weave_store::Loaded;
 
 use super::restart::{FailedStart, Fallback, Restart};
+use crate::membership::locked::ListOrigin;
 use crate::membership::trust;
 
 /// The settings of this start.
 pub struct StartSettings {
     pub resolved: Resolved,
-    /// They have the stored values of the mesh, even if the agent has failed with those.
+    /// The inputs of `resolved`. They keep the stored values of the mesh, even while the last good ones
+    /// apply.
     pub sources: Sources,
     /// The values of the mesh with which the agent runs.
     pub(super) running: Values,
-    pub(super) failure: Option<FailedStart>,
-    /// What to do if the agent fails with these settings.
-    pub fallback: Option<Fallback>,
+    recovery: Recovery,
+}
+
+/// How the agent recovers from values of the mesh that make it fail.
+enum Recovery {
+    /// The agent has no other values to return to.
+    Unavailable,
+    /// The agent tries the values of the mesh. If it fails, it restarts with the last good ones.
+    Prepared(Fallback),
+    /// The values of the mesh have failed, so the agent runs with the last good ones.
+    Active(FailedStart),
 }
 
 impl StartSettings {
-    /// `founds` is true if the node founds a locked mesh. `restart` is the restart in place that has begun this run.
-    pub fn new(own: Invocation, loaded: &Loaded, founds: bool, restart: Option<Restart>) -> Result<Self> {
+    /// Resolves the settings. `restart` is the restart in place that has begun this run, if any.
+    ///
+    /// # Errors
+    /// Returns an error if the options of the join token are unreadable, or if the settings contradict each
+    /// other.
+    pub fn new(
+        own: Invocation,
+        loaded: &Loaded,
+        origin: ListOrigin,
+        restart: Option<Restart>,
+    ) -> Result<Self> {
         let token = token_values(&own.settings, loaded).context(
             "cannot use the options of the join token, so start with a new token from `weave token` on another node",
         )?;
         let is_outside = trust::is_outside(&own.settings, loaded);
-        let mesh = if founds { Some(MeshValues::founding(&own)) } else { mesh_values(&own.settings, loaded) };
-        let running = mesh.as_ref().map(|mesh| mesh.values.clone()).unwrap_or_default();
+        let mesh = match origin {
+            ListOrigin::Founded => Some(MeshValues::founding(&own)),
+            ListOrigin::Existing => mesh_values(&own.settings, loaded),
+        };
+
         let sources = Sources { own, token, is_outside, mesh: mesh.clone() };
         let resolved = resolve(&sources)?;
+        let mut start = Self { resolved, sources, running: Values::new(), recovery: Recovery::Unavailable };
+        let Some(mesh) = mesh else { return Ok(start) };
 
-        let mut start = Self { resolved, sources, running, failure: None, fallback: None };
-        if let Some(mesh) = mesh
-            && !loaded.members.lists.lists.is_empty()
-        {
-            start.prepare_fallback(mesh, restart)?;
+        start.running = mesh.values.clone();
+        let has_stored_list = !loaded.members.lists.lists.is_empty();
+        if has_stored_list {
+            start.prepare_recovery(mesh, restart)?;
         }
         Ok(start)
     }
 
-    /// Takes the last good values if the agent has just failed with those of the mesh. Otherwise, notes them for a failure.
-    fn prepare_fallback(&mut self, mesh: MeshValues, restart: Option<Restart>) -> Result<()> {
-        let Restart { last_good, failure } = restart.unwrap_or_else(|| {
-            let mut last_good = mesh.values.clone();
-            last_good.retain(|name, _| Setting::named(name).is_some_and(|it| it.protection.is_some()));
-            Restart { last_good, failure: None }
-        });
+    /// Switches to the last good values if the previous run has failed with those of `mesh`. Otherwise keeps
+    /// them as a fallback.
+    fn prepare_recovery(&mut self, mesh: MeshValues, restart: Option<Restart>) -> Result<()> {
+        let Restart { last_good, failure } = match restart {
+            Some(restart) => restart,
+            None => Restart { last_good: protective_values(&mesh.values), failure: None },
+        };
+        // The values of an unlocked mesh keep their low rank.
         let source = mesh.source.min(Source::LastGood);
-        let safe = self.with_mesh(MeshValues { source, values: last_good.clone(), ..mesh })?;
+        let with_last_good = self.with_mesh(MeshValues { source, values: last_good.clone(), ..mesh })?;
 
-        self.failure = failure.filter(|failure| failure.values == mesh.values);
-        if self.failure.is_some() {
-            self.resolved = safe;
+        if let Some(failure) = failure
+            && failure.values == mesh.values
+        {
+            self.resolved = with_last_good;
             self.running = last_good;
-        } else if self.resolved.needs_restart_for(&safe) {
-            self.fallback = Some(Fallback { tried: mesh.values, last_good });
+            self.recovery = Recovery::Active(failure);
+        } else if self.resolved.needs_restart_for(&with_last_good) {
+            self.recovery = Recovery::Prepared(Fallback { tried: mesh.values, last_good });
         }
         Ok(())
+    }
+
+    /// Takes the values to return to if this start fails. `None` if a restart with them would change nothing.
+    pub fn take_fallback(&mut self) -> Option<Fallback> {
+        match std::mem::replace(&mut self.recovery, Recovery::Unavailable) {
+            Recovery::Prepared(fallback) => Some(fallback),
+            other @ (Recovery::Unavailable | Recovery::Active(_)) => {
+                self.recovery = other;
+                None
+            }
+        }
+    }
+
+    /// Returns the failure because of which the agent runs with the last good values.
+    pub(super) const fn failure(&self) -> Option<&FailedStart> {
+        match &self.recovery {
+            Recovery::Active(failure) => Some(failure),
+            Recovery::Unavailable | Recovery::Prepared(_) => None,
+        }
+    }
+
+    /// Forgets a failure with other values than the mesh's `current` ones, so that these are tried.
+    pub(super) fn forget_outdated_failure(&mut self, current: &Values) {
+        if self.failure().is_some_and(|failure| failure.values != *current) {
+            self.recovery = Recovery::Unavailable;
+        }
     }
 
     /// Returns the settings that this node would have with other values of the mesh.
@@ -72,6 +127,14 @@ impl StartSettings {
     }
 }
 
+/// Returns the values that protect the node, such as `encrypt`. A fallback must not drop them.
+fn protective_values(values: &Values) -> Values {
+    let mut protective = values.clone();
+    protective.retain(|name, _| Setting::named(name).is_some_and(|setting| setting.protection.is_some()));
+    protective
+}
+
+/// Returns the options of this start's join token, or else the saved ones of an earlier token.
 fn token_values(own: &Settings, loaded: &Loaded) -> Result<Values> {
     if own.kubernetes.kubernetes {
         return Ok(Values::new());
@@ -82,13 +145,17 @@ fn token_values(own: &Settings, loaded: &Loaded) -> Result<Values> {
     }
 }
 
+/// Returns the values of the stored member list, or those that an invited node assumes until it has the list.
 fn mesh_values(own: &Settings, loaded: &Loaded) -> Option<MeshValues> {
     if own.option_against_lock().is_some() {
         return None;
     }
+
     let lists = Lists::new(Arc::new(loaded.identity.clone()), loaded.members.lists.clone());
-    match lists.current() {
-        Some(list) => Some(MeshValues::from_list(list, loaded.identity.name())),
-        None => own.identity.join.as_ref()?.invitation.as_ref().map(|_| MeshValues::joining()),
+    if let Some(list) = lists.current() {
+        return Some(MeshValues::from_list(list, loaded.identity.name()));
     }
+
+    let is_invited = own.identity.join.as_ref().is_some_and(|token| token.invitation.is_some());
+    if is_invited { Some(MeshValues::joining()) } else { None }
 }

@@ -15,8 +15,9 @@ use weave_proto::names::{self, Names};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::table::{ENCRYPT, SECOND_NAMES};
 
-/// Time between two checks. The old network creates its devices again after a reboot.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks of the reverse path filters. The old network creates its devices again after a
+/// reboot.
+const FILTER_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two checks of the old network's routes and encryption. Each lists all routes of the node.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 /// The default address of Weave Net's HTTP API.
@@ -24,8 +25,9 @@ const WEAVE_NET_API: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 6784);
 /// How many bytes of Weave Net's status are read. The encryption is in its first lines.
 const MAX_STATUS: u64 = 4096;
 
-/// Checks that the agent may use the `chosen` names of devices and ports. The *usual* names are also those of Weave Net, and the
-/// *second* names let both run on one node. The usual ones are refused while Weave Net runs, or the second bridge exists.
+/// Checks that the agent may use the `chosen` names of devices and ports. The *usual* names are also those of
+/// Weave Net, and the *second* names let both run on one node. The usual ones are refused while Weave Net
+/// runs, or the second bridge exists.
 pub fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
     if chosen.are_second() {
         return Ok(());
@@ -39,7 +41,8 @@ pub fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
     Ok(weave_net::ensure_stopped(data_dir)?)
 }
 
-/// Warns while the migration would cut pods off or end their encryption. `encrypts` is true if this agent does. Never returns.
+/// Warns while the migration would cut pods off or end their encryption. `encrypts` is true if this agent
+/// does. Never returns.
 pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes: Notes) {
     loop {
         if old.kind == OldNetworkKind::Flannel {
@@ -60,52 +63,72 @@ pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes
     }
 }
 
-/// Names a route to Flannel's pods by an unknown device. Nodes drop packets of weave's pods that arrive by such a device.
+/// Names a route to Flannel's pods by an unknown device. Nodes drop packets of weave's pods that arrive by
+/// such a device.
 fn route_warning(old: OldNetwork, names: &Names) -> Option<String> {
     // The reconciler reports it if routes cannot be listed.
     let routes = overlap::find_all(names, old.range).ok()?;
-    routes.into_iter().filter(|route| route.destination.prefix() >= old.range.prefix()).find_map(|route| {
-        let device = route.device.filter(|device| !old.devices().contains(&device.as_str()))?;
-        Some(format!(
-            "Flannel routes {} by {device}, so its pods and those of weave cannot reach each other: give Flannel the backend \
-             vxlan with the device flannel.1 and without DirectRouting",
-            route.destination
-        ))
-    })
+    for route in routes {
+        if route.destination.prefix() >= old.range.prefix()
+            && let Some(device) = route.device
+            && !old.devices().contains(&device.as_str())
+        {
+            return Some(format!(
+                "Flannel routes {} by {device}, so its pods and those of weave cannot reach each other: give Flannel the backend \
+                 vxlan with the device flannel.1 and without DirectRouting",
+                route.destination
+            ));
+        }
+    }
+    None
 }
 
 /// Returns whether the old network is known to encrypt.
 async fn is_encrypted(kind: OldNetworkKind) -> bool {
-    let ask_weave_net = async {
-        let (_, body) = weave_http_client::get(TcpStream::connect(WEAVE_NET_API).await?, "/status").await?;
-        let mut status = String::new();
-        body.take(MAX_STATUS).read_to_string(&mut status).await?;
-        anyhow::Ok(status.contains("Encryption: enabled"))
-    };
     match kind {
         OldNetworkKind::Flannel => own::has_device("flannel-wg"),
         OldNetworkKind::WeaveNet => {
-            matches!(tokio::time::timeout(WATCH_INTERVAL, ask_weave_net).await, Ok(Ok(true)))
+            matches!(tokio::time::timeout(WATCH_INTERVAL, is_weave_net_encrypted()).await, Ok(Ok(true)))
         }
     }
 }
 
-/// Lets packets of weave's pods arrive by the devices of the old network, although the route back uses another one. Never returns.
+/// Reads the encryption from the status text of Weave Net's router.
+async fn is_weave_net_encrypted() -> Result<bool> {
+    let stream = TcpStream::connect(WEAVE_NET_API).await?;
+    let (_, body) = weave_http_client::get(stream, "/status").await?;
+    let mut status = String::new();
+    body.take(MAX_STATUS).read_to_string(&mut status).await?;
+    Ok(status.contains("Encryption: enabled"))
+}
+
+/// Lets packets of weave's pods arrive by the devices of the old network, although the route back uses
+/// another one. Never returns.
 pub async fn keep_reverse_path_loose(old: OldNetwork, proc_sys: PathBuf, notes: Notes) {
     loop {
-        let warning = old.devices().iter().find_map(|device| {
-            // A device that does not exist yet is no fault.
-            let error =
-                loosen(&proc_sys, device).err().filter(|error| error.kind() != io::ErrorKind::NotFound)?;
-            Some(format!("pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"))
-        });
+        let warning = loosen_all(old, &proc_sys);
         notes.set(ProblemKind::OldNetworkFilter, warning);
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(FILTER_INTERVAL).await;
     }
 }
 
-/// Changes a device's reverse path filter from strict (1) to loose (2). The kernel uses the higher of the device's value and
-/// that of `all`.
+/// Loosens the filters of the old network's devices. Stops at the first failure, and returns its warning.
+fn loosen_all(old: OldNetwork, proc_sys: &Path) -> Option<String> {
+    for device in old.devices() {
+        // A device that does not exist yet is no fault.
+        if let Err(error) = loosen(proc_sys, device)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Some(format!(
+                "pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"
+            ));
+        }
+    }
+    None
+}
+
+/// Changes a device's reverse path filter from strict (1) to loose (2). The kernel uses the higher of the
+/// device's value and that of `all`.
 fn loosen(proc_sys: &Path, device: &str) -> io::Result<()> {
     let file = |device| proc_sys.join("net/ipv4/conf").join(device).join("rp_filter");
     let value = fs::read_to_string(file(device))?.max(fs::read_to_string(file("all"))?);

@@ -1,6 +1,8 @@
-//! Warns if a rule of DNAT takes the TCP port for control connections, as when a web server is published on 443.
+//! Warns if a rule of DNAT takes the TCP port for control connections, as when a web server is published on
+//! 443.
 //!
-//! The agent can still listen then, and open connections go on. A node without UDP is cut off only at its next start.
+//! The agent can still listen then, and open connections go on. A node without UDP is cut off only at its
+//! next start.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
@@ -72,7 +74,7 @@ fn diverts(rule: &str, port: u16, own_addresses: &[IpAddr]) -> bool {
     let after_keyword =
         words.iter().skip_while(|word| !["dport", "--dport", "--dports"].contains(word)).skip(1);
     let mut ports = after_keyword.filter(|&&word| word != "{").map_while(|word| word.parse::<u16>().ok());
-    ports.any(|it| it == port) && takes_own_address(&words, own_addresses)
+    ports.any(|diverted| diverted == port) && takes_own_address(&words, own_addresses)
 }
 
 /// Returns whether the rule's destination is an address of this node for which peers have no alternative.

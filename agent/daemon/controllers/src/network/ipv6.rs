@@ -1,7 +1,9 @@
-//! Decides whether this node gives pods IPv6 addresses. If it cannot, the status says why, and IPv4 works as usual.
+//! Decides whether this node gives pods IPv6 addresses. If it cannot, the status says why, and IPv4 works as
+//! usual.
 //!
-//! `node_sync` passes each desired state of the node's network (the *spec*) through `Ipv6Gate::admit`. Pods get the IPv6 range if
-//! the kernel and the MTU allow IPv6, no other route overlaps the range, and the rules of network policies apply to it.
+//! `node_sync` passes each desired state of the node's network (the *spec*) through `Ipv6Gate::admit`. Pods
+//! get the IPv6 range if the kernel and the MTU allow IPv6, no other route overlaps the range, and the rules
+//! of network policies apply to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,15 +19,14 @@ use weave_state_files::data_dir::IPV6_RANGES;
 
 use super::ipv6_history::Ipv6History;
 
+/// Admits the IPv6 range to the spec, and remembers the checks that it has made.
 pub struct Ipv6Gate {
     sysctl_root: PathBuf,
     notes: Notes,
-    /// The range that has passed the check for overlapping routes. It is not checked again, so pods keep it if such a route
-    /// appears.
+    /// The range that has passed the check for overlapping routes. It is not checked again, so pods keep it
+    /// if such a route appears.
     free_range: Option<Ipv6Range>,
-    /// Whether the network policies have accepted `policy_range` since the agent started.
-    are_policies_informed: bool,
-    policy_range: Option<Ipv6Range>,
+    policy_range: PolicyRange,
     /// The last check of the kernel's settings. `None` until a range is wanted.
     kernel_check: Option<KernelCheck>,
     /// A range is wanted, but pods do not get it.
@@ -35,6 +36,15 @@ pub struct Ipv6Gate {
     history: Ipv6History,
     /// Whether a route of another program overlaps each of the other ranges. Each is checked once.
     overlaps: BTreeMap<Cidr, bool>,
+}
+
+/// What the network policies know about the IPv6 range.
+#[derive(PartialEq, Eq)]
+enum PolicyRange {
+    /// They have accepted nothing since the agent started.
+    Unsent,
+    /// They have accepted this range, or that pods have none.
+    Accepted(Option<Ipv6Range>),
 }
 
 struct KernelCheck {
@@ -50,8 +60,7 @@ impl Ipv6Gate {
             history: Ipv6History::load(IPV6_RANGES.at(data_dir).reporting_to(&notes)),
             notes,
             free_range: None,
-            are_policies_informed: false,
-            policy_range: None,
+            policy_range: PolicyRange::Unsent,
             kernel_check: None,
             is_refused: false,
             has_earlier_range: false,
@@ -72,19 +81,24 @@ impl Ipv6Gate {
         {
             refusal = Some(format!("network policies cannot cover them: {error}"));
         }
+
         self.is_refused = refusal.is_some();
         spec.options.ipv6 = if self.is_refused { None } else { wanted };
-        // A refused range gets an `unreachable` route. Otherwise the node's own packets to pods would take its default route,
-        // unencrypted. The range must have passed the check for overlaps, or that route would block another network.
+
+        // A refused range gets an `unreachable` route. Otherwise the node's own packets to pods would take
+        // its default route, unencrypted. The range must have passed the check for overlaps, or that route
+        // would block another network.
         let blocks_range = self.is_refused && self.free_range == wanted && self.accepts_routes();
         let blocked = if blocks_range { wanted } else { None };
         spec.options.unreachable_ipv6 = blocked.map(Cidr::from).into_iter().collect();
+
         let warning = refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}"));
         self.notes.set(ProblemKind::NoIpv6, warning);
         self.notes.show(ProblemKind::Ipv6Mtu, narrow_paths(spec));
     }
 
-    /// Adds unreachable routes for the pods that have another prefix than the `own` one. `of_peers` are the peers' other ranges.
+    /// Adds unreachable routes for the pods that have another prefix than the `own` one. `of_peers` are the
+    /// peers' other ranges.
     pub(crate) fn block_other_ranges(
         &mut self,
         spec: &mut NodeSpec,
@@ -94,8 +108,10 @@ impl Ipv6Gate {
         let own = own.map(Cidr::from);
         self.history.update(own.into_iter().chain(of_peers.iter().copied()), Instant::now());
         self.history.save();
+
         let mut others = self.history.ranges();
-        // Without a prefix, the guard drops all IPv6 packets of pods. So such a node keeps no route for an earlier range.
+        // Without a prefix, the guard drops all IPv6 packets of pods. So such a node keeps no route for an
+        // earlier range.
         others.retain(|range| own.map_or_else(|| of_peers.contains(range), |own| own != *range));
         self.overlaps.retain(|range, _| others.contains(range));
         for range in others {
@@ -113,9 +129,9 @@ impl Ipv6Gate {
         range: Option<Ipv6Range>,
         policies: &PolicyHandle,
     ) -> std::io::Result<()> {
-        if !self.are_policies_informed || self.policy_range != range {
+        if self.policy_range != PolicyRange::Accepted(range) {
             self.has_earlier_range = policies.set_ipv6(range).await?;
-            (self.are_policies_informed, self.policy_range) = (true, range);
+            self.policy_range = PolicyRange::Accepted(range);
         }
         Ok(())
     }
@@ -140,7 +156,8 @@ impl Ipv6Gate {
             || self.kernel_check.as_ref().is_some_and(has_changed)
     }
 
-    /// Returns why pods cannot have this range: a route that overlaps it, or a setting of the kernel. Remembers both checks.
+    /// Returns why pods cannot have this range: a route that overlaps it, or a setting of the kernel.
+    /// Remembers both checks.
     fn check(&mut self, names: &Names, range: Ipv6Range, mtu: u32) -> Option<String> {
         let kernel_obstacle = ipv6::obstacle(&self.sysctl_root, mtu);
         self.kernel_check = Some(KernelCheck { mtu, obstacle: kernel_obstacle.clone() });
@@ -154,7 +171,8 @@ impl Ipv6Gate {
         kernel_obstacle
     }
 
-    /// Returns whether the kernel has IPv6 enabled, whatever the pods' MTU is. Then it can hold an IPv6 route.
+    /// Returns whether the kernel has IPv6 enabled, whatever the pods' MTU is. Then it can hold an IPv6
+    /// route.
     fn accepts_routes(&self) -> bool {
         ipv6::obstacle(&self.sysctl_root, IPV6_MIN_MTU).is_none()
     }

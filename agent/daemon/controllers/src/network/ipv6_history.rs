@@ -1,7 +1,8 @@
 //! Remembers the IPv6 ranges that any node of the mesh has, or has recently had.
 //!
-//! A node carries only its own range. Packets to a pod with another prefix would take the node's default route, unencrypted. So
-//! the node blocks all other ranges of this history. It is saved, because pods send before the agent has a link after its start.
+//! A node carries only its own range. Packets to a pod with another prefix would take the node's default
+//! route, unencrypted. So the node blocks all other ranges of this history. It is saved, because pods send
+//! before the agent has a link after its start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _};
@@ -10,9 +11,11 @@ use std::time::{Duration, Instant};
 use weave_proto::{Cidr, Ipv6Range};
 use weave_state_files::data_dir::DataFile;
 
-/// How long a range is kept after the last node has given it up. Pods that were not recreated still have such addresses.
+/// How long a range is kept after the last node has given it up. Pods that were not recreated still have such
+/// addresses.
 const RANGE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
-/// The most ranges. A change of the prefix needs two, and the limit keeps a faulty member from filling the routing table.
+/// The most ranges. A change of the prefix needs two, and the limit keeps a faulty member from filling the
+/// routing table.
 const MAX_RANGES: usize = 16;
 
 pub(crate) struct Ipv6History {
@@ -36,7 +39,8 @@ impl Ipv6History {
             Ok(())
         });
         let is_intact = read.inspect_err(|error| file.handle_damage(error)).is_ok();
-        Self { file, saved: is_intact.then(|| expiries.keys().copied().collect()), expiries }
+        let saved = if is_intact { Some(expiries.keys().copied().collect()) } else { None };
+        Self { file, expiries, saved }
     }
 
     pub(crate) fn ranges(&self) -> BTreeSet<Cidr> {
@@ -45,8 +49,10 @@ impl Ipv6History {
 
     /// Sets the ranges that nodes have now, and forgets expired ones.
     pub(crate) fn update(&mut self, present: impl Iterator<Item = Cidr>, now: Instant) {
-        let earlier =
-            std::mem::replace(&mut self.expiries, present.take(MAX_RANGES).map(|it| (it, None)).collect());
+        let earlier = std::mem::replace(
+            &mut self.expiries,
+            present.take(MAX_RANGES).map(|range| (range, None)).collect(),
+        );
         for (range, expiry) in earlier {
             let expiry = expiry.unwrap_or(now + RANGE_LIFETIME);
             if expiry > now && self.expiries.len() < MAX_RANGES {
@@ -64,7 +70,7 @@ impl Ipv6History {
     pub(crate) fn save(&mut self) {
         if self.saved != Some(self.ranges()) {
             let text: String = self.expiries.keys().map(|range| format!("{range}\n")).collect();
-            self.saved = self.file.write(text).is_ok().then(|| self.ranges());
+            self.saved = if self.file.write(text).is_ok() { Some(self.ranges()) } else { None };
         }
     }
 }

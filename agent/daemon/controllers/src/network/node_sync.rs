@@ -1,11 +1,13 @@
 //! Turns the router's snapshots into the desired state of the node's network, and reports the node's status.
 //!
-//! A *snapshot* is what the router knows about this node's addresses, its pods, and the paths to peers. This task adds the
-//! operator's settings and the MTU. The result is the *spec*. The *reconciler* (`NodeNetwork`) changes the kernel until it
-//! matches the spec. Its *health* says whether it does, and what is wrong.
+//! A *snapshot* is what the router knows about this node's addresses, its pods, and the paths to peers. This
+//! task adds the operator's settings and the MTU. The result is the *spec*. The *reconciler* (`NodeNetwork`)
+//! changes the kernel until it matches the spec. Its *health* says whether it does, and what is wrong.
 //!
-//! The task applies a new spec after each snapshot. It reports the status when the health changes, and at intervals for the
-//! kernel's counters.
+//! The task applies a new spec after each snapshot. It reports the status when the health changes, and at
+//! intervals for the kernel's counters.
+
+mod counters;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -19,38 +21,40 @@ use weave_cni_server::attachments::{external_ports, translations};
 use weave_event_loop::Input;
 use weave_flow_cache::FlowCache;
 use weave_kernel::names::{self, Mac};
-use weave_node::firewall;
 use weave_node::net::send_rates::SendRates;
-use weave_node::net::{NetError, NodeNetwork, damaged_packets, mtu};
+use weave_node::net::{NodeHealth, NodeNetwork, damaged_packets, mtu};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::{HostOptions, NodeSpec, PeerSpec};
 use weave_paths::{ForwardingTable, PeerRoute, Vtep};
 use weave_proto::local::cni::PodPort;
-use weave_proto::local::status::{NodeStatus, PeerTraffic};
+use weave_proto::local::status::NodeStatus;
 use weave_proto::{Names, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::NodeSnapshot;
 use weave_status::problems::BAD_CHECKSUM;
 use weave_store::Presence;
 
+use self::counters::Counters;
 use super::ipv6::Ipv6Gate;
 use crate::flow_log::FlowLogHandle;
 use crate::identity::Identities;
 
 /// How often the kernel's counters are read. Prometheus usually reads them every 15 s.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
-/// The peers' counters are read every `1 + peers / PEERS_PER_INTERVAL` intervals, because reading those of 5,000 takes a tenth
-/// of a second.
+/// The peers' counters are read every `1 + peers / PEERS_PER_INTERVAL` intervals, because reading those of
+/// 5,000 takes a tenth of a second.
 const PEERS_PER_INTERVAL: usize = 1000;
 
 /// Bytes that an encrypted record adds to a packet, beyond those of VXLAN.
 const ENCRYPTION_OVERHEAD: u32 = weave_dataplane::driver::SLEEVE_EXTRA_OVERHEAD;
 
+/// The task that keeps the node's spec and status up to date.
 pub struct NodeSync {
     pub name: PeerName,
     pub bridge_mac: Mac,
     pub node: NodeNetwork,
-    /// Packets that the flow cache forwards bypass the firewall's counters, so its own counts are added to those.
+    /// Packets that the flow cache forwards bypass the firewall's counters, so its own counts are added to
+    /// those.
     pub flow_cache: FlowCache,
     pub flow_log: FlowLogHandle,
     pub policies: PolicyHandle,
@@ -65,7 +69,8 @@ pub struct NodeSync {
     pub has_tun: bool,
     /// Whether multicast was on in the last run and is off now. Cleared by the first spec.
     pub ends_multicast: bool,
-    /// The options of the last spec. Only `is_hidden`, `translations` and those for IPv6 change while the agent runs.
+    /// The options of the last spec. Only `is_hidden`, `translations` and those for IPv6 change while the
+    /// agent runs.
     pub options: HostOptions,
     pub ipv6: Ipv6Gate,
     /// Kubernetes pods that get an IPv6 address get no IPv4 address.
@@ -83,49 +88,6 @@ pub struct NodeSync {
     pub shutdown: watch::Receiver<bool>,
 }
 
-/// The kernel's counters, as they were last read.
-#[derive(Default)]
-struct Counters {
-    /// What each peer has sent by VXLAN.
-    received: Reading<BTreeMap<PeerName, PeerTraffic>>,
-    intervals_since_received: usize,
-    /// The number of VXLAN packets with a wrong checksum.
-    damaged: u64,
-    drops: Reading<firewall::Counters>,
-    dropped_pods: Reading<firewall::DroppedPods>,
-    send_rates: SendRates,
-    /// The bits per second of the pods that send the most, by their label.
-    top_senders: BTreeMap<String, u64>,
-}
-
-/// The last value that could be read. A counter must not fall to zero after an error, because the next value would then look
-/// like new packets.
-#[derive(Default)]
-struct Reading<T> {
-    value: T,
-    /// Why the last attempt failed.
-    error: Option<NetError>,
-}
-
-impl<T> Reading<T> {
-    fn update(&mut self, result: Result<T, NetError>) {
-        match result {
-            Ok(value) => *self = Self { value, error: None },
-            Err(error) => self.error = Some(error),
-        }
-    }
-}
-
-impl Counters {
-    fn warning(&self) -> Option<String> {
-        let error = [&self.drops.error, &self.dropped_pods.error, &self.received.error]
-            .into_iter()
-            .flatten()
-            .next()?;
-        Some(format!("the counters of packets in the status and the metrics are outdated: {error}"))
-    }
-}
-
 impl NodeSync {
     /// Runs until the agent stops. The kernel's state stays.
     pub async fn run(mut self) {
@@ -140,13 +102,14 @@ impl NodeSync {
                 changed = self.snapshots.changed() => {
                     if changed.is_err() { return }
                     self.apply().await;
-                    // No report is needed here: the health or the bridge changes if the snapshot has an effect.
+                    // No report is needed here: the health or the bridge changes if the snapshot has an
+                    // effect.
                     continue;
                 }
                 Ok(()) = self.hidden.changed() => self.apply().await,
                 Ok(()) = containers.changed() => {
                     let snapshot = self.snapshots.borrow().clone();
-                    if snapshot.and_then(|it| self.translations(&it)) != self.options.translations {
+                    if snapshot.and_then(|snapshot| self.translations(&snapshot)) != self.options.translations {
                         self.apply().await;
                     }
                     continue;
@@ -170,7 +133,8 @@ impl NodeSync {
         }
     }
 
-    /// Reads the counters of VXLAN. In a large mesh, those of the peers are read less often, because new pods wait meanwhile.
+    /// Reads the counters of VXLAN. In a large mesh, those of the peers are read less often, because new pods
+    /// wait meanwhile.
     async fn read_traffic(&mut self, counters: &mut Counters) {
         counters.intervals_since_received += 1;
         let is_due = counters.intervals_since_received > counters.received.value.len() / PEERS_PER_INTERVAL;
@@ -204,10 +168,11 @@ impl NodeSync {
         self.ipv6.admit(&mut spec, wanted_ipv6, &self.policies).await;
         self.ipv6.block_other_ranges(&mut spec, wanted_ipv6, other_ipv6);
         self.options.clone_from(&spec.options);
+
         if self.ends_multicast {
             self.ends_multicast = false;
-            // Apply the spec first: the guard must drop multicast before the network policies stop filtering it.
-            // An error is ignored here, because the status shows it.
+            // Apply the spec first: the guard must drop multicast before the network policies stop filtering
+            // it. An error is ignored here, because the status shows it.
             self.node.set_spec(spec.clone());
             let _ = self.node.wait_applied().await;
         }
@@ -215,8 +180,9 @@ impl NodeSync {
         self.node.set_spec(spec);
     }
 
-    /// Moves the routes from encrypted tunnels to VXLAN, because the tunnels end with the agent. VXLAN may be blocked, but no
-    /// other method works without an agent. Peers that require encryption have no VXLAN address, so their routes stay.
+    /// Moves the routes from encrypted tunnels to VXLAN, because the tunnels end with the agent. VXLAN may be
+    /// blocked, but no other method works without an agent. Peers that require encryption have no VXLAN
+    /// address, so their routes stay.
     async fn leave_packets_to_kernel(&mut self) {
         let Some(snapshot) = self.snapshots.borrow().clone() else { return };
         let mut spec = self.spec(snapshot);
@@ -229,11 +195,15 @@ impl NodeSync {
         }
     }
 
-    /// Returns [`HostOptions::translations`]. A snapshot lacks the newest containers, and the identities lack all at the start.
+    /// Returns [`HostOptions::translations`]. A snapshot lacks the newest containers, and the identities lack
+    /// all at the start.
     fn translations(&self, snapshot: &NodeSnapshot) -> Option<BTreeMap<IpAddr, IpAddr>> {
+        // Kubernetes has no translations.
         self.options.translations.as_ref()?;
         let mut pods = snapshot.pods.clone();
-        pods.extend(self.identities.local().borrow().values().map(|it| it.attached.port.clone()));
+        pods.extend(
+            self.identities.local().borrow().values().map(|container| container.attached.port.clone()),
+        );
         Some(translations(&self.data_dir, &pods))
     }
 
@@ -241,7 +211,8 @@ impl NodeSync {
         let underlay: Vec<IpAddr> = snapshot.table.routes.iter().filter_map(|route| route.underlay).collect();
         let overhead = if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
         let mtu = self.mtu.unwrap_or_else(|| derived_mtu(self.options.names, &underlay) - overhead);
-        let is_listed = |address: &IpAddr| self.options.no_masquerade.iter().any(|it| it.contains(*address));
+        let is_listed =
+            |address: &IpAddr| self.options.no_masquerade.iter().any(|range| range.contains(*address));
         let masqueraded_peers = underlay.iter().map(IpAddr::to_canonical).filter(is_listed).collect();
         let translations = self.translations(&snapshot);
         NodeSpec {
@@ -265,23 +236,34 @@ impl NodeSync {
         }
     }
 
+    /// Raises or clears the problems because of which no pod can start.
+    fn report_refusals(&self, health: &NodeHealth) {
+        let full_bridge = if health.is_bridge_full { Some(names::BRIDGE_FULL.to_owned()) } else { None };
+        self.notes.set(ProblemKind::FullBridge, full_bridge);
+
+        let lacks_ipv6 = self.notes.has(ProblemKind::NoIpv6) || self.notes.has(ProblemKind::Ipv6Services);
+        let text =
+            "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
+        let refusal = if self.is_ipv6_only && lacks_ipv6 { Some(text.to_owned()) } else { None };
+        self.notes.set(ProblemKind::Ipv6Only, refusal);
+    }
+
+    /// Publishes the node's status if it has changed.
     async fn report(&mut self, counters: &mut Counters) {
         // The reconciler applies the newest spec before it answers, so the health below includes that spec.
         counters.drops.update(self.node.counters().await);
         counters.dropped_pods.update(self.node.dropped_pods().await);
         let health = self.node.health();
         self.ipv6.report(&health);
-        self.notes.set(ProblemKind::FullBridge, health.is_bridge_full.then(|| names::BRIDGE_FULL.to_owned()));
-        let lacks_ipv6 = self.notes.has(ProblemKind::NoIpv6) || self.notes.has(ProblemKind::Ipv6Services);
-        let refusal =
-            "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
-        self.notes.set(ProblemKind::Ipv6Only, (self.is_ipv6_only && lacks_ipv6).then(|| refusal.to_owned()));
+        self.report_refusals(&health);
+
         let bridge = self.node.bridge();
         let mut warnings = health.foreign_firewall;
         warnings.extend(health.foreign_routes);
         warnings.extend(self.flow_cache.warning());
         warnings.extend(self.presence.check().err().map(|store_is_gone| store_is_gone.to_string()));
         warnings.extend(counters.warning());
+
         let dropped_pods = &counters.dropped_pods.value;
         let drops =
             counters.drops.value.iter().map(|(reason, count)| (reason.name().to_owned(), count.packets));
@@ -310,6 +292,7 @@ impl NodeSync {
             top_senders: counters.top_senders.clone(),
             vxlan_peers: counters.received.value.clone(),
         };
+
         if *self.status.borrow() != status {
             self.status.send_replace(status);
             // If the queue is full, its inputs cause an update anyway.
@@ -330,10 +313,12 @@ pub(crate) fn pod_label(pod: &PodPort) -> String {
 
 /// Returns how the kernel reaches the peers of the forwarding table.
 fn peers(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec> {
-    // A VTEP is the address at which a peer receives VXLAN. It is accepted if traffic from it need not be encrypted.
+    // A VTEP is the address at which a peer receives VXLAN. It is accepted if traffic from it need not be
+    // encrypted.
     let accepted = table.vteps.iter().filter(|vtep| vtep.is_accepted);
     let mut vteps: BTreeMap<PeerName, &Vtep> = accepted.map(|vtep| (vtep.peer, vtep)).collect();
-    // In a large mesh, most peers get a session only on demand. The kernel is asked once for the MTU towards all of them.
+    // In a large mesh, most peers get a session only on demand. The kernel is asked once for the MTU towards
+    // all of them.
     let on_demand_mtu = LazyCell::new(|| {
         let on_demand = table.routes.iter().filter(|route| route.is_on_demand);
         derived_mtu(names, &on_demand.filter_map(|route| route.underlay).collect::<Vec<_>>())
@@ -344,6 +329,7 @@ fn peers(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec> {
         let mtu = if route.is_on_demand { *on_demand_mtu } else { derived_mtu(names, &[underlay]) };
         Some(mtu - ENCRYPTION_OVERHEAD)
     };
+
     let mut peers = Vec::with_capacity(table.routes.len());
     for route in &table.routes {
         let vtep = vteps.remove(&route.peer);
@@ -356,7 +342,9 @@ fn peers(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec> {
         let ranges = Arc::clone(&route.ranges);
         peers.push(PeerSpec { peer: route.peer, underlay, overlay: route.overlay, ranges, uses_tun, mtu });
     }
-    // The remaining peers have no route. An example is a relay that owns no addresses. Probes must still reach them by VXLAN.
+
+    // The remaining peers have no route. An example is a relay that owns no addresses. Probes must still
+    // reach them by VXLAN.
     for &Vtep { peer, underlay, overlay, .. } in vteps.into_values() {
         let ranges = Arc::default();
         peers.push(PeerSpec { peer, underlay: Some(underlay), overlay, ranges, uses_tun: false, mtu: None });
@@ -372,27 +360,5 @@ fn derived_mtu(names: &Names, towards: &[IpAddr]) -> u32 {
             tracing::warn!(%error, "cannot determine the MTU between the nodes; using that of Ethernet");
             mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use weave_nftables::Count;
-    use weave_node::firewall::DropReason;
-
-    use super::*;
-
-    #[test]
-    fn failed_read_keeps_the_last_counts_and_warns() {
-        let drops =
-            |packets| firewall::Counters::from([(DropReason::ForgedMac, Count { packets, bytes: 0 })]);
-        let mut counters = Counters::default();
-        counters.drops.update(Ok(drops(7)));
-        counters.drops.update(Err(NetError::Firewall("no buffer space".to_owned())));
-        counters.dropped_pods.update(Ok(firewall::DroppedPods::new()));
-        assert_eq!(counters.drops.value, drops(7));
-        assert!(counters.warning().unwrap().ends_with("outdated: no buffer space"));
-        counters.drops.update(Ok(drops(9)));
-        assert_eq!((counters.warning(), counters.drops.value), (None, drops(9)));
     }
 }

@@ -24,7 +24,8 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    /// Returns the objects of the folder, and a node for each peer. A node has only its addresses in the range.
+    /// Returns the objects of the folder, and a node for each peer. A node has only its addresses in the
+    /// range.
     pub(super) fn new(folder: FolderPolicies, me: PeerName, snapshot: Option<&NodeSnapshot>) -> Self {
         let FolderPolicies { policies, namespaces } = folder;
         let container_ranges = Some(BTreeSet::new());
@@ -36,18 +37,18 @@ impl Objects {
             // The agent's own DNS server listens at the node's address.
             objects.cluster.resolvers.extend(snapshot.address);
             objects.cluster.resolvers.insert(weave_proto::ports::DNS_ADDRESS.into());
-            snapshot
-                .address
-                .iter()
-                .chain(&snapshot.extra_addresses)
-                .for_each(|&own| objects.add_node(me, own));
-            snapshot.table.routes.iter().for_each(|route| objects.add_node(route.peer, route.overlay));
+            for &own in snapshot.address.iter().chain(&snapshot.extra_addresses) {
+                objects.add_node(me, own);
+            }
+            for route in &snapshot.table.routes {
+                objects.add_node(route.peer, route.overlay);
+            }
         }
         objects
     }
 
-    /// Adds the ranges and the extra addresses of the peers that list their containers. Any other address in these ranges is
-    /// a container whose labels have not arrived.
+    /// Adds the ranges and the extra addresses of the peers that list their containers. Any other address in
+    /// these ranges is a container whose labels have not arrived.
     pub(super) fn add_labelling_peers(
         &mut self,
         peers: &BTreeMap<PeerName, Vec<IpAddr>>,
@@ -55,9 +56,13 @@ impl Objects {
     ) {
         for route in &snapshot.dual_stack_table().routes {
             if let Some(extra_addresses) = peers.get(&route.peer) {
-                extra_addresses.iter().for_each(|&address| self.add_node(route.peer, address));
+                for &address in extra_addresses {
+                    self.add_node(route.peer, address);
+                }
                 let ranges = self.cluster.container_ranges.get_or_insert_default();
-                route.ranges.iter().for_each(|&range| _ = ranges.insert(range.into()));
+                for &range in route.ranges.iter() {
+                    ranges.insert(range.into());
+                }
             }
         }
     }
@@ -93,8 +98,8 @@ impl Objects {
         }
     }
 
-    /// Adds the pod for a container, and returns its name. If an earlier pod has the container's name, it is `NAME@ADDRESS`.
-    /// The name of a container has no `@`, so no container can take the pod of another.
+    /// Adds the pod for a container, and returns its name. If an earlier pod has the container's name, it is
+    /// `NAME@ADDRESS`. The name of a container has no `@`, so no container can take the pod of another.
     pub(super) fn add_pod(&mut self, peer: PeerName, container: &LabelledContainer) -> ObjectName {
         let LabelledContainer { address, namespace, name, .. } = container;
         let mut unique = ObjectName::new(namespace, name);
@@ -113,7 +118,12 @@ impl Objects {
 
     /// Returns an IPv4 address and, if containers have IPv6, the address that follows from it.
     fn with_twin(&self, address: IpAddr) -> Vec<IpAddr> {
-        let twin = self.ipv6.and_then(|range| range.address(address));
-        [address].into_iter().chain(twin.map(IpAddr::V6)).collect()
+        let mut addresses = vec![address];
+        if let Some(range) = self.ipv6
+            && let Some(twin) = range.address(address)
+        {
+            addresses.push(twin.into());
+        }
+        addresses
     }
 }

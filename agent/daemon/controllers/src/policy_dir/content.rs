@@ -1,7 +1,7 @@
 //! Decides which policies are in force after the folder was read.
 //!
-//! A policy can be absent although nobody wants to remove it. So it stays while its file is a [`Gap`]: being written, unreadable or
-//! empty. Changes of the other files apply meanwhile.
+//! A policy can be absent although nobody wants to remove it. So it stays while its file is a [`Gap`]: being
+//! written, unreadable or empty. Changes of the other files apply meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,8 @@ pub(super) struct FolderPolicies {
 }
 
 impl FolderPolicies {
-    /// Returns the hash by which peers compare their policies. Comments and the names of files do not change it.
+    /// Returns the hash by which peers compare their policies. Comments and the names of files do not change
+    /// it.
     pub(super) fn hash(&self) -> u64 {
         // All keys of the maps are texts, so the conversion cannot fail.
         fnv1a(serde_json::to_vec(self).unwrap_or_default())
@@ -69,7 +70,8 @@ impl Content {
         Ok(Self { folder: folder.to_owned(), is_missing, found, gaps, notes })
     }
 
-    /// Returns the objects that were found, and those of `last` whose file is a gap. With `keeps_all`, no object is removed.
+    /// Returns the objects that were found, and those of `last` whose file is a gap. With `keeps_all`, no
+    /// object is removed.
     pub(super) fn merge(&self, last: &FiledPolicies, keeps_all: bool) -> FiledPolicies {
         let is_kept = |file| keeps_all || self.gaps.keys().any(|gap| self.covers(gap, file));
         let mut merged = self.found.clone();
@@ -77,14 +79,18 @@ impl Content {
             let file = last.policy_files.get(name);
             if !merged.objects.policies.contains_key(name) && is_kept(file) {
                 merged.objects.policies.insert(name.clone(), policy.clone());
-                merged.policy_files.extend(file.map(|file| (name.clone(), file.clone())));
+                if let Some(file) = file {
+                    merged.policy_files.insert(name.clone(), file.clone());
+                }
             }
         }
         for (name, labels) in &last.objects.namespaces {
             let file = last.namespace_files.get(name);
             if !merged.objects.namespaces.contains_key(name) && is_kept(file) {
                 merged.objects.namespaces.insert(name.clone(), labels.clone());
-                merged.namespace_files.extend(file.map(|file| (name.clone(), file.clone())));
+                if let Some(file) = file {
+                    merged.namespace_files.insert(name.clone(), file.clone());
+                }
             }
         }
         merged
@@ -95,7 +101,8 @@ impl Content {
         file.is_none_or(|file| self.folder.join(file).starts_with(gap))
     }
 
-    /// Returns an error for each path that cannot be read. With `may_be_missing`, a missing folder is no error.
+    /// Returns an error for each path that cannot be read. With `may_be_missing`, a missing folder is no
+    /// error.
     pub(super) fn unreadable(&self, may_be_missing: bool) -> Vec<String> {
         let errors = self.gaps.iter().filter_map(|(path, gap)| match gap {
             Gap::Unreadable(_) if self.is_missing && may_be_missing => None,
@@ -119,26 +126,33 @@ impl Content {
                 "the folder {folder} of --policy-dir is missing, so {effect} in force: create it with your policies"
             ));
         }
-        let files = objects.policies.keys().map(|name| policy_files.get(name));
-        let files =
-            BTreeSet::from_iter(files.chain(objects.namespaces.keys().map(|name| namespace_files.get(name))));
-        let gaps = self.gaps.iter().filter_map(|(path, gap)| {
+
+        let mut files = BTreeSet::new();
+        files.extend(objects.policies.keys().map(|name| policy_files.get(name)));
+        files.extend(objects.namespaces.keys().map(|name| namespace_files.get(name)));
+
+        let mut notes = Vec::new();
+        for (path, gap) in &self.gaps {
             let has_objects = files.iter().any(|&file| self.covers(path, file));
             let kept = if has_objects { ". Its last policies stay in force" } else { "" };
             let file = path.display();
             match gap {
-                Gap::BeingWritten => Some(format!("{file}: a program is still writing it{kept}")),
-                Gap::Unreadable(error) => Some(explain_unreadable(path, error) + kept),
-                Gap::NoManifest => has_objects
-                    .then(|| format!("{file}: it has no manifest{kept} until you write or delete it")),
+                Gap::BeingWritten => notes.push(format!("{file}: a program is still writing it{kept}")),
+                Gap::Unreadable(error) => notes.push(explain_unreadable(path, error) + kept),
+                Gap::NoManifest if has_objects => {
+                    notes.push(format!("{file}: it has no manifest{kept} until you write or delete it"))
+                }
+                Gap::NoManifest => {}
             }
-        });
-        let notes = first_of(&Vec::from_iter(gaps.chain(self.notes.iter().cloned())))?;
+        }
+        notes.extend(self.notes.iter().cloned());
+        let notes = first_of(&notes)?;
         Some(format!("not all of --policy-dir is enforced as written: {notes}"))
     }
 }
 
-/// Adds the remedy for a lack of rights. Under systemd, the agent lacks root's right to read the private files of other users.
+/// Adds the remedy for a lack of rights. Under systemd, the agent lacks root's right to read the private
+/// files of other users.
 fn explain_unreadable(path: &Path, error: &str) -> String {
     let path = path.display();
     if error == std::io::Error::from(rustix::io::Errno::ACCESS).to_string() {

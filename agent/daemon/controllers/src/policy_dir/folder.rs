@@ -1,7 +1,7 @@
 //! Reads the folder of policies, and reads it again when a file changes.
 //!
-//! While any manifest has an error, the *last good* policies of the whole folder stay in force. They are saved, so that this also
-//! holds after a restart.
+//! While any manifest has an error, the *last good* policies of the whole folder stay in force. They are
+//! saved, so that this also holds after a restart.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -16,21 +16,34 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DataFile, FOLDER_POLICIES, json};
 
 use super::content::{Content, FiledPolicies, FolderPolicies};
-use super::stamp::{Stamp, stamp};
+use super::stamp::{Stamp, StampError, stamp};
 use super::summary::first_of;
 use super::writers::Writers;
 
-/// The time between two stamps. A change is read when two stamps in a row are equal, so that files that are copied together
-/// apply together.
+/// The time between two stamps. A change is read when two stamps in a row are equal, so that files that are
+/// copied together apply together.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The most stamps in a row on the blocking thread. Each change of threads causes more wake-ups than a stamp.
 const MAX_POLLS: u32 = 5;
-/// How long the content must stay the same before an absent policy is removed. Editors and scripts remove a file before they write
-/// the new one, or write it in several steps.
+/// How long the content must stay the same before an absent policy is removed. Editors and scripts remove a
+/// file before they write the new one, or write it in several steps.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
 
-/// The device, the inode and the time of creation. A new folder can get the inode of a deleted one.
-type FolderId = (u64, u64, Option<SystemTime>);
+/// Identifies a folder.
+#[derive(PartialEq, Eq)]
+struct FolderId {
+    device: u64,
+    inode: u64,
+    /// A new folder can get the inode of a deleted one.
+    created: Option<SystemTime>,
+}
+
+impl FolderId {
+    fn read(path: &Path) -> Option<Self> {
+        let metadata = path.metadata().ok()?;
+        Some(Self { device: metadata.dev(), inode: metadata.ino(), created: metadata.created().ok() })
+    }
+}
 
 /// The folder, and its last good policies.
 pub struct Folder {
@@ -39,7 +52,7 @@ pub struct Folder {
     /// Why that file could not be read, until the status shows it.
     read_error: Option<io::Error>,
     writers: Writers,
-    last_stamp: Result<Stamp, String>,
+    last_stamp: Result<Stamp, StampError>,
     /// Whether `content` belongs to `last_stamp`.
     is_read: bool,
     content: Result<Content, Vec<String>>,
@@ -48,7 +61,8 @@ pub struct Folder {
     in_force: FiledPolicies,
     /// The last folder at `path` in which this run has seen a file.
     last_filled: Option<FolderId>,
-    /// Whether the folder is empty and another one than `last_filled`, such as a mount point. Its files are still to come.
+    /// Whether the folder is empty and another one than `last_filled`, such as a mount point. Its files are
+    /// still to come.
     awaits_files: bool,
     is_saved: bool,
     policies: watch::Sender<FolderPolicies>,
@@ -58,11 +72,14 @@ impl Folder {
     /// Reads the folder. The policies that the last run has saved stand in for what cannot be read.
     ///
     /// # Errors
-    /// Returns the folder's errors if there are no saved policies. A missing folder is no error if the node never had policies.
+    /// Returns the folder's errors if there are no saved policies. A missing folder is no error if the node
+    /// never had policies.
     pub fn open(path: &Path, data_dir: &Path) -> Result<Self> {
-        let (saved_file, mut writers) = (FOLDER_POLICIES.at(data_dir), Writers::default());
+        let saved_file = FOLDER_POLICIES.at(data_dir);
+        let mut writers = Writers::default();
         let last_stamp = stamp(path, &mut writers);
         let content = read(path, &last_stamp);
+
         let (saved, read_error) = match saved_file.read(json::<FiledPolicies>) {
             Ok(saved) => (saved, None),
             Err(error) => (None, Some(error)),
@@ -77,6 +94,7 @@ impl Folder {
                 errors.join("\n")
             );
         }
+
         let saved = saved.unwrap_or_default();
         let in_force = match &content {
             Ok(content) => content.merge(&saved, true),
@@ -102,13 +120,8 @@ impl Folder {
     }
 
     fn check_for_files(&mut self) {
-        let id = self.path.metadata().ok().map(|it| (it.dev(), it.ino(), it.created().ok()));
-        // A new volume has `lost+found`, and a clone begins with `.git`.
-        let is_ignored = |name: &[u8]| name.starts_with(b".") || name == b"lost+found";
-        let is_empty = self
-            .path
-            .read_dir()
-            .is_ok_and(|all| all.flatten().all(|it| is_ignored(it.file_name().as_encoded_bytes())));
+        let id = FolderId::read(&self.path);
+        let is_empty = is_empty(&self.path);
         self.awaits_files = is_empty && id != self.last_filled;
         if !is_empty {
             self.last_filled = id;
@@ -119,7 +132,8 @@ impl Folder {
         self.policies.subscribe()
     }
 
-    /// Saves and publishes the policies after each change, and reports the folder's errors. Runs until the agent stops.
+    /// Saves and publishes the policies after each change, and reports the folder's errors. Runs until the
+    /// agent stops.
     pub(super) async fn watch(
         mut self,
         mesh: watch::Receiver<Option<FolderPolicies>>,
@@ -138,8 +152,11 @@ impl Folder {
                     self.policies.send_replace(objects.clone());
                 }
             }
+
             // While the mesh has policies, another warning advises removing the option.
-            notes.set(ProblemKind::PolicyFiles, self.warning().filter(|_| mesh.borrow().is_none()));
+            let warning = if mesh.borrow().is_none() { self.warning() } else { None };
+            notes.set(ProblemKind::PolicyFiles, warning);
+
             // The end of this task closes the channel, so that the thread does not delay a restart.
             let (_running, stopped) = mpsc::channel();
             self = spawn_blocking(move || {
@@ -164,10 +181,12 @@ impl Folder {
             if content != self.content {
                 self.removal_due = Some(now + REMOVAL_DELAY);
             }
-            (self.content, self.is_read) = (content, true);
+            self.content = content;
+            self.is_read = true;
         } else if self.removal_due.take_if(|due| *due <= now).is_none() {
             return;
         }
+
         self.check_for_files();
         if let Ok(content) = &self.content {
             let merged = content.merge(&self.in_force, self.removal_due.is_some() || self.awaits_files);
@@ -219,8 +238,19 @@ impl Folder {
     }
 }
 
-fn read(path: &Path, stamp: &Result<Stamp, String>) -> Result<Content, Vec<String>> {
-    Content::read(path, &stamp.as_ref().map_err(|error| vec![error.clone()])?.being_written)
+fn read(path: &Path, stamp: &Result<Stamp, StampError>) -> Result<Content, Vec<String>> {
+    match stamp {
+        Ok(stamp) => Content::read(path, &stamp.being_written),
+        Err(error) => Err(vec![error.to_string()]),
+    }
+}
+
+/// Returns whether a folder has none of the operator's files. A new volume has `lost+found`, and a clone
+/// begins with `.git`.
+fn is_empty(folder: &Path) -> bool {
+    let Ok(entries) = folder.read_dir() else { return false };
+    let mut names = entries.flatten().map(|entry| entry.file_name());
+    names.all(|name| name.as_encoded_bytes().starts_with(b".") || name == "lost+found")
 }
 
 #[cfg(test)]

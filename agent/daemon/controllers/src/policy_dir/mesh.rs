@@ -14,14 +14,22 @@ use super::summary::first_of;
 /// How long new containers wait for the policies that a list names. The only node that has them may be off.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// This release cannot read the policies of the mesh.
+#[derive(Debug, thiserror::Error)]
+#[error("the last good policies stay in force until this agent is updated: {errors}")]
+pub struct UnreadableBundle {
+    /// The first errors of the manifests.
+    errors: String,
+}
+
 /// The last good policies of the mesh.
 pub struct MeshPolicies {
     /// The bundle from which they were read.
     bundle: Option<Arc<PolicyBundle>>,
     /// `None` while the mesh has none for this node.
     policies: watch::Sender<Option<FolderPolicies>>,
-    /// The file of a folder's last good policies, unless the node has a folder. By it, a later start without policies knows that it
-    /// must remove their rules, also that of an older release.
+    /// The file of a folder's last good policies, unless the node has a folder. By it, a later start without
+    /// policies knows that it must remove their rules, also that of an older release.
     saved_file: Option<DataFile>,
     is_saved: bool,
     awaited_since: Option<Instant>,
@@ -30,7 +38,10 @@ pub struct MeshPolicies {
 impl MeshPolicies {
     /// Begins with the stored bundle. If that is unreadable, the saved policies stand in.
     pub fn open(saved_file: Option<DataFile>, bundle: Option<Arc<PolicyBundle>>) -> Self {
-        let saved = saved_file.as_ref().filter(|_| bundle.is_some()).and_then(|file| file.load(json));
+        let saved = match &saved_file {
+            Some(file) if bundle.is_some() => file.load(json),
+            Some(_) | None => None,
+        };
         let mut opened = Self {
             bundle: None,
             policies: watch::Sender::new(saved),
@@ -56,7 +67,10 @@ impl MeshPolicies {
         if self.awaited_since.get_or_insert_with(Instant::now).elapsed() < ARRIVAL_TIMEOUT {
             return false;
         }
-        if let Some(file) = self.saved_file.as_ref().filter(|_| has_joined_before && self.is_missing()) {
+        if has_joined_before
+            && self.is_missing()
+            && let Some(file) = &self.saved_file
+        {
             self.policies.send_replace(Some(file.load(json).unwrap_or_default()));
         }
         has_joined_before || !self.is_missing()
@@ -70,7 +84,7 @@ impl MeshPolicies {
     ///
     /// # Errors
     /// Returns an error, and changes nothing, if the bundle is unreadable for this release.
-    pub fn set(&mut self, bundle: Option<Arc<PolicyBundle>>) -> Result<(), String> {
+    pub fn set(&mut self, bundle: Option<Arc<PolicyBundle>>) -> Result<(), UnreadableBundle> {
         self.awaited_since = None;
         if bundle.is_none() || bundle != self.bundle {
             let policies = bundle.as_deref().map(read).transpose()?;
@@ -92,16 +106,17 @@ impl MeshPolicies {
     /// Writes or removes the file, and returns whether that has worked. The status shows a failed write.
     fn save(&self, policies: Option<&FolderPolicies>) -> bool {
         let Some(file) = &self.saved_file else { return true };
-        policies.map_or_else(|| file.remove(), |it| file.write_json(it).map(drop)).is_ok()
+        match policies {
+            Some(policies) => file.write_json(policies).is_ok(),
+            None => file.remove().is_ok(),
+        }
     }
 }
 
-fn read(bundle: &PolicyBundle) -> Result<FolderPolicies, String> {
+fn read(bundle: &PolicyBundle) -> Result<FolderPolicies, UnreadableBundle> {
     let Manifests { cluster, errors, .. } = Manifests::parse_all(&bundle.files);
     match first_of(&errors) {
-        Some(errors) => {
-            Err(format!("the last good policies stay in force until this agent is updated: {errors}"))
-        }
+        Some(errors) => Err(UnreadableBundle { errors }),
         None => Ok(FolderPolicies { policies: cluster.policies, namespaces: cluster.namespaces }),
     }
 }

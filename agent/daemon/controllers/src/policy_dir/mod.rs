@@ -8,7 +8,8 @@
 //!   event loop ────── other nodes' containers ┘
 //! ```
 //!
-//! Each container becomes a pod. The engine isolates a container until it gets the pod for it. Its packets wait meanwhile.
+//! Each container becomes a pod. The engine isolates a container until it gets the pod for it. Its packets
+//! wait meanwhile.
 
 mod cluster;
 mod content;
@@ -26,7 +27,7 @@ mod tests;
 mod warnings;
 mod writers;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_node::policy::{PacketHold, PolicyHandle};
 use weave_proto::PeerName;
+use weave_proto::identity::IdentityTable;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 use weave_state_files::data_dir::DataFile;
@@ -50,8 +52,8 @@ pub use self::folder::Folder;
 pub use self::mesh::MeshPolicies;
 use crate::identity::{Identities, UpdateRequests};
 
-/// How long the first packets of a container wait for its labels to reach the policies of other nodes. The router sends this
-/// node's listing at most every 100 ms.
+/// How long the first packets of a container wait for its labels to reach the policies of other nodes. The
+/// router sends this node's listing at most every 100 ms.
 const GOSSIP_DELAY: Duration = Duration::from_millis(120);
 
 /// The task that keeps the engine's objects up to date.
@@ -71,6 +73,25 @@ pub struct PolicyDir<A, P> {
     pub references_file: DataFile,
     pub resolv_conf: PathBuf,
     pub notes: Notes,
+}
+
+/// What the router knows about the other nodes, at one moment. With separate readings, the containers of a
+/// new peer could count as ones without labels.
+struct MeshSnapshot {
+    /// The peers that list their containers, each with its extra addresses.
+    peers: BTreeMap<PeerName, Vec<IpAddr>>,
+    identities: IdentityTable,
+    host_names: node_names::HostNames,
+}
+
+impl MeshSnapshot {
+    fn read(router: &Router) -> Self {
+        Self {
+            peers: router.labelling_peers(),
+            identities: router.remote_identities(),
+            host_names: node_names::read(router),
+        }
+    }
 }
 
 /// The two sources of policies.
@@ -113,19 +134,22 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
     fn publish_hash(&self, policies: Option<&FolderPolicies>) {
         let hash = policies.map(FolderPolicies::hash);
         if *self.policy_hash.borrow() != hash {
-            let names = policies.into_iter().flat_map(|it| it.policies.keys());
+            let names = policies.into_iter().flat_map(|folder| folder.policies.keys());
             self.identities
                 .policy_namespaces
-                .send_replace(names.map(|it| String::from(&*it.namespace)).collect());
+                .send_replace(names.map(|name| String::from(&*name.namespace)).collect());
         }
         self.policy_hash.send_if_modified(|published| std::mem::replace(published, hash) != hash);
     }
 
     async fn run(self, folder: Option<Folder>, mut policies: PolicySources) -> Result<()> {
-        let (cni, notes) = (Arc::clone(&self.cni), self.notes.clone());
+        // `update_engine` consumes `self`, so the other watches get their own handles.
+        let cni = Arc::clone(&self.cni);
+        let notes = self.notes.clone();
         let folder = folder.map(|folder| folder.watch(policies.mesh.clone(), &notes));
         let local = self.identities.local();
-        let (resolv_conf, engine) = (self.resolv_conf.clone(), self.engine.clone());
+        let resolv_conf = self.resolv_conf.clone();
+        let engine = self.engine.clone();
         let identities = self.identities.clone();
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
         let engine_changed = Notify::new();
@@ -133,6 +157,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let references_file = self.references_file.clone();
         let me = self.me;
         let event_loop = self.event_loop.clone();
+
         let older = watch::Sender::default();
         let inputs =
             references::Inputs { engine: &engine, older: older.subscribe(), changed: &engine_changed };
@@ -156,35 +181,37 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
     ) -> Result<()> {
         // Rules without this node's containers would isolate them all.
         self.identities.table().wait_for(|table| !table.is_starting).await?;
-        let (mut local, hold) = (self.identities.local(), PacketHold::default());
+
+        let mut local = self.identities.local();
+        let hold = PacketHold::default();
         loop {
             let folder = policies.current();
             self.publish_hash(folder.as_ref());
             let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
-            // Both are of the same moment. Otherwise, the containers of a new peer could count as ones without labels.
-            let read = |router: &Router| {
-                (router.labelling_peers(), router.remote_identities(), node_names::read(router))
-            };
-            let (peers, identities, host_names) = self.event_loop.read(read).await?;
+            let MeshSnapshot { peers, identities, host_names } =
+                self.event_loop.read(MeshSnapshot::read).await?;
+
             let mut objects = Objects::new(folder.unwrap_or_default(), self.me, snapshot.as_ref());
             if let Some(snapshot) = &snapshot {
                 objects.add_labelling_peers(&peers, snapshot);
             }
             objects.name_nodes(host_names);
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
-            local.borrow_and_update().values().for_each(|container| objects.add_local(container));
-            identities.remote().for_each(|(peer, container)| drop(objects.add_pod(peer, container)));
+            for container in local.borrow_and_update().values() {
+                objects.add_local(container);
+            }
+            for (peer, container) in identities.remote() {
+                objects.add_pod(peer, container);
+            }
             if objects.cluster.policies.is_empty() {
                 objects.pending.clear();
             }
+
             // The engine itself reports an error in the status.
             let result = self.engine.set_containers(objects.cluster, objects.names).await;
-            self.hold_packets(
-                &hold,
-                &objects.pending,
-                if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY },
-            );
+            let delay = if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY };
+            self.hold_packets(&hold, &objects.pending, delay);
             self.requests.answer(&result);
             if snapshot.is_some() {
                 engine_changed.notify_one();

@@ -1,6 +1,7 @@
 //! Warns of agents before 0.5.0 while a policy selects nodes by their labels, which these agents ignore.
 //!
-//! `weave policy apply` checks this once. No command runs when a directory changes, or when such an agent joins later.
+//! `weave policy apply` checks this once. No command runs when a directory changes, or when such an agent
+//! joins later.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,6 +23,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECKS_PER_ROUND: usize = 120;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PARALLEL_QUERIES: usize = 16;
+
+/// What a peer has answered about the version of its agent.
+enum AgentVersion {
+    Current,
+    /// The agent ignores the labels of nodes.
+    Older,
+    /// The peer has not answered.
+    Unknown,
+}
 
 /// Keeps the host names of the older agents in `names`, and notifies `changed`. Never returns.
 pub(super) async fn watch(
@@ -52,8 +62,8 @@ fn selects_nodes(compiler: &Compiler) -> bool {
     compiler.cluster().policies.values().any(|policy| policy.older_agent_effect().is_some())
 }
 
-/// Returns the host names of the older agents that enforce policies. Skips the peers in `current`, and adds to them.
-/// A peer in `known_older` stays there while it does not answer.
+/// Returns the host names of the older agents that enforce policies. Skips the peers in `current`, and adds
+/// to them. A peer in `known_older` stays there while it does not answer.
 async fn find_older(
     event_loop: &EventLoopHandle,
     current: &mut BTreeSet<PeerName>,
@@ -62,17 +72,21 @@ async fn find_older(
     let mut peers = event_loop.read(enforcing_peers).await.unwrap_or_default();
     peers.retain(|(peer, _)| !current.contains(peer));
     let mut answers = stream::iter(peers)
-        .map(|(peer, name)| async move { (peer, name, is_older(event_loop, peer).await) })
+        .map(|(peer, name)| async move { (peer, name, ask_version(event_loop, peer).await) })
         .buffered(MAX_PARALLEL_QUERIES);
 
     let before = std::mem::take(known_older);
     let mut older = Vec::new();
     while let Some((peer, name, answer)) = answers.next().await {
-        if answer == Some(false) {
-            current.insert(peer);
-        } else if answer == Some(true) || before.contains(&peer) {
-            known_older.insert(peer);
-            older.push(name);
+        match answer {
+            AgentVersion::Current => {
+                current.insert(peer);
+            }
+            AgentVersion::Unknown if !before.contains(&peer) => {}
+            AgentVersion::Older | AgentVersion::Unknown => {
+                known_older.insert(peer);
+                older.push(name);
+            }
         }
     }
     older
@@ -84,12 +98,15 @@ fn enforcing_peers(router: &Router) -> Vec<(PeerName, String)> {
     peers.map(|(peer, name)| (peer, name.to_string())).collect()
 }
 
-/// Returns `None` if the peer does not answer.
-async fn is_older(event_loop: &EventLoopHandle, peer: PeerName) -> Option<bool> {
+async fn ask_version(event_loop: &EventLoopHandle, peer: PeerName) -> AgentVersion {
     match event_loop.ask(peer, &Query::Version {}, QUERY_TIMEOUT).await {
-        Ok(text) => Some(ignores_node_labels(&serde_json::from_str::<String>(&text).ok()?)),
-        Err(failure) if failure.code == FailureCode::Unsupported => Some(true),
-        Err(_) => None,
+        Ok(text) => match serde_json::from_str::<String>(&text) {
+            Ok(version) if ignores_node_labels(&version) => AgentVersion::Older,
+            Ok(_) => AgentVersion::Current,
+            Err(_) => AgentVersion::Unknown,
+        },
+        Err(failure) if failure.code == FailureCode::Unsupported => AgentVersion::Older,
+        Err(_) => AgentVersion::Unknown,
     }
 }
 

@@ -1,5 +1,5 @@
-//! Warns of containers that have policies and also another network. No policy sees their packets in that network.
-//! The host's network counts, too, if Docker sends a container's DNS queries from there.
+//! Warns of containers that have policies and also another network. No policy sees their packets in that
+//! network. The host's network counts, too, if Docker sends a container's DNS queries from there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +18,8 @@ use weave_status::answers::policies::PublishedPort;
 use super::summary::first_of;
 use crate::identity::Identities;
 
-/// The time between two checks. A running container can join a network at any time, and the agent gets no event for that.
+/// The time between two checks. A running container can join a network at any time, and the agent gets no
+/// event for that.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the warning up to date. Never returns.
@@ -35,18 +36,20 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
         let Restricted { closed, confined } = restricted.unwrap_or_default();
 
         notes.set(ProblemKind::ExposedContainers, warning(cni, &closed, Direction::Ingress).await);
-        let warning = warning(cni, &confined, Direction::Egress).await;
-        let warnings = Vec::from_iter(warning.into_iter().chain(dns_warning(identities, &confined)));
-        notes.set(ProblemKind::UnconfinedContainers, (!warnings.is_empty()).then(|| warnings.join("; ")));
+
+        let mut warnings = Vec::from_iter(warning(cni, &confined, Direction::Egress).await);
+        warnings.extend(dns_warning(identities, &confined));
+        let text = if warnings.is_empty() { None } else { Some(warnings.join("; ")) };
+        notes.set(ProblemKind::UnconfinedContainers, text);
     }
 }
 
 fn dns_warning(identities: &Identities, confined: &BTreeMap<String, Bypass>) -> Option<String> {
     let local = identities.local();
     let local = local.borrow();
-    let through_host = local.values().filter(|it| identities.resolves_through_host(it));
-    let names = through_host.filter_map(|it| confined.get(&it.attached.port.host_interface));
-    let names = first_of(&Vec::from_iter(names.map(|it| it.container.to_string())))?;
+    let through_host = local.values().filter(|container| identities.resolves_through_host(container));
+    let names = through_host.filter_map(|container| confined.get(&container.attached.port.host_interface));
+    let names = first_of(&Vec::from_iter(names.map(|bypass| bypass.container.to_string())))?;
     Some(format!(
         "Docker may send the DNS queries of {names} from the host, where no network policy sees them; start these containers \
          with `--dns {DNS_ADDRESS}`, or with `dns:` in Compose, and allow that server in their policies"
@@ -111,7 +114,7 @@ fn ingress_bypass(cluster: &ClusterState, pod: &Pod, published: &BTreeSet<Publis
     ports.retain(|port| restricts_port(cluster, pod, port.protocol, port.in_container));
 
     let policies = cluster.policies_of(pod, Direction::Ingress);
-    let is_private = policies.iter().any(|it| it.tier == Tier::NetworkPolicy)
+    let is_private = policies.iter().any(|policy| policy.tier == Tier::NetworkPolicy)
         && !policies.iter().copied().any(admits_anyone);
     // Without published ports, another interface belongs to a network in which any port is open.
     let is_denied_elsewhere = published.is_empty() && ingress_denials(&policies).next().is_some();
@@ -142,6 +145,7 @@ async fn warning<A: AddressAllocator, P: PortManager>(
             return Some(format!("cannot check whether containers bypass network policies: {error}"));
         }
     };
+
     let mut described = Vec::new();
     for (host_interface, bypass) in confined {
         let others = interfaces.remove(host_interface).unwrap_or_default();
@@ -149,13 +153,16 @@ async fn warning<A: AddressAllocator, P: PortManager>(
             continue;
         }
         let mut text = format!("{} by {}", bypass.container, others.join(", "));
-        let ports =
-            bypass.ports.iter().map(|it| format!("{} {}:{}", it.protocol, it.on_node, it.in_container));
+        let ports = bypass
+            .ports
+            .iter()
+            .map(|port| format!("{} {}:{}", port.protocol, port.on_node, port.in_container));
         if let Some(ports) = first_of(&Vec::from_iter(ports)) {
             text = format!("{text} (published: {ports})");
         }
         described.push(text);
     }
+
     let containers = described.join("; ");
     if containers.is_empty() {
         return None;

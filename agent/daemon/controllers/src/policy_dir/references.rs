@@ -1,6 +1,7 @@
 //! Warns of policies whose nodes, addresses or containers have gone or changed hands.
 //!
-//! A policy does not say whom its author meant. So each node remembers what it referred to at first, until the policy is edited.
+//! A policy does not say whom its author meant. So each node remembers what it referred to at first, until
+//! the policy is edited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,7 +23,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a check is so many times as long as the check. That bounds the load in a large mesh.
 const PAUSE_FACTOR: u32 = 20;
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-/// Above so many workloads of one policy, those that do not run are forgotten. Many containers have random names.
+/// Above so many workloads of one policy, those that do not run are forgotten. Many containers have random
+/// names.
 const MAX_WORKLOADS: usize = 256;
 
 /// What a check reads.
@@ -43,6 +45,7 @@ pub(super) async fn watch(inputs: Inputs<'_>, own_node: &str, file: DataFile, no
         if saved == references {
             changed.notified().await;
         }
+
         let cluster = engine.read(|compiler| compiler.cluster().clone()).await.unwrap_or_default();
         let began = Instant::now();
         // The engine has no nodes while it stops.
@@ -56,6 +59,7 @@ pub(super) async fn watch(inputs: Inputs<'_>, own_node: &str, file: DataFile, no
                 .map(|text| format!("{text}: see docs/tasks/container-policies.md#outdated-policies"));
             notes.set(ProblemKind::PolicyReferences, warning);
         }
+
         let pause = (began.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
         // The file reports a failed write in the status.
         if saved != references && file.write_json_async(&references).await.is_ok() {
@@ -73,7 +77,8 @@ struct PolicyReferences {
     policy: Option<Policy>,
     /// Who first had each address that the policy names.
     holders: BTreeMap<IpAddr, Holder>,
-    /// The workloads that the policy has selected, each with the namespaces in which an unselected namesake ran at the same time.
+    /// The workloads that the policy has selected, each with the namespaces in which an unselected namesake
+    /// ran at the same time.
     workloads: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -126,15 +131,17 @@ impl PolicyReferences {
                 addresses.extend(block.single_addresses());
             }
         }
+
         let mut problems = Vec::new();
         for address in addresses {
             let end = cluster.endpoint(address);
             let workload = end.pod.map(Pod::to_string);
-            if let Some(holder) =
-                end.node.map(Holder::from).or_else(|| workload.clone().map(Holder::Workload))
-            {
-                self.holders.entry(address).or_insert(holder);
+            if let Some(node) = end.node {
+                self.holders.entry(address).or_insert_with(|| Holder::from(node));
+            } else if let Some(workload) = &workload {
+                self.holders.entry(address).or_insert_with(|| Holder::Workload(workload.clone()));
             }
+
             let (former, has_lost_it) = match self.holders.get(&address) {
                 None => continue,
                 Some(Holder::Node { peer, host_name }) => {
@@ -164,10 +171,12 @@ impl PolicyReferences {
         for &name in &running {
             self.workloads.entry(name.to_owned()).or_default();
         }
+
         let mut problems = Vec::new();
         for pod in others {
             let Some(namesakes) = self.workloads.get_mut(pod.workload.as_str()) else { continue };
-            // While the application runs, a namesake in another project is no part of it. A container without labels is in `default`.
+            // While the application runs, a namesake in another project is no part of it. A container without
+            // labels is in `default`.
             let is_of_other_project = !running.is_empty()
                 && ![policy.namespace.as_str(), "default"].contains(&pod.namespace.as_str());
             if is_of_other_project || running.contains(pod.workload.as_str()) {
@@ -202,7 +211,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the problems after each step. A step lists the running containers as `NAMESPACE/NAME@LAST-BYTE`.
+    /// Returns the problems after each step. A step lists the running containers as
+    /// `NAMESPACE/NAME@LAST-BYTE`.
     fn problems_after(steps: &[&str]) -> Vec<String> {
         let rule = json!({"from": [{"ipBlock": {"cidr": "10.32.0.9/32"}}]});
         let object = json!({"metadata": {"name": "p", "namespace": "shop"}, "spec": {"ingress": [rule]}});

@@ -1,6 +1,7 @@
 //! Takes a *stamp* of the folder of policies, which changes with any manifest in it.
 //!
-//! Unlike inotify alone, polling also follows symbolic links and replaced folders, with which tools deploy files.
+//! Unlike inotify alone, polling also follows symbolic links and replaced folders, with which tools deploy
+//! files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,21 +23,34 @@ pub(super) struct Stamp {
     pub(super) being_written: BTreeSet<PathBuf>,
 }
 
+/// Why the folder must not be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum StampError {
+    #[error("{0}: it is neither a file nor a folder")]
+    WrongFileType(PathBuf),
+    #[error("{0}: it has more than {MAX_ENTRIES} files and folders")]
+    TooManyEntries(PathBuf),
+}
+
 /// Returns the stamp of a folder, or why it must not be read.
-pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, String> {
-    let (mut hasher, mut visited, mut being_written) =
-        (DefaultHasher::new(), BTreeSet::new(), BTreeSet::new());
+pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, StampError> {
+    let mut hasher = DefaultHasher::new();
+    let mut visited = BTreeSet::new();
+    let mut being_written = BTreeSet::new();
     let mut waiting = vec![folder.to_owned()];
     writers.update();
+
     while let Some(path) = waiting.pop() {
         path.hash(&mut hasher);
         let is_top = path == folder;
         if !is_top && is_hidden(&path) {
             continue;
         }
+
         // The reader of manifests reports what is missing or unreadable.
         let Ok(file) = fs::metadata(&path) else { continue };
         (file.ino(), file.mode(), file.uid()).hash(&mut hasher);
+
         // Links can form a cycle.
         let is_new = visited.insert((file.dev(), file.ino()));
         if file.is_dir() && is_new {
@@ -50,10 +64,11 @@ pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, Strin
                 (file.len(), file.ctime(), file.ctime_nsec()).hash(&mut hasher);
             }
         } else if is_top {
-            return Err(format!("{}: it is neither a file nor a folder", folder.display()));
+            return Err(StampError::WrongFileType(folder.to_owned()));
         }
+
         if visited.len() + waiting.len() > MAX_ENTRIES {
-            return Err(format!("{}: it has more than {MAX_ENTRIES} files and folders", folder.display()));
+            return Err(StampError::TooManyEntries(folder.to_owned()));
         }
     }
     Ok(Stamp { hash: hasher.finish(), being_written })

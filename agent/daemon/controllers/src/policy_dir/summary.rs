@@ -7,5 +7,5 @@ const MAX_NAMED: usize = 3;
 
 /// Returns the first items, and the number of the others. `None` if there are no items.
 pub(super) fn first_of(items: &[String]) -> Option<String> {
-    (!items.is_empty()).then(|| abridged_with("; ", items, MAX_NAMED))
+    if items.is_empty() { None } else { Some(abridged_with("; ", items, MAX_NAMED)) }
 }

@@ -1,6 +1,7 @@
 //! Warns of containers whose labels or namespaces are missing.
 //!
-//! That is normal while an identity is pending. A runtime can also fail once, so a warning needs two checks in a row.
+//! That is normal while an identity is pending. A runtime can also fail once, so a warning needs two checks
+//! in a row.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,21 +30,28 @@ pub(super) async fn watch(
             notes.set(ProblemKind::UnlabelledContainers, None);
             continue;
         };
+
         let reasons = containers.borrow().values().filter_map(reason_of_isolation).collect();
-        let isolated =
-            unlabelled.update(reasons).map(|them| format!("network policies isolate containers: {them}"));
+        let mut warnings = Vec::new();
+        if let Some(isolated) = unlabelled.update(reasons) {
+            warnings.push(format!("network policies isolate containers: {isolated}"));
+        }
         let containers = containers.borrow();
-        let warnings = [isolated, nomad_warning(&containers), built_image_warning(&containers, &folder)];
-        let warning = warnings.into_iter().flatten().reduce(|first, next| format!("{first}. Also, {next}"));
+        warnings.extend(nomad_warning(&containers));
+        warnings.extend(built_image_warning(&containers, &folder));
+
+        let warning = if warnings.is_empty() { None } else { Some(warnings.join(". Also, ")) };
         notes.set(ProblemKind::UnlabelledContainers, warning);
     }
 }
 
-/// Names the containers that the policies of their image's project may be meant for. Version 0.2.0 has applied these to them.
+/// Names the containers that the policies of their image's project may be meant for. Version 0.2.0 has
+/// applied these to them.
 fn built_image_warning(containers: &LocalContainers, folder: &FolderPolicies) -> Option<String> {
     // A ClusterNetworkPolicy has no namespace, and can select any.
-    let has_policies =
-        |project: &str| folder.policies.keys().any(|it| ["", project].contains(&&*it.namespace));
+    let has_policies = |project: &str| {
+        folder.policies.keys().any(|name| name.namespace.is_empty() || &*name.namespace == project)
+    };
     let described = containers.values().filter_map(|container| {
         let project = container.ignored_project().filter(|project| has_policies(project))?;
         Some(format!("{} (built for {project})", container.name()))
@@ -56,8 +64,11 @@ fn built_image_warning(containers: &LocalContainers, folder: &FolderPolicies) ->
 }
 
 fn nomad_warning(containers: &LocalContainers) -> Option<String> {
-    let names: Vec<_> =
-        containers.values().filter(|it| it.lacks_nomad_namespace()).map(LocalContainer::name).collect();
+    let names: Vec<_> = containers
+        .values()
+        .filter(|container| container.lacks_nomad_namespace())
+        .map(LocalContainer::name)
+        .collect();
     Some(format!(
         "allocations of Nomad have the policies of the namespace default, because their own is unknown: {}; replace them with \
          `nomad alloc stop`, and update Nomad if that does not help",
@@ -66,7 +77,10 @@ fn nomad_warning(containers: &LocalContainers) -> Option<String> {
 }
 
 fn reason_of_isolation(container: &LocalContainer) -> Option<String> {
-    let reason = container.identity.as_ref().err().filter(|_| !container.is_pending)?;
+    if container.is_pending {
+        return None;
+    }
+    let reason = container.identity.as_ref().err()?;
     Some(format!("{} at {}, because {reason}", container.name(), container.attached.port.address))
 }
 

@@ -1,6 +1,7 @@
 //! Finds the files that a program has changed, and has not closed yet.
 //!
-//! Half of a manifest is often valid, and allows more than the whole. So its content does not show that a file is complete.
+//! Half of a manifest is often valid, and allows more than the whole. So its content does not show that a
+//! file is complete.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -14,6 +15,9 @@ use std::path::Path;
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
+
+/// Room for the events of one read. An event takes 16 bytes and a file name of at most 256.
+const EVENT_BUFFER_LEN: usize = 4096;
 
 /// Watches folders with inotify.
 #[derive(Default)]
@@ -35,8 +39,9 @@ impl Writers {
                 Err(error) => self.error = Some(error.into()),
             }
         }
+
         let Some(inotify) = &self.inotify else { return };
-        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_LEN];
         let mut events = inotify::Reader::new(inotify, &mut buffer);
         while let Ok(event) = events.next() {
             if let Some(name) = event.file_name() {
@@ -64,14 +69,18 @@ impl Writers {
         watch.ok()
     }
 
-    /// Returns whether a program is writing the file. For a link, it watches the folder of the target from now on.
+    /// Returns whether a program is writing the file. For a link, it watches the folder of the target from
+    /// now on.
     pub(super) fn is_writing(&mut self, path: &Path, file: &Metadata) -> bool {
-        let target = path.is_symlink().then(|| path.canonicalize().ok()).flatten();
+        let target = if path.is_symlink() { path.canonicalize().ok() } else { None };
         let path = target.as_deref().unwrap_or(path);
-        let key =
-            path.parent().and_then(|folder| self.watch(folder)).zip(path.file_name().map(OsStr::to_owned));
-        // Setting the time of a file causes the same event as a write, but no close follows. A write makes both times equal.
+        let Some(folder) = path.parent() else { return false };
+        let Some(watch) = self.watch(folder) else { return false };
+        let Some(name) = path.file_name() else { return false };
+
+        // Setting the time of a file causes the same event as a write, but no close follows. A write makes
+        // both times equal.
         let was_written = (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
-        was_written && key.is_some_and(|key| self.unclosed.contains(&key))
+        was_written && self.unclosed.contains(&(watch, name.to_owned()))
     }
 }

@@ -13,7 +13,8 @@ use super::Wiring;
 const FLOW_LOG: &str = "the flow log";
 
 impl Wiring {
-    /// Starts the flow log if it is on. The task for network policies must have started, because it explains denied connections.
+    /// Starts the flow log if it is on. The task for network policies must have started, because it explains
+    /// denied connections.
     pub(super) fn spawn_flow_log(
         &mut self,
         settings: &Settings,
@@ -22,6 +23,7 @@ impl Wiring {
         if !settings.node.flow_log {
             return self.remove_flow_log();
         }
+
         let data_dir = self.paths.data_dir.clone();
         let node_name = self.status.borrow().nickname.to_string();
         let local = LocalEnds::new(
@@ -32,16 +34,19 @@ impl Wiring {
             data_dir.clone(),
         )
         .with_merged_replicas(settings.network.policy_dir.is_some());
+
         let namer =
             Namer::new(local.clone(), self.event_loop.clone(), self.status.clone(), self.policies.clone());
         let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());
         self.flow_log = FlowLogHandle::new(&logger, local.clone());
+
         self.spawn_endless("the holders of addresses", "the event loop has ended", local.follow());
         self.spawn_endless(FLOW_LOG, "it has ended", logger.run(self.shutdown.clone()));
         self.agent.closing.insert(FLOW_LOG);
     }
 
-    /// Removes the flow log of an earlier run. If it stayed, a later run would claim to know the time in between.
+    /// Removes the flow log of an earlier run. If it stayed, a later run would claim to know the time in
+    /// between.
     fn remove_flow_log(&self) {
         let error = data_dir::FLOW_LOG.at(&self.paths.data_dir).remove().err();
         self.notes.set(ProblemKind::UnsavedFlowLog, error.map(|error| error.to_string()));

@@ -76,6 +76,7 @@ impl Wiring {
             tcp_port: self.tcp_port,
         };
         self.spawn("the identities of containers", tracker.run());
+
         let data_dir = self.paths.data_dir.clone();
         let event_loop = self.event_loop.clone();
         let changes = self.label_changes.clone();
@@ -102,6 +103,7 @@ impl Wiring {
         )
         .with_context(|| format!("cannot create Docker's socket in {}", run_dir.display()))?;
         self.spawn_endless("the drivers for Docker", "they have ended", plugin);
+
         let docker = DockerWatch {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
@@ -112,6 +114,7 @@ impl Wiring {
             notes: self.notes.clone(),
         };
         self.spawn_endless("the watch of Docker", "it has ended", docker.run());
+
         let podman = PodmanWatch {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),

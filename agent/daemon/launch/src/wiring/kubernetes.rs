@@ -1,16 +1,18 @@
-//! Starts the tasks for Kubernetes: network policies, the client of the API server, and the check for other CNI networks.
+//! Starts the tasks for Kubernetes: network policies, the client of the API server, and the check for other
+//! CNI networks.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_controllers::membership::secret_history;
 use weave_diagnose::doctor;
 use weave_kube::{AgentContext, RemovedForGood};
 use weave_node::policy::table::PolicyTable;
 use weave_node::policy::{self, PolicyEngine};
+use weave_os::task::TaskGroup;
 use weave_peer::MeshTrust;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, PeerName};
@@ -18,6 +20,7 @@ use weave_reporting::notes::ProblemKind;
 use weave_settings::table::IPV6_PREFIX;
 use weave_settings::{KubernetesSettings, Settings};
 use weave_state_files::data_dir::SECRET_HISTORY;
+use weave_status::{StatusReceiver, StatusSnapshot};
 
 use super::Wiring;
 use crate::exit::Exit;
@@ -25,9 +28,11 @@ use crate::join_cluster::ClusterMembership;
 
 /// The name of the task that saves the last known policies when the agent ends.
 const POLICIES: &str = "the enforcement of network policies";
-/// Capacity of the queue of changes that affect network policies. If it is full, the watches of the API server wait.
+/// Capacity of the queue of changes that affect network policies. If it is full, the watches of the API
+/// server wait.
 const POLICY_CHANGES: usize = 1024;
-/// How often the agent checks whether the runtime prefers another CNI network. If it does, new pods join that network.
+/// How often the agent checks whether the runtime prefers another CNI network. If it does, new pods join that
+/// network.
 const NETWORKS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The channels by which network policies learn of new pods before the API server reports them.
@@ -52,6 +57,7 @@ impl Wiring {
             tracing::info!("network policies are not enforced (EXPECT_NPC)");
             return PolicyTable::open().and_then(|mut table| table.remove()).context(failed);
         }
+
         let (sender, changes) = mpsc::channel(POLICY_CHANGES);
         let PodChannels { announced, new_pods } = pods;
         let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
@@ -61,15 +67,19 @@ impl Wiring {
         if let Some(range) = multicast_range {
             engine.cover_multicast(range).context(failed)?;
         }
-        (self.policies, self.policy_changes) = (handle, Some(sender));
+
+        self.policies = handle;
+        self.policy_changes = Some(sender);
         self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));
         self.agent.closing.insert(POLICIES);
         Ok(())
     }
 
-    /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster` started earlier.
+    /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster`
+    /// started earlier.
     ///
-    /// `former_peer` is the peer that this node was before it lost its store, if pods still have addresses of that peer.
+    /// `former_peer` is the peer that this node was before it lost its store, if pods still have addresses of
+    /// that peer.
     pub(super) fn spawn_cluster(
         &mut self,
         settings: &KubernetesSettings,
@@ -78,21 +88,13 @@ impl Wiring {
         former_peer: Option<PeerName>,
     ) {
         // If this peer is removed, `kube` reports it to the cluster first, and ends the agent itself.
-        // So the event loop's request for a restart must have no effect: replace its receiver with one that has no sender.
+        // So the event loop's request for a restart must have no effect: replace its receiver with one that
+        // has no sender.
         self.agent.rejoin = mpsc::channel(1).1;
-        let ClusterMembership { cluster, founding, given, served_status, mut servers, .. } = joined;
-        let mut status = self.status.clone();
-        self.spawn("the status servers", async move {
-            loop {
-                tokio::select! {
-                    changed = status.changed() => match changed {
-                        Ok(()) => drop(served_status.send_replace(status.borrow_and_update().clone())),
-                        Err(_) => bail!("the event loop has ended"),
-                    },
-                    _ = servers.next() => bail!("one of them has ended"),
-                }
-            }
-        });
+
+        let ClusterMembership { cluster, founding, given, served_status, servers, .. } = joined;
+        self.spawn("the status servers", forward_status(self.status.clone(), served_status, servers));
+
         let context = AgentContext {
             event_loop: self.event_loop.clone(),
             status: self.status.clone(),
@@ -108,7 +110,7 @@ impl Wiring {
             membership: self.membership.clone(),
             policy_changes: self.policy_changes.clone(),
             policies: self.policies.clone(),
-            own_pods: self.flow_log.is_on().then(|| self.identities.own_pods().clone()),
+            own_pods: if self.flow_log.is_on() { Some(self.identities.own_pods().clone()) } else { None },
         };
         self.spawn_with_exit("the Kubernetes client", async move {
             let RemovedForGood = cluster.run(context).await;
@@ -144,5 +146,22 @@ impl Wiring {
                 weave_os::tick::sleep(NETWORKS_INTERVAL).await;
             }
         });
+    }
+}
+
+/// Passes each new status to the HTTP servers. Returns an error when the event loop or a server ends.
+async fn forward_status(
+    mut status: StatusReceiver,
+    served_status: watch::Sender<StatusSnapshot>,
+    mut servers: TaskGroup<()>,
+) -> Result<()> {
+    loop {
+        tokio::select! {
+            changed = status.changed() => match changed {
+                Ok(()) => drop(served_status.send_replace(status.borrow_and_update().clone())),
+                Err(_) => bail!("the event loop has ended"),
+            },
+            _ = servers.next() => bail!("one of them has ended"),
+        }
     }
 }

@@ -27,7 +27,8 @@ pub(super) struct Credentials {
     pub(super) secret_file: Option<PathBuf>,
 }
 
-/// The channels that connect links and tunnels to the event loop and to its executor, which carries out the router's outputs.
+/// The channels that connect links and tunnels to the event loop and to its executor, which carries out the
+/// router's outputs.
 pub(super) struct MeshChannels {
     /// What this peer sends first on each new link.
     pub(super) hello: watch::Receiver<Hello>,
@@ -78,12 +79,17 @@ impl Wiring {
         );
 
         let (quic_events, quic_event_queue) = mpsc::unbounded_channel();
-        let data = tunnels.uses_quic.then_some(DataConfig {
-            tune: sleeve::configure_transport,
-            max_udp_payload: sleeve::MAX_UDP_PAYLOAD,
-            events: quic_events,
-        });
+        let data = if tunnels.uses_quic {
+            Some(DataConfig {
+                tune: sleeve::configure_transport,
+                max_udp_payload: sleeve::MAX_UDP_PAYLOAD,
+                events: quic_events,
+            })
+        } else {
+            None
+        };
         let peers = bind(addresses, data, &credentials, hello, peer_events).await?;
+
         if let Some(path) = credentials.secret_file {
             let watch = peers.watch_secrets(path, credentials.secrets, self.notes.clone());
             self.spawn_endless("the watch of the secret file", "it has ended", watch.finished());
@@ -107,7 +113,8 @@ impl Wiring {
     }
 }
 
-/// Listens on the first address that works. `data` are the settings of the QUIC connections that carry packets.
+/// Listens on the first address that works. `data` are the settings of the QUIC connections that carry
+/// packets.
 async fn bind(
     addresses: Vec<SocketAddr>,
     data: Option<DataConfig>,
@@ -137,7 +144,8 @@ async fn report_secrets(mut trust: MeshTrust, inputs: mpsc::Sender<Input>) {
     }
 }
 
-/// Passes the QUIC connections for packets to the tunnel driver. In a locked mesh, closes those that a non-member has dialled.
+/// Passes the QUIC connections for packets to the tunnel driver. In a locked mesh, closes those that a
+/// non-member has dialled.
 async fn admit_data_connections(
     mut received: mpsc::UnboundedReceiver<DataConnectionEvent>,
     members: MembersReceiver,
@@ -159,7 +167,8 @@ async fn admit_data_connections(
     }
 }
 
-/// Passes the events of links to the event loop. Also notifies the tunnel driver when a link comes up or goes down.
+/// Passes the events of links to the event loop. Also notifies the tunnel driver when a link comes up or goes
+/// down.
 async fn distribute_events(
     mut received: mpsc::Receiver<PeerEvent>,
     inputs: mpsc::Sender<Input>,

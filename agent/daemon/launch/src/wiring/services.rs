@@ -17,7 +17,8 @@ use super::Wiring;
 const NAMES: &str = "the file of DNS names";
 
 impl Wiring {
-    /// Starts the tasks for DNS names and multicast groups. Returns the adapter that connects them to the mesh's directory.
+    /// Starts the tasks for DNS names and multicast groups. Returns the adapter that connects them to the
+    /// mesh's directory.
     ///
     /// With `--no-dns`, the names are still saved, but no DNS server runs.
     pub(super) fn spawn_directory(&mut self, settings: &Settings) -> Result<DirectoryAdapter> {
@@ -27,11 +28,13 @@ impl Wiring {
             self.agent.closing.insert(NAMES);
             adapter.dns = if settings.serves_dns() { Some(self.spawn_dns(settings, names)) } else { None };
         }
+
         if settings.network.multicast {
             adapter.members = Some(self.spawn_multicast());
         } else {
             multicast::remove_device().context("cannot switch multicast off")?;
         }
+
         let publishing = adapter.clone().publish(self.inputs.clone());
         self.spawn_endless("this node's listing", "the event loop has ended", publishing);
         Ok(adapter)
@@ -41,9 +44,11 @@ impl Wiring {
         let (sender, network) = watch::channel(weave_dns::Network::default());
         let following = follow(self.snapshots.clone(), dns_network, sender);
         self.spawn_endless("the addresses for DNS", "the event loop has ended", following);
+
         let (sender, nodes) = watch::channel(NodeNames::new());
         let following = follow_node_names(self.event_loop.clone(), self.snapshots.clone(), sender);
         self.spawn_endless("the names of nodes", "the event loop has ended", following);
+
         let services = ServiceRegistry::open(&self.paths.data_dir, &self.notes);
         self.dns_services = Some(services.clone());
         let inputs = ServerInputs {
@@ -57,6 +62,7 @@ impl Wiring {
         let resolv_conf = settings.dns.resolv_conf.clone();
         let server = Arc::new(Server::new(zone, resolv_conf, inputs, self.notes.clone()));
         self.spawn_endless("the DNS server", "the event loop has ended", Arc::clone(&server).run());
+
         let pings = ping_lost_nodes(Arc::clone(&server), self.directory.clone(), self.snapshots.clone());
         self.spawn_endless("the pings for DNS names", "the event loop has ended", pings);
         DnsParts { domain: settings.network.dns_domain.clone(), names, services, server }
@@ -67,6 +73,7 @@ impl Wiring {
         let (sender, remotes) = watch::channel(None);
         let following = follow(self.snapshots.clone(), multicast_remotes, sender);
         self.spawn_endless("the paths for multicast", "the event loop has ended", following);
+
         let (members, member_reader) = watch::channel(None);
         let task = Multicast {
             names: self.paths.names,

@@ -1,8 +1,9 @@
 //! Marks invitations, and revokes temporary nodes after their absence.
 //!
-//! An admin node that is cut off misses all nodes. So an absence counts only while it has *witnesses* of its own connection:
-//! it reaches another member, and most of those that should always be on. For a node that was outside the private networks, it
-//! also needs a link that leaves them. Time is counted in rounds, so a suspended agent and a wrong clock add nothing.
+//! An admin node that is cut off misses all nodes. So an absence counts only while it has *witnesses* of its
+//! own connection: it reaches another member, and most of those that should always be on. For a node that was
+//! outside the private networks, it also needs a link that leaves them. Time is counted in rounds, so a
+//! suspended agent and a wrong clock add nothing.
 
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ impl MemberCommands {
         let (MembersAnswer::Invited { invitation, .. }, Some(mark)) = (&answer, mark) else {
             return Ok(answer);
         };
+
         // Two invitations at the same time must not overwrite each other's marks.
         let _turn = self.marking.lock().await;
         let mesh = membership::status(&self.members.borrow()).unwrap_or_default();
@@ -63,6 +65,7 @@ impl MemberCommands {
                 self.members.changed().await?;
                 continue;
             }
+
             tokio::time::sleep(Duration::from_secs(ROUND_SECS.into())).await;
             let reachable = self.event_loop.read(reachable_peers).await?;
             let peers = absences.count_round(&self.inviter.status.borrow(), &reachable);
@@ -73,7 +76,7 @@ impl MemberCommands {
             }
             notes.set(
                 ProblemKind::TemporaryNodes,
-                error.map(|it| format!("cannot revoke temporary nodes: {it}")),
+                error.map(|error| format!("cannot revoke temporary nodes: {error}")),
             );
         }
     }
@@ -93,18 +96,21 @@ impl Absences {
         let earlier = std::mem::take(&mut self.0);
         let Some(mesh) = &status.membership else { return Vec::new() };
         let marks = marks(mesh);
-        let steady = mesh.members.iter().filter(|it| it.name == status.name || !marks.contains_key(&it.name));
-        let (present, missing): (Vec<_>, Vec<_>) =
-            steady.map(|it| it.name).partition(|it| reachable.contains(it));
-        let has_witnesses = reachable.len() > 1 && present.len() > missing.len();
-        let mut links =
-            status.router.connections.iter().filter(|it| it.state == ConnectionState::Established);
-        let has_outside_link = links.any(|it| it.tcp || !is_private(it.address.ip()));
+        let steady = mesh
+            .members
+            .iter()
+            .filter(|member| member.name == status.name || !marks.contains_key(&member.name));
+        let has_witnesses = has_witnesses(steady.map(|member| member.name), reachable);
+        let has_outside_link = has_outside_link(status);
+
         // The revocation of a former admin node also needs a new admin key.
-        for member in mesh.members.iter().filter(|it| !reachable.contains(&it.name) && !it.has_admin_key) {
+        for member in
+            mesh.members.iter().filter(|member| !reachable.contains(&member.name) && !member.has_admin_key)
+        {
             let Some(&AbsenceMark::Temporary(limit)) = marks.get(&member.name) else { continue };
             let last = status.router.absent_peers.iter().find(|peer| peer.name == member.name);
             let was_outside = last.is_some_and(|peer| !peer.underlay.is_some_and(is_private));
+
             let left = match earlier.get(&member.name) {
                 Some(left) if has_witnesses && (has_outside_link || !was_outside) => {
                     left.saturating_sub(ROUND_SECS)
@@ -117,6 +123,20 @@ impl Absences {
         }
         self.0.iter().filter(|(_, left)| **left == 0).map(|(peer, _)| *peer).collect()
     }
+}
+
+/// Returns whether this node reaches another member, and most of the `steady` ones, which should always be
+/// on.
+fn has_witnesses(steady: impl Iterator<Item = PeerName>, reachable: &BTreeSet<PeerName>) -> bool {
+    let (present, missing): (Vec<_>, Vec<_>) = steady.partition(|peer| reachable.contains(peer));
+    reachable.len() > 1 && present.len() > missing.len()
+}
+
+/// Returns whether an established link leaves the private networks.
+fn has_outside_link(status: &Status) -> bool {
+    let mut links =
+        status.router.connections.iter().filter(|link| link.state == ConnectionState::Established);
+    links.any(|link| link.tcp || !is_private(link.address.ip()))
 }
 
 const fn is_private(address: IpAddr) -> bool {

@@ -1,6 +1,7 @@
 //! Connects the member list of a locked mesh to the agent's start, its files and the operator.
 //!
-//! The router exchanges and enforces the list. This file decides with which list the agent starts. The first row that fits applies:
+//! The router exchanges and enforces the list. This file decides with which list the agent starts. The first
+//! row that fits applies:
 //!
 //! | the store has | the start has | action |
 //! |---|---|---|
@@ -41,10 +42,18 @@ const FOUNDS_ALONE: &str = "--locked (or WEAVE_LOCKED) starts a new mesh on one 
                             join a locked mesh, use the command that `weave invite` prints on its admin node; to lock another \
                             mesh, start without the option, and run `weave lock`";
 
+/// Where the member list of a start comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListOrigin {
+    /// This start founds a locked mesh, and creates its first list.
+    Founded,
+    /// The store or the other nodes have the list, if the mesh has one.
+    Existing,
+}
+
 /// What this start does about the member list.
 pub struct MembershipPlan {
-    /// Whether it founds a locked mesh.
-    pub founds: bool,
+    pub origin: ListOrigin,
     /// Whether the node only starts in order to join. If it is refused, the agent ends.
     pub must_join: bool,
     has_token: bool,
@@ -104,7 +113,8 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     }
 
     let must_join = awaits_list || (is_new && !has_list && !founds);
-    Ok(MembershipPlan { founds, must_join, has_token: token.is_some(), invitation })
+    let origin = if founds { ListOrigin::Founded } else { ListOrigin::Existing };
+    Ok(MembershipPlan { origin, must_join, has_token: token.is_some(), invitation })
 }
 
 /// Returns the error for a node that was in a locked mesh, and has lost its member list.
@@ -128,7 +138,7 @@ impl MembershipPlan {
     /// Stores the first list, or the admin key of the token and the request to join.
     pub fn save(&self, resolved: &Resolved, store: &Store, loaded: &mut Loaded) -> Result<()> {
         let Loaded { identity, members, .. } = loaded;
-        if self.founds {
+        if self.origin == ListOrigin::Founded {
             members.lists = first_list(resolved, identity)?.stored().clone();
             return Ok(store.commit(vec![StoreOp::Members(members.lists.clone())])?);
         }

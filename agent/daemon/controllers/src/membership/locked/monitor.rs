@@ -1,4 +1,5 @@
-//! Follows the member list: reports its problems, keeps its files up to date, and ends an agent whose attempt to join is refused.
+//! Follows the member list: reports its problems, keeps its files up to date, and ends an agent whose attempt
+//! to join is refused.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +21,8 @@ use weave_status::render::clean_lines;
 
 use super::admin_key::{self, AdminKeyFile};
 
-/// Time from the first refusal to the end of the agent. Another member may have a newer list, and admit the node.
+/// Time from the first refusal to the end of the agent. Another member may have a newer list, and admit the
+/// node.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two checks while there is a problem, which can end without a change of the list.
 const PROBLEM_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,7 +51,8 @@ pub struct MembershipMonitor {
 }
 
 impl MembershipMonitor {
-    /// Runs until the agent ends. Returns an error if the mesh refuses a node that has started in order to join it.
+    /// Runs until the agent ends. Returns an error if the mesh refuses a node that has started in order to
+    /// join it.
     pub async fn run(mut self) -> Result<()> {
         let mut was_admin_node = false;
         let mut refused_since = None;
@@ -70,7 +73,8 @@ impl MembershipMonitor {
             drop(file);
 
             let is_ignored = self.expects_lock && view.admin_key.is_none();
-            self.notes.set(ProblemKind::NotLocked, is_ignored.then(|| NOT_LOCKED.to_owned()));
+            self.notes
+                .set(ProblemKind::NotLocked, if is_ignored { Some(NOT_LOCKED.to_owned()) } else { None });
             self.check_admission(&view, &mut refused_since)?;
 
             let has_problem =
@@ -126,11 +130,13 @@ impl MembershipMonitor {
         )
     }
 
-    /// Shows why no peer accepts this node. Returns an error if that is final for a node that has never joined.
+    /// Shows why no peer accepts this node. Returns an error if that is final for a node that has never
+    /// joined.
     fn check_admission(&self, view: &MembersView, refused_since: &mut Option<Instant>) -> Result<()> {
         let status = self.status.borrow().clone();
         // A node with a link is admitted. The line on failed connections names the peers that disagree.
-        let has_link = status.router.connections.iter().any(|it| it.state == ConnectionState::Established);
+        let has_link =
+            status.router.connections.iter().any(|link| link.state == ConnectionState::Established);
         let refusal = if has_link { None } else { view.refusal.as_ref() };
         let is_waiting = view.list.is_none() && view.admin_key.is_some();
         if let Some(refusal) = refusal {
@@ -156,7 +162,8 @@ impl MembershipMonitor {
         Ok(())
     }
 
-    /// Deletes the key after another node has become the admin node. With it, this node could undo its own revocation.
+    /// Deletes the key after another node has become the admin node. With it, this node could undo its own
+    /// revocation.
     async fn delete_key(&self, file: &AdminKeyFile) {
         // The router forgets the key even if the disk cannot be written. `key_problem` then reports the file.
         drop(self.event_loop.change(|router, now| router.set_admin_signer(None, now)).await);

@@ -18,7 +18,7 @@ fn start(folder: &TempDir, args: &[&str]) -> Result<(Store, Loaded)> {
     let own = Invocation::parse(&[&[data_dir.as_str()], args].concat())?;
     let (store, mut loaded) = Store::open(folder.path(), &Machine::named("one"))?;
     let plan = plan(&own.settings, &loaded)?;
-    let resolved = StartSettings::new(own, &loaded, plan.founds, None)?.resolved;
+    let resolved = StartSettings::new(own, &loaded, plan.origin, None)?.resolved;
     trust::plan(&resolved.settings, &loaded, false)?.save(&resolved.settings, &store, &loaded)?;
     plan.save(&resolved, &store, &mut loaded)?;
     Ok((store, loaded))

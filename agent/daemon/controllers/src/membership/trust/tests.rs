@@ -8,6 +8,7 @@ use weave_settings::sources::Invocation;
 use weave_state_files::identity::Machine;
 
 use super::*;
+use crate::membership::locked::ListOrigin;
 use crate::mesh_settings::start::StartSettings;
 
 /// A node with a data folder of its own, which outlives its starts.
@@ -53,7 +54,7 @@ impl Node {
                 removals: Default::default(),
             })),
         });
-        let settings = StartSettings::new(own, &loaded, false, None)
+        let settings = StartSettings::new(own, &loaded, ListOrigin::Existing, None)
             .map_err(|error| error.to_string())?
             .resolved
             .settings;

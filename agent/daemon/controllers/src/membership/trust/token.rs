@@ -1,7 +1,8 @@
-//! Decides what a node takes from its token. A token is for joining, but often stays in a unit's settings afterwards.
+//! Decides what a node takes from its token. A token is for joining, but often stays in a unit's settings
+//! afterwards.
 //!
-//! So the node remembers the tokens that it has used. Such a token only replaces files that are lost, and never undoes
-//! `weave connect`, `weave forget` or a later token.
+//! So the node remembers the tokens that it has used. Such a token only replaces files that are lost, and
+//! never undoes `weave connect`, `weave forget` or a later token.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +43,10 @@ fn use_of(settings: &Settings, loaded: &Loaded, token: &JoinToken) -> TokenUse {
 pub(crate) fn token_with_options<'a>(settings: &'a Settings, loaded: &Loaded) -> Option<&'a JoinToken> {
     let token = settings.identity.join.as_ref()?;
     let has_saved = matches!(token_options::load(&settings.paths.data_dir), Ok(Some(_)));
-    (!has_saved || use_of(settings, loaded, token) != TokenUse::Used).then_some(token)
+    if has_saved && use_of(settings, loaded, token) == TokenUse::Used {
+        return None;
+    }
+    Some(token)
 }
 
 /// Returns the targets that the store has after a start with a token.
@@ -77,6 +81,7 @@ pub(super) fn save_token(
     {
         MESH_OPTIONS.at(data_dir).write(format!("{}\n", token.options))?;
     }
+
     let targets = targets_with_token(settings, loaded, token);
     if token.peers.iter().any(|peer| !targets.contains(peer)) {
         tracing::info!(
@@ -86,11 +91,13 @@ pub(super) fn save_token(
     if loaded.targets.as_ref() != Some(&targets) {
         store.commit(vec![StoreOp::Targets(targets)])?;
     }
+
     // After a crash in between, a node with only the secret could not find its mesh, or would not encrypt.
     let file = SECRET.at(data_dir);
     if takes_secret(&file, loaded) {
         secret_copy::write(&file, &token.secrets.to_lines())?;
     }
+
     let mut used = used_tokens(settings).unwrap_or_default();
     if used.insert(token.fingerprint()) {
         // The next start tries again, and the status names a disk that cannot be written.

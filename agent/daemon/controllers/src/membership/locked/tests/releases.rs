@@ -101,7 +101,8 @@ fn released_settings_of_a_locked_mesh_keep_their_values() {
         assert_contains(&json!(released), &printed);
 
         let loaded = load(&dir);
-        let resolved = StartSettings::new(invocation(&dir, &[]), &loaded, false, None).unwrap().resolved;
+        let resolved =
+            StartSettings::new(invocation(&dir, &[]), &loaded, ListOrigin::Existing, None).unwrap().resolved;
         let lists = Lists::new(Arc::new(loaded.identity), loaded.members.lists);
         let list = lists.current().unwrap();
         let today = describe(&resolved, Some(list), Deployment::Manual);

@@ -1,0 +1,61 @@
+//! Finds nodes that still run while their agent is unreachable, so that DNS keeps their names.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use weave_diagnose::check::ping::{Pinger, SMALL, TestPacket};
+use weave_dns::Server;
+use weave_os::task::TaskGroup;
+use weave_proto::PeerName;
+use weave_proto::peer::directory::{Directory, ListedPeer};
+use weave_router::NodeSnapshot;
+
+/// The pause between two rounds of pings. Names outlast several rounds without a reply.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The most nodes that are pinged at once. Each needs a socket.
+const MAX_PINGS: usize = 64;
+
+/// Pings the nodes of unreachable peers whose names the DNS server still serves, and reports each reply to
+/// that server. A node's kernel replies even without an agent, so a reply shows that its containers can be
+/// reached. Returns when the event loop has ended.
+pub async fn ping_lost_nodes(
+    server: Arc<Server>,
+    mut directory: watch::Receiver<Directory>,
+    snapshots: watch::Receiver<Option<NodeSnapshot>>,
+) {
+    let is_lost =
+        |peer: &ListedPeer| peer.unreachable_since.is_some() && !peer.listing.entries.names.is_empty();
+    loop {
+        let lost: Vec<_> =
+            server.live_peers().into_iter().filter(is_lost).map(|peer| peer.listing.owner).collect();
+        if lost.is_empty() && directory.changed().await.is_err() {
+            return;
+        }
+
+        let mut pings = TaskGroup::new("ping for DNS names");
+        for peer in lost {
+            if pings.len() >= MAX_PINGS {
+                pings.next().await;
+            }
+            let Some(pinger) = open_pinger(&snapshots, peer) else { continue };
+            let server = Arc::clone(&server);
+            pings.spawn(async move {
+                if pinger.ping(&TestPacket::random(), 0, SMALL).await {
+                    server.handle_ping_reply(peer);
+                }
+            });
+        }
+        while pings.next().await.is_some() {}
+        tokio::time::sleep(PING_INTERVAL).await;
+    }
+}
+
+/// Returns a pinger for a peer's node. `None` if no ping can reach it.
+fn open_pinger(snapshots: &watch::Receiver<Option<NodeSnapshot>>, peer: PeerName) -> Option<Pinger> {
+    let snapshot = snapshots.borrow();
+    let NodeSnapshot { address, table, .. } = snapshot.as_ref()?;
+    // An encrypted path needs the agent.
+    let route = table.route(peer).filter(|route| !route.path.is_encrypted())?;
+    Pinger::open((*address)?, route.overlay).ok()
+}

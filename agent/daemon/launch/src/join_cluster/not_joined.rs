@@ -1,0 +1,86 @@
+//! Refuses the operator's requests while the agent waits for its cluster.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_api::control::Control;
+use weave_policy::ClusterState;
+use weave_policy_advice::ProbePorts;
+use weave_proto::PeerName;
+use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::migration::MigrationStatus;
+use weave_proto::peer::Query;
+use weave_topology::Target;
+
+/// Answers the command line until the agent has joined.
+pub(super) struct NotJoined;
+
+impl NotJoined {
+    fn failure() -> Failure {
+        let message = "the agent has not joined its cluster yet: `weave status` says what it waits for";
+        Failure::new(FailureCode::NotReady, message)
+    }
+}
+
+impl Control for NotJoined {
+    async fn connect(&self, _: Vec<Target>, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn forget(&self, _: Vec<Target>) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn remove_peer(&self, _: PeerName) -> Result<u64, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn token(&self, _: Vec<Target>) -> Result<String, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn set_hidden(&self, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn set_extra_address(&self, _: IpAddr, _: bool) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn policies(&self) -> Result<ClusterState, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn workloads(&self, _: &[String]) -> Result<(ClusterState, ProbePorts), Failure> {
+        Err(Self::failure())
+    }
+
+    async fn dns(&self, _: DnsRequest) -> Result<DnsStatus, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn migration(&self) -> Result<MigrationStatus, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn service(&self, _: &str, _: &str) -> Result<ServiceAddress, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn ask(&self, _: PeerName, _: &Query, _: Duration) -> Result<serde_json::Value, Failure> {
+        Err(Self::failure())
+    }
+
+    async fn shutdown(&self) -> Result<(), Failure> {
+        Err(Self::failure())
+    }
+}

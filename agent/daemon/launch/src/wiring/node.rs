@@ -1,0 +1,90 @@
+//! Starts the tasks for the node's network: the flow cache, the kernel's desired state, and checks of shared
+//! limits.
+
+use anyhow::{Context as _, Result};
+use tokio::sync::watch;
+use weave_controllers::network::ipv6::Ipv6Gate;
+use weave_controllers::network::node_sync::NodeSync;
+use weave_controllers::network::shared_limits::LimitWatch;
+use weave_flow_cache::FlowCache;
+use weave_kernel::tun::Steering;
+use weave_node::net::own;
+use weave_proto::PeerName;
+use weave_proto::local::status::NodeStatus;
+use weave_settings::{Accelerate, Settings};
+use weave_status::processor;
+use weave_store::Presence;
+
+use super::Wiring;
+use crate::derived;
+
+/// The task that passes on the desired state of the node's network. At the end, it leaves the pods' packets
+/// to the kernel.
+const NODE_SYNC: &str = "the node's network";
+
+/// What [`NodeSync`] needs from the parts that have started before it.
+pub(super) struct NodeParts {
+    pub(super) name: PeerName,
+    pub(super) has_tun: bool,
+    pub(super) steering: Option<Steering>,
+    pub(super) presence: Presence,
+    pub(super) status: watch::Sender<NodeStatus>,
+}
+
+impl Wiring {
+    /// Starts the task that applies the router's snapshots to the node's network.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's present state cannot be read.
+    pub(super) fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
+        let flow_cache = match settings.node.accelerate {
+            Accelerate::Auto => {
+                let (cache, thread) =
+                    FlowCache::start(settings.names, parts.steering, !settings.network.no_shortcut)
+                        .context("cannot start the flow cache")?;
+                self.agent.flow_cache = Some(thread);
+                cache
+            }
+            Accelerate::Never => FlowCache::off(),
+        };
+
+        let sysctl_root = settings.paths.proc_sys.clone();
+        let limits = LimitWatch { sysctl_root, node: self.node.clone(), notes: self.notes.clone() };
+        self.spawn_endless("limit watch", "it has stopped", limits.run());
+        let processor_watch = processor::watch(self.notes.clone(), settings.kubernetes.kubernetes);
+        self.spawn_endless("processor watch", "it has stopped", processor_watch);
+
+        let node_sync = NodeSync {
+            name: parts.name,
+            bridge_mac: own::bridge_mac(settings.names)?,
+            node: self.node.clone(),
+            flow_cache,
+            flow_log: self.flow_log.clone(),
+            policies: self.policies.clone(),
+            data_dir: settings.paths.data_dir.clone(),
+            presence: parts.presence,
+            mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
+            encrypts: derived::carries_packets(settings),
+            has_tun: parts.has_tun,
+            ends_multicast: !settings.network.multicast
+                && weave_kernel::sys::device_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),
+            options: derived::host_options(settings, self.tcp_port),
+            ipv6: Ipv6Gate::new(
+                settings.paths.proc_sys.clone(),
+                &settings.paths.data_dir,
+                self.notes.clone(),
+            ),
+            is_ipv6_only: settings.ipam.ipv6_only,
+            hidden: self.hidden.subscribe(),
+            identities: self.identities.clone(),
+            snapshots: self.snapshots.clone(),
+            status: parts.status,
+            notes: self.notes.clone(),
+            inputs: self.inputs.clone(),
+            shutdown: self.shutdown.clone(),
+        };
+        self.spawn_endless(NODE_SYNC, "the event loop or the reconciler has ended", node_sync.run());
+        self.agent.closing.insert(NODE_SYNC);
+        Ok(())
+    }
+}
