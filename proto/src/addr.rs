@@ -130,9 +130,13 @@ impl FromStr for Cidr {
     type Err = CidrError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let malformed = || CidrError::Malformed(text.to_owned());
-        let (first, prefix) = text.split_once('/').ok_or_else(malformed)?;
-        Self::new(first.parse().map_err(|_| malformed())?, prefix.parse().map_err(|_| malformed())?)
+        if let Some((first, prefix)) = text.split_once('/')
+            && let Ok(first) = first.parse()
+            && let Ok(prefix) = prefix.parse()
+        {
+            return Self::new(first, prefix);
+        }
+        Err(CidrError::Malformed(text.to_owned()))
     }
 }
 

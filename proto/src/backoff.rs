@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// Keeps the factor from overflowing. It takes even a millisecond to more than a minute.
+const MAX_DOUBLINGS: u32 = 16;
+
 /// Doubles a delay with each failure. Callers add jitter if many nodes can fail at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
@@ -18,7 +21,7 @@ impl Backoff {
 
     /// Counts a failure and returns the delay after it.
     pub fn next_delay(&mut self) -> Duration {
-        let doubled = self.min.saturating_mul(1 << self.failures.min(16));
+        let doubled = self.min.saturating_mul(1 << self.failures.min(MAX_DOUBLINGS));
         self.failures = self.failures.saturating_add(1);
         doubled.min(self.max)
     }

@@ -15,8 +15,8 @@
 //! * an `Option` starts with one byte, 0 or 1; arrays and fields follow each other without separators.
 //!
 //! `docs/development/wire.md` describes every message. The **kind** and the **wire version** determine the layout of a payload. Both
-//! peers agree on the version in their [`Hello`]s. Frames of unknown kinds are skipped and counted, so a later version can
-//! add kinds. [`Hello`] and [`Refusal`] have the same layout in all versions, because they are read before the agreement.
+//! peers agree on the version in their [`Hello`](crate::peer::Hello)s. Frames of unknown kinds are skipped and counted, so a later version can
+//! add kinds. `Hello` and [`Refusal`] have the same layout in all versions, because they are read before the agreement.
 //!
 //! Four rules make the decoder safe. Each has a test:
 //!
@@ -30,6 +30,7 @@
 //! (docs/adr/0003).
 
 mod difference;
+mod framer;
 mod kind;
 mod limits;
 mod member_lists;
@@ -41,6 +42,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::difference::Encoder;
+pub use self::framer::Framer;
 pub use self::kind::Kind;
 pub use self::member_lists::{decode_list, encode_list, list_difference};
 pub use self::routed::{decode_routed, encode_routed};
@@ -49,7 +51,7 @@ pub use self::signed_texts::{
 };
 pub use self::split::encode;
 
-use crate::peer::{Hello, Message, Refusal, SUPPORTED_VERSIONS, WireVersion};
+use crate::peer::{Message, Refusal, SUPPORTED_VERSIONS, WireVersion};
 
 /// Length of a frame's header in bytes: payload length and kind.
 pub const HEADER_LEN: usize = 6;
@@ -65,9 +67,6 @@ const MIB: usize = 1024 * KIB;
 
 /// The largest payload of all kinds. It also limits what bincode reads.
 const MAX_PAYLOAD: usize = 4 * MIB + KIB;
-
-/// The largest capacity that an empty receive buffer keeps. Otherwise each link would keep the memory of its largest frame.
-const KEPT_BUFFER: usize = 32 * KIB;
 
 /// The reason why a message cannot be encoded. It is always a fault of this program.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -107,8 +106,10 @@ pub fn negotiate(
     ours: (WireVersion, WireVersion),
     theirs: (WireVersion, WireVersion),
 ) -> Option<WireVersion> {
-    let lowest = ours.0.max(theirs.0);
-    let highest = ours.1.min(theirs.1);
+    let (our_lowest, our_highest) = ours;
+    let (their_lowest, their_highest) = theirs;
+    let lowest = our_lowest.max(their_lowest);
+    let highest = our_highest.min(their_highest);
     if lowest <= highest { Some(highest) } else { None }
 }
 
@@ -118,12 +119,14 @@ fn encode_frame(message: &Message, version: WireVersion) -> Result<Vec<u8>, Enco
     if !kind.is_frozen() && !is_supported(version) {
         return Err(EncodeError::Version(version.0));
     }
+
     let mut frame = vec![0; HEADER_LEN];
     if let Message::Refusal(refusal) = message {
         append(&mut frame, kind, &shortened(refusal))?;
     } else {
         kind::append_payload(&mut frame, message)?;
     }
+
     let len = frame.len() - HEADER_LEN;
     if len > kind.max_payload() {
         return Err(EncodeError::TooLong { kind, len });
@@ -145,6 +148,7 @@ pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Messag
         let max = kind.max_payload();
         return Err(DecodeError::TooLong { kind: kind.number(), len, max });
     }
+
     let message = kind::read_payload(kind, payload)?;
     limits::check_counts(&message)?;
     Ok(message)
@@ -160,135 +164,8 @@ pub fn decode_frame(version: WireVersion, frame: &[u8]) -> Result<Option<Message
     if len != payload.len() {
         return Err(DecodeError::NoFrame);
     }
-    Kind::from_number(number).map(|kind| decode(kind, version, payload)).transpose()
-}
-
-/// Divides a stream of bytes into messages. Pass the received bytes to [`feed`](Self::feed), then call
-/// [`poll`](Self::poll) until it returns `None`. After an error, close the connection.
-#[derive(Debug, Default)]
-pub struct Framer {
-    /// The agreed version. `None` before the hello.
-    version: Option<WireVersion>,
-    /// Received bytes. After the first `consumed` and `to_skip` bytes, a frame begins.
-    buffer: Vec<u8>,
-    /// How many bytes at the front of `buffer` have been read.
-    consumed: usize,
-    /// How many bytes of an unknown frame are still to be skipped.
-    to_skip: usize,
-    /// How many unknown frames were skipped.
-    skipped: u64,
-    /// The length of the last message's frame in bytes.
-    frame_len: usize,
-    /// Like `frame_len`, but for a difference it is the length of a frame with the whole rebuilt state.
-    message_len: usize,
-    /// The payload of the allocator's last state, to which the next difference applies.
-    last_state: Vec<u8>,
-}
-
-impl Framer {
-    /// Creates a framer for a new stream. It accepts only a hello or a refusal until [`set_version`](Self::set_version).
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Decodes the following messages in the layout of `version`.
-    pub fn set_version(&mut self, version: WireVersion) {
-        self.version = Some(version);
-    }
-
-    /// Returns how many frames of unknown kinds were skipped.
-    pub fn skipped(&self) -> u64 {
-        self.skipped
-    }
-
-    /// Returns the length in bytes of the frame from which [`poll`](Self::poll) returned the last message.
-    pub fn frame_len(&self) -> usize {
-        self.frame_len
-    }
-
-    /// Like [`frame_len`](Self::frame_len), but for a difference returns the length of a frame with the whole rebuilt state.
-    pub fn message_len(&self) -> usize {
-        self.message_len
-    }
-
-    /// Returns how many bytes are buffered.
-    pub fn buffered(&self) -> usize {
-        self.buffer.len() - self.consumed
-    }
-
-    /// Adds received bytes, in pieces of any size.
-    pub fn feed(&mut self, mut bytes: &[u8]) {
-        if self.buffered() == 0 {
-            // Do not store the rest of a skipped frame.
-            let discarded = self.to_skip.min(bytes.len());
-            self.to_skip -= discarded;
-            bytes = &bytes[discarded..];
-        }
-        self.buffer.drain(..self.consumed);
-        self.consumed = 0;
-        self.buffer.extend_from_slice(bytes);
-    }
-
-    /// Returns the next message. `None` if more bytes are needed.
-    ///
-    /// # Errors
-    /// Returns an error if the stream has an invalid or forbidden frame.
-    pub fn poll(&mut self) -> Result<Option<Message>, DecodeError> {
-        while let Some((len, number)) = self.next_header() {
-            let is_difference = number == difference::KIND;
-            let kind = if is_difference { Some(Kind::Ipam) } else { Kind::from_number(number) };
-            let max = match kind {
-                Some(_) if is_difference => difference::MAX_PAYLOAD,
-                Some(kind) => kind.max_payload(),
-                None => MAX_UNKNOWN_PAYLOAD,
-            };
-            if len > max {
-                return Err(DecodeError::TooLong { kind: number, len, max });
-            }
-            let Some(kind) = kind else {
-                self.skipped += 1;
-                self.to_skip = HEADER_LEN + len;
-                continue;
-            };
-            let version = match self.version {
-                Some(version) => version,
-                None if kind.is_frozen() => SUPPORTED_VERSIONS.1,
-                None => return Err(DecodeError::BeforeHello(kind)),
-            };
-            let start = self.consumed + HEADER_LEN;
-            let Some(payload) = self.buffer.get(start..start + len) else { return Ok(None) };
-            if is_difference {
-                self.last_state = difference::apply(kind, &self.last_state, payload)?;
-            } else if kind == Kind::Ipam {
-                self.last_state = payload.to_vec();
-            }
-            let payload = if is_difference { &self.last_state } else { payload };
-            let message = decode(kind, version, payload)?;
-            (self.frame_len, self.message_len) = (HEADER_LEN + len, HEADER_LEN + payload.len());
-            self.consume(self.frame_len);
-            return Ok(Some(message));
-        }
-        Ok(None)
-    }
-
-    /// Returns the length and kind of the next frame. `None` if its header has not arrived.
-    fn next_header(&mut self) -> Option<(usize, u16)> {
-        let discarded = self.to_skip.min(self.buffered());
-        self.to_skip -= discarded;
-        self.consume(discarded);
-        self.buffer[self.consumed..].first_chunk().copied().map(read_header)
-    }
-
-    fn consume(&mut self, count: usize) {
-        self.consumed += count;
-        if self.buffered() == 0 {
-            self.buffer.clear();
-            self.consumed = 0;
-            if self.buffer.capacity() > KEPT_BUFFER {
-                self.buffer = Vec::new();
-            }
-        }
-    }
+    let Some(kind) = Kind::from_number(number) else { return Ok(None) };
+    decode(kind, version, payload).map(Some)
 }
 
 /// Returns the header of a frame with this length of its payload and this number of its kind.
@@ -305,7 +182,8 @@ fn read_header([l0, l1, l2, l3, k0, k1]: [u8; HEADER_LEN]) -> (usize, u16) {
 }
 
 fn is_supported(version: WireVersion) -> bool {
-    SUPPORTED_VERSIONS.0 <= version && version <= SUPPORTED_VERSIONS.1
+    let (lowest, highest) = SUPPORTED_VERSIONS;
+    (lowest..=highest).contains(&version)
 }
 
 /// bincode's standard configuration with a limit for the decoder. It is part of the wire format.
@@ -334,13 +212,6 @@ fn decode_exactly<T: DeserializeOwned>(kind: Kind, payload: &[u8]) -> Result<T, 
 fn shortened(refusal: &Refusal) -> Refusal {
     let end = refusal.text.floor_char_boundary(MAX_REFUSAL_TEXT);
     Refusal { code: refusal.code, text: refusal.text[..end].to_owned() }
-}
-
-impl Hello {
-    /// Returns the lowest and highest version that the sender supports.
-    pub const fn version_range(&self) -> (WireVersion, WireVersion) {
-        (self.lowest, self.highest)
-    }
 }
 
 #[cfg(test)]

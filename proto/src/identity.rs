@@ -62,8 +62,11 @@ pub fn nomad_workload(job: &str, group: &str) -> String {
     /// A label of DNS has 63 characters. The name of an allocation appends nine.
     const MAX_LEN: usize = 54;
     let text = if job == group { job.to_owned() } else { format!("{job}-{group}") };
-    let for_dns = |it: char| if it.is_ascii_alphanumeric() { it.to_ascii_lowercase() } else { '-' };
-    text.chars().take(MAX_LEN).map(for_dns).collect()
+    text.chars().take(MAX_LEN).map(to_dns_character).collect()
+}
+
+const fn to_dns_character(character: char) -> char {
+    if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' }
 }
 
 /// What is known about the container at an address.
@@ -86,7 +89,7 @@ struct ListedContainer {
 
 impl PartialEq for ListedContainer {
     fn eq(&self, other: &Self) -> bool {
-        (self.listing.owner, self.get()) == (other.listing.owner, other.get())
+        self.listing.owner == other.listing.owner && self.get() == other.get()
     }
 }
 
@@ -112,11 +115,13 @@ impl IdentityTable {
     /// Returns what is known about an address of either family.
     pub fn of(&self, address: IpAddr) -> Identified<'_> {
         let address = to_ipv4(self.ipv6, address);
-        match (self.local.get(&address), self.remote.get(&address).and_then(ListedContainer::get)) {
-            (Some(Some(container)), _) | (None, Some(container)) => Identified::Known(container),
-            (Some(None), _) => Identified::Pending,
-            (None, None) if self.is_starting => Identified::Pending,
-            (None, None) => Identified::Unknown,
+        if let Some(local) = self.local.get(&address) {
+            return local.as_ref().map_or(Identified::Pending, Identified::Known);
+        }
+        match self.remote.get(&address).and_then(ListedContainer::get) {
+            Some(container) => Identified::Known(container),
+            None if self.is_starting => Identified::Pending,
+            None => Identified::Unknown,
         }
     }
 

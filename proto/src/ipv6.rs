@@ -9,12 +9,24 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Cidr;
 use crate::addr::position;
 use crate::name::UniverseId;
+use crate::{Cidr, CidrError};
 
 /// The bits of an IPv6 address before the IPv4 address.
 const PREFIX_BITS: u8 = 96;
+
+/// The first byte of a locally assigned unique local address (RFC 4193 section 3.1).
+const UNIQUE_LOCAL: u128 = 0xfd << 120;
+/// The 40 bits of the *global ID* that follows it, and their distance from the end of the address.
+const GLOBAL_ID_MASK: u64 = (1 << 40) - 1;
+const GLOBAL_ID_SHIFT: u32 = 80;
+
+/// The first three bits of a global unicast address: 2000::/3.
+const GLOBAL_UNICAST: u128 = 0b001;
+
+/// The advice in errors about a prefix.
+const PREFIX_HINT: &str = "write auto, or a prefix such as fd12:3456:789a::/64";
 
 /// The IPv6 gateway of pods: a link-local address of the bridge, which is the same on every node.
 pub const IPV6_GATEWAY: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
@@ -35,38 +47,49 @@ impl Ipv6Prefix {
     /// Returns the IPv6 addresses for an IPv4 range. `None` for [`Self::Auto`] before the first split, when there is no universe.
     pub fn range(self, ipv4: Cidr, mesh: Option<UniverseId>) -> Option<Ipv6Range> {
         let prefix = match self {
-            // The byte `fd` is followed by the lowest 40 bits of the universe.
-            Self::Auto => 0xfd << 120 | u128::from(mesh?.0 & 0xff_ffff_ffff) << 80,
+            Self::Auto => UNIQUE_LOCAL | u128::from(mesh?.0 & GLOBAL_ID_MASK) << GLOBAL_ID_SHIFT,
             Self::Given(first) => first.to_bits(),
         };
-        Cidr::new(embed(prefix, ipv4.first())?.into(), PREFIX_BITS + ipv4.prefix()).ok().map(Ipv6Range)
+        let first = embed(prefix, ipv4.first())?;
+        let range = Cidr::new(first.into(), PREFIX_BITS + ipv4.prefix()).ok()?;
+        Some(Ipv6Range(range))
     }
 }
 
+/// Why a text is not an [`Ipv6Prefix`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum Ipv6PrefixError {
+    #[error("{PREFIX_HINT}")]
+    Malformed,
+    #[error(transparent)]
+    HostBits(CidrError),
+    #[error("the prefix must be a /96 or shorter: the last 32 bits are the IPv4 address")]
+    TooLong,
+    #[error("the prefix is neither unique local (fc00::/7) nor global (2000::/3): {PREFIX_HINT}")]
+    Scope,
+}
+
 impl FromStr for Ipv6Prefix {
-    type Err = String;
+    type Err = Ipv6PrefixError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let example = "write auto, or a prefix such as fd12:3456:789a::/64";
         if text.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
         let prefix = match text.parse::<Cidr>() {
             Ok(prefix) => prefix,
-            Err(error @ crate::CidrError::HostBits { .. }) => return Err(error.to_string()),
-            Err(_) => return Err(example.to_owned()),
+            Err(error @ CidrError::HostBits { .. }) => return Err(Ipv6PrefixError::HostBits(error)),
+            Err(_) => return Err(Ipv6PrefixError::Malformed),
         };
-        let IpAddr::V6(first) = prefix.first() else { return Err(example.to_owned()) };
+
+        let IpAddr::V6(first) = prefix.first() else { return Err(Ipv6PrefixError::Malformed) };
         if prefix.prefix() > PREFIX_BITS {
-            return Err(
-                "the prefix must be a /96 or shorter: the last 32 bits are the IPv4 address".to_owned()
-            );
+            return Err(Ipv6PrefixError::TooLong);
         }
-        let is_global = first.segments()[0] & 0xe000 == 0x2000;
+        let is_global = first.to_bits() >> (Ipv6Addr::BITS - 3) == GLOBAL_UNICAST;
         if !first.is_unique_local() && !is_global {
-            return Err(format!(
-                "the prefix is neither unique local (fc00::/7) nor global (2000::/3): {example}"
-            ));
+            return Err(Ipv6PrefixError::Scope);
         }
         Ok(Self::Given(first))
     }
@@ -94,7 +117,8 @@ impl Ipv6Range {
 
     /// Returns the IPv6 address that belongs to an IPv4 address. `None` outside the mesh's IPv4 range.
     pub fn address(self, ipv4: impl Into<IpAddr>) -> Option<Ipv6Addr> {
-        embed(position(self.0.first()), ipv4.into()).filter(|&address| self.0.contains(address.into()))
+        let address = embed(position(self.0.first()), ipv4.into())?;
+        if self.0.contains(address.into()) { Some(address) } else { None }
     }
 
     /// Returns the IPv6 addresses that belong to a part of the mesh's IPv4 range.
@@ -104,8 +128,11 @@ impl Ipv6Range {
 
     /// Returns the IPv4 address to which an address of this range belongs. `None` for other addresses.
     pub fn ipv4(self, address: IpAddr) -> Option<Ipv4Addr> {
+        if !self.0.contains(address) {
+            return None;
+        }
         let [.., a, b, c, d] = position(address).to_be_bytes();
-        self.0.contains(address).then_some(Ipv4Addr::new(a, b, c, d))
+        Some(Ipv4Addr::new(a, b, c, d))
     }
 }
 
@@ -121,18 +148,21 @@ pub fn next_hop(ipv4: IpAddr) -> Option<Ipv6Addr> {
 
 /// Returns the first 96 bits of `prefix`, followed by an IPv4 address.
 fn embed(prefix: u128, ipv4: IpAddr) -> Option<Ipv6Addr> {
-    ipv4.is_ipv4().then(|| Ipv6Addr::from_bits(prefix >> 32 << 32 | position(ipv4)))
+    let IpAddr::V4(ipv4) = ipv4 else { return None };
+    let network = prefix & !u128::from(u32::MAX);
+    Some(Ipv6Addr::from_bits(network | u128::from(ipv4.to_bits())))
 }
 
+/// A block of addresses is not an [`Ipv6Range`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("not an IPv6 range of /96 or longer")]
+pub struct Ipv6RangeError;
+
 impl TryFrom<Cidr> for Ipv6Range {
-    type Error = &'static str;
+    type Error = Ipv6RangeError;
 
     fn try_from(range: Cidr) -> Result<Self, Self::Error> {
-        if range.prefix() >= PREFIX_BITS {
-            Ok(Self(range))
-        } else {
-            Err("not an IPv6 range of /96 or longer")
-        }
+        if range.prefix() >= PREFIX_BITS { Ok(Self(range)) } else { Err(Ipv6RangeError) }
     }
 }
 
@@ -187,7 +217,7 @@ mod tests {
             ("ff00::/8", "neither"),
             ("::ffff:0:0/96", "neither"),
         ] {
-            let error = text.parse::<Ipv6Prefix>().unwrap_err();
+            let error = text.parse::<Ipv6Prefix>().unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

@@ -1,9 +1,27 @@
 //! Identities and names of peers, and the identity of a mesh.
 
+mod hex;
+
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+pub use self::hex::{bytes_from_hex, bytes_to_hex, mac_from_text, mac_to_text};
+
+/// The bit in the first byte of a MAC address that marks it as multicast (IEEE 802).
+const GROUP_BIT: u8 = 0b01;
+/// The bit in the first byte of a MAC address that marks it as locally administered.
+const LOCAL_BIT: u8 = 0b10;
+
+/// How many bytes of a key are shown: enough for the operator to tell keys apart.
+const SHOWN_KEY_BYTES: usize = 8;
+
+/// Turns any six bytes into a locally administered unicast MAC address.
+pub(crate) const fn local_unicast(mut mac: [u8; 6]) -> [u8; 6] {
+    mac[0] = (mac[0] | LOCAL_BIT) & !GROUP_BIT;
+    mac
+}
 
 /// A peer's raw Ed25519 public key. It identifies the peer: names and addresses of different peers may be equal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -18,7 +36,7 @@ impl fmt::Debug for PeerKey {
 /// Writes the first eight bytes in hexadecimal.
 impl fmt::Display for PeerKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0[..8].iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&bytes_to_hex(&self.0[..SHOWN_KEY_BYTES]))
     }
 }
 
@@ -31,8 +49,7 @@ pub struct PeerName([u8; 6]);
 impl Ord for PeerName {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        let number = |&Self([a, b, c, d, e, f]): &Self| u64::from_be_bytes([a, b, c, d, e, f, 0, 0]);
-        number(self).cmp(&number(other))
+        self.as_number().cmp(&other.as_number())
     }
 }
 
@@ -50,9 +67,8 @@ impl PeerName {
     }
 
     /// Returns the name with these bits, after setting the local bit and clearing the group bit.
-    pub const fn from_bits(mut bits: [u8; 6]) -> Self {
-        bits[0] = (bits[0] | 0b10) & !0b1;
-        Self(bits)
+    pub const fn from_bits(bits: [u8; 6]) -> Self {
+        Self(local_unicast(bits))
     }
 
     /// Returns the name that is this MAC address. `None` unless the address is locally administered and unicast.
@@ -65,6 +81,12 @@ impl PeerName {
     /// Returns the name as a MAC address.
     pub const fn mac(self) -> [u8; 6] {
         self.0
+    }
+
+    #[inline]
+    const fn as_number(self) -> u64 {
+        let [a, b, c, d, e, f] = self.0;
+        u64::from_be_bytes([a, b, c, d, e, f, 0, 0])
     }
 }
 
@@ -113,36 +135,6 @@ impl<'de> Deserialize<'de> for PeerName {
             Self::from_mac(mac).ok_or_else(|| serde::de::Error::custom("peer name is not local unicast"))
         }
     }
-}
-
-/// Returns the MAC address in the usual notation.
-pub fn mac_to_text([a, b, c, d, e, f]: [u8; 6]) -> String {
-    format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}")
-}
-
-/// Parses a MAC address: six bytes with colons between.
-pub fn mac_from_text(text: &str) -> Option<[u8; 6]> {
-    let mut mac = [0; 6];
-    let mut parts = text.split(':');
-    for byte in &mut mac {
-        [*byte] = bytes_from_hex(parts.next()?)?;
-    }
-    parts.next().is_none().then_some(mac)
-}
-
-/// Returns two hexadecimal digits for each byte.
-pub fn bytes_to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Parses `N` bytes of two hexadecimal digits each. Unlike `u8::from_str_radix`, it refuses a sign.
-pub fn bytes_from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let mut bytes = [0; N];
-    let mut digits = text.chars().map(|digit| digit.to_digit(16));
-    for byte in &mut bytes {
-        *byte = u8::try_from(digits.next()?? * 16 + digits.next()??).ok()?;
-    }
-    digits.next().is_none().then_some(bytes)
 }
 
 /// The number of a peer's start, also called its *incarnation*. An advertisement with a larger UID replaces older ones.

@@ -71,11 +71,14 @@ impl Names {
 
     /// Translates a port of [`USUAL`] to its counterpart in this set, such as 6783 to 6787. Returns other ports unchanged.
     pub const fn in_place_of(&self, port: u16) -> u16 {
-        match port {
-            _ if port == USUAL.control_port => self.control_port,
-            _ if port == USUAL.vxlan_port => self.vxlan_port,
-            _ if port == USUAL.metrics_port => self.metrics_port,
-            _ => port,
+        if port == USUAL.control_port {
+            self.control_port
+        } else if port == USUAL.vxlan_port {
+            self.vxlan_port
+        } else if port == USUAL.metrics_port {
+            self.metrics_port
+        } else {
+            port
         }
     }
 }

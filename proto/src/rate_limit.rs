@@ -41,11 +41,14 @@ impl TokenBucket {
 
     /// Takes tokens even if the bucket lacks them. Returns how long it takes to refill those that it lacked.
     pub fn overdraw(&mut self, tokens: u32, now: Instant) -> Duration {
-        let refill_time = |tokens: u32| Duration::from_secs(tokens.into()) / self.limit.per_second;
-        let full_at = self.full_at.unwrap_or(now).max(now) + refill_time(tokens);
+        let full_at = self.full_at.unwrap_or(now).max(now) + self.refill_time(tokens);
         self.full_at = Some(full_at);
         // An empty bucket is full after `refill_time(burst)`. Any time beyond that is for tokens that it did not have.
-        (full_at - now).saturating_sub(refill_time(self.limit.burst))
+        (full_at - now).saturating_sub(self.refill_time(self.limit.burst))
+    }
+
+    fn refill_time(&self, tokens: u32) -> Duration {
+        Duration::from_secs(tokens.into()) / self.limit.per_second
     }
 
     /// Returns whether the bucket is full. It then behaves like a new one, and need not be stored.

@@ -17,6 +17,10 @@ pub(super) const MAX_PAYLOAD: usize = 64 * KIB;
 /// The length of the blocks that are searched in the last payload. A shorter match would save nothing.
 const BLOCK: usize = 16;
 
+/// The width of a block's hash. It is enough to index the blocks of the longest payload.
+const HASH_BITS: u32 = 24;
+
+/// New bytes, followed by a part of the last payload.
 #[derive(Debug, Serialize, Deserialize)]
 struct Piece {
     new: Vec<u8>,
@@ -46,12 +50,14 @@ impl Encoder {
     pub fn encode(&mut self, message: &Message) -> Result<Vec<u8>, EncodeError> {
         let frames = encode(message, self.version)?;
         let Message::Ipam(_) = message else { return Ok(frames) };
+
         let payload = &frames[HEADER_LEN..];
         if frames[..HEADER_LEN] != header(payload.len(), Kind::Ipam.number()) {
             // The state was divided into several frames.
             self.last = Vec::new();
             return Ok(frames);
         }
+
         let difference = between(Kind::Ipam, &self.last, payload)?;
         self.last = payload.to_vec();
         if difference.len() >= payload.len().min(MAX_PAYLOAD) {
@@ -72,12 +78,13 @@ pub(super) fn between(kind: Kind, old: &[u8], new: &[u8]) -> Result<Vec<u8>, Enc
 ///
 /// As in rsync, `old` is indexed in blocks, and a window moves over `new` byte by byte until it matches a block.
 fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
-    // The position of a block by its hash. Of two blocks with one hash, the later one is found.
+    // The position of a block by its hash. Of two blocks with one hash, the later one is found. The table is at most half full.
     let mut blocks = vec![0; (2 * old.len() / BLOCK).next_power_of_two()];
     let mask = blocks.len() - 1;
     for (at, block) in old.as_chunks::<BLOCK>().0.iter().enumerate() {
         blocks[hash(block) & mask] = at * BLOCK;
     }
+
     // The pieces describe `new` up to `done`. The search for a block of `old` has come to `at`.
     let mut pieces = Vec::new();
     let mut done = 0;
@@ -88,35 +95,43 @@ fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
             at += 1;
             continue;
         }
+
         // Extend the match in both directions.
-        let before =
-            new[done..at].iter().rev().zip(old[..from].iter().rev()).take_while(|(a, b)| a == b).count();
-        let after = new[at..].iter().zip(&old[from..]).take_while(|(a, b)| a == b).count();
+        let before = common_suffix_len(&new[done..at], &old[..from]);
+        let after = common_prefix_len(&new[at..], &old[from..]);
         pieces.push(Piece { new: new[done..at - before].to_vec(), from: from - before, len: before + after });
         at += after;
         done = at;
     }
+
     if done < new.len() {
         pieces.push(Piece { new: new[done..].to_vec(), from: 0, len: 0 });
     }
     pieces
 }
 
-/// Multiplies by 2^128 divided by the golden ratio, and returns the highest 24 bits (Fibonacci hashing).
+fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
+    left.iter().zip(right).take_while(|(left, right)| left == right).count()
+}
+
+fn common_suffix_len(left: &[u8], right: &[u8]) -> usize {
+    left.iter().rev().zip(right.iter().rev()).take_while(|(left, right)| left == right).count()
+}
+
+/// Multiplies by 2^128 divided by the golden ratio, and returns the highest bits (Fibonacci hashing).
 fn hash(block: &[u8; BLOCK]) -> usize {
     let mixed = u128::from_le_bytes(*block).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
-    (mixed >> 104) as usize
+    (mixed >> (u128::BITS - HASH_BITS)) as usize
 }
 
 /// Returns the payload that `difference` makes of the `last` one.
 pub(super) fn apply(kind: Kind, last: &[u8], difference: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut payload = Vec::with_capacity(last.len() + difference.len());
     for Piece { new, from, len } in decode_exactly::<Vec<Piece>>(kind, difference)? {
-        let old =
-            last.get(from..).and_then(|rest| rest.get(..len)).ok_or_else(|| DecodeError::Malformed {
-                kind,
-                reason: "its difference names bytes that the last one did not have".to_owned(),
-            })?;
+        let Some(old) = last.get(from..).and_then(|rest| rest.get(..len)) else {
+            let reason = "its difference names bytes that the last one did not have".to_owned();
+            return Err(DecodeError::Malformed { kind, reason });
+        };
         let len = payload.len() + new.len() + old.len();
         let max = kind.max_payload();
         if len > max {

@@ -114,33 +114,42 @@ fn check_state(kind: Kind, state: &IpamState) -> Result<(), DecodeError> {
 fn check_universe(kind: Kind, founded: &UniverseState) -> Result<(), DecodeError> {
     at_most(kind, "donations", founded.donations.len(), MAX_DONATIONS)?;
     // The number of removals is limited only by the length of a frame.
-    let signatures = |removal: &Removal| match removal {
-        Removal::Decided(decision) => decision.acknowledged.len(),
-        Removal::Pending(_) => 0,
-    };
-    let most = founded.removals.values().map(signatures).max().unwrap_or(0);
+    let most = founded.removals.values().map(signature_count).max().unwrap_or(0);
     at_most(kind, "signatures of one removal", most, MAX_ACKNOWLEDGEMENTS)
 }
 
+fn signature_count(removal: &Removal) -> usize {
+    match removal {
+        Removal::Decided(decision) => decision.acknowledged.len(),
+        Removal::Pending(_) => 0,
+    }
+}
+
 fn check_checkpoints(kind: Kind, state: &CheckpointState) -> Result<(), DecodeError> {
-    let check = |Checkpoint { owners, entries, removed, .. }: &Checkpoint| {
-        let longest = owners.len().max(entries.len()).max(removed.len());
-        at_most(kind, "entries of a checkpoint", longest, MAX_ENTRIES)
-    };
     check_universe(kind, &state.universe)?;
     match &state.base {
         Base::FirstSplit => {}
         Base::Imported(entries) => at_most(kind, "entries of a ring", entries.len(), MAX_ENTRIES)?,
         Base::Checkpoint(signed) => {
-            check(&signed.checkpoint)?;
+            check_checkpoint(kind, &signed.checkpoint)?;
             at_most(kind, "signatures of a checkpoint", signed.signatures.len(), MAX_SIGNATURES)?;
             at_most(kind, "donations as evidence", signed.evidence.len(), MAX_EVIDENCE)?;
         }
     }
-    state.opinions.values().try_for_each(|opinion| {
+
+    for opinion in state.opinions.values() {
         at_most(kind, "requested removals", opinion.stance.removes.len(), MAX_ENTRIES)?;
-        opinion.stance.vote.accepted.as_ref().map_or(Ok(()), |accepted| check(&accepted.value))
-    })
+        if let Some(accepted) = &opinion.stance.vote.accepted {
+            check_checkpoint(kind, &accepted.value)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_checkpoint(kind: Kind, checkpoint: &Checkpoint) -> Result<(), DecodeError> {
+    let Checkpoint { owners, entries, removed, .. } = checkpoint;
+    let longest = owners.len().max(entries.len()).max(removed.len());
+    at_most(kind, "entries of a checkpoint", longest, MAX_ENTRIES)
 }
 
 const fn at_most(kind: Kind, what: &'static str, count: usize, max: usize) -> Result<(), DecodeError> {

@@ -26,10 +26,11 @@ pub fn encode(message: &Message, version: WireVersion) -> Result<Vec<u8>, Encode
     if !has_too_many && !matches!(frame, Err(EncodeError::TooLong { .. })) {
         return frame;
     }
-    match halves(message) {
-        Some((first, second)) => Ok([encode(&first, version)?, encode(&second, version)?].concat()),
-        None => frame,
-    }
+
+    let Some((first, second)) = halves(message) else { return frame };
+    let mut frames = encode(&first, version)?;
+    frames.extend(encode(&second, version)?);
+    Ok(frames)
 }
 
 /// Returns two messages with the content of `message`. `None` if it cannot be divided.
@@ -75,6 +76,13 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
     }
 }
 
+/// Returns a grant of addresses with this state, routed like `original`.
+fn grant(original: &IpamUnicast, token: u64, state: Box<IpamState>) -> Message {
+    let IpamUnicast { src, dst, hops_left, .. } = *original;
+    let body = SpaceMessage::SpaceGranted { token, state };
+    Message::Directed(IpamUnicast { src, dst, hops_left, body })
+}
+
 fn halve_list<T: Clone>(items: &[T], message: impl Fn(Vec<T>) -> Message) -> Option<(Message, Message)> {
     let (first, second) = items.split_at(items.len() / 2);
     if first.is_empty() { None } else { Some((message(first.to_vec()), message(second.to_vec()))) }
@@ -88,20 +96,21 @@ fn halve_state(state: &IpamState) -> Option<(Box<IpamState>, Box<IpamState>)> {
         }
         IpamPhase::Founded(founded) => {
             let (first, second) = halve_map(&founded.removals)?;
-            let with =
-                |removals| IpamPhase::Founded(Box::new(UniverseState { removals, ..(**founded).clone() }));
-            (with(first), with(second))
+            let first = UniverseState { removals: first, ..(**founded).clone() };
+            let second = UniverseState { removals: second, ..(**founded).clone() };
+            (IpamPhase::Founded(Box::new(first)), IpamPhase::Founded(Box::new(second)))
         }
         IpamPhase::Checkpointed(whole) => {
             let (first, second) = halve_map(&whole.opinions)?;
-            let with = |opinions| {
-                IpamPhase::Checkpointed(Box::new(CheckpointState { opinions, ..(**whole).clone() }))
-            };
-            (with(first), with(second))
+            let first = CheckpointState { opinions: first, ..(**whole).clone() };
+            let second = CheckpointState { opinions: second, ..(**whole).clone() };
+            (IpamPhase::Checkpointed(Box::new(first)), IpamPhase::Checkpointed(Box::new(second)))
         }
     };
-    let state = |phase| Box::new(IpamState { universe: state.universe, phase });
-    Some((state(first), state(second)))
+
+    let first = IpamState { universe: state.universe, phase: first };
+    let second = IpamState { universe: state.universe, phase: second };
+    Some((Box::new(first), Box::new(second)))
 }
 
 fn halve_map<K: Ord + Copy, V: Clone>(items: &BTreeMap<K, V>) -> Option<(BTreeMap<K, V>, BTreeMap<K, V>)> {

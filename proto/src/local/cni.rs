@@ -7,15 +7,18 @@
 //! Both sides compute the names and MAC addresses of an attachment's interfaces from its [`AttachmentKey`]. If the agent does
 //! not answer a DEL, the shim stores a [`PendingDel`].
 
-use std::fmt;
+mod attachment_key;
+mod error;
+
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codes::numbered_codes;
+pub use self::attachment_key::AttachmentKey;
+pub use self::error::{CniError, ErrorCode};
+use crate::Cidr;
 pub use crate::name::{mac_from_text, mac_to_text};
 use crate::peer::labels::ContainerLabels;
-use crate::{Cidr, Names};
 
 /// The version of this protocol. It is increased when an old agent could misread a new request.
 pub const PROTOCOL: u32 = 1;
@@ -37,84 +40,6 @@ pub const PORTMAP_BUNDLE: &str = "weave-portmap";
 
 /// The longest request or answer in bytes. A GC request with a thousand attachments takes about a tenth.
 pub const MAX_LINE: usize = 1 << 20;
-
-/// Identifies one interface of one container, which has one address. Reserved container ids start with `weave:`, such as
-/// `weave:expose` for the node's own address. A CNI container id cannot contain a colon.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct AttachmentKey {
-    /// The container id (CNI_CONTAINERID).
-    pub container: String,
-    /// The interface's name in the container (CNI_IFNAME).
-    pub interface: String,
-}
-
-impl AttachmentKey {
-    /// Returns the key of the node's own address on the bridge.
-    pub fn expose() -> Self {
-        Self { container: "weave:expose".to_owned(), interface: "weave".to_owned() }
-    }
-
-    /// Returns the key of an extra address of the node (`weave expose ADDRESS`).
-    pub fn extra(address: IpAddr) -> Self {
-        Self { interface: format!("weave-{address}"), ..Self::expose() }
-    }
-
-    /// Returns whether the address belongs to the agent, not to a container.
-    pub fn is_reserved(&self) -> bool {
-        self.container.starts_with("weave:")
-    }
-
-    /// Returns the key as text without blanks. A key of more than 150 bytes is replaced by its digest.
-    pub fn label(&self) -> String {
-        let plain = self.to_string();
-        if plain.len() <= 150 { plain } else { format!("digest:{:016x}", self.salted_hash(u64::MAX)) }
-    }
-
-    /// Returns the name of the host interface: the node's end of the veth pair. It is 15 bytes long, the kernel's limit. The same
-    /// key and `attempt` always give the same name. If another attachment has that name, try the next `attempt`.
-    pub fn host_interface(&self, names: &Names, attempt: u8) -> String {
-        // The highest 28 bits of the digest make seven digits.
-        format!("{}{:07x}", names.host_interface_prefix, self.salted_hash(u64::from(attempt)) >> 36)
-    }
-
-    /// Returns the MAC address of the pod's interface. It is always the same, locally administered and unicast.
-    pub fn pod_mac(&self) -> [u8; 6] {
-        self.mac(POD_END)
-    }
-
-    /// Returns true if `mac` is the address of the pod's interface. podman requests the addresses of the last ADD for
-    /// `podman network reload`.
-    pub fn is_own_mac(&self, mac: &str) -> bool {
-        mac_from_text(mac) == Some(self.pod_mac())
-    }
-
-    /// Returns the MAC address of the host interface. It is always the same, locally administered and unicast.
-    pub fn host_mac(&self) -> [u8; 6] {
-        self.mac(HOST_END)
-    }
-
-    fn mac(&self, end: u64) -> [u8; 6] {
-        let [a, b, c, d, e, f, ..] = self.salted_hash(end).to_be_bytes();
-        [(a | 0b10) & !0b1, b, c, d, e, f]
-    }
-
-    /// FNV-1a over both names and a separator that neither can contain, then the finalizer of splitmix64, because FNV's high
-    /// bits are weak for short inputs. The digest is not cryptographic.
-    fn salted_hash(&self, salt: u64) -> u64 {
-        let bytes = self.container.bytes().chain([b'/']).chain(self.interface.bytes());
-        crate::hash::mix(crate::hash::fnv1a(bytes.chain(salt.to_be_bytes())))
-    }
-}
-
-/// Salts of the MAC digests. They differ from all attempts of [`AttachmentKey::host_interface`].
-const POD_END: u64 = 0x706f_6400;
-const HOST_END: u64 = 0x686f_7374;
-
-impl fmt::Display for AttachmentKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.container, self.interface)
-    }
-}
 
 /// A pod's port on the bridge, as ADD created it. It is sufficient to filter, check and remove the port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -394,75 +319,6 @@ pub struct Address {
     /// The prefix length of its network.
     pub prefix: u8,
     pub gateway: Option<IpAddr>,
-}
-
-/// The reason why a call failed, as in the CNI specification.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CniError {
-    /// The error code.
-    pub code: ErrorCode,
-    /// What failed, on which object, and why.
-    pub msg: String,
-    /// What helps, or more of the circumstances. It may be empty.
-    #[serde(default)]
-    pub details: String,
-}
-
-numbered_codes! {
-    /// The error codes of the CNI specification, and those of the plugins from 100. `Other` is a code of another plugin.
-    pub enum ErrorCode {
-        /// This version of the specification, or this call in it, is not supported.
-        IncompatibleVersion = 1,
-        /// The value of a field is not supported.
-        UnsupportedField = 2,
-        /// The container is gone, and nothing is left to clean up.
-        UnknownContainer = 3,
-        /// A CNI_ variable is missing or invalid.
-        InvalidEnvironment = 4,
-        /// Reading or writing failed.
-        Io = 5,
-        /// The JSON is invalid.
-        Decode = 6,
-        /// The configuration is invalid.
-        InvalidConfig = 7,
-        /// The network namespace is not a pod's.
-        InvalidNetns = 8,
-        /// The call may succeed later.
-        TryAgain = 11,
-        /// ADD is not possible.
-        NotAvailable = 50,
-        /// ADD is not possible, and pods may have no connectivity.
-        LimitedConnectivity = 51,
-        /// CHECK found a difference.
-        Differs = 100,
-        /// The pod already has such an interface.
-        AlreadyAttached = 101,
-        /// The kernel returned an error.
-        Kernel = 102,
-        /// Another error.
-        Internal = 999,
-    }
-}
-
-impl CniError {
-    /// Creates an error without details.
-    pub fn new(code: ErrorCode, msg: impl Into<String>) -> Self {
-        Self { code, msg: msg.into(), details: String::new() }
-    }
-
-    /// Adds details.
-    #[must_use]
-    pub fn with_details(mut self, details: impl Into<String>) -> Self {
-        self.details = details.into();
-        self
-    }
-}
-
-impl fmt::Display for CniError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.msg)?;
-        if self.details.is_empty() { Ok(()) } else { write!(f, " ({})", self.details) }
-    }
 }
 
 /// A DEL that is stored as a file because the agent did not answer. The agent executes it later like any other DEL.

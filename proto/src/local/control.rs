@@ -29,6 +29,9 @@ pub const MAX_REQUEST: usize = 8 * 1024 * 1024;
 /// The longest answer in bytes, including the newline. The status of 5,000 peers with 8 links each takes about 10 MB.
 pub const MAX_ANSWER: usize = 64 * 1024 * 1024;
 
+/// Added to the time limit of a query, for the agent's own work on a busy node.
+const QUERY_MARGIN: Duration = Duration::from_secs(10);
+
 /// A request to the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "lowercase", deny_unknown_fields)]
@@ -138,11 +141,12 @@ pub struct PeerQuery {
 }
 
 impl PeerQuery {
-    /// Returns how long the whole query takes if every peer times out, plus ten seconds.
+    /// Returns how long the whole query takes if every peer times out, plus a margin.
     pub fn time_limit(&self) -> Duration {
-        let rounds = self.peers.len().div_ceil(usize::try_from(self.parallel).unwrap_or(usize::MAX).max(1));
+        let parallel = usize::try_from(self.parallel).unwrap_or(usize::MAX).max(1);
+        let rounds = u32::try_from(self.peers.len().div_ceil(parallel)).unwrap_or(u32::MAX);
         let per_peer = Duration::from_secs(self.timeout.into());
-        per_peer.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX)) + Duration::from_secs(10)
+        per_peer.saturating_mul(rounds) + QUERY_MARGIN
     }
 }
 

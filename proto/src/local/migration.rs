@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Cidr;
+use crate::{Cidr, CidrError};
 
 /// The key and the value of the label with which the operator switches a Node to weave.
 pub const LABEL: (&str, &str) = ("weave-net/migrated", "true");
@@ -39,24 +39,49 @@ impl OldNetwork {
     }
 }
 
+impl OldNetworkKind {
+    /// Returns the pod CIDR of the network's stock manifest.
+    const fn default_range(self) -> &'static str {
+        match self {
+            Self::WeaveNet => "10.32.0.0/12",
+            Self::Flannel => "10.244.0.0/16",
+        }
+    }
+}
+
+/// Why a text is not an [`OldNetwork`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum OldNetworkError {
+    #[error("write weave-net or flannel, and =RANGE if its pods have another range than by default")]
+    UnknownKind,
+    #[error("its range is invalid: {0}")]
+    InvalidRange(CidrError),
+    #[error("write the IPv4 range of its pods")]
+    NoIpv4Range,
+}
+
+/// Parses `KIND` or `KIND=RANGE`.
 impl FromStr for OldNetwork {
-    type Err = String;
+    type Err = OldNetworkError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (name, given) = text.split_once('=').map_or((text, None), |(name, range)| (name, Some(range)));
-        let hint = "write weave-net or flannel, and =RANGE if its pods have another range than by default";
-        let (kind, usual) = match name.trim().to_ascii_lowercase().as_str() {
-            "weave-net" => (OldNetworkKind::WeaveNet, "10.32.0.0/12"),
-            "flannel" => (OldNetworkKind::Flannel, "10.244.0.0/16"),
-            _ => return Err(hint.to_owned()),
+        let (name, given_range) = match text.split_once('=') {
+            Some((name, range)) => (name, Some(range)),
+            None => (text, None),
         };
-        let range_text = given.unwrap_or(usual).trim();
-        let range: Cidr = range_text.parse().map_err(|error| format!("its range is invalid: {error}"))?;
-        if range.first().is_ipv4() && range.prefix() > 0 {
-            Ok(Self { kind, range })
-        } else {
-            Err("write the IPv4 range of its pods".to_owned())
+        let kind = match name.trim().to_ascii_lowercase().as_str() {
+            "weave-net" => OldNetworkKind::WeaveNet,
+            "flannel" => OldNetworkKind::Flannel,
+            _ => return Err(OldNetworkError::UnknownKind),
+        };
+
+        let range = given_range.unwrap_or_else(|| kind.default_range());
+        let range: Cidr = range.trim().parse().map_err(OldNetworkError::InvalidRange)?;
+        if !range.first().is_ipv4() || range.prefix() == 0 {
+            return Err(OldNetworkError::NoIpv4Range);
         }
+        Ok(Self { kind, range })
     }
 }
 

@@ -99,9 +99,22 @@ pub struct ListedPeer<C = Entries> {
 
 /// Returns whether a name consists of labels with letters in lower case, digits, `-` and `_`, and is not too long.
 pub fn is_valid_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
-    let is_label = |label: &str| (1..=MAX_LABEL_LEN).contains(&label.len()) && label.bytes().all(is_allowed);
-    name.len() <= MAX_NAME_LEN && name.split('.').all(is_label)
+    name.len() <= MAX_NAME_LEN && name.split('.').all(is_valid_dns_label)
+}
+
+fn is_valid_dns_label(label: &str) -> bool {
+    (1..=MAX_LABEL_LEN).contains(&label.len())
+        && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))
+}
+
+fn are_valid_groups(groups: &BTreeSet<IpAddr>) -> bool {
+    groups.len() <= MAX_GROUPS && groups.iter().all(IpAddr::is_multicast)
+}
+
+impl NameEntry {
+    fn is_valid(&self) -> bool {
+        is_valid_name(&self.name) && self.container.len() <= CONTAINER_LEN
+    }
 }
 
 impl<C> Listing<C> {
@@ -127,13 +140,9 @@ impl Content for Entries {
     }
 
     fn is_valid(&self) -> bool {
-        let is_valid =
-            |entry: &NameEntry| is_valid_name(&entry.name) && entry.container.len() <= CONTAINER_LEN;
-        let are_groups =
-            |groups: &BTreeSet<IpAddr>| groups.len() <= MAX_GROUPS && groups.iter().all(IpAddr::is_multicast);
         self.names.len() <= MAX_NAMES
             && self.names.is_sorted()
-            && self.names.iter().all(is_valid)
-            && self.groups.as_ref().is_none_or(are_groups)
+            && self.names.iter().all(NameEntry::is_valid)
+            && self.groups.as_ref().is_none_or(are_valid_groups)
     }
 }

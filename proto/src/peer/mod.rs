@@ -16,10 +16,12 @@ pub mod check;
 pub mod checkpoint;
 pub mod directory;
 pub mod flows;
+mod hello;
 pub mod ipam;
 pub mod labels;
 pub mod member_exchange;
 pub mod members;
+mod nat_traversal;
 mod ownership;
 pub mod pods;
 pub mod query;
@@ -29,28 +31,20 @@ pub mod topology;
 pub mod trace;
 pub mod tunnel;
 
-use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
-
 use serde::{Deserialize, Serialize};
 
-use crate::codes::numbered_codes;
 pub use crate::name::UniverseId;
-use crate::{AddressRange, Cidr, Ipv6Range, Nickname, PeerName, PeerUid};
+use crate::{AddressRange, Ipv6Range, PeerName};
 pub use directory::DirectoryMessage;
+pub use hello::{Hello, Refusal, RefusalCode, SUPPORTED_VERSIONS, WireVersion};
 pub use ipam::{IpamState, SpaceMessage};
 pub use member_exchange::{AdmissionMessage, MembersMessage};
+pub use nat_traversal::{DualAddress, Introduction, Reachability};
 pub use pods::{PodAddress, PodAnnouncement};
 pub use query::{Query, QueryMessage, QueryStep, QueryUnicast};
 pub use signature::{AdvertisementSignature, AnnouncementSignature, BareSignature, Signer};
 pub use topology::{AdvertisedLink, Advertisement, Features, GossipVersion, VersionStamp};
 pub use tunnel::{EncryptionTerms, HandshakeStep, MeshHandshake, SessionOffer, VxlanSource};
-
-/// A version of the peer protocol. Two peers use the highest that both support.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct WireVersion(pub u16);
-
-/// The lowest and the highest version that this program supports.
-pub const SUPPORTED_VERSIONS: (WireVersion, WireVersion) = (WireVersion(1), WireVersion(1));
 
 /// The number of peers that a mesh may have. The limits of lists of peers follow from it.
 pub const MAX_PEERS: usize = 5_000;
@@ -61,82 +55,6 @@ pub const MAX_OTHERS_IN_SMALL_MESH: usize = 32;
 /// Returns whether a mesh is *large* for a peer that counts so many `others`. Then it has few links, and changes travel in batches.
 pub const fn is_large_mesh(others: usize) -> bool {
     others > MAX_OTHERS_IN_SMALL_MESH
-}
-
-/// Introduces a peer. The layout is the same in every version.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
-    /// The lowest supported version.
-    pub lowest: WireVersion,
-    /// The highest supported version.
-    pub highest: WireVersion,
-    /// The sender's short name. The receiver compares it with the key of the QUIC connection.
-    pub name: PeerName,
-    /// The number of the sender's start.
-    pub uid: PeerUid,
-    /// The sender's host name.
-    pub nickname: Nickname,
-    /// A random number per connection. It distinguishes two connections between the same peers.
-    pub nonce: u64,
-    /// A random number per start of the sender. With it, a peer recognizes itself, or another machine with its key.
-    pub instance: u64,
-    /// The range that the sender shares. `None` if it runs without an allocator.
-    pub range: Option<Cidr>,
-    /// The first split that the sender knows, if there is one.
-    pub universe: Option<UniverseId>,
-    /// The number of founders in the sender's configuration, before the first split.
-    pub founders: Option<u16>,
-    /// What the sender's data plane supports.
-    pub features: Features,
-}
-
-/// The reason why a peer closes a connection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
-    /// The reason for programs. It determines what the other side does next.
-    pub code: RefusalCode,
-    /// The reason for the operator: the values of both sides, and what helps.
-    pub text: String,
-}
-
-impl From<members::Denial> for Refusal {
-    fn from(denial: members::Denial) -> Self {
-        Self { code: RefusalCode::NotMember, text: denial.to_string() }
-    }
-}
-
-numbered_codes! {
-    /// The codes of refusals. They are also QUIC application error codes. `Other` is a code of a later version.
-    pub enum RefusalCode {
-        /// The agent stops, or its operator has removed the target. This is not an error.
-        Goodbye = 0,
-        /// The two peers have another connection, which is kept.
-        Duplicate = 1,
-        /// The peer has connected to itself.
-        SelfConnection = 2,
-        /// The peers support no common wire version.
-        Version = 3,
-        /// Two keys have the same short name, or two machines hold the same key.
-        NameCollision = 4,
-        /// The ranges differ.
-        Range = 5,
-        /// The peers have different first splits.
-        Universe = 6,
-        /// The expected numbers of founders differ.
-        FounderCount = 7,
-        /// The connection limit is reached.
-        Limit = 8,
-        /// A message was invalid.
-        Malformed = 9,
-        /// The peer was removed for good.
-        Removed = 10,
-        /// The cluster secret of the connection is no longer valid.
-        SecretWithdrawn = 11,
-        /// The mesh is locked, and does not admit the peer.
-        NotMember = 12,
-        /// The mesh is locked, and has not yet decided about the peer.
-        AdmissionPending = 13,
-    }
 }
 
 /// A message between agents.
@@ -195,37 +113,6 @@ pub enum Message {
     Admission(AdmissionMessage),
     /// How a peer can be reached. It is always sent inside [`Message::Routed`].
     Reachability(Reachability),
-}
-
-/// What advertisements cannot say about the ways to a peer (docs/adr/0028).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reachability {
-    /// The sender, a neighbour, gets no answer from the receiver outside of their link.
-    PortClosed,
-    /// Withdraws [`Self::PortClosed`].
-    PortOpen,
-    /// The sender, a neighbour, sees the receiver at these addresses.
-    ReceiverAt(DualAddress),
-    /// The sender has these addresses. An [`Introduction`] follows.
-    SenderAt(DualAddress),
-}
-
-/// The addresses of one peer in both families.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DualAddress(pub SocketAddrV4, pub SocketAddrV6);
-
-impl DualAddress {
-    /// Returns both addresses, that of IPv4 first.
-    pub const fn both(self) -> [SocketAddr; 2] {
-        [SocketAddr::V4(self.0), SocketAddr::V6(self.1)]
-    }
-}
-
-/// One step of the exchange by which two peers open their NATs for each other (docs/adr/0028).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
-    /// The step that the sender has taken, counted from 0. The receiver takes the next one.
-    pub step: u8,
 }
 
 /// The exchange by which a machine outside a Kubernetes cluster learns that it may use new addresses (docs/adr/0030).

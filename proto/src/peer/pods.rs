@@ -31,11 +31,13 @@ pub struct PodAddress {
 impl PodAddress {
     /// Returns whether both names consist of the characters that Kubernetes allows, and are not too long.
     pub fn has_valid_names(&self) -> bool {
-        let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
-        [&self.namespace, &self.name]
-            .iter()
-            .all(|name| (1..=MAX_POD_NAME).contains(&name.len()) && name.bytes().all(is_allowed))
+        is_valid_name(&self.namespace) && is_valid_name(&self.name)
     }
+}
+
+fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_POD_NAME).contains(&name.len())
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
 }
 
 /// New pods of one peer, for several others. Each peer on the way divides the receivers among its links, so that each link

@@ -26,14 +26,17 @@ use super::trace::{PacketContent, TracePacket};
 use crate::PeerName;
 use crate::failure::{Failure, FailureCode};
 
+const KIB: usize = 1024;
+const MIB: usize = 1024 * KIB;
+
 /// The longest query in bytes. It has room for the names of a thousand peers.
-pub const MAX_QUERY: usize = 64 * 1024;
+pub const MAX_QUERY: usize = 64 * KIB;
 
 /// The most bytes of an answer in one message. Other messages can be sent between two parts.
-pub const MAX_PART: usize = 64 * 1024;
+pub const MAX_PART: usize = 64 * KIB;
 
 /// The longest answer in bytes. The status of a mesh with 1,000 peers takes less than 1 MB.
-pub const MAX_ANSWER: usize = 16 * 1024 * 1024;
+pub const MAX_ANSWER: usize = 16 * MIB;
 
 /// A message of a query, forwarded to one peer.
 pub type QueryUnicast = Unicast<QueryMessage>;
@@ -174,25 +177,25 @@ impl Query {
     /// Returns the longest answer that the asking agent accepts, in bytes. A thousand peers may answer at the same time.
     pub const fn max_answer(&self) -> usize {
         match self {
-            Self::Status { .. } | Self::Unknown => 4 * 1024 * 1024,
+            Self::Status { .. } | Self::Unknown => 4 * MIB,
             // The agent keeps 256 KiB. JSON needs up to two bytes for one.
-            Self::Log {} => 1024 * 1024,
+            Self::Log {} => MIB,
             // A log takes at most 5 MiB of memory, and less as JSON.
-            Self::Flows(_) => 6 * 1024 * 1024,
+            Self::Flows(_) => 6 * MIB,
             // The labels of a holder take up to 4 KiB.
-            Self::Holders { .. } => 1024 * 1024,
-            Self::Clock {} | Self::Version {} => 1024,
+            Self::Holders { .. } => MIB,
+            Self::Clock {} | Self::Version {} => KIB,
             // The reason why a node cannot apply its policies can have many lines.
-            Self::Rollout {} | Self::Settings {} => 64 * 1024,
+            Self::Rollout {} | Self::Settings {} => 64 * KIB,
             // A finding takes up to 230 bytes.
-            Self::Check { .. } => 256 * 1024,
+            Self::Check { .. } => 256 * KIB,
             // A workload can have all pods of a node, and each takes about 500 bytes.
-            Self::Find { .. } => 128 * 1024,
+            Self::Find { .. } => 128 * KIB,
             // The longest other answer in Base64, with a key and a signature.
-            Self::Signed(_) => 8 * 1024 * 1024 + 1024,
-            Self::Secrets {} => 1024,
-            Self::Watch { .. } => 16 * 1024,
-            Self::Probe { .. } | Self::Send(_) | Self::Handover { .. } => 1024,
+            Self::Signed(_) => 8 * MIB + KIB,
+            Self::Secrets {} => KIB,
+            Self::Watch { .. } => 16 * KIB,
+            Self::Probe { .. } | Self::Send(_) | Self::Handover { .. } => KIB,
         }
     }
 }

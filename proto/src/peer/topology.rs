@@ -26,50 +26,50 @@ pub struct Features(pub u32);
 
 impl Features {
     /// VXLAN in the kernel, UDP port 6784.
-    pub const FASTDP: Self = Self(1);
+    pub const FASTDP: Self = Self(1 << 0);
     /// Encrypted records on UDP port 6785.
-    pub const SLEEVE: Self = Self(2);
+    pub const SLEEVE: Self = Self(1 << 1);
     /// Encrypted records in datagrams of a separate QUIC connection, UDP port 6783.
-    pub const QUIC: Self = Self(4);
+    pub const QUIC: Self = Self(1 << 2);
     /// Relays encrypted records between two other peers.
-    pub const RELAY: Self = Self(8);
+    pub const RELAY: Self = Self(1 << 3);
     /// Requires encryption of all packets to and from its pods, except for peers that received other
     /// [`EncryptionTerms`](super::EncryptionTerms).
-    pub const ENCRYPT: Self = Self(16);
+    pub const ENCRYPT: Self = Self(1 << 4);
     /// Answers queries ([`query`](super::query)).
-    pub const QUERIES: Self = Self(32);
+    pub const QUERIES: Self = Self(1 << 5);
     /// Reads checkpoints of the ring ([`checkpoint`](super::checkpoint)).
-    pub const CHECKPOINTS: Self = Self(64);
+    pub const CHECKPOINTS: Self = Self(1 << 6);
     /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), [`Donations`](super::Message::Donations), signatures, and
     /// differences of the allocator's state.
-    pub const NEWS: Self = Self(128);
+    pub const NEWS: Self = Self(1 << 7);
     /// In a large mesh, needs no link with other peers that have this feature, while VXLAN works between the two. If one of them
     /// has [`Self::ENCRYPT`], `sleeve` must work instead. A peer with both features exempts no peer from encryption.
-    pub const SPARSE: Self = Self(256);
+    pub const SPARSE: Self = Self(1 << 8);
     /// Keeps the [`directory`](super::directory), and passes it on.
-    pub const DIRECTORY: Self = Self(512);
+    pub const DIRECTORY: Self = Self(1 << 9);
     /// Has an IPv6 prefix for pods.
-    pub const IPV6: Self = Self(2048);
+    pub const IPV6: Self = Self(1 << 11);
     /// Keeps the directory of [`labels`](super::labels), and passes it on.
-    pub const LABELS: Self = Self(4096);
+    pub const LABELS: Self = Self(1 << 12);
     /// Is a machine outside the Kubernetes cluster whose mesh it has joined. It never votes on checkpoints.
-    pub const OUTSIDE: Self = Self(8192);
+    pub const OUTSIDE: Self = Self(1 << 13);
     /// Takes part in an [`Introduction`](super::Introduction), and ignores the empty datagrams of other peers.
-    pub const INTRODUCTIONS: Self = Self(16384);
+    pub const INTRODUCTIONS: Self = Self(1 << 14);
     /// A neighbour sees the peer at another address than the one that it sends from. Only advertisements have this bit.
-    pub const BEHIND_NAT: Self = Self(32768);
+    pub const BEHIND_NAT: Self = Self(1 << 15);
     /// The peer has dialled one of its links by TCP. Only advertisements have this bit.
-    pub const USES_TCP: Self = Self(65536);
+    pub const USES_TCP: Self = Self(1 << 16);
     /// The peer links with all peers, even in a large mesh. Only advertisements have this bit.
-    pub const KEEPS_LINKS: Self = Self(131_072);
+    pub const KEEPS_LINKS: Self = Self(1 << 17);
     /// Serves the names of containers in [`DEFAULT_DOMAIN`](super::settings::DEFAULT_DOMAIN).
-    pub const DEFAULT_DOMAIN: Self = Self(262_144);
+    pub const DEFAULT_DOMAIN: Self = Self(1 << 18);
     /// Keeps a link across NAT or over TCP although it carries no packet for half a minute.
-    pub const QUIET: Self = Self(524_288);
+    pub const QUIET: Self = Self(1 << 19);
     /// Keeps and enforces the list of [`members`](super::members), and passes it on.
-    pub const MEMBERS: Self = Self(1_048_576);
+    pub const MEMBERS: Self = Self(1 << 20);
     /// A neighbour in another subnet sees the peer at its own address, but cannot dial it. Only advertisements have this bit.
-    pub const BEHIND_FIREWALL: Self = Self(2_097_152);
+    pub const BEHIND_FIREWALL: Self = Self(1 << 21);
 
     /// What every agent since 0.2.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS
@@ -157,7 +157,8 @@ pub struct VersionStamp {
 impl VersionStamp {
     /// Returns FNV-1a with 64 bits of the name, and of both numbers in little endian.
     pub fn hash(&self) -> u64 {
-        let numbers = [self.uid.0, self.version.0].into_iter().flat_map(u64::to_le_bytes);
-        fnv1a(self.name.mac().into_iter().chain(numbers))
+        let uid = self.uid.0.to_le_bytes();
+        let version = self.version.0.to_le_bytes();
+        fnv1a(self.name.mac().into_iter().chain(uid).chain(version))
     }
 }

@@ -37,9 +37,11 @@ impl TunnelStatus {
 
     /// Returns the drops for JSON and metrics. They also have [`Self::RELAY_NO_ROUTE`] under its name in an earlier release.
     pub fn drops_with_former_names(&self) -> BTreeMap<String, u64> {
-        let former =
-            self.drops.get(Self::RELAY_NO_ROUTE).map(|&count| ("relay without a way".to_owned(), count));
-        self.drops.clone().into_iter().chain(former).collect()
+        let mut drops = self.drops.clone();
+        if let Some(&count) = self.drops.get(Self::RELAY_NO_ROUTE) {
+            drops.insert("relay without a way".to_owned(), count);
+        }
+        drops
     }
 }
 

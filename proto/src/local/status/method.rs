@@ -1,8 +1,80 @@
-//! The names of the methods that carry packets to a peer.
+//! The method that carries packets to a peer, and why the others do not.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+use super::counters::SessionStatus;
+use super::obstacle::Obstacle;
+use crate::PeerName;
+
+/// The method that carries the packets to a peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct MethodStatus {
+    /// Its name: `fastdp`, `sleeve`, `quic`, `relay`, or `none`.
+    pub name: MethodName,
+    /// Why this method is selected.
+    pub reason: String,
+    /// The largest packet that a pod can send through it, in bytes.
+    pub mtu: Option<u32>,
+    /// Whether packets are encrypted.
+    pub encrypted: bool,
+    /// Whether they must be.
+    #[serde(default)]
+    pub encryption_required: bool,
+    /// The relay, if there is one.
+    #[serde(default)]
+    pub via: Option<PeerName>,
+    /// The method that carries the packets to the relay, if there is one.
+    #[serde(default)]
+    pub by: Option<String>,
+    /// Faster methods that both peers support, but whose probes get no reply.
+    #[serde(default)]
+    pub blocked: Vec<MethodName>,
+    /// What is between the two nodes and rules out faster methods. Missing if nothing is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<Obstacle>,
+    /// The smoothed round trip time of its probes in microseconds. `None` before the first reply.
+    #[serde(default)]
+    pub round_trip_us: Option<u64>,
+    /// The other methods, best first.
+    #[serde(default)]
+    pub rejected: Vec<RejectedMethod>,
+    /// The encrypted session with the peer, if there is one. The method need not use it.
+    #[serde(default)]
+    pub session: Option<SessionStatus>,
+}
+
+impl MethodStatus {
+    /// Returns whether any method carries the packets.
+    pub fn has_path(&self) -> bool {
+        self.name != MethodName::None
+    }
+
+    /// Returns whether the obstacle explains that the direct method with this name gets no reply.
+    pub fn is_silence_expected(&self, method: MethodName) -> bool {
+        match self.obstacle {
+            None => false,
+            // The node behind the NAT can send first, but VXLAN does not reply to the sender's port.
+            Some(Obstacle::Nat) => method == MethodName::FastDp,
+            Some(Obstacle::TwoNats | Obstacle::Tcp | Obstacle::NoUdp) => true,
+        }
+    }
+}
+
+/// A method that is not selected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RejectedMethod {
+    /// Its name. For a relay, this includes the peer.
+    pub name: String,
+    /// Why it is not selected, with the remedy if there is one.
+    pub reason: String,
+    /// Whether its probes get no reply.
+    #[serde(default)]
+    pub is_silent: bool,
+}
 
 /// How packets get to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,13 +22,13 @@ pub struct PlaintextPeers {
 impl PlaintextPeers {
     /// Creates the list. `None` if it would be empty.
     pub fn new(mut all: Vec<&Nickname>) -> Option<Self> {
+        if all.is_empty() {
+            return None;
+        }
         all.sort_unstable_by_key(|nickname| nickname.as_str());
         let count = all.len();
-        if count > 0 {
-            Some(Self { count, nicknames: all.into_iter().take(MAX_NAMED).cloned().collect() })
-        } else {
-            None
-        }
+        let nicknames = all.into_iter().take(MAX_NAMED).cloned().collect();
+        Some(Self { count, nicknames })
     }
 
     /// Returns whether packets between two of these peers can be unencrypted.

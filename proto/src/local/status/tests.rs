@@ -1,12 +1,15 @@
 //! Compares the JSON schema of the status document with `docs/status.schema.json`.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::path::Path;
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 
 use super::*;
+use crate::name::UniverseId;
+use crate::{AddressRange, Cidr};
 
 /// Implements the schema of types that are written as a text of this pattern.
 macro_rules! texts {
