@@ -1,6 +1,7 @@
 //! Addresses of both families, in aligned blocks ([`Cidr`]) and in ranges ([`AddressRange`]).
 //!
-//! Arithmetic uses the address as a number ([`u128`]). So code outside this module does not depend on the address length.
+//! Arithmetic uses the address as a number ([`u128`]). So code outside this module does not depend on the
+//! address length.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -64,7 +65,8 @@ impl Cidr {
         if meant.first == first { Ok(meant) } else { Err(CidrError::HostBits { first, prefix, meant }) }
     }
 
-    /// Returns the block of length `prefix` that contains `addr`. `None` if the prefix is longer than the address.
+    /// Returns the block of length `prefix` that contains `addr`. `None` if the prefix is longer than the
+    /// address.
     pub fn containing(addr: IpAddr, prefix: u8) -> Option<Self> {
         let host_bits = family_bits(addr).checked_sub(prefix)?;
         let cleared = if host_bits == 128 { 0 } else { (position(addr) >> host_bits) << host_bits };
@@ -176,7 +178,8 @@ impl<'de> Deserialize<'de> for Cidr {
     }
 }
 
-/// A range of addresses of one family, including both ends. It is never empty, and need not be aligned like a [`Cidr`].
+/// A range of addresses of one family, including both ends. It is never empty, and need not be aligned like a
+/// [`Cidr`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AddressRange {
     first: IpAddr,

@@ -14,20 +14,23 @@
 //! * a sequence or string starts with its length, an enum with the index of its variant, both as varints;
 //! * an `Option` starts with one byte, 0 or 1; arrays and fields follow each other without separators.
 //!
-//! `docs/development/wire.md` describes every message. The **kind** and the **wire version** determine the layout of a payload. Both
-//! peers agree on the version in their [`Hello`](crate::peer::Hello)s. Frames of unknown kinds are skipped and counted, so a later version can
-//! add kinds. `Hello` and [`Refusal`] have the same layout in all versions, because they are read before the agreement.
+//! `docs/development/wire.md` describes every message. The **kind** and the **wire version** determine the
+//! layout of a payload. Both peers agree on the version in their [`Hello`](crate::peer::Hello)s. Frames of
+//! unknown kinds are skipped and counted, so a later version can add kinds. `Hello` and [`Refusal`] have the
+//! same layout in all versions, because they are read before the agreement.
 //!
 //! Four rules make the decoder safe. Each has a test:
 //!
-//! 1. A frame above the maximum of its kind is rejected when its header arrives, before any payload is stored.
+//! 1. A frame above the maximum of its kind is rejected when its header arrives, before any payload is
+//!    stored.
 //! 2. The message must fill the payload exactly.
-//! 3. A length inside a payload never allocates more than the bytes that are there, and lists have maximum lengths.
+//! 3. A length inside a payload never allocates more than the bytes that are there, and lists have maximum
+//!    lengths.
 //! 4. Golden files in `proto/golden/` fix the bytes of every kind and version.
 //!
-//! A list that exceeds one frame is sent in several frames: see [`encode`]. A link's [`Encoder`] can send the state of the
-//! address allocator as a *difference*: only what has changed since the last state on that link. Only this module uses bincode
-//! (docs/adr/0003).
+//! A list that exceeds one frame is sent in several frames: see [`encode`]. A link's [`Encoder`] can send the
+//! state of the address allocator as a *difference*: only what has changed since the last state on that link.
+//! Only this module uses bincode (docs/adr/0003).
 
 mod difference;
 mod framer;
@@ -56,10 +59,12 @@ use crate::peer::{Message, Refusal, SUPPORTED_VERSIONS, WireVersion};
 /// Length of a frame's header in bytes: payload length and kind.
 pub const HEADER_LEN: usize = 6;
 
-/// The longest accepted payload of an unknown kind in bytes. It is skipped, so this only limits the time that it takes.
+/// The longest accepted payload of an unknown kind in bytes. It is skipped, so this only limits the time that
+/// it takes.
 pub const MAX_UNKNOWN_PAYLOAD: usize = 4 * MIB;
 
-/// The longest text of a [`Refusal`] in bytes. It fits into the packet that closes a QUIC connection (1,200 bytes).
+/// The longest text of a [`Refusal`] in bytes. It fits into the packet that closes a QUIC connection (1,200
+/// bytes).
 pub const MAX_REFUSAL_TEXT: usize = 1000;
 
 const KIB: usize = 1024;

@@ -1,7 +1,7 @@
 //! Enums of error codes, which are sent as numbers.
 
-/// Defines an enum whose variants have numbers, and converts it from and to `u32`. It adds the variant `Other`, so that an
-/// unknown number is kept and is no error.
+/// Defines an enum whose variants have numbers, and converts it from and to `u32`. It adds the variant
+/// `Other`, so that an unknown number is kept and is no error.
 macro_rules! numbered_codes {
     ($(#[$doc:meta])* pub enum $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $number:literal,)+ }) => {
         $(#[$doc])*

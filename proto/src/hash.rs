@@ -1,4 +1,5 @@
-//! Fast hashes that are not cryptographic. Their results never change, because peers compare them and names follow from them.
+//! Fast hashes that are not cryptographic. Their results never change, because peers compare them and names
+//! follow from them.
 
 /// Returns the hash FNV-1a with 64 bits.
 pub fn fnv1a(bytes: impl IntoIterator<Item = u8>) -> u64 {

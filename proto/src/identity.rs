@@ -1,7 +1,7 @@
 //! The *identities* of containers: their namespaces, workloads, names and labels.
 //!
-//! The agent of a container's node derives the identity from what the runtime knows, and lists it as a [`LabelledContainer`].
-//! An [`IdentityTable`] has those of the whole mesh.
+//! The agent of a container's node derives the identity from what the runtime knows, and lists it as a
+//! [`LabelledContainer`]. An [`IdentityTable`] has those of the whole mesh.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,9 +29,11 @@ pub const NOMAD_NAMESPACE: &str = "com.hashicorp.nomad.namespace";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ContainerIdentity {
-    /// The namespace of Kubernetes or Nomad, the project of Compose, the label `works.weave.namespace`, or `default`.
+    /// The namespace of Kubernetes or Nomad, the project of Compose, the label `works.weave.namespace`, or
+    /// `default`.
     pub namespace: String,
-    /// The name that all replicas share, such as that of a Deployment or of a service of Compose. Otherwise equal to `name`.
+    /// The name that all replicas share, such as that of a Deployment or of a service of Compose. Otherwise
+    /// equal to `name`.
     pub workload: String,
     /// The name of this container or pod, or else the beginning of its ID.
     pub name: String,
@@ -74,7 +76,8 @@ const fn to_dns_character(character: char) -> char {
 pub enum Identified<'a> {
     /// The container has this identity.
     Known(&'a LabelledContainer),
-    /// The identity is expected in a moment: the agent is starting, or is asking the runtime of a container of this node.
+    /// The identity is expected in a moment: the agent is starting, or is asking the runtime of a container
+    /// of this node.
     Pending,
     /// No container has the address, its runtime does not answer, or its node does not list it.
     Unknown,
@@ -130,8 +133,8 @@ impl IdentityTable {
         if let Identified::Known(container) = self.of(address) { Some(&container.namespace) } else { None }
     }
 
-    /// Adds the containers of another peer's listing whose addresses that peer owns. A member must not give an identity to
-    /// the containers of another.
+    /// Adds the containers of another peer's listing whose addresses that peer owns. A member must not give
+    /// an identity to the containers of another.
     pub fn add_listing(&mut self, listing: &Arc<Listing<NodeLabels>>, is_owned: impl Fn(IpAddr) -> bool) {
         for (index, container) in listing.entries.containers.iter().enumerate() {
             let address = container.address.into();

@@ -1,7 +1,8 @@
 //! The IPv6 addresses of pods.
 //!
-//! A pod's IPv6 address is a prefix of 96 bits, followed by its IPv4 address. So the owner of an IPv4 address also owns the
-//! IPv6 address, and nothing more is allocated or stored (docs/adr/0022). The two addresses are *twins*.
+//! A pod's IPv6 address is a prefix of 96 bits, followed by its IPv4 address. So the owner of an IPv4 address
+//! also owns the IPv6 address, and nothing more is allocated or stored (docs/adr/0022). The two addresses are
+//! *twins*.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -44,7 +45,8 @@ pub enum Ipv6Prefix {
 }
 
 impl Ipv6Prefix {
-    /// Returns the IPv6 addresses for an IPv4 range. `None` for [`Self::Auto`] before the first split, when there is no universe.
+    /// Returns the IPv6 addresses for an IPv4 range. `None` for [`Self::Auto`] before the first split, when
+    /// there is no universe.
     pub fn range(self, ipv4: Cidr, mesh: Option<UniverseId>) -> Option<Ipv6Range> {
         let prefix = match self {
             Self::Auto => UNIQUE_LOCAL | u128::from(mesh?.0 & GLOBAL_ID_MASK) << GLOBAL_ID_SHIFT,
@@ -141,7 +143,8 @@ pub fn to_ipv4(range: Option<Ipv6Range>, address: IpAddr) -> IpAddr {
     range.and_then(|range| range.ipv4(address)).map_or(address, IpAddr::V4)
 }
 
-/// Returns the link-local address that stands for the node with this IPv4 address in routes. No device has it.
+/// Returns the link-local address that stands for the node with this IPv4 address in routes. No device has
+/// it.
 pub fn next_hop(ipv4: IpAddr) -> Option<Ipv6Addr> {
     embed(IPV6_GATEWAY.to_bits(), ipv4)
 }

@@ -11,9 +11,9 @@
 //! * [`Backoff`]: the delays after which a failed exchange is repeated;
 //! * [`TokenBucket`]: limits the rate at which something is sent or accepted.
 //!
-//! Decoders limit the length of their input, and reject bytes after its end. Constructors check values: a [`Cidr`] has no
-//! host bits, and an [`AddressRange`] is never empty. The layout of a released message never changes: a new layout gets a
-//! new wire version. This crate uses no clock, file or socket.
+//! Decoders limit the length of their input, and reject bytes after its end. Constructors check values: a
+//! [`Cidr`] has no host bits, and an [`AddressRange`] is never empty. The layout of a released message never
+//! changes: a new layout gets a new wire version. This crate uses no clock, file or socket.
 
 pub mod addr;
 mod backoff;

@@ -23,7 +23,8 @@ pub(crate) const fn local_unicast(mut mac: [u8; 6]) -> [u8; 6] {
     mac
 }
 
-/// A peer's raw Ed25519 public key. It identifies the peer: names and addresses of different peers may be equal.
+/// A peer's raw Ed25519 public key. It identifies the peer: names and addresses of different peers may be
+/// equal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PeerKey(pub [u8; 32]);
 
@@ -40,12 +41,13 @@ impl fmt::Display for PeerKey {
     }
 }
 
-/// A peer's short name: 48 bits of its key's hash. It is a locally administered unicast MAC address (IEEE 802: bit 1 of the
-/// first byte is set, bit 0 is cleared), and the MAC address of the peer's VTEP.
+/// A peer's short name: 48 bits of its key's hash. It is a locally administered unicast MAC address (IEEE
+/// 802: bit 1 of the first byte is set, bit 0 is cleared), and the MAC address of the peer's VTEP.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PeerName([u8; 6]);
 
-/// Orders names by their bytes, as one number. Names are the keys of most maps, and the derived order would call `memcmp`.
+/// Orders names by their bytes, as one number. Names are the keys of most maps, and the derived order would
+/// call `memcmp`.
 impl Ord for PeerName {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
@@ -71,7 +73,8 @@ impl PeerName {
         Self(local_unicast(bits))
     }
 
-    /// Returns the name that is this MAC address. `None` unless the address is locally administered and unicast.
+    /// Returns the name that is this MAC address. `None` unless the address is locally administered and
+    /// unicast.
     #[inline]
     pub fn from_mac(mac: [u8; 6]) -> Option<Self> {
         let name = Self::from_bits(mac);
@@ -137,7 +140,8 @@ impl<'de> Deserialize<'de> for PeerName {
     }
 }
 
-/// The number of a peer's start, also called its *incarnation*. An advertisement with a larger UID replaces older ones.
+/// The number of a peer's start, also called its *incarnation*. An advertisement with a larger UID replaces
+/// older ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PeerUid(pub u64);
 
@@ -147,13 +151,13 @@ impl fmt::Display for PeerUid {
     }
 }
 
-/// Identifies the first split: a hash of the range and its founders. Meshes with different ids have allocated the same
-/// addresses independently, and must never be joined.
+/// Identifies the first split: a hash of the range and its founders. Meshes with different ids have allocated
+/// the same addresses independently, and must never be joined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UniverseId(pub u64);
 
-/// The host name, or another name that the operator chose. It is printable, not empty, and at most 253 bytes long like a
-/// DNS name (RFC 1035 section 2.3.4). It is only shown: two peers may have the same.
+/// The host name, or another name that the operator chose. It is printable, not empty, and at most 253 bytes
+/// long like a DNS name (RFC 1035 section 2.3.4). It is only shown: two peers may have the same.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Nickname(String);
 
@@ -161,7 +165,8 @@ impl Nickname {
     /// The longest nickname in bytes.
     pub const MAX_LEN: usize = 253;
 
-    /// Returns the nickname for `text`. Control characters become `?`, long text is cut, and empty text becomes `unnamed`.
+    /// Returns the nickname for `text`. Control characters become `?`, long text is cut, and empty text
+    /// becomes `unnamed`.
     pub fn lossy(text: &str) -> Self {
         let mut clean = text.replace(char::is_control, "?");
         clean.truncate(clean.floor_char_boundary(Self::MAX_LEN));

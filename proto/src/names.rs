@@ -2,7 +2,8 @@
 //!
 //! An agent that runs next to Weave Net on one node needs a second set of them.
 //!
-//! The command line chooses [`USUAL`] or [`SECOND`], and passes the choice on. All agents of a mesh must make the same one.
+//! The command line chooses [`USUAL`] or [`SECOND`], and passes the choice on. All agents of a mesh must make
+//! the same one.
 
 use std::ops::RangeInclusive;
 
@@ -23,7 +24,8 @@ pub struct Names {
     pub plugin: &'static str,
     /// The UDP port for links between agents, unless the operator sets another.
     pub control_port: u16,
-    /// The UDP port for VXLAN. By default, the HTTP server for the status listens on the TCP port with the same number.
+    /// The UDP port for VXLAN. By default, the HTTP server for the status listens on the TCP port with the
+    /// same number.
     pub vxlan_port: u16,
     /// The TCP port for metrics, unless the operator sets another.
     pub metrics_port: u16,
@@ -64,12 +66,14 @@ impl Names {
         device.starts_with(self.port_prefix)
     }
 
-    /// Returns the three UDP ports that must be open between nodes: for links, for VXLAN and for the method `sleeve`.
+    /// Returns the three UDP ports that must be open between nodes: for links, for VXLAN and for the method
+    /// `sleeve`.
     pub fn udp_ports(&self) -> RangeInclusive<u16> {
         self.control_port.min(SLEEVE_PORT)..=self.control_port.max(SLEEVE_PORT)
     }
 
-    /// Translates a port of [`USUAL`] to its counterpart in this set, such as 6783 to 6787. Returns other ports unchanged.
+    /// Translates a port of [`USUAL`] to its counterpart in this set, such as 6783 to 6787. Returns other
+    /// ports unchanged.
     pub const fn in_place_of(&self, port: u16) -> u16 {
         if port == USUAL.control_port {
             self.control_port

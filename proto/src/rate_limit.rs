@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// How many tokens a [`TokenBucket`] gives out. A token stands for one of the things that are limited, such as a byte.
+/// How many tokens a [`TokenBucket`] gives out. A token stands for one of the things that are limited, such
+/// as a byte.
 #[derive(Debug, Clone, Copy)]
 pub struct RateLimit {
     /// The rate at which the bucket refills. It must not be zero.
@@ -11,7 +12,8 @@ pub struct RateLimit {
     pub burst: u32,
 }
 
-/// Enforces a [`RateLimit`]. It stores when it will be full again instead of a number of tokens, so it needs no refill step.
+/// Enforces a [`RateLimit`]. It stores when it will be full again instead of a number of tokens, so it needs
+/// no refill step.
 #[derive(Debug, Clone, Copy)]
 pub struct TokenBucket {
     limit: RateLimit,
@@ -43,7 +45,8 @@ impl TokenBucket {
     pub fn overdraw(&mut self, tokens: u32, now: Instant) -> Duration {
         let full_at = self.full_at.unwrap_or(now).max(now) + self.refill_time(tokens);
         self.full_at = Some(full_at);
-        // An empty bucket is full after `refill_time(burst)`. Any time beyond that is for tokens that it did not have.
+        // An empty bucket is full after `refill_time(burst)`. Any time beyond that is for tokens that it did
+        // not have.
         (full_at - now).saturating_sub(self.refill_time(self.limit.burst))
     }
 

@@ -1,7 +1,8 @@
 //! Sends the allocator's state as its difference from the last one on the same link.
 //!
-//! The state grows with the mesh, but one change touches few of its bytes. A difference is a list of pieces: new bytes, followed
-//! by a part of the last payload. The receiver rebuilds the whole payload, so the allocator sees only whole states.
+//! The state grows with the mesh, but one change touches few of its bytes. A difference is a list of pieces:
+//! new bytes, followed by a part of the last payload. The receiver rebuilds the whole payload, so the
+//! allocator sees only whole states.
 
 use serde::{Deserialize, Serialize};
 
@@ -76,9 +77,11 @@ pub(super) fn between(kind: Kind, old: &[u8], new: &[u8]) -> Result<Vec<u8>, Enc
 
 /// Returns the pieces from which the receiver rebuilds `new` out of `old`.
 ///
-/// As in rsync, `old` is indexed in blocks, and a window moves over `new` byte by byte until it matches a block.
+/// As in rsync, `old` is indexed in blocks, and a window moves over `new` byte by byte until it matches a
+/// block.
 fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
-    // The position of a block by its hash. Of two blocks with one hash, the later one is found. The table is at most half full.
+    // The position of a block by its hash. Of two blocks with one hash, the later one is found. The table is
+    // at most half full.
     let mut blocks = vec![0; (2 * old.len() / BLOCK).next_power_of_two()];
     let mask = blocks.len() - 1;
     for (at, block) in old.as_chunks::<BLOCK>().0.iter().enumerate() {

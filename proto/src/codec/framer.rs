@@ -3,7 +3,8 @@
 use super::{DecodeError, HEADER_LEN, KIB, Kind, MAX_UNKNOWN_PAYLOAD, decode, difference, read_header};
 use crate::peer::{Message, SUPPORTED_VERSIONS, WireVersion};
 
-/// The largest capacity that an empty receive buffer keeps. Otherwise each link would keep the memory of its largest frame.
+/// The largest capacity that an empty receive buffer keeps. Otherwise each link would keep the memory of its
+/// largest frame.
 const KEPT_BUFFER: usize = 32 * KIB;
 
 /// What the kind number in a frame's header stands for.
@@ -56,7 +57,8 @@ pub struct Framer {
 }
 
 impl Framer {
-    /// Creates a framer for a new stream. It accepts only a hello or a refusal until [`set_version`](Self::set_version).
+    /// Creates a framer for a new stream. It accepts only a hello or a refusal until
+    /// [`set_version`](Self::set_version).
     pub fn new() -> Self {
         Self::default()
     }
@@ -76,7 +78,8 @@ impl Framer {
         self.frame_len
     }
 
-    /// Like [`frame_len`](Self::frame_len), but for a difference returns the length of a frame with the whole rebuilt state.
+    /// Like [`frame_len`](Self::frame_len), but for a difference returns the length of a frame with the whole
+    /// rebuilt state.
     pub fn message_len(&self) -> usize {
         self.message_len
     }

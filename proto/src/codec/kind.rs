@@ -1,6 +1,7 @@
 //! The table of the kinds of messages: the number of each on the wire, its name, and its longest payload.
 //!
-//! A comment above a row gives the sizes from which that limit follows. "The most" means as many as a message may contain.
+//! A comment above a row gives the sizes from which that limit follows. "The most" means as many as a message
+//! may contain.
 
 use super::{DecodeError, EncodeError, KIB, MAX_PAYLOAD, MAX_REFUSAL_TEXT, MIB, append, decode_exactly};
 use crate::peer::Message;
@@ -100,7 +101,8 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| kind.number() == number)
     }
 
-    /// Returns whether the layout is the same in every version. Only such kinds are read before the version is known.
+    /// Returns whether the layout is the same in every version. Only such kinds are read before the version
+    /// is known.
     pub const fn is_frozen(self) -> bool {
         matches!(self, Self::Hello | Self::Refusal)
     }

@@ -1,4 +1,5 @@
-//! Checks the lengths of the lists in a decoded message, and the names in it. `decode` calls this for every received message.
+//! Checks the lengths of the lists in a decoded message, and the names in it. `decode` calls this for every
+//! received message.
 
 use super::{DecodeError, Kind};
 use crate::peer::checkpoint::{Base, Checkpoint, CheckpointState, MAX_ENTRIES, MAX_EVIDENCE, MAX_SIGNATURES};

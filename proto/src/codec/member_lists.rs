@@ -1,4 +1,5 @@
-//! Encodes a signed member list as its difference from one that the receiver has. So a join costs each link a few hundred bytes.
+//! Encodes a signed member list as its difference from one that the receiver has. So a join costs each link a
+//! few hundred bytes.
 
 use super::{DecodeError, EncodeError, Kind, append, decode_exactly, difference};
 use crate::peer::members::SignedList;

@@ -1,4 +1,5 @@
-//! Builds the bytes (the *text*) that are signed for an advertisement, new pods, a listing, a member list, and a request to change it.
+//! Builds the bytes (the *text*) that are signed for an advertisement, new pods, a listing, a member list,
+//! and a request to change it.
 //!
 //! Each text begins with its purpose, so that a signature of one kind is not valid for another.
 
@@ -12,7 +13,8 @@ use crate::peer::directory::Content;
 use crate::peer::members::{MemberAction, MemberList, PolicyBundle};
 use crate::peer::{Advertisement, PodAddress, VersionStamp};
 
-/// Returns the text that is signed for an advertisement. `local` is the address from which the peer connects, before any NAT.
+/// Returns the text that is signed for an advertisement. `local` is the address from which the peer connects,
+/// before any NAT.
 pub fn advertisement_text(advertisement: &Advertisement, local: Option<SocketAddr>) -> Vec<u8> {
     let Advertisement { name, key, uid, version, nickname, overlay, free, features, links, signature: _ } =
         advertisement;

@@ -1,10 +1,12 @@
 //! Divides a message whose list exceeds the maximum of one frame.
 //!
-//! The message is halved until each part fits. A list of advertisements, peer names or versions can be cut anywhere.
+//! The message is halved until each part fits. A list of advertisements, peer names or versions can be cut
+//! anywhere.
 //!
-//! The state of the address allocator has one map by peer that can be cut, because the receiver merges its entries one by one.
-//! Depending on the phase, it holds the votes on the first split (`candidacies`), the removals of peers, or the votes on a
-//! checkpoint (`opinions`). Each part repeats the rest of the state, including all donations.
+//! The state of the address allocator has one map by peer that can be cut, because the receiver merges its
+//! entries one by one. Depending on the phase, it holds the votes on the first split (`candidacies`), the
+//! removals of peers, or the votes on a checkpoint (`opinions`). Each part repeats the rest of the state,
+//! including all donations.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +16,12 @@ use crate::peer::ipam::{IpamPhase, UniverseState};
 use crate::peer::topology::MAX_ADVERTISEMENTS;
 use crate::peer::{IpamState, IpamUnicast, Message, SpaceMessage, WireVersion};
 
-/// Encodes `message` in the layout of `version`: one frame, or several if it is a list that exceeds the maximum of its
-/// kind. The receiver merges the parts as it merges any other messages of that kind.
+/// Encodes `message` in the layout of `version`: one frame, or several if it is a list that exceeds the
+/// maximum of its kind. The receiver merges the parts as it merges any other messages of that kind.
 ///
 /// # Errors
-/// Returns an error if the version is not supported, or if the message exceeds its maximum and cannot be divided.
+/// Returns an error if the version is not supported, or if the message exceeds its maximum and cannot be
+/// divided.
 pub fn encode(message: &Message, version: WireVersion) -> Result<Vec<u8>, EncodeError> {
     let frame = encode_frame(message, version);
     let has_too_many =

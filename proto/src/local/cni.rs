@@ -1,11 +1,12 @@
-//! The protocol between the CNI shim and the agent. The shim sends one JSON line with file descriptors, the agent replies
-//! with one JSON line, and the connection is closed.
+//! The protocol between the CNI shim and the agent. The shim sends one JSON line with file descriptors, the
+//! agent replies with one JSON line, and the connection is closed.
 //!
-//! Shim and agent are not updated at the same moment, so either may be older. Each request contains the version
-//! ([`PROTOCOL`]), both sides ignore unknown keys, and the agent answers an unknown request with a [`CniError`].
+//! Shim and agent are not updated at the same moment, so either may be older. Each request contains the
+//! version ([`PROTOCOL`]), both sides ignore unknown keys, and the agent answers an unknown request with a
+//! [`CniError`].
 //!
-//! Both sides compute the names and MAC addresses of an attachment's interfaces from its [`AttachmentKey`]. If the agent does
-//! not answer a DEL, the shim stores a [`PendingDel`].
+//! Both sides compute the names and MAC addresses of an attachment's interfaces from its [`AttachmentKey`].
+//! If the agent does not answer a DEL, the shim stores a [`PendingDel`].
 
 mod attachment_key;
 mod error;
@@ -35,7 +36,8 @@ pub const DATA_DIR: &str = "/var/lib/weave";
 /// The folder of pending DELs in the data directory.
 pub const PENDING_DELS: &str = "cni/del";
 
-/// The directory next to the shim with the standard plugin `portmap` and its C library, on a node that had no `portmap`.
+/// The directory next to the shim with the standard plugin `portmap` and its C library, on a node that had no
+/// `portmap`.
 pub const PORTMAP_BUNDLE: &str = "weave-portmap";
 
 /// The longest request or answer in bytes. A GC request with a thousand attachments takes about a tenth.
@@ -50,7 +52,8 @@ pub struct PodPort {
     pub mac: [u8; 6],
     /// The pod's address.
     pub address: IpAddr,
-    /// The path of the network namespace at ADD (CNI_NETNS), to show it and to find pods that are gone after a start.
+    /// The path of the network namespace at ADD (CNI_NETNS), to show it and to find pods that are gone after
+    /// a start.
     pub netns: String,
     /// `namespace/name` of the pod, if Kubernetes passed it. It is only shown.
     pub pod: Option<String>,
@@ -82,7 +85,8 @@ pub struct Request {
     pub call: Call,
 }
 
-/// The calls of the plugin `weave-net` (the first five), of `weave-ipam` (the next four), and of `weave attach`.
+/// The calls of the plugin `weave-net` (the first five), of `weave-ipam` (the next four), and of
+/// `weave attach`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case")]
 pub enum Call {
@@ -154,7 +158,8 @@ pub struct Add {
     pub given: Option<DelegatedAddress>,
 }
 
-/// The keys of the network configuration that are sent to the agent. The agent refuses values that contradict its own.
+/// The keys of the network configuration that are sent to the agent. The agent refuses values that contradict
+/// its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The expected name of the bridge.
@@ -170,7 +175,8 @@ pub struct Settings {
     /// The address that the operator has chosen. With `None`, the agent chooses one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
-    /// The IPv6 address that the operator has chosen. It ends with `address`, and must have the prefix of the node.
+    /// The IPv6 address that the operator has chosen. It ends with `address`, and must have the prefix of the
+    /// node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_address: Option<IpAddr>,
 }
@@ -289,7 +295,8 @@ pub struct AddResult {
     pub addresses: Vec<Address>,
     /// The pod's routes, except those to the gateways.
     pub routes: Vec<Route>,
-    /// The domain of the agent's DNS server, if the pod can ask it at [`DNS_ADDRESS`](crate::ports::DNS_ADDRESS).
+    /// The domain of the agent's DNS server, if the pod can ask it at
+    /// [`DNS_ADDRESS`](crate::ports::DNS_ADDRESS).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns_domain: Option<String>,
 }
@@ -321,7 +328,8 @@ pub struct Address {
     pub gateway: Option<IpAddr>,
 }
 
-/// A DEL that is stored as a file because the agent did not answer. The agent executes it later like any other DEL.
+/// A DEL that is stored as a file because the agent did not answer. The agent executes it later like any
+/// other DEL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingDel {
     /// The DEL.

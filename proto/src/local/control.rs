@@ -23,10 +23,12 @@ use crate::peer::trace::PacketContent;
 /// File name of the socket in the agent's run directory.
 pub const SOCKET: &str = "weave.sock";
 
-/// The longest request in bytes, including the newline. The policies of a mesh fit into it, and the keys of all its peers.
+/// The longest request in bytes, including the newline. The policies of a mesh fit into it, and the keys of
+/// all its peers.
 pub const MAX_REQUEST: usize = 8 * 1024 * 1024;
 
-/// The longest answer in bytes, including the newline. The status of 5,000 peers with 8 links each takes about 10 MB.
+/// The longest answer in bytes, including the newline. The status of 5,000 peers with 8 links each takes
+/// about 10 MB.
 pub const MAX_ANSWER: usize = 64 * 1024 * 1024;
 
 /// Added to the time limit of a query, for the agent's own work on a busy node.
@@ -89,8 +91,8 @@ pub enum Request {
         /// The Service's name.
         name: String,
     },
-    /// Sends a query to each of these peers. The answer has a line per peer, in the order in which they answer, and then
-    /// [`Answer::Done`]. If the client closes the connection, the peers stop their work.
+    /// Sends a query to each of these peers. The answer has a line per peer, in the order in which they
+    /// answer, and then [`Answer::Done`]. If the client closes the connection, the peers stop their work.
     Query(PeerQuery),
     /// Reads or changes DNS names.
     Dns {
@@ -112,18 +114,21 @@ pub enum Request {
     Shutdown {},
 }
 
-/// The pods that a question about network policies needs. All pods of a large cluster do not fit into an answer.
+/// The pods that a question about network policies needs. All pods of a large cluster do not fit into an
+/// answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PodSelection {
     /// The pods of this node.
     Local,
-    /// The pods with these addresses or names, and those of workloads with these names. A name is `namespace/name`.
+    /// The pods with these addresses or names, and those of workloads with these names. A name is
+    /// `namespace/name`.
     Named(Vec<String>),
-    /// The pod with this name. The answer also has the field `connectivity`: who may connect to the pod, and to whom it may connect.
+    /// The pod with this name. The answer also has the field `connectivity`: who may connect to the pod, and
+    /// to whom it may connect.
     Connectivity(String),
-    /// One pod of each workload and set of labels in these namespaces, or in all if the list is empty. The answer also has all
-    /// nodes. If the agent does not watch these objects, it lists them now.
+    /// One pod of each workload and set of labels in these namespaces, or in all if the list is empty. The
+    /// answer also has all nodes. If the agent does not watch these objects, it lists them now.
     Workloads(Vec<String>),
 }
 
@@ -156,7 +161,8 @@ impl PeerQuery {
 pub enum Answer {
     /// The status document.
     Status(Box<Status>),
-    /// The pods, namespaces, nodes and policies that the agent knows: a `ClusterState` of the crate `weave-policy`.
+    /// The pods, namespaces, nodes and policies that the agent knows: a `ClusterState` of the crate
+    /// `weave-policy`.
     Policies(serde_json::Value),
     /// The requested Service.
     Service(ServiceAddress),

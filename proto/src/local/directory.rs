@@ -24,7 +24,8 @@ pub enum DnsRequest {
 /// Names and addresses of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameSelection {
-    /// The container's interface. The names are removed when it is detached. With `None`, they stay until a request removes them.
+    /// The container's interface. The names are removed when it is detached. With `None`, they stay until a
+    /// request removes them.
     pub attachment: Option<AttachmentKey>,
     /// The addresses.
     pub addresses: Vec<IpAddr>,

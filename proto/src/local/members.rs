@@ -9,7 +9,8 @@ use super::status::{InvitationStatus, MembershipStatus};
 use crate::peer::members::PolicyBundle;
 use crate::{Nickname, PeerKey, PeerName};
 
-/// A request about the member list or the admin key. The answer is [`MembersAnswer::Changed`], unless a variant names another.
+/// A request about the member list or the admin key. The answer is [`MembersAnswer::Changed`], unless a
+/// variant names another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum MembersRequest {
@@ -119,7 +120,8 @@ pub enum MembersAnswer {
 /// What the operator must know before the mesh is locked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockPreview {
-    /// Whether this is a Node of Kubernetes, or a machine outside such a cluster. Then the mesh cannot be locked.
+    /// Whether this is a Node of Kubernetes, or a machine outside such a cluster. Then the mesh cannot be
+    /// locked.
     pub kubernetes: bool,
     /// Whether other hosts can route packets to the containers through this node.
     pub gateway: bool,

@@ -1,4 +1,5 @@
-//! The migration of a Kubernetes cluster from Weave Net or Flannel to weave: the old network, and the progress of each Node.
+//! The migration of a Kubernetes cluster from Weave Net or Flannel to weave: the old network, and the
+//! progress of each Node.
 
 use std::fmt;
 use std::str::FromStr;

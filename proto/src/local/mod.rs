@@ -1,5 +1,5 @@
-//! The JSON that the CNI shim and the command line tool exchange with the agent of the same node, one document per line.
-//! Only root can open the unix sockets.
+//! The JSON that the CNI shim and the command line tool exchange with the agent of the same node, one
+//! document per line. Only root can open the unix sockets.
 
 pub mod cni;
 pub mod control;

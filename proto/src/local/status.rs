@@ -64,7 +64,8 @@ pub struct Status {
     pub warnings: Vec<String>,
     /// Peers and links.
     pub router: RouterStatus,
-    /// The member list. Missing if the mesh has never been locked, and in the answer to another agent's query.
+    /// The member list. Missing if the mesh has never been locked, and in the answer to another agent's
+    /// query.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub membership: Option<Arc<MembershipStatus>>,
     /// The allocator of addresses. `None` if the agent runs without.
@@ -77,8 +78,8 @@ pub struct Status {
     /// The packets of pods from all peers since the agent started, by transport: `vxlan` or `tunnel`.
     #[serde(default)]
     pub received: BTreeMap<String, ReceivedTraffic>,
-    /// Number of peers that are left out, with their shares, ranges and counters. Only the answer to another agent's query has
-    /// it, in a mesh of more than 200 nodes.
+    /// Number of peers that are left out, with their shares, ranges and counters. Only the answer to another
+    /// agent's query has it, in a mesh of more than 200 nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub omitted_peers: Option<usize>,
 }

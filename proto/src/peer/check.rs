@@ -1,7 +1,7 @@
 //! What agents report about a self-test of the mesh (`weave check`).
 //!
-//! These are the answers to [`Query::Check`](super::Query::Check) and [`Query::Probe`](super::Query::Probe). Later versions only add
-//! fields, with `#[serde(default)]`.
+//! These are the answers to [`Query::Check`](super::Query::Check) and [`Query::Probe`](super::Query::Probe).
+//! Later versions only add fields, with `#[serde(default)]`.
 
 use serde::{Deserialize, Serialize};
 
@@ -95,7 +95,8 @@ pub enum PathProblem {
     NoData,
     /// IPv4 packets are answered, but IPv6 packets are lost: all, or those of the largest size.
     Ipv6Lost,
-    /// No connection was tested, because the peer's agent did not take part or one node does not know the other's address.
+    /// No connection was tested, because the peer's agent did not take part or one node does not know the
+    /// other's address.
     NotTested,
     /// Packets are answered, but the peer's node refuses connections to itself. Pods are not concerned.
     NodeFirewall,

@@ -1,9 +1,11 @@
 //! Checkpoints of the ring, and the vote on the next one.
 //!
-//! A checkpoint lists who owns which addresses, and replaces the donations and removals before it. The current ring is a *base*,
-//! usually the last checkpoint, plus the donations since then. The *heir* of a removed peer is the peer that gets its addresses.
+//! A checkpoint lists who owns which addresses, and replaces the donations and removals before it. The
+//! current ring is a *base*, usually the last checkpoint, plus the donations since then. The *heir* of a
+//! removed peer is the peer that gets its addresses.
 //!
-//! Peers agree on the next checkpoint by gossiping signed *opinions*: a peer's requests for removals, and its vote.
+//! Peers agree on the next checkpoint by gossiping signed *opinions*: a peer's requests for removals, and its
+//! vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::ownership::{Donation, Signature, UniverseState, Vote};
 use crate::PeerName;
 
-/// The most entries of a checkpoint. The same limit applies to its owners, to its removed peers and to the requests of one peer.
+/// The most entries of a checkpoint. The same limit applies to its owners, to its removed peers and to the
+/// requests of one peer.
 pub const MAX_ENTRIES: usize = 49_152;
 
 /// The most donations that are kept as the evidence of a checkpoint.
@@ -38,8 +41,8 @@ pub struct CheckpointState {
 pub enum Base {
     /// The founders have equal shares.
     FirstSplit,
-    /// The unsigned ring of the oldest store format, in ascending order. An owner merges it only if its own base is imported,
-    /// too.
+    /// The unsigned ring of the oldest store format, in ascending order. An owner merges it only if its own
+    /// base is imported, too.
     Imported(Vec<ImportedEntry>),
     /// The last checkpoint.
     Checkpoint(SignedCheckpoint),
@@ -66,7 +69,8 @@ pub struct Checkpoint {
     pub number: u64,
     /// The owners, the oldest first.
     pub owners: Vec<Owner>,
-    /// The first address of each range with its owner, in ascending order. A range ends where the next begins.
+    /// The first address of each range with its owner, in ascending order. A range ends where the next
+    /// begins.
     pub entries: Vec<(IpAddr, PeerName)>,
     /// The last removed peers with their heirs, the latest first.
     pub removed: Vec<(PeerName, PeerName)>,
@@ -77,7 +81,8 @@ pub struct Checkpoint {
 pub struct Owner {
     /// The peer.
     pub name: PeerName,
-    /// The checkpoint contains the peer's donations up to this number. Those with higher numbers are applied on top of it.
+    /// The checkpoint contains the peer's donations up to this number. Those with higher numbers are applied
+    /// on top of it.
     pub settled: u64,
 }
 
@@ -88,8 +93,8 @@ pub struct SignedCheckpoint {
     pub checkpoint: Checkpoint,
     /// The signatures of its voters, and of removed peers that have accepted it.
     pub signatures: BTreeMap<PeerName, Signature>,
-    /// The last donations that the checkpoint contains. With them, a peer that missed one can verify that the giver gave the
-    /// addresses away, and that the voters did not take them.
+    /// The last donations that the checkpoint contains. With them, a peer that missed one can verify that the
+    /// giver gave the addresses away, and that the voters did not take them.
     pub evidence: Vec<Donation>,
 }
 
@@ -109,8 +114,8 @@ pub struct Opinion {
 pub struct Stance {
     /// The peers whose removal it requests, with itself as the heir.
     pub removes: BTreeSet<PeerName>,
-    /// Whether the peer accepts a later checkpoint that it has seen, without objection. A peer does so when it has just returned
-    /// to the mesh, because it cannot judge which owners were away.
+    /// Whether the peer accepts a later checkpoint that it has seen, without objection. A peer does so when
+    /// it has just returned to the mesh, because it cannot judge which owners were away.
     pub yields: bool,
     /// Its vote, if it is a voter.
     pub vote: Vote<Checkpoint>,

@@ -1,8 +1,8 @@
 //! The directory: the DNS names and the multicast groups of all nodes.
 //!
-//! Each peer signs one [`Listing`] with its own entries. The other peers keep the newest one, and pass it on unchanged.
-//! The [labels of containers](super::labels) and the [settings](super::settings) are two further directories,
-//! whose listings have another [`Content`].
+//! Each peer signs one [`Listing`] with its own entries. The other peers keep the newest one, and pass it on
+//! unchanged. The [labels of containers](super::labels) and the [settings](super::settings) are two further
+//! directories, whose listings have another [`Content`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,7 +28,8 @@ pub const CONTAINER_LEN: usize = 12;
 
 /// What the listings of a directory contain.
 pub trait Content: Default + Clone + PartialEq + Serialize {
-    /// The beginning of the signed text. With it, the signature of a listing is not valid in another directory.
+    /// The beginning of the signed text. With it, the signature of a listing is not valid in another
+    /// directory.
     const PURPOSE: &str;
 
     /// Returns the number of entries, by which peers limit the memory of a directory.
@@ -97,7 +98,8 @@ pub struct ListedPeer<C = Entries> {
     pub unreachable_since: Option<Instant>,
 }
 
-/// Returns whether a name consists of labels with letters in lower case, digits, `-` and `_`, and is not too long.
+/// Returns whether a name consists of labels with letters in lower case, digits, `-` and `_`, and is not too
+/// long.
 pub fn is_valid_name(name: &str) -> bool {
     name.len() <= MAX_NAME_LEN && name.split('.').all(is_valid_dns_label)
 }

@@ -30,7 +30,8 @@ pub struct Hello {
     pub nickname: Nickname,
     /// A random number per connection. It distinguishes two connections between the same peers.
     pub nonce: u64,
-    /// A random number per start of the sender. With it, a peer recognizes itself, or another machine with its key.
+    /// A random number per start of the sender. With it, a peer recognizes itself, or another machine with
+    /// its key.
     pub instance: u64,
     /// The range that the sender shares. `None` if it runs without an allocator.
     pub range: Option<Cidr>,
@@ -65,7 +66,8 @@ impl From<Denial> for Refusal {
 }
 
 numbered_codes! {
-    /// The codes of refusals. They are also QUIC application error codes. `Other` is a code of a later version.
+    /// The codes of refusals. They are also QUIC application error codes. `Other` is a code of a later
+    /// version.
     pub enum RefusalCode {
         /// The agent stops, or its operator has removed the target. This is not an error.
         Goodbye = 0,

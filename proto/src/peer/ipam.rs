@@ -1,10 +1,10 @@
 //! The allocator's messages: its whole state, and requests for addresses.
 //!
-//! A peer sends its whole state ([`IpamState`]), or only the donations of some peers. Merging is commutative, associative and
-//! idempotent, so states may be lost, repeated, reordered and forwarded.
+//! A peer sends its whole state ([`IpamState`]), or only the donations of some peers. Merging is commutative,
+//! associative and idempotent, so states may be lost, repeated, reordered and forwarded.
 //!
-//! Other peers pass on each [`Donation`] and each opinion on a checkpoint, so its author signs it. The author stores it before
-//! sending it.
+//! Other peers pass on each [`Donation`] and each opinion on a checkpoint, so its author signs it. The author
+//! stores it before sending it.
 //!
 //! *Space* means free addresses. A peer that needs some asks another one with a `SpaceMessage`.
 
@@ -18,7 +18,8 @@ use super::checkpoint::CheckpointState;
 pub use super::ownership::*;
 use crate::{Cidr, PeerName};
 
-/// The most donations in a state. Further ones are refused. A donation takes up to 135 bytes, so all fit into one message.
+/// The most donations in a state. Further ones are refused. A donation takes up to 135 bytes, so all fit into
+/// one message.
 pub const MAX_DONATIONS: usize = 16_384;
 
 /// The most candidacies, and the most undecided removals, in a state.
@@ -27,7 +28,8 @@ pub const MAX_VOTERS: usize = 1024;
 /// Everything that a peer knows about the ownership of addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamState {
-    /// The range that the peers share. Despite the field's name, this is not the number that identifies the first split.
+    /// The range that the peers share. Despite the field's name, this is not the number that identifies the
+    /// first split.
     pub universe: Cidr,
     /// Whether the range is split, and how.
     pub phase: IpamPhase,
@@ -61,8 +63,8 @@ pub enum IpamPhase {
 pub enum SpaceMessage {
     /// Requests some of the receiver's free addresses. `token` is a random number that the reply repeats.
     SpaceRequest { token: u64, universe: UniverseId, want: SpaceNeed },
-    /// The reply with a donation, which is in the giver's `state`. For [`SpaceNeed::Address`], also the reply of a peer that does
-    /// not own the address.
+    /// The reply with a donation, which is in the giver's `state`. For [`SpaceNeed::Address`], also the reply
+    /// of a peer that does not own the address.
     SpaceGranted { token: u64, state: Box<IpamState> },
     /// The reply without a donation.
     SpaceDenied { token: u64 },

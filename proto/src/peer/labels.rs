@@ -1,7 +1,7 @@
 //! What a peer lists for the firewalls of other nodes: the labels of its containers, and its TCP port.
 //!
-//! Without Kubernetes, network policies select containers by these labels. The listings form a [directory](super::directory) with
-//! its own kind of message, so agents that do not know it skip it.
+//! Without Kubernetes, network policies select containers by these labels. The listings form a
+//! [directory](super::directory) with its own kind of message, so agents that do not know it skip it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,7 +19,8 @@ pub const MAX_CONTAINERS: usize = 1024;
 pub const MAX_EXTRA_ADDRESSES: usize = 1024;
 /// The most labels of a container. Images have up to about 25.
 pub const MAX_LABELS: usize = 64;
-/// The most bytes in all keys and values of a container's labels. With it, the longest listing fits into a frame.
+/// The most bytes in all keys and values of a container's labels. With it, the longest listing fits into a
+/// frame.
 pub const MAX_LABEL_BYTES: usize = 2048;
 /// The longest key of a label in bytes, as in Kubernetes.
 const MAX_KEY_LEN: usize = 317;
@@ -36,8 +37,8 @@ pub struct NodeLabels {
     pub policies: Option<u64>,
     /// Its containers, at most [`MAX_CONTAINERS`].
     pub containers: Vec<LabelledContainer>,
-    /// The addresses that the operator has added to the node, at most [`MAX_EXTRA_ADDRESSES`]. Without this list, other peers
-    /// would take them for containers whose labels are missing.
+    /// The addresses that the operator has added to the node, at most [`MAX_EXTRA_ADDRESSES`]. Without this
+    /// list, other peers would take them for containers whose labels are missing.
     pub extra_addresses: Vec<Ipv4Addr>,
     /// The port on which the peer accepts links by TCP. Other nodes close it to their pods.
     pub tcp_port: Option<u16>,
@@ -50,7 +51,8 @@ pub struct LabelledContainer {
     pub address: Ipv4Addr,
     /// See [`is_valid_namespace`].
     pub namespace: String,
-    /// Up to [`MAX_NAME_LEN`] characters for which [`is_name_character`] holds. Several containers can have one name.
+    /// Up to [`MAX_NAME_LEN`] characters for which [`is_name_character`] holds. Several containers can have
+    /// one name.
     pub name: String,
     /// See [`are_valid_labels`].
     pub labels: ContainerLabels,

@@ -45,7 +45,8 @@ pub enum MembersMessage {
     Inventory(Inventory),
     /// Requests the list `wanted`, if possible as its difference from `base`.
     ListRequest { wanted: ContentId, base: Option<ContentId> },
-    /// The requested list, for [`decode_list`](crate::codec::decode_list). Without a `base`, the difference is from no bytes.
+    /// The requested list, for [`decode_list`](crate::codec::decode_list). Without a `base`, the difference
+    /// is from no bytes.
     List { id: ContentId, base: Option<ContentId>, difference: Vec<u8> },
     /// Requests the receiver's policy bundle.
     PoliciesRequest,

@@ -1,6 +1,7 @@
 //! The member list of a locked mesh, and the requests that change it (docs/adr/0032).
 //!
-//! The crate `weave-members` verifies, merges and changes lists. All times are seconds since 1970 on the admin node's clock.
+//! The crate `weave-members` verifies, merges and changes lists. All times are seconds since 1970 on the
+//! admin node's clock.
 
 mod changes;
 
@@ -21,7 +22,8 @@ use crate::{Nickname, PeerKey, PeerName};
 pub const MAX_LISTED_PEERS: usize = 2 * MAX_PEERS;
 /// The most open invitations. A script can create one for each machine of a large delivery.
 pub const MAX_INVITATIONS: usize = 1024;
-/// The most ended invitations in a list, and the most revoked peers that have left the ring. They explain refusals.
+/// The most ended invitations in a list, and the most revoked peers that have left the ring. They explain
+/// refusals.
 pub const MAX_HISTORY: usize = 64;
 /// The most writers that [`SeenStamps`] tells apart.
 pub const MAX_WRITERS: usize = 32;
@@ -37,7 +39,8 @@ pub const MAX_POLICY_BYTES: usize = 1024 * 1024;
 /// Identifies one change of the list. A change has a higher stamp than all changes that its writer knew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
-    /// A Lamport clock. A writer's first number follows from the time, so that a restored admin node outranks its lost changes.
+    /// A Lamport clock. A writer's first number follows from the time, so that a restored admin node outranks
+    /// its lost changes.
     pub number: u64,
     /// A random number per start of the admin node's agent.
     pub writer: u64,
@@ -134,7 +137,8 @@ pub struct Member {
     pub invitation: Option<InvitationId>,
     /// The member's name before the last replacement of its key.
     pub predecessor: Option<PeerName>,
-    /// True if the member is or was the admin node with the present admin key. Its disk may still have that key.
+    /// True if the member is or was the admin node with the present admin key. Its disk may still have that
+    /// key.
     pub has_admin_key: bool,
 }
 

@@ -9,8 +9,8 @@
 //!      | <---- Summary, Digest -------> |     sometimes, to find lost messages
 //! ```
 //!
-//! All messages except [`IpamUnicast`], [`FrameUnicast`], [`PodAnnouncement`] and [`QueryUnicast`] contain *state*, which may be
-//! lost, repeated and reordered.
+//! All messages except [`IpamUnicast`], [`FrameUnicast`], [`PodAnnouncement`] and [`QueryUnicast`] contain
+//! *state*, which may be lost, repeated and reordered.
 
 pub mod check;
 pub mod checkpoint;
@@ -49,10 +49,12 @@ pub use tunnel::{EncryptionTerms, HandshakeStep, MeshHandshake, SessionOffer, Vx
 /// The number of peers that a mesh may have. The limits of lists of peers follow from it.
 pub const MAX_PEERS: usize = 5_000;
 
-/// The most other peers that a peer of a *small* mesh has. In such a mesh, all peers are linked with each other.
+/// The most other peers that a peer of a *small* mesh has. In such a mesh, all peers are linked with each
+/// other.
 pub const MAX_OTHERS_IN_SMALL_MESH: usize = 32;
 
-/// Returns whether a mesh is *large* for a peer that counts so many `others`. Then it has few links, and changes travel in batches.
+/// Returns whether a mesh is *large* for a peer that counts so many `others`. Then it has few links, and
+/// changes travel in batches.
 pub const fn is_large_mesh(others: usize) -> bool {
     others > MAX_OTHERS_IN_SMALL_MESH
 }
@@ -84,11 +86,13 @@ pub enum Message {
     Handshake(MeshHandshake),
     /// Prepares a link between two peers behind NAT. It is always sent inside [`Message::Routed`].
     Introduction(Introduction),
-    /// Confirms the new addresses of a machine outside the cluster. It is always sent inside [`Message::Routed`].
+    /// Confirms the new addresses of a machine outside the cluster. It is always sent inside
+    /// [`Message::Routed`].
     RosterCheck(RosterCheck),
     /// The address from which the sender's kernel sends VXLAN packets to the receiver.
     VxlanSource(VxlanSource),
-    /// The IPv6 addresses of the mesh, as the sender has them. It is sent on each new link if the sender has any.
+    /// The IPv6 addresses of the mesh, as the sender has them. It is sent on each new link if the sender has
+    /// any.
     Ipv6Range(Ipv6Range),
     /// Forwarded to several peers: the addresses of new pods.
     PodAddresses(PodAnnouncement),
@@ -98,8 +102,8 @@ pub enum Message {
     News(Vec<VersionStamp>),
     /// What the sender knows, in two numbers. A receiver that knows something else replies with a [`Digest`].
     Summary(Summary),
-    /// The sender's ring has new donations. The list also has all others that their givers and takers have made since the
-    /// checkpoint.
+    /// The sender's ring has new donations. The list also has all others that their givers and takers have
+    /// made since the checkpoint.
     Donations(Vec<ipam::Donation>),
     /// The names and multicast groups of peers.
     Directory(DirectoryMessage),
@@ -109,16 +113,19 @@ pub enum Message {
     Settings(DirectoryMessage<settings::ListedSettings>),
     /// The member lists and policies of a locked mesh.
     Members(MembersMessage),
-    /// A request to the admin node of a locked mesh, or its denial. It is always sent inside [`Message::Routed`].
+    /// A request to the admin node of a locked mesh, or its denial. It is always sent inside
+    /// [`Message::Routed`].
     Admission(AdmissionMessage),
     /// How a peer can be reached. It is always sent inside [`Message::Routed`].
     Reachability(Reachability),
 }
 
-/// The exchange by which a machine outside a Kubernetes cluster learns that it may use new addresses (docs/adr/0030).
+/// The exchange by which a machine outside a Kubernetes cluster learns that it may use new addresses
+/// (docs/adr/0030).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RosterCheck {
-    /// Asks a Node whether the cluster has saved these addresses as the sender's. The Node replies only if it has.
+    /// Asks a Node whether the cluster has saved these addresses as the sender's. The Node replies only if it
+    /// has.
     Request(AddressRange),
     /// The cluster has saved these addresses as the receiver's.
     Saved(AddressRange),
@@ -161,7 +168,8 @@ impl<Body> Unicast<Body> {
 /// A message for one peer's allocator.
 pub type IpamUnicast = Unicast<SpaceMessage>;
 
-/// A frame with a [`RoutedBody`] for one peer, at most [`tunnel::MAX_ROUTED_BODY`] bytes. Only that peer decodes it.
+/// A frame with a [`RoutedBody`] for one peer, at most [`tunnel::MAX_ROUTED_BODY`] bytes. Only that peer
+/// decodes it.
 pub type FrameUnicast = Unicast<Vec<u8>>;
 
 /// The messages that travel inside [`Message::Routed`].

@@ -1,15 +1,17 @@
-//! The parts of the allocator's state: the vote on the first split, the donations of addresses, and the removals of peers.
+//! The parts of the allocator's state: the vote on the first split, the donations of addresses, and the
+//! removals of peers.
 //!
 //! [`super::ipam`] has the messages that carry them, and exports them.
 //!
-//! The *election* chooses the founders in two steps. First the peers, called *candidates*, agree on who votes: the *electorate*.
-//! A candidate *locks* on the electorate that it supports. When all members have locked on it, they choose the founders by Paxos.
-//! If a member fails before that, the others begin a new *attempt* with another electorate. The module `election` of the crate
-//! `weave-ipam` has the rules.
+//! The *election* chooses the founders in two steps. First the peers, called *candidates*, agree on who
+//! votes: the *electorate*. A candidate *locks* on the electorate that it supports. When all members have
+//! locked on it, they choose the founders by Paxos. If a member fails before that, the others begin a new
+//! *attempt* with another electorate. The module `election` of the crate `weave-ipam` has the rules.
 //!
-//! [`Removal`] and the types after it are the format from before 0.1.0. Then all other owners voted by Paxos on the *heir* of a
-//! removed peer: the peer that gets its addresses. Today a checkpoint removes a peer, and no agent creates these values. Agents
-//! only read them from old stores, and pass on the decisions that are in force until the first checkpoint.
+//! [`Removal`] and the types after it are the format from before 0.1.0. Then all other owners voted by Paxos
+//! on the *heir* of a removed peer: the peer that gets its addresses. Today a checkpoint removes a peer, and
+//! no agent creates these values. Agents only read them from old stores, and pass on the decisions that are
+//! in force until the first checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +24,8 @@ use crate::{Cidr, PeerKey, PeerName};
 pub struct Founding {
     /// The peers that share the range equally.
     pub founders: BTreeSet<PeerName>,
-    /// A random number of the proposer. It distinguishes two universes with the same founders. Zero if the founders were
-    /// configured as a list.
+    /// A random number of the proposer. It distinguishes two universes with the same founders. Zero if the
+    /// founders were configured as a list.
     pub nonce: u64,
 }
 
@@ -32,7 +34,8 @@ pub struct Founding {
 pub struct UniverseState {
     /// The result of the election.
     pub founding: Founding,
-    /// The donations since the first split, ordered by number. Together with the removals they determine the ring.
+    /// The donations since the first split, ordered by number. Together with the removals they determine the
+    /// ring.
     pub donations: Vec<Donation>,
     /// The removals that were decided before 0.1.0. The first checkpoint replaces them.
     pub removals: BTreeMap<PeerName, Removal>,
@@ -53,7 +56,8 @@ pub struct Signature {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Donation {
-    /// Donations take effect in this order. The number exceeds those of the donations that gave these addresses to the giver.
+    /// Donations take effect in this order. The number exceeds those of the donations that gave these
+    /// addresses to the giver.
     pub number: u64,
     /// The previous owner.
     pub giver: PeerName,
@@ -111,12 +115,14 @@ pub struct Candidacy {
     pub version: u64,
     /// The number of founders that the candidate expects.
     pub founders: u16,
-    /// The highest [`Electorate::attempt`] that the candidate has reached. It no longer votes in electorates with a lower one.
+    /// The highest [`Electorate::attempt`] that the candidate has reached. It no longer votes in electorates
+    /// with a lower one.
     pub attempt: u32,
-    /// The electorate of that attempt that the candidate supports. `None` while it reaches too few candidates for one.
+    /// The electorate of that attempt that the candidate supports. `None` while it reaches too few candidates
+    /// for one.
     pub lock: Option<Electorate>,
-    /// Its former electorates whose other members may still reach a decision. `lock` counts only once this set is empty, so that
-    /// two electorates never both choose founders.
+    /// Its former electorates whose other members may still reach a decision. `lock` counts only once this
+    /// set is empty, so that two electorates never both choose founders.
     pub leaving: BTreeSet<Electorate>,
     /// The candidate's Paxos state in the electorate `lock`.
     pub vote: Vote<Founding>,
@@ -125,8 +131,8 @@ pub struct Candidacy {
 /// The removal of a peer, as stores from before 0.1.0 contain it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Removal {
-    /// An operator has requested it, and the owners had not agreed on the heir yet. No agent sends this. An agent that finds its
-    /// own request in its store requests a checkpoint without the peer instead.
+    /// An operator has requested it, and the owners had not agreed on the heir yet. No agent sends this. An
+    /// agent that finds its own request in its store requests a checkpoint without the peer instead.
     Pending(BTreeMap<PeerName, RemovalOpinion>),
     /// The heir is chosen.
     Decided(Decision),
@@ -139,15 +145,16 @@ pub struct Decision {
     pub heir: PeerName,
     /// Whether the sender applies the decision. The receiver checks the acknowledgements itself.
     pub in_force: bool,
-    /// Signatures of peers that know the decision and cannot reach the removed peer. At most [`MAX_ACKNOWLEDGEMENTS`] are
-    /// stored: founders first, then other owners, then the lowest names.
+    /// Signatures of peers that know the decision and cannot reach the removed peer. At most
+    /// [`MAX_ACKNOWLEDGEMENTS`] are stored: founders first, then other owners, then the lowest names.
     pub acknowledged: BTreeMap<PeerName, Signature>,
 }
 
 /// The most acknowledgements of a decision. With this number, a hundred removals take 160 KiB.
 pub const MAX_ACKNOWLEDGEMENTS: usize = 16;
 
-/// The state of one owner in a pending removal. Only `asks` is still used; the other fields keep the format readable.
+/// The state of one owner in a pending removal. Only `asks` is still used; the other fields keep the format
+/// readable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalOpinion {
     /// Increases with each change. Only this owner changes it.

@@ -1,7 +1,8 @@
 //! The addresses of new pods, which their nodes announce to all peers.
 //!
-//! Kubernetes reports a pod's address up to seconds after the pod has started. With an announcement, other nodes apply their
-//! network policies to the pod at once. It may be lost, because the API server reports the same address later.
+//! Kubernetes reports a pod's address up to seconds after the pod has started. With an announcement, other
+//! nodes apply their network policies to the pod at once. It may be lost, because the API server reports the
+//! same address later.
 
 use std::net::Ipv4Addr;
 
@@ -40,8 +41,8 @@ fn is_valid_name(name: &str) -> bool {
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
 }
 
-/// New pods of one peer, for several others. Each peer on the way divides the receivers among its links, so that each link
-/// carries the pods once.
+/// New pods of one peer, for several others. Each peer on the way divides the receivers among its links, so
+/// that each link carries the pods once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodAnnouncement {
     /// The peer that owns the addresses.

@@ -11,8 +11,9 @@
 //!      | ---- End -----------------------------------> |   also if the operator no longer waits
 //! ```
 //!
-//! A lost message does no harm: the asking agent repeats its last one. Queries and answers are JSON texts, so that agents of
-//! different versions understand each other: they ignore unknown fields, and an unknown query gets an error.
+//! A lost message does no harm: the asking agent repeats its last one. Queries and answers are JSON texts, so
+//! that agents of different versions understand each other: they ignore unknown fields, and an unknown query
+//! gets an error.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -87,7 +88,8 @@ impl QueryStep {
     }
 }
 
-/// A query with the signature of the asking peer. The sender of a message proves nothing, because other peers forward it.
+/// A query with the signature of the asking peer. The sender of a message proves nothing, because other peers
+/// forward it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedQuery {
     /// A [`Query`] in JSON.
@@ -102,8 +104,8 @@ pub struct SignedQuery {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "query", rename_all = "kebab-case")]
 pub enum Query {
-    /// Requests the status document ([`Status`](crate::local::status::Status)). Of the other peers, it has no links, because
-    /// each peer reports its own. Above 200 nodes, it lists only some of the other peers.
+    /// Requests the status document ([`Status`](crate::local::status::Status)). Of the other peers, it has no
+    /// links, because each peer reports its own. Above 200 nodes, it lists only some of the other peers.
     Status {
         /// Whether the version and the problems are enough. Agents before 0.4.0 ignore this.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -115,11 +117,13 @@ pub enum Query {
     Clock {},
     /// Requests the version of the agent, as a text. An agent of 0.2.0 has it only in its status.
     Version {},
-    /// Requests which changes the peer's member list includes, and whether it has applied them. The answer is `null` if it has no list.
+    /// Requests which changes the peer's member list includes, and whether it has applied them. The answer is
+    /// `null` if it has no list.
     Rollout {},
     /// Requests the value of each option, its source, and how to change it. Secrets are left out.
     Settings {},
-    /// Requests a test of the paths from the answering peer to others ([`CheckReport`](super::check::CheckReport)).
+    /// Requests a test of the paths from the answering peer to others
+    /// ([`CheckReport`](super::check::CheckReport)).
     Check {
         /// All peers.
         peers: BTreeSet<PeerName>,
@@ -129,12 +133,14 @@ pub enum Query {
     },
     /// Requests a port for a test connection ([`ProbePort`](super::check::ProbePort)).
     Probe {
-        /// An unused address of the asking peer. The answering peer sends a test packet to it, as if to a pod.
+        /// An unused address of the asking peer. The answering peer sends a test packet to it, as if to a
+        /// pod.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         send_to: Option<Ipv4Addr>,
     },
-    /// Requests the addresses of a container of the answering peer ([`AllocationStatus`](crate::local::status::AllocationStatus)),
-    /// as a list. It is empty if the peer has no such container.
+    /// Requests the addresses of a container of the answering peer
+    /// ([`AllocationStatus`](crate::local::status::AllocationStatus)), as a list. It is empty if the peer has
+    /// no such container.
     Find {
         /// A name of the container or of its workload, its IPv4 address, or the beginning of its ID.
         container: String,
@@ -151,13 +157,15 @@ pub enum Query {
     },
     /// Requests the flows that the peer has counted (`NodeFlows` of the crate `weave-flow-log`).
     Flows(FlowFilter),
-    /// Requests who has addresses of the peer, and who had them in the last minutes (`HoldersAnswer` of the same crate).
+    /// Requests who has addresses of the peer, and who had them in the last minutes (`HoldersAnswer` of the
+    /// same crate).
     Holders {
-        /// At most [`MAX_ADDRESSES`](super::flows::MAX_ADDRESSES). An IPv6 address is named by its IPv4 address.
-        /// If there are none, the answer has the addresses of the node's own devices.
+        /// At most [`MAX_ADDRESSES`](super::flows::MAX_ADDRESSES). An IPv6 address is named by its IPv4
+        /// address. If there are none, the answer has the addresses of the node's own devices.
         addresses: Vec<IpAddr>,
     },
-    /// Requests to read the counters of the flow log now, because an address is about to get another holder. The answer is `null`.
+    /// Requests to read the counters of the flow log now, because an address is about to get another holder.
+    /// The answer is `null`.
     Handover {
         /// An IPv4 address of the asking peer.
         address: IpAddr,
@@ -174,7 +182,8 @@ pub enum Query {
 }
 
 impl Query {
-    /// Returns the longest answer that the asking agent accepts, in bytes. A thousand peers may answer at the same time.
+    /// Returns the longest answer that the asking agent accepts, in bytes. A thousand peers may answer at the
+    /// same time.
     pub const fn max_answer(&self) -> usize {
         match self {
             Self::Status { .. } | Self::Unknown => 4 * MIB,

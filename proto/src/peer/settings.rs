@@ -1,6 +1,7 @@
 //! The settings that a peer lists, so that other peers can compare them with their own.
 //!
-//! The listings form a [directory](super::directory) with its own kind of message, so agents that do not know it skip it.
+//! The listings form a [directory](super::directory) with its own kind of message, so agents that do not know
+//! it skip it.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +27,8 @@ pub enum AdvertisedSetting {
 /// The listing of a peer. It is empty for a peer with the default settings, so most meshes send none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedSettings {
-    /// `None` if the peer has no DNS server, or has [`Features::DEFAULT_DOMAIN`](super::Features::DEFAULT_DOMAIN).
+    /// `None` if the peer has no DNS server, or has
+    /// [`Features::DEFAULT_DOMAIN`](super::Features::DEFAULT_DOMAIN).
     pub dns_domain: Option<String>,
     /// The IPv6 addresses of pods. `None` without a prefix.
     pub ipv6_range: Option<Ipv6Range>,

@@ -49,7 +49,8 @@ pub struct AdvertisementSignature {
 /// The signature of a [`PodAnnouncement`](super::PodAnnouncement).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnnouncementSignature {
-    /// The number of the sender's start, and the number of the announcement since then. They prevent the replay of an old one.
+    /// The number of the sender's start, and the number of the announcement since then. They prevent the
+    /// replay of an old one.
     pub number: (PeerUid, u64),
     /// Signs [`pods_text`](crate::codec::pods_text).
     pub value: BareSignature,

@@ -1,7 +1,7 @@
 //! Advertisements: what each peer publishes about itself. The other peers forward them.
 //!
-//! An *incarnation* is one run of a peer's agent, numbered by its `uid`. Advertisements are ordered by incarnation, then by
-//! version.
+//! An *incarnation* is one run of a peer's agent, numbered by its `uid`. Advertisements are ordered by
+//! incarnation, then by version.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -40,11 +40,12 @@ impl Features {
     pub const QUERIES: Self = Self(1 << 5);
     /// Reads checkpoints of the ring ([`checkpoint`](super::checkpoint)).
     pub const CHECKPOINTS: Self = Self(1 << 6);
-    /// Reads [`News`](super::Message::News), [`Summary`](super::Summary), [`Donations`](super::Message::Donations), signatures, and
-    /// differences of the allocator's state.
+    /// Reads [`News`](super::Message::News), [`Summary`](super::Summary),
+    /// [`Donations`](super::Message::Donations), signatures, and differences of the allocator's state.
     pub const NEWS: Self = Self(1 << 7);
-    /// In a large mesh, needs no link with other peers that have this feature, while VXLAN works between the two. If one of them
-    /// has [`Self::ENCRYPT`], `sleeve` must work instead. A peer with both features exempts no peer from encryption.
+    /// In a large mesh, needs no link with other peers that have this feature, while VXLAN works between the
+    /// two. If one of them has [`Self::ENCRYPT`], `sleeve` must work instead. A peer with both features
+    /// exempts no peer from encryption.
     pub const SPARSE: Self = Self(1 << 8);
     /// Keeps the [`directory`](super::directory), and passes it on.
     pub const DIRECTORY: Self = Self(1 << 9);
@@ -54,9 +55,11 @@ impl Features {
     pub const LABELS: Self = Self(1 << 12);
     /// Is a machine outside the Kubernetes cluster whose mesh it has joined. It never votes on checkpoints.
     pub const OUTSIDE: Self = Self(1 << 13);
-    /// Takes part in an [`Introduction`](super::Introduction), and ignores the empty datagrams of other peers.
+    /// Takes part in an [`Introduction`](super::Introduction), and ignores the empty datagrams of other
+    /// peers.
     pub const INTRODUCTIONS: Self = Self(1 << 14);
-    /// A neighbour sees the peer at another address than the one that it sends from. Only advertisements have this bit.
+    /// A neighbour sees the peer at another address than the one that it sends from. Only advertisements have
+    /// this bit.
     pub const BEHIND_NAT: Self = Self(1 << 15);
     /// The peer has dialled one of its links by TCP. Only advertisements have this bit.
     pub const USES_TCP: Self = Self(1 << 16);
@@ -68,7 +71,8 @@ impl Features {
     pub const QUIET: Self = Self(1 << 19);
     /// Keeps and enforces the list of [`members`](super::members), and passes it on.
     pub const MEMBERS: Self = Self(1 << 20);
-    /// A neighbour in another subnet sees the peer at its own address, but cannot dial it. Only advertisements have this bit.
+    /// A neighbour in another subnet sees the peer at its own address, but cannot dial it. Only
+    /// advertisements have this bit.
     pub const BEHIND_FIREWALL: Self = Self(1 << 21);
 
     /// What every agent since 0.2.0 has. An agent without these features is refused.
@@ -128,8 +132,8 @@ impl Advertisement {
 pub struct AdvertisedLink {
     /// The peer at the other end.
     pub peer: PeerName,
-    /// The other end's address. Other peers can connect to it, because a peer connects from its listening port. The port
-    /// is 0 if the link uses TCP.
+    /// The other end's address. Other peers can connect to it, because a peer connects from its listening
+    /// port. The port is 0 if the link uses TCP.
     pub addr: SocketAddr,
     /// Whether this end opened the connection.
     pub outbound: bool,
@@ -142,8 +146,8 @@ impl AdvertisedLink {
     }
 }
 
-/// Identifies one version of a peer's advertisement, or of its listing in the directory. Of two stamps with one name, the newer
-/// is the greater.
+/// Identifies one version of a peer's advertisement, or of its listing in the directory. Of two stamps with
+/// one name, the newer is the greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct VersionStamp {
     /// The peer that has published it.

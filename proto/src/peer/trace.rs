@@ -1,7 +1,7 @@
 //! Test packets of `weave trace`: what an agent is asked to send, and what came back.
 //!
-//! These are the content of [`Query::Send`](super::Query::Send) and [`Query::Watch`](super::Query::Watch), and their answers.
-//! Later versions only add fields, with `#[serde(default)]`.
+//! These are the content of [`Query::Send`](super::Query::Send) and [`Query::Watch`](super::Query::Watch),
+//! and their answers. Later versions only add fields, with `#[serde(default)]`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -18,8 +18,8 @@ pub struct TracePacket {
     pub to: IpAddr,
     /// The content.
     pub content: PacketContent,
-    /// Packets with the same number have the same source port, by which nodes recognise them. With `None`, the port is
-    /// random.
+    /// Packets with the same number have the same source port, by which nodes recognise them. With `None`,
+    /// the port is random.
     #[serde(default)]
     pub flow: Option<u64>,
 }
@@ -53,7 +53,8 @@ pub struct TraceReport {
     pub answer: TraceAnswer,
     /// The time until the answer, in microseconds. `None` if there was none.
     pub round_trip_us: Option<u64>,
-    /// The network device to which the route of the (translated) destination leads. `None` if there is no route.
+    /// The network device to which the route of the (translated) destination leads. `None` if there is no
+    /// route.
     pub device: Option<String>,
     /// The address and port to which the node has translated the destination, such as a pod behind a Service.
     pub translated: Option<SocketAddr>,

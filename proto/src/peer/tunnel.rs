@@ -1,10 +1,10 @@
 //! The messages with which two data planes prepare the exchange of packets.
 //!
-//! A *suite* is a cipher for records, such as AES-128-GCM. A *flight* is the TLS handshake data that one side sends before it
-//! waits for the other.
+//! A *suite* is a cipher for records, such as AES-128-GCM. A *flight* is the TLS handshake data that one side
+//! sends before it waits for the other.
 //!
-//! Agents that do not know these kinds of messages skip them. Their [`Features`](super::Features) show that they have no tunnel
-//! in user space.
+//! Agents that do not know these kinds of messages skip them. Their [`Features`](super::Features) show that
+//! they have no tunnel in user space.
 
 use std::net::IpAddr;
 
@@ -13,31 +13,33 @@ use serde::{Deserialize, Serialize};
 /// The most suites in a [`SessionOffer`]. Three exist.
 pub const MAX_SUITES: usize = 16;
 
-/// The longest body of a [`FrameUnicast`](super::FrameUnicast) in bytes. A flight with two certificates takes about 2 KB.
+/// The longest body of a [`FrameUnicast`](super::FrameUnicast) in bytes. A flight with two certificates takes
+/// about 2 KB.
 pub const MAX_ROUTED_BODY: usize = 16 * 1024;
 
-/// The longest flight of a [`MeshHandshake`] in bytes. It leaves ample room for keys of twice the present size.
+/// The longest flight of a [`MeshHandshake`] in bytes. It leaves ample room for keys of twice the present
+/// size.
 pub const MAX_FLIGHT: usize = 8 * 1024;
 
-/// Whether the sender requires encryption of packets between itself and the receiver. It is sent on each new link and on
-/// change. Before that, a peer with [`Features::ENCRYPT`](super::Features::ENCRYPT) requires it.
+/// Whether the sender requires encryption of packets between itself and the receiver. It is sent on each new
+/// link and on change. Before that, a peer with [`Features::ENCRYPT`](super::Features::ENCRYPT) requires it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptionTerms {
     /// Whether packets may be unencrypted, because the sender trusts the network between the two peers.
     pub allows_plaintext: bool,
 }
 
-/// The source address of the VXLAN packets that the sender's kernel sends to the receiver. It may differ from the address of
-/// the connection. It is sent on each new link and on change. A peer without a link receives it after the [`SessionOffer`] of
-/// a [`MeshHandshake`].
+/// The source address of the VXLAN packets that the sender's kernel sends to the receiver. It may differ from
+/// the address of the connection. It is sent on each new link and on change. A peer without a link receives
+/// it after the [`SessionOffer`] of a [`MeshHandshake`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VxlanSource {
     /// The address that the sender's routing table selects.
     pub addr: IpAddr,
 }
 
-/// How to send encrypted records to the sender, with keys from the connection on which the offer arrives. The sender can
-/// already decrypt such records. A later offer on the same connection replaces an earlier one.
+/// How to send encrypted records to the sender, with keys from the connection on which the offer arrives. The
+/// sender can already decrypt such records. A later offer on the same connection replaces an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionOffer {
     /// The number in the records by which the sender finds the keys.
@@ -50,8 +52,8 @@ pub struct SessionOffer {
     pub port: u16,
 }
 
-/// Negotiates keys between two peers without a link, by TLS inside of [`FrameUnicast`](super::FrameUnicast)s. The receiver
-/// trusts only what TLS proves.
+/// Negotiates keys between two peers without a link, by TLS inside of [`FrameUnicast`](super::FrameUnicast)s.
+/// The receiver trusts only what TLS proves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshHandshake {
     /// A random number per attempt, chosen by the peer that begins it.
@@ -63,7 +65,8 @@ pub struct MeshHandshake {
 /// A step of a [`MeshHandshake`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandshakeStep {
-    /// Asks the receiver to begin an attempt, because the sender has no keys and must not begin. `attempt` is ignored.
+    /// Asks the receiver to begin an attempt, because the sender has no keys and must not begin. `attempt` is
+    /// ignored.
     Request,
     /// One flight of the TLS handshake.
     Flight {

@@ -14,7 +14,8 @@ use crate::name::{local_unicast, mac_from_text};
 /// The longest key that is its own label, in bytes. A label must fit into a file name and an interface alias.
 const MAX_LABEL_LEN: usize = 150;
 
-/// The bits of the hash in the name of a host interface: the seven hexadecimal digits that fit behind the prefix.
+/// The bits of the hash in the name of a host interface: the seven hexadecimal digits that fit behind the
+/// prefix.
 const INTERFACE_HASH_BITS: u32 = 28;
 
 // Salts of the hashes. They differ from all attempts of `AttachmentKey::host_interface`.
@@ -22,8 +23,8 @@ const POD_MAC_SALT: u64 = 0x706f_6400;
 const HOST_MAC_SALT: u64 = 0x686f_7374;
 const LABEL_SALT: u64 = u64::MAX;
 
-/// Identifies one interface of one container, which has one address. Reserved container ids start with `weave:`, such as
-/// `weave:expose` for the node's own address. A CNI container id cannot contain a colon.
+/// Identifies one interface of one container, which has one address. Reserved container ids start with
+/// `weave:`, such as `weave:expose` for the node's own address. A CNI container id cannot contain a colon.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttachmentKey {
     /// The container id (CNI_CONTAINERID).
@@ -58,25 +59,28 @@ impl AttachmentKey {
         }
     }
 
-    /// Returns the name of the host interface: the node's end of the veth pair. It is 15 bytes long, the kernel's limit. The same
-    /// key and `attempt` always give the same name. If another attachment has that name, try the next `attempt`.
+    /// Returns the name of the host interface: the node's end of the veth pair. It is 15 bytes long, the
+    /// kernel's limit. The same key and `attempt` always give the same name. If another attachment has that
+    /// name, try the next `attempt`.
     pub fn host_interface(&self, names: &Names, attempt: u8) -> String {
         let suffix = self.salted_hash(u64::from(attempt)) >> (u64::BITS - INTERFACE_HASH_BITS);
         format!("{}{suffix:07x}", names.host_interface_prefix)
     }
 
-    /// Returns the MAC address of the pod's interface. It is always the same, locally administered and unicast.
+    /// Returns the MAC address of the pod's interface. It is always the same, locally administered and
+    /// unicast.
     pub fn pod_mac(&self) -> [u8; 6] {
         self.mac(POD_MAC_SALT)
     }
 
-    /// Returns true if `mac` is the address of the pod's interface. podman requests the addresses of the last ADD for
-    /// `podman network reload`.
+    /// Returns true if `mac` is the address of the pod's interface. podman requests the addresses of the last
+    /// ADD for `podman network reload`.
     pub fn is_own_mac(&self, mac: &str) -> bool {
         mac_from_text(mac) == Some(self.pod_mac())
     }
 
-    /// Returns the MAC address of the host interface. It is always the same, locally administered and unicast.
+    /// Returns the MAC address of the host interface. It is always the same, locally administered and
+    /// unicast.
     pub fn host_mac(&self) -> [u8; 6] {
         self.mac(HOST_MAC_SALT)
     }
@@ -86,8 +90,8 @@ impl AttachmentKey {
         local_unicast([a, b, c, d, e, f])
     }
 
-    /// FNV-1a over both names and a separator that neither can contain, then the finalizer of splitmix64, because FNV's high
-    /// bits are weak for short inputs. The digest is not cryptographic.
+    /// FNV-1a over both names and a separator that neither can contain, then the finalizer of splitmix64,
+    /// because FNV's high bits are weak for short inputs. The digest is not cryptographic.
     fn salted_hash(&self, salt: u64) -> u64 {
         let bytes = self.container.bytes().chain([b'/']).chain(self.interface.bytes());
         mix(fnv1a(bytes.chain(salt.to_be_bytes())))

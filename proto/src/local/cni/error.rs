@@ -19,7 +19,8 @@ pub struct CniError {
 }
 
 numbered_codes! {
-    /// The error codes of the CNI specification, and those of the plugins from 100. `Other` is a code of another plugin.
+    /// The error codes of the CNI specification, and those of the plugins from 100. `Other` is a code of
+    /// another plugin.
     pub enum ErrorCode {
         /// This version of the specification, or this call in it, is not supported.
         IncompatibleVersion = 1,

@@ -18,8 +18,8 @@ pub struct TunnelStatus {
     pub opened_records: u64,
     /// Number of records forwarded for other peers.
     pub relayed_frames: u64,
-    /// Number of dropped packets or records, by reason. All reasons are present. `relay without a way` is another name of
-    /// `relay without a route`.
+    /// Number of dropped packets or records, by reason. All reasons are present. `relay without a way` is
+    /// another name of `relay without a route`.
     pub drops: BTreeMap<String, u64>,
     /// How often the kernel did not support a fast path, by kind.
     pub fallbacks: BTreeMap<String, u64>,
@@ -29,13 +29,14 @@ pub struct TunnelStatus {
 }
 
 impl TunnelStatus {
-    /// The reason for records of a session that the agent does not have. Some are normal when agents start, because one of two
-    /// peers has a new session first.
+    /// The reason for records of a session that the agent does not have. Some are normal when agents start,
+    /// because one of two peers has a new session first.
     pub const UNKNOWN_SESSION: &str = "unknown session";
     /// The reason for records that a relay cannot forward, because it has no path to their destination.
     pub const RELAY_NO_ROUTE: &str = "relay without a route";
 
-    /// Returns the drops for JSON and metrics. They also have [`Self::RELAY_NO_ROUTE`] under its name in an earlier release.
+    /// Returns the drops for JSON and metrics. They also have [`Self::RELAY_NO_ROUTE`] under its name in an
+    /// earlier release.
     pub fn drops_with_former_names(&self) -> BTreeMap<String, u64> {
         let mut drops = self.drops.clone();
         if let Some(&count) = self.drops.get(Self::RELAY_NO_ROUTE) {
@@ -66,7 +67,8 @@ pub struct PeerTraffic {
     pub received_packets: u64,
     /// Bytes of pods' packets from the peer, without the headers of VXLAN or of the tunnel.
     pub received_bytes: u64,
-    /// Number of dropped packets or records from and to the peer, by reason. Only reasons that have occurred are present.
+    /// Number of dropped packets or records from and to the peer, by reason. Only reasons that have occurred
+    /// are present.
     pub drops: BTreeMap<String, u64>,
 }
 

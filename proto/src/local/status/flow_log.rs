@@ -18,7 +18,8 @@ pub struct FlowLogStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NamespaceConnections {
-    /// A namespace, `(container)`, `(node)`, `(outside)` or `(unknown)`. Beyond 200 pairs, both ends are `(others)`.
+    /// A namespace, `(container)`, `(node)`, `(outside)` or `(unknown)`. Beyond 200 pairs, both ends are
+    /// `(others)`.
     pub source: String,
     /// The same for the destination.
     pub destination: String,

@@ -30,7 +30,8 @@ pub struct IpamStatus {
     /// Containers of this node whose address now belongs to another peer. They have no connectivity.
     #[serde(default)]
     pub lost: Vec<AllocationStatus>,
-    /// About how many addresses are free on this peer and the reachable ones. `None` if an older agent sent the document.
+    /// About how many addresses are free on this peer and the reachable ones. `None` if an older agent sent
+    /// the document.
     #[serde(default)]
     pub free: Option<u64>,
     /// Number of recently freed addresses that are not used again yet.
@@ -64,19 +65,21 @@ pub struct ShareStatus {
     pub addresses: u64,
     /// Number of these addresses in use. It is known only for this peer.
     pub active: Option<u64>,
-    /// Number of these addresses that are free. Another peer reports it only after it has changed by more than an eighth, or
-    /// to or from zero. `None` if the owner is unreachable or removed.
+    /// Number of these addresses that are free. Another peer reports it only after it has changed by more
+    /// than an eighth, or to or from zero. `None` if the owner is unreachable or removed.
     #[serde(default)]
     pub free: Option<u64>,
     /// Whether the mesh has a route to the owner.
     pub reachable: bool,
-    /// Whether the owner is a machine outside the Kubernetes cluster. Only the operator removes it. Left out if false.
+    /// Whether the owner is a machine outside the Kubernetes cluster. Only the operator removes it. Left out
+    /// if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outside: bool,
     /// Whether this agent knows no advertisement that the owner has signed. Left out if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub key_unproved: bool,
-    /// Whether the owner is unreachable, and no Kubernetes Node names it. The agents will remove it. Left out if false.
+    /// Whether the owner is unreachable, and no Kubernetes Node names it. The agents will remove it. Left out
+    /// if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub node_deleted: bool,
 }
@@ -89,8 +92,8 @@ pub struct RingEntryStatus {
     pub span: AddressRange,
     /// The owner.
     pub owner: PeerName,
-    /// The number of the donation that gave them to the owner. 0 for the first split. In a checkpoint, the number of the
-    /// owner's last donation.
+    /// The number of the donation that gave them to the owner. 0 for the first split. In a checkpoint, the
+    /// number of the owner's last donation.
     pub version: u64,
 }
 

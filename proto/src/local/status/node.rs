@@ -45,11 +45,12 @@ pub struct NodeStatus {
     pub repairs: BTreeMap<String, u64>,
     /// Number of dropped packets, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// The pods whose packets were dropped for their source address in the last minute, as `NAME at ADDRESS`, by reason.
+    /// The pods whose packets were dropped for their source address in the last minute, as `NAME at ADDRESS`,
+    /// by reason.
     #[serde(default)]
     pub dropped_pods: BTreeMap<String, Vec<String>>,
-    /// The three pods that have sent the most in the last ten seconds, as `NAME at ADDRESS`, with their bits per second. Pods below
-    /// 1 Mbit/s are left out.
+    /// The three pods that have sent the most in the last ten seconds, as `NAME at ADDRESS`, with their bits
+    /// per second. Pods below 1 Mbit/s are left out.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub top_senders: BTreeMap<String, u64>,
     /// The packets that arrived by VXLAN, by peer.
@@ -67,12 +68,14 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns the IPv6 address that belongs to an IPv4 address of the overlay. `None` if pods of this node have no IPv6.
+    /// Returns the IPv6 address that belongs to an IPv4 address of the overlay. `None` if pods of this node
+    /// have no IPv6.
     pub fn ipv6_twin(&self, address: IpAddr) -> Option<IpAddr> {
         self.valid_ipv6_range()?.address(address).map(IpAddr::V6)
     }
 
-    /// Returns the IPv4 address to which an IPv6 address of the overlay belongs. Returns other addresses unchanged.
+    /// Returns the IPv4 address to which an IPv6 address of the overlay belongs. Returns other addresses
+    /// unchanged.
     pub fn to_ipv4(&self, address: IpAddr) -> IpAddr {
         crate::ipv6::to_ipv4(self.valid_ipv6_range(), address)
     }

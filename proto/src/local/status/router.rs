@@ -30,7 +30,8 @@ pub struct RouterStatus {
     pub conn_limit: Option<u32>,
     /// Whether packets are encrypted, and the secret of the cluster.
     pub encryption: EncryptionStatus,
-    /// The reachable peers that allow unencrypted packets. Missing if all require encryption, or if none does.
+    /// The reachable peers that allow unencrypted packets. Missing if all require encryption, or if none
+    /// does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plaintext_peers: Option<PlaintextPeers>,
     /// The targets of the configuration and the operator.
@@ -39,7 +40,8 @@ pub struct RouterStatus {
     pub connections: Vec<ConnectionStatus>,
     /// All known peers: this one first, the others by name.
     pub peers: Vec<PeerStatus>,
-    /// The unreachable peers that own addresses. `peers` lists them for a minute only. Missing if there are none.
+    /// The unreachable peers that own addresses. `peers` lists them for a minute only. Missing if there are
+    /// none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub absent_peers: Vec<AbsentPeer>,
     /// Number of established connections that have ended since the start.
@@ -189,7 +191,8 @@ pub struct PeerLinkStatus {
     /// The other end.
     pub peer: PeerName,
     /// Its host name, if known.
-    // The agent leaves it empty, because a member can report a million links. It is added when JSON is printed.
+    // The agent leaves it empty, because a member can report a million links. It is added when JSON is
+    // printed.
     #[serde(default)]
     pub nickname: Option<Nickname>,
     /// The other end's address, as the advertisement's peer sees it.

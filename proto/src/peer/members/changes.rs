@@ -89,7 +89,8 @@ impl From<EndReason> for Denial {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants explain their fields")]
 pub enum Change {
-    /// Makes this node and `peers` the only members, except for revoked peers. `settings` are applied as by [`Self::Set`].
+    /// Makes this node and `peers` the only members, except for revoked peers. `settings` are applied as by
+    /// [`Self::Set`].
     Lock { peers: Vec<(PeerKey, Nickname)>, settings: BTreeMap<String, String> },
     /// Lets the secret admit peers again, and cancels all invitations.
     Unlock,
@@ -99,9 +100,11 @@ pub enum Change {
     Cancel(InvitationId),
     /// Admits a new node or a successor, or drops a member that leaves.
     Request(MemberRequest),
-    /// Revokes members, or owners of addresses that are no members. Cancels their open invitations, unless `keep_invitation`.
+    /// Revokes members, or owners of addresses that are no members. Cancels their open invitations, unless
+    /// `keep_invitation`.
     Revoke { peers: Vec<PeerName>, keep_invitation: bool },
-    /// Forgets all but the last [`MAX_HISTORY`](super::MAX_HISTORY) of the revoked peers that are not `in_ring`.
+    /// Forgets all but the last [`MAX_HISTORY`](super::MAX_HISTORY) of the revoked peers that are not
+    /// `in_ring`.
     ForgetRevoked { in_ring: BTreeSet<PeerName> },
     /// Changes these settings. An empty value removes its key.
     Set(BTreeMap<String, String>),
