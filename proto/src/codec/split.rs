@@ -46,14 +46,10 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
             let (first, second) = halve_state(state)?;
             Some((Message::Ipam(first), Message::Ipam(second)))
         }
-        Message::Directed(IpamUnicast { src, dst, hops_left, body }) => {
-            let SpaceMessage::SpaceGranted { token, state } = body else { return None };
-            let grant = |state| {
-                let body = SpaceMessage::SpaceGranted { token: *token, state };
-                Message::Directed(IpamUnicast { src: *src, dst: *dst, hops_left: *hops_left, body })
-            };
+        Message::Directed(unicast) => {
+            let SpaceMessage::SpaceGranted { token, state } = &unicast.body else { return None };
             let (first, second) = halve_state(state)?;
-            Some((grant(first), grant(second)))
+            Some((grant(unicast, *token, first), grant(unicast, *token, second)))
         }
         Message::Hello(_)
         | Message::Refusal(_)
