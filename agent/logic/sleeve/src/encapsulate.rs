@@ -399,10 +399,10 @@ impl Encapsulator {
             return Ok(());
         }
         // The bundle is moved out, so that `seal` can change `self` while it reads the bundle's bytes.
-        let bundle = std::mem::take(&mut self.bundle);
+        let mut bundle = std::mem::take(&mut self.bundle);
         let reserved = params.key.reserve(1);
         if let Ok(counter) = reserved {
-            let (fields, plaintext) = bundle.to_record(counter, padding, params);
+            let (fields, plaintext) = bundle.finish(counter, padding, params);
             self.seal(fields, plaintext, params, out);
             if let Some(run) = &mut self.udp_run {
                 run.next_counter = Some(counter + 1);
@@ -520,12 +520,17 @@ impl Bundle {
     }
 
     /// Returns the record's fields and plaintext. A single packet needs no chunk header.
-    fn to_record(&self, counter: u64, padding: Padding, params: &SendParams<'_>) -> (RecordFields, &[u8]) {
+    fn finish(&mut self, counter: u64, padding: Padding, params: &SendParams<'_>) -> (RecordFields, &[u8]) {
         if self.packets == 1 {
             let fields = params.fields(counter, RecordKind::Packet, self.first_flags);
             return (fields, &self.bytes[CHUNK_HEADER_LEN..self.len]);
         }
-        let len = if padding == Padding::ToFullRecord { self.max_len(params) } else { self.len };
+        let mut len = self.len;
+        if padding == Padding::ToFullRecord {
+            len = self.max_len(params).max(self.len);
+            // The buffer still has earlier packets, also those for other peers. Zeros end the bundle.
+            self.bytes[self.len..len].fill(0);
+        }
         (params.fields(counter, RecordKind::Bundle, Flags::empty()), &self.bytes[..len])
     }
 }

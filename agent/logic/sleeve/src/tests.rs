@@ -335,6 +335,21 @@ fn small_udp_packets_share_records_and_are_joined() {
 }
 
 #[test]
+fn padding_of_a_full_bundle_has_no_earlier_packets() {
+    let mut tunnel = Tunnel::new();
+    // With their headers, the packets take 128 and 384 bytes of a bundle. So the padding after three long
+    // ones begins where the tenth short one was.
+    let short: Vec<Packet> = (0..11).map(|id| udp_packet(98, id)).collect();
+    let long: Vec<Packet> = (11..15).map(|id| udp_packet(354, id)).collect();
+    for packets in [&short, &long] {
+        let records = tunnel.send(packets);
+        tunnel.receive_all(&records);
+    }
+    assert_eq!(tunnel.received(), expected(&[short, long].concat()));
+    assert_eq!(tunnel.decapsulator.take_drop_counts(), DropCounts::default());
+}
+
+#[test]
 fn tcp_ack_replaces_the_previous_waiting_one() {
     let mut tunnel = Tunnel::new();
     let mut packets: Vec<Packet> = (1..=8).map(tcp_ack).collect();
