@@ -12,11 +12,18 @@ use std::ops::Range;
 
 use etherparse::{Ipv4Header, Ipv6Header, TcpHeader};
 
-use crate::inner_headers::{InnerHeaders, TCP_ACK, TCP_FLAGS, Transport};
+use crate::inner_headers::{
+    IPV4_ADDRESSES, IPV4_FRAGMENT_TO_PROTOCOL, IPV4_ID, InnerHeaders, TCP_ACK, TCP_FLAGS, Transport,
+};
 
 /// The start of the timestamps option: two bytes of padding, kind 8, length 10.
 const TIMESTAMPS: [u8; 4] = [1, 1, 8, 10];
-const TCP_LEN_WITH_TIMESTAMPS: usize = TcpHeader::MIN_LEN + 12;
+/// The option ends with two timestamps of 32 bits.
+const TCP_LEN_WITH_TIMESTAMPS: usize = TcpHeader::MIN_LEN + TIMESTAMPS.len() + 2 * size_of::<u32>();
+/// The bits before the byte of flags that are reserved for further ones.
+const TCP_RESERVED_BITS: u8 = 0x0f;
+
+// Positions in the TCP header.
 const TCP_PORTS_AND_SEQUENCE: Range<usize> = 0..8;
 const TCP_ACK_NUMBER: usize = 8;
 const TCP_LEN_AND_FLAGS: Range<usize> = 12..14;
@@ -35,6 +42,7 @@ pub(crate) fn supersedes(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bo
     if !has_no_payload {
         return false;
     }
+
     let (newer_ip, newer_tcp) = newer.split_at(ip_len);
     let (older_ip, older_tcp) = older.split_at(ip_len);
     // The conditions that fail most often come first.
@@ -46,15 +54,19 @@ pub(crate) fn supersedes(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bo
         && (newer_tcp.len() == TcpHeader::MIN_LEN || has_newer_timestamp(newer_tcp, older_tcp))
 }
 
-/// Returns true if ACK is the only flag. The four bits before the byte of flags are reserved for further ones.
+/// Returns true if ACK is the only flag.
 fn is_pure_ack(tcp: &[u8]) -> bool {
-    tcp.get(TCP_FLAGS) == Some(&TCP_ACK) && tcp[TCP_FLAGS - 1] & 0x0f == 0
+    tcp.get(TCP_FLAGS) == Some(&TCP_ACK) && tcp[TCP_FLAGS - 1] & TCP_RESERVED_BITS == 0
 }
 
-/// Returns true if the IP headers differ only in the identification (bytes 4 and 5) and the checksum (10 and 11) of IPv4.
+/// Returns true if the IP headers differ only in the identification and the checksum of IPv4.
 fn same_ip_flow(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bool {
-    let equal = |range: Range<usize>| newer.get(range.clone()) == older.get(range);
-    if inner.v4 { equal(0..4) && equal(6..10) && equal(12..20) } else { equal(0..40) }
+    if !inner.v4 {
+        return newer.get(..Ipv6Header::LEN) == older.get(..Ipv6Header::LEN);
+    }
+    newer.get(..IPV4_ID) == older.get(..IPV4_ID)
+        && newer.get(IPV4_FRAGMENT_TO_PROTOCOL) == older.get(IPV4_FRAGMENT_TO_PROTOCOL)
+        && newer.get(IPV4_ADDRESSES) == older.get(IPV4_ADDRESSES)
 }
 
 /// Returns true if timestamps are the only option of both, and the newer one has the same timestamp or a later one.
@@ -73,7 +85,7 @@ fn has_only_timestamps(tcp: &[u8]) -> bool {
 /// Compares the 32-bit numbers at `offset`. Like all numbers of TCP, they wrap around.
 fn is_ahead(newer: &[u8], older: &[u8], offset: usize) -> bool {
     let difference = number(newer, offset).wrapping_sub(number(older, offset));
-    difference != 0 && difference < 1 << 31
+    difference.cast_signed() > 0
 }
 
 fn number(tcp: &[u8], offset: usize) -> u32 {

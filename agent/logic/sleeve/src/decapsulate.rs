@@ -17,17 +17,19 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 
+use crate::bundle::{CHUNK_CONTINUES, CHUNK_HEADER_LEN, CHUNK_LEN_MASK, CHUNK_PARTIAL};
 use crate::ecn::Ecn;
-use crate::encapsulate::{CHUNK_CONTINUES, CHUNK_HEADER_LEN, CHUNK_LEN_MASK, CHUNK_PARTIAL};
-use crate::encapsulate::{MAX_BATCH_LEN, MAX_UDP_SEGMENTS};
+use crate::encapsulate::MAX_BATCH_LEN;
 use crate::header::{Flags, HEADER_LEN, Header, HeaderError, OVERHEAD, RecordKind};
 use crate::inner_headers::{InnerHeaders, MAX_HEADERS_LEN, TCP_FIN, TCP_FLAGS, TCP_PSH, Transport};
 use crate::keys::{AuthenticationFailed, QueueKey};
+use crate::udp_run::MAX_UDP_SEGMENTS;
 use crate::vnet::{Gso, VNET_LEN, VnetHeader};
 
 /// Where the held packet starts in its buffer: after space for the virtio header, and aligned to a cache line.
 const START: usize = 64;
-const MAX_PACKET_LEN: usize = 65_535;
+/// The longest packet that the length field of IPv4 allows.
+const MAX_PACKET_LEN: usize = u16::MAX as usize;
 
 /// Receives the decrypted packets.
 pub trait PacketSink {
@@ -139,9 +141,8 @@ struct HeldPacket {
 impl Decapsulator {
     /// Creates a decapsulator without a held packet.
     pub fn new(coalescing: Coalescing) -> Self {
-        let zeros = |len| vec![0; len].into_boxed_slice();
-        let buffer = zeros(START + MAX_PACKET_LEN + MAX_BATCH_LEN);
-        let scratch = zeros(MAX_BATCH_LEN);
+        let buffer = vec![0; START + MAX_PACKET_LEN + MAX_BATCH_LEN].into_boxed_slice();
+        let scratch = vec![0; MAX_BATCH_LEN].into_boxed_slice();
         Self { buffer, scratch, held: None, coalescing, drops: DropCounts::default() }
     }
 
@@ -174,6 +175,7 @@ impl Decapsulator {
         let origin = RecordOrigin { receiver, queue, epoch, outer };
         let open =
             |plaintext: &mut [u8]| queue_key.open(counter, header_bytes, &bytes[HEADER_LEN..], plaintext);
+
         if header.kind == RecordKind::Packet {
             if let Some(held) = &mut self.held
                 && held.is_continued_by(origin, counter, flags, len)
@@ -188,6 +190,7 @@ impl Decapsulator {
             }
             return Ok(Opened::Packets);
         }
+
         let plaintext = self.scratch.get_mut(..len).ok_or(AuthenticationFailed)?;
         open(plaintext)?;
         if header.kind == RecordKind::Probe {
@@ -237,6 +240,7 @@ impl Decapsulator {
                 self.drops.malformed += 1;
                 return;
             }
+
             let mut flags = Flags::empty();
             flags.set(Flags::PARTIAL, chunk_header & CHUNK_PARTIAL != 0);
             flags.set(Flags::CONTINUES, chunk_header & CHUNK_CONTINUES != 0);
@@ -281,10 +285,12 @@ impl Decapsulator {
             self.drops.malformed += 1;
             return;
         }
+
         if !device.accepts_source(inner.source(packet)) {
             self.drops.source += 1;
             return;
         }
+
         let ecn = inner.ecn(packet);
         let Some(new_ecn) = ecn.decapsulated(origin.outer) else {
             self.drops.congested += 1;
@@ -293,6 +299,7 @@ impl Decapsulator {
         if new_ecn != ecn {
             inner.set_ecn(packet, new_ecn);
         }
+
         let coalesces = match inner.transport {
             Transport::Tcp => self.coalescing.tcp,
             Transport::Udp => self.coalescing.udp,
@@ -346,6 +353,7 @@ impl HeldPacket {
         let at = self.end - header_len;
         let mut saved = [0; MAX_HEADERS_LEN];
         saved[..header_len].copy_from_slice(&buffer[at..self.end]);
+
         let written = write(&mut buffer[at..at + len]);
         if written.is_ok() {
             if self.inner.transport == Transport::Tcp {
@@ -371,20 +379,26 @@ impl HeldPacket {
             packet[self.inner.ip_len + TCP_FLAGS] |= self.last_tcp_flags & (TCP_FIN | TCP_PSH);
         }
         self.inner.fill_in_headers(packet);
+
         let gso = match self.inner.transport {
             Transport::Tcp if self.segments > 1 && self.inner.v4 => Gso::TcpV4,
             Transport::Tcp if self.segments > 1 => Gso::TcpV6,
             Transport::Udp if self.segments > 1 => Gso::Udp,
             Transport::Tcp | Transport::Udp | Transport::Other => Gso::None,
         };
-        let size = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX);
         VnetHeader {
             needs_csum: true,
             gso,
-            header_len: size(self.inner.header_len),
-            gso_size: if gso == Gso::None { 0 } else { size(self.segment_len) },
-            csum_start: size(self.inner.ip_len),
-            csum_offset: size(offset),
+            header_len: vnet_field(self.inner.header_len),
+            gso_size: if gso == Gso::None { 0 } else { vnet_field(self.segment_len) },
+            csum_start: vnet_field(self.inner.ip_len),
+            csum_offset: vnet_field(offset),
         }
     }
+}
+
+/// Converts a length or an offset for the virtio header.
+#[inline]
+fn vnet_field(bytes: usize) -> u16 {
+    u16::try_from(bytes).unwrap_or(u16::MAX)
 }

@@ -16,39 +16,26 @@
 //!
 //! An [`Encapsulator`] holds packets for one peer at a time, and keeps their order.
 
-use etherparse::{Ipv4Header, UdpHeader};
+use etherparse::{Ipv4Header, Ipv6Header, UdpHeader};
 
-use crate::ack_filter::supersedes;
+use crate::bundle::{Bundle, BundleRecord, Padding};
 use crate::fragment;
 use crate::header::{Flags, OVERHEAD, RecordKind};
 use crate::inner_headers::{InnerHeaders, Transport, finish_checksum};
 use crate::relay::RELAYED_OVERHEAD;
 use crate::sealing_key::{KeyExhausted, RecordFields, SealingKey};
 use crate::segment::{SegmentError, Segmenter, TunPacket};
+use crate::udp_run::UdpRun;
 use crate::vnet::VnetHeader;
 
 /// Maximum number of records in a batch. All kernels with `UDP_SEGMENT` accept as many.
 pub const MAX_RECORDS: usize = 64;
 
 /// Maximum length of a batch: the UDP payload that an IPv6 packet can have. Over IPv4, a little more would fit.
-pub const MAX_BATCH_LEN: usize = 65_535 - 40 - 8;
+pub const MAX_BATCH_LEN: usize = u16::MAX as usize - Ipv6Header::LEN - UdpHeader::LEN;
 
 /// Maximum number of batches for one system call. They have about 500 KB, and so stay in the processor's cache.
 pub const MAX_BATCHES: usize = 8;
-
-/// Maximum length of a packet in a bundle. For longer packets, the additional copy costs more than a separate record.
-const MAX_BUNDLED_LEN: usize = 400;
-
-/// Length of the *chunk header* before each packet of a bundle: two flags, and the packet's length in 14 bits.
-pub(crate) const CHUNK_HEADER_LEN: usize = 2;
-pub(crate) const CHUNK_PARTIAL: u16 = 1 << 15;
-pub(crate) const CHUNK_CONTINUES: u16 = 1 << 14;
-pub(crate) const CHUNK_LEN_MASK: u16 = CHUNK_CONTINUES - 1;
-
-/// Maximum number of segments in a UDP GSO packet: the limit of kernels before Linux 6.9.
-pub(crate) const MAX_UDP_SEGMENTS: usize = 64;
-/// Maximum payload of a UDP GSO packet. With headers, it stays below 64 KiB.
-const MAX_UDP_GSO_PAYLOAD: usize = 64_000;
 
 /// Datagrams for one send with `UDP_SEGMENT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,41 +119,12 @@ struct CompleteBatch {
     traffic_class: u8,
 }
 
-/// Small packets that will share a record.
-#[derive(Default)]
-struct Bundle {
-    bytes: Box<[u8]>,
-    len: usize,
-    packets: usize,
-    first_flags: Flags,
-    /// Where the last packet's chunk header starts.
-    last_start: usize,
-    last_flags: Flags,
-}
-
-/// How long a bundle's record is made. A full one does not end the batch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Padding {
-    None,
-    ToFullRecord,
-}
-
 /// The plaintext of a record that contains one packet.
 #[derive(Clone, Copy)]
 struct SinglePacket<'p> {
     inner: InnerHeaders,
     flags: Flags,
     plaintext: &'p [u8],
-}
-
-/// The last UDP packet. The next packet may continue its run.
-#[derive(Clone, Copy)]
-struct UdpRun {
-    headers: [u8; Self::HEADERS_LEN],
-    payload_len: usize,
-    packets: usize,
-    /// The counter that the next packet's record must have. `None` while the last packet is in the open bundle.
-    next_counter: Option<u64>,
 }
 
 impl Default for Encapsulator {
@@ -178,10 +136,8 @@ impl Default for Encapsulator {
 impl Encapsulator {
     /// Creates an encapsulator without packets.
     pub fn new() -> Self {
-        let zeros = |len| vec![0; len].into_boxed_slice();
-        let bundle = Bundle { bytes: zeros(usize::from(CHUNK_LEN_MASK)), ..Bundle::default() };
         Self {
-            datagrams: zeros(MAX_BATCHES * MAX_BATCH_LEN + RELAYED_OVERHEAD),
+            datagrams: vec![0; MAX_BATCHES * MAX_BATCH_LEN + RELAYED_OVERHEAD].into_boxed_slice(),
             batches: [CompleteBatch { len: 0, segment: 0, traffic_class: 0 }; MAX_BATCHES],
             complete_batches: 0,
             start: 0,
@@ -189,7 +145,7 @@ impl Encapsulator {
             segment: 0,
             records: 0,
             traffic_class: 0,
-            bundle,
+            bundle: Bundle::new(),
             udp_run: None,
             fragmented: 0,
         }
@@ -197,7 +153,7 @@ impl Encapsulator {
 
     /// Returns true if no packet waits to be sent.
     pub const fn is_empty(&self) -> bool {
-        self.complete_batches == 0 && self.records == 0 && self.bundle.packets == 0
+        self.complete_batches == 0 && self.records == 0 && self.bundle.is_empty()
     }
 
     /// Adds a packet of the device. Sends the batches if [`MAX_BATCHES`] are complete.
@@ -220,6 +176,7 @@ impl Encapsulator {
             self.udp_run = None;
             self.traffic_class = traffic_class;
         }
+
         let mut segmenter =
             match Segmenter::new(TunPacket { bytes: &mut *packet.bytes, ..packet }, params.capacity()) {
                 Err(SegmentError::TooLong) if !inner.v4 => return self.push_fragments(packet, params, out),
@@ -230,11 +187,13 @@ impl Encapsulator {
             self.udp_run = None;
             return self.push_segments(&mut segmenter, params, out);
         }
+
         let Some((flags, plaintext)) = segmenter.next_segment() else { return Ok(()) };
         let packet = SinglePacket { inner, flags, plaintext };
-        if plaintext.len() <= MAX_BUNDLED_LEN && plaintext.len() + 2 * CHUNK_HEADER_LEN <= params.capacity() {
+        if Bundle::is_small(plaintext.len(), params.capacity()) {
             return self.push_small(&packet, params, out);
         }
+
         self.seal_bundle(Padding::None, params, out)?;
         let counter = params.key.reserve(1)?;
         let flags = flags | self.continue_udp_run(&packet, Some(counter));
@@ -297,15 +256,14 @@ impl Encapsulator {
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
         self.flush(params, out)?;
-        let padded = len.saturating_sub(params.overhead()).clamp(probe.len(), self.bundle.bytes.len());
         let counter = params.key.reserve(1)?;
-        self.bundle.bytes[..probe.len()].copy_from_slice(probe);
-        self.bundle.bytes[probe.len()..padded].fill(0);
-        let datagram = &mut self.datagrams[..padded + params.overhead()];
+        let plaintext = self.bundle.pad_probe(probe, len.saturating_sub(params.overhead()));
+
+        let datagram = &mut self.datagrams[..plaintext.len() + params.overhead()];
         let (relay_header, record) = datagram.split_at_mut(params.relay_header.len());
         relay_header.copy_from_slice(params.relay_header);
         let fields = params.fields(counter, RecordKind::Probe, Flags::empty());
-        params.key.seal(fields, &self.bundle.bytes[..padded], record);
+        params.key.seal(fields, plaintext, record);
         out.transmit(&[Batch { datagrams: datagram, segment: datagram.len(), traffic_class: 0 }]);
         Ok(())
     }
@@ -321,11 +279,11 @@ impl Encapsulator {
         params: &SendParams<'_>,
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
-        let closed = self.seal_bundle(Padding::None, params, out);
+        let sealed = self.seal_bundle(Padding::None, params, out);
         self.end_batch(out);
         self.transmit_batches(out);
         self.udp_run = None;
-        closed
+        sealed
     }
 
     fn push_segments(
@@ -348,14 +306,13 @@ impl Encapsulator {
         params: &SendParams<'_>,
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
-        self.bundle.drop_superseded_ack(packet);
-        let needed = packet.plaintext.len() + CHUNK_HEADER_LEN;
-        let fits = self.bundle.len + needed + CHUNK_HEADER_LEN <= self.bundle.max_len(params);
-        if self.bundle.packets > 0 && !fits {
+        self.bundle.drop_superseded_ack(&packet.inner, packet.plaintext, packet.flags);
+        if !self.bundle.is_empty() && !self.bundle.has_room(packet.plaintext.len(), params.capacity()) {
             self.seal_bundle(Padding::ToFullRecord, params, out)?;
         }
+
         // The bundle gets its counter later. It is the key's next one, because an open bundle is always sealed first.
-        let counter = if self.bundle.packets == 0 { Some(params.key.used()) } else { None };
+        let counter = if self.bundle.is_empty() { Some(params.key.used()) } else { None };
         let flags = packet.flags | self.continue_udp_run(packet, counter);
         self.bundle.push(packet.plaintext, flags);
         if let Some(run) = &mut self.udp_run {
@@ -375,6 +332,7 @@ impl Encapsulator {
             return Flags::empty();
         }
         let Some((headers, payload)) = plaintext.split_first_chunk() else { return Flags::empty() };
+
         let next_counter = counter.map(|counter| counter + 1);
         let run = UdpRun { headers: *headers, payload_len: payload.len(), packets: 1, next_counter };
         let Some(previous) = previous.filter(|previous| previous.is_continued_by(&run, counter)) else {
@@ -395,20 +353,22 @@ impl Encapsulator {
         params: &SendParams<'_>,
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
-        if self.bundle.packets == 0 {
+        if self.bundle.is_empty() {
             return Ok(());
         }
+
         // The bundle is moved out, so that `seal` can change `self` while it reads the bundle's bytes.
         let mut bundle = std::mem::take(&mut self.bundle);
         let reserved = params.key.reserve(1);
         if let Ok(counter) = reserved {
-            let (fields, plaintext) = bundle.finish(counter, padding, params);
-            self.seal(fields, plaintext, params, out);
+            let BundleRecord { kind, flags, plaintext } = bundle.finish(padding, params.capacity());
+            self.seal(params.fields(counter, kind, flags), plaintext, params, out);
             if let Some(run) = &mut self.udp_run {
                 run.next_counter = Some(counter + 1);
             }
         }
-        self.bundle = Bundle { len: 0, packets: 0, ..bundle };
+        bundle.clear();
+        self.bundle = bundle;
         reserved?;
         Ok(())
     }
@@ -432,6 +392,7 @@ impl Encapsulator {
         if self.records == 0 {
             self.segment = datagram_len;
         }
+
         let end = self.start + self.len;
         let datagram = &mut self.datagrams[end..end + datagram_len];
         let (relay_header, record) = datagram.split_at_mut(params.relay_header.len());
@@ -439,6 +400,7 @@ impl Encapsulator {
         params.key.seal(fields, plaintext, record);
         self.len += datagram_len;
         self.records += 1;
+
         // After a shorter record, no other may follow in the same batch.
         if datagram_len < self.segment
             || self.records == MAX_RECORDS
@@ -478,81 +440,5 @@ impl Encapsulator {
         }
         self.complete_batches = 0;
         self.start = 0;
-    }
-}
-
-impl Bundle {
-    /// Removes the last packet if it is a TCP ACK that `next` supersedes.
-    #[inline]
-    fn drop_superseded_ack(&mut self, next: &SinglePacket<'_>) {
-        if self.packets == 0 || self.last_flags != next.flags {
-            return;
-        }
-        let last = &self.bytes[self.last_start + CHUNK_HEADER_LEN..self.len];
-        if supersedes(&next.inner, next.plaintext, last) {
-            self.len = self.last_start;
-            self.packets -= 1;
-        }
-    }
-
-    fn max_len(&self, params: &SendParams<'_>) -> usize {
-        params.capacity().min(self.bytes.len())
-    }
-
-    #[expect(clippy::cast_possible_truncation, reason = "at most MAX_BUNDLED_LEN")]
-    fn push(&mut self, plaintext: &[u8], flags: Flags) {
-        let mut chunk_header = plaintext.len() as u16;
-        if flags.contains(Flags::PARTIAL) {
-            chunk_header |= CHUNK_PARTIAL;
-        }
-        if flags.contains(Flags::CONTINUES) {
-            chunk_header |= CHUNK_CONTINUES;
-        }
-        if self.packets == 0 {
-            self.first_flags = flags;
-        }
-        (self.last_start, self.last_flags) = (self.len, flags);
-        let body = self.len + CHUNK_HEADER_LEN;
-        self.bytes[self.len..body].copy_from_slice(&chunk_header.to_be_bytes());
-        self.bytes[body..body + plaintext.len()].copy_from_slice(plaintext);
-        self.len = body + plaintext.len();
-        self.packets += 1;
-    }
-
-    /// Returns the record's fields and plaintext. A single packet needs no chunk header.
-    fn finish(&mut self, counter: u64, padding: Padding, params: &SendParams<'_>) -> (RecordFields, &[u8]) {
-        if self.packets == 1 {
-            let fields = params.fields(counter, RecordKind::Packet, self.first_flags);
-            return (fields, &self.bytes[CHUNK_HEADER_LEN..self.len]);
-        }
-        let mut len = self.len;
-        if padding == Padding::ToFullRecord {
-            len = self.max_len(params).max(self.len);
-            // The buffer still has earlier packets, also those for other peers. Zeros end the bundle.
-            self.bytes[self.len..len].fill(0);
-        }
-        (params.fields(counter, RecordKind::Bundle, Flags::empty()), &self.bytes[..len])
-    }
-}
-
-impl UdpRun {
-    const HEADERS_LEN: usize = Ipv4Header::MIN_LEN + UdpHeader::LEN;
-
-    /// Returns true if the receiver can join `next` with this packet. `counter` belongs to the record of `next`.
-    fn is_continued_by(&self, next: &Self, counter: Option<u64>) -> bool {
-        let a = &self.headers;
-        let b = &next.headers;
-        // These bytes are the version and the TOS; the fragment field, the TTL and the protocol; the addresses and the ports.
-        let same_flow = a[..2] == b[..2] && a[6..10] == b[6..10] && a[12..24] == b[12..24];
-        let dont_fragment = b[6] & 0x40 != 0;
-        let id = |headers: &[u8; Self::HEADERS_LEN]| u16::from_be_bytes([headers[4], headers[5]]);
-        // The kernel gives the segments of a GSO packet consecutive identifications. They matter only if fragments are allowed.
-        same_flow
-            && self.next_counter == counter
-            && next.payload_len <= self.payload_len
-            && next.payload_len > 0
-            && self.packets < MAX_UDP_SEGMENTS
-            && (self.packets + 1) * self.payload_len <= MAX_UDP_GSO_PAYLOAD
-            && (dont_fragment || id(b) == id(a).wrapping_add(1))
     }
 }

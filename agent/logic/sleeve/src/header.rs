@@ -16,6 +16,10 @@ pub const QUEUE_OFFSET: usize = 2;
 /// arrive by mistake, are dropped because of their first byte.
 pub(crate) const VERSION: u8 = 1;
 
+/// The first byte has the version in its upper half, and the kind in its lower half.
+pub(crate) const VERSION_SHIFT: u32 = 4;
+const KIND_MASK: u8 = 0x0f;
+
 /// The highest possible counter. Keys are replaced long before.
 pub const MAX_COUNTER: u64 = (1 << 56) - 1;
 
@@ -86,10 +90,10 @@ impl Header {
         }
         let header: &[u8; HEADER_LEN] = record.first_chunk().ok_or(HeaderError::Short)?;
         let [first, flags, queue, epoch, r0, r1, r2, r3, confirmed, c0, c1, c2, c3, c4, c5, c6] = *header;
-        if first >> 4 != VERSION {
+        if first >> VERSION_SHIFT != VERSION {
             return Err(HeaderError::Version);
         }
-        let kind = match first & 0x0f {
+        let kind = match first & KIND_MASK {
             0 => RecordKind::Packet,
             1 => RecordKind::Bundle,
             2 => RecordKind::Probe,
@@ -111,7 +115,7 @@ impl Header {
     pub fn to_bytes(self) -> [u8; HEADER_LEN] {
         let [r0, r1, r2, r3] = self.receiver.to_be_bytes();
         let [_, c0, c1, c2, c3, c4, c5, c6] = self.counter.to_be_bytes();
-        let first = VERSION << 4 | self.kind as u8;
+        let first = VERSION << VERSION_SHIFT | self.kind as u8;
         let flags = self.flags.bits();
         [first, flags, self.queue, self.epoch, r0, r1, r2, r3, self.confirmed, c0, c1, c2, c3, c4, c5, c6]
     }

@@ -12,8 +12,11 @@ use crate::ecn::Ecn;
 
 // Positions in the IP header. The addresses are the source, then the destination.
 const IPV4_TOTAL_LEN: Range<usize> = 2..4;
+pub(crate) const IPV4_ID: usize = 4;
+/// The flags, the fragment offset, the TTL and the protocol.
+pub(crate) const IPV4_FRAGMENT_TO_PROTOCOL: Range<usize> = 6..10;
 const IPV4_CSUM: Range<usize> = 10..12;
-const IPV4_ADDRESSES: Range<usize> = 12..20;
+pub(crate) const IPV4_ADDRESSES: Range<usize> = 12..20;
 const IPV6_PAYLOAD_LEN: Range<usize> = 4..6;
 const IPV6_ADDRESSES: Range<usize> = 8..40;
 
@@ -23,6 +26,11 @@ pub(crate) const TCP_FLAGS: usize = 13;
 const TCP_CSUM: usize = 16;
 const UDP_LEN: usize = 4;
 const UDP_CSUM: usize = 6;
+
+/// The ECN codepoint in the second byte of the IP header. The traffic class of IPv6 begins after the version's four bits.
+const IPV4_ECN_MASK: u8 = 0b11;
+const IPV6_ECN_SHIFT: u32 = 4;
+const IPV6_ECN_MASK: u8 = IPV4_ECN_MASK << IPV6_ECN_SHIFT;
 
 pub(crate) const TCP_FIN: u8 = 0x01;
 pub(crate) const TCP_PSH: u8 = 0x08;
@@ -172,14 +180,14 @@ impl InnerHeaders {
     pub fn set_ecn(&self, packet: &mut [u8], ecn: Ecn) {
         if self.v4 {
             let before = u16::from_be_bytes([packet[0], packet[1]]);
-            packet[1] = packet[1] & !0b11 | ecn as u8;
+            packet[1] = packet[1] & !IPV4_ECN_MASK | ecn as u8;
             let after = u16::from_be_bytes([packet[0], packet[1]]);
+
             let checksum = u16::from_be_bytes([packet[IPV4_CSUM.start], packet[IPV4_CSUM.start + 1]]);
             let sum = u32::from(!checksum) + u32::from(!before) + u32::from(after);
             packet[IPV4_CSUM].copy_from_slice(&(!fold(sum)).to_be_bytes());
         } else {
-            // The traffic class begins after the four bits of the version.
-            packet[1] = packet[1] & !0b11_0000 | (ecn as u8) << 4;
+            packet[1] = packet[1] & !IPV6_ECN_MASK | (ecn as u8) << IPV6_ECN_SHIFT;
         }
     }
 
@@ -197,6 +205,7 @@ impl InnerHeaders {
             let payload_len = packet.len() - Ipv6Header::LEN;
             packet[IPV6_PAYLOAD_LEN].copy_from_slice(&be16(payload_len));
         }
+
         let (IpNumber(protocol), at) = match self.transport {
             Transport::Tcp => (IpNumber::TCP, self.ip_len + TCP_CSUM),
             Transport::Udp => {
@@ -205,6 +214,7 @@ impl InnerHeaders {
             }
             Transport::Other => return,
         };
+
         let addresses = if self.v4 { IPV4_ADDRESSES } else { IPV6_ADDRESSES };
         let len_word = u32::from(u16::from_be_bytes(be16(transport_len)));
         let sum = fold(sum_words(&packet[addresses]) + len_word + u32::from(protocol));

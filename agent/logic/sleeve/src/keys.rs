@@ -27,6 +27,14 @@ use crate::header::{HEADER_LEN, TAG_LEN};
 const SECRET_LEN: usize = 32;
 const SALT: &[u8] = b"weave sleeve 1";
 
+/// Where the counter begins in the nonce, after the queue.
+const NONCE_COUNTER_OFFSET: usize = size_of::<u32>();
+
+// RFC 9001 allows 2^28 packets of at most 2^11 bytes for a key of AES-GCM (appendix B.1), and 2^23 packets of any size (section 6.6). These limits are half as high, because the peer may confirm the current epoch late.
+const MAX_SHORT_RECORD_LEN: usize = 1 << 11;
+const RECORD_LIMIT: u64 = 1 << 27;
+const LONG_RECORD_LIMIT: u64 = 1 << 22;
+
 /// An AEAD cipher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Suite {
@@ -54,10 +62,14 @@ impl Suite {
     /// For each common suite, take the worse of its two ranks. The suite whose worse rank is best is selected. If two
     /// are equal, it is the one with the lower number.
     pub fn agreed(mine: &[Self], theirs: &[Self]) -> Option<Self> {
-        let rank = |offer: &[Self], suite: Self| offer.iter().position(|&offered| offered == suite);
-        let worse_rank = |suite: Self| Some(rank(mine, suite)?.max(rank(theirs, suite)?));
-        let common = mine.iter().filter_map(|&suite| Some((worse_rank(suite)?, suite)));
-        common.min().map(|(_, suite)| suite)
+        mine.iter()
+            .filter_map(|&suite| Some((suite.rank_in(mine)?.max(suite.rank_in(theirs)?), suite)))
+            .min()
+            .map(|(_, suite)| suite)
+    }
+
+    fn rank_in(self, offer: &[Self]) -> Option<usize> {
+        offer.iter().position(|&offered| offered == self)
     }
 
     /// Returns the suite with this number on the wire.
@@ -71,13 +83,10 @@ impl Suite {
     }
 
     /// Returns after how many records a key is replaced.
-    ///
-    /// RFC 9001 allows 2^28 packets of at most 2^11 bytes for a key of AES-GCM (appendix B.1), and 2^23 packets of any
-    /// size (section 6.6). This is half as many, because the peer may confirm the current epoch late.
     pub const fn record_limit(self, record_len: usize) -> u64 {
         match self {
-            Self::Aes128Gcm | Self::Aes256Gcm if record_len > 1 << 11 => 1 << 22,
-            Self::Aes128Gcm | Self::Aes256Gcm | Self::ChaCha20Poly1305 => 1 << 27,
+            Self::Aes128Gcm | Self::Aes256Gcm if record_len > MAX_SHORT_RECORD_LEN => LONG_RECORD_LIMIT,
+            Self::Aes128Gcm | Self::Aes256Gcm | Self::ChaCha20Poly1305 => RECORD_LIMIT,
         }
     }
 
@@ -205,7 +214,7 @@ impl QueueKey {
     #[inline]
     fn nonce(&self, counter: u64) -> Nonce {
         let mut nonce = self.iv;
-        for (byte, counter_byte) in nonce[4..].iter_mut().zip(counter.to_be_bytes()) {
+        for (byte, counter_byte) in nonce[NONCE_COUNTER_OFFSET..].iter_mut().zip(counter.to_be_bytes()) {
             *byte ^= counter_byte;
         }
         Nonce::assume_unique_for_key(nonce)

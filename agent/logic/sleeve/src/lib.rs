@@ -35,6 +35,7 @@
 //! * Congestion marks (ECN) pass through the tunnel in both directions ([`ecn`]).
 
 mod ack_filter;
+mod bundle;
 pub mod decapsulate;
 pub mod ecn;
 pub mod encapsulate;
@@ -48,6 +49,7 @@ pub mod replay;
 pub mod sealing_key;
 pub mod segment;
 pub mod session;
+mod udp_run;
 pub mod vnet;
 
 #[cfg(test)]

@@ -22,6 +22,13 @@ struct Interval<A, T> {
     owner: T,
 }
 
+impl<T> Interval<u128, T> {
+    #[expect(clippy::cast_possible_truncation, reason = "positions of IPv4 addresses are below 2^32")]
+    fn into_v4(self) -> Interval<u32, T> {
+        Interval { first: self.first as u32, last: self.last as u32, owner: self.owner }
+    }
+}
+
 impl<T> Default for PrefixTable<T> {
     fn default() -> Self {
         Self { v4: Vec::new(), v6: Vec::new() }
@@ -33,13 +40,8 @@ impl<T: Copy + Eq> PrefixTable<T> {
     pub fn new(prefixes: impl IntoIterator<Item = (Cidr, T)>) -> Self {
         let (v4, v6): (Vec<_>, Vec<_>) =
             prefixes.into_iter().partition(|(prefix, _)| prefix.first().is_ipv4());
-        #[expect(clippy::cast_possible_truncation, reason = "positions of IPv4 addresses are below 2^32")]
-        let to_v4 = |interval: Interval<u128, T>| Interval {
-            first: interval.first as u32,
-            last: interval.last as u32,
-            owner: interval.owner,
-        };
-        Self { v4: to_intervals(v4).into_iter().map(to_v4).collect(), v6: to_intervals(v6) }
+        let v4 = to_intervals(v4).into_iter().map(Interval::into_v4).collect();
+        Self { v4, v6: to_intervals(v6) }
     }
 
     /// Returns the owner of an address.

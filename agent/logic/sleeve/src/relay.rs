@@ -15,7 +15,7 @@
 
 use weave_proto::PeerName;
 
-use crate::header::{Header, HeaderError, OVERHEAD, VERSION};
+use crate::header::{Header, HeaderError, OVERHEAD, VERSION, VERSION_SHIFT};
 
 /// Length of the relay header.
 pub const RELAY_LEN: usize = 20;
@@ -28,7 +28,7 @@ pub const MAX_HOPS: u8 = 8;
 
 /// The kind in the lower half of the first byte. Records have the kinds of [`crate::header::RecordKind`] there.
 const KIND: u8 = 3;
-const FIRST: u8 = VERSION << 4 | KIND;
+const FIRST: u8 = VERSION << VERSION_SHIFT | KIND;
 const HOPS_OFFSET: usize = 1;
 const RECEIVER_OFFSET: usize = 4;
 
@@ -98,7 +98,7 @@ impl RelayHeader {
     pub fn forward_in_place(frame: &mut [u8], receiver: u32) -> Result<(), HopLimitExceeded> {
         let Some(header) = frame.first_chunk_mut::<RELAY_LEN>() else { return Err(HopLimitExceeded) };
         header[HOPS_OFFSET] = header[HOPS_OFFSET].checked_sub(1).ok_or(HopLimitExceeded)?;
-        header[RECEIVER_OFFSET..RECEIVER_OFFSET + 4].copy_from_slice(&receiver.to_be_bytes());
+        header[RECEIVER_OFFSET..RECEIVER_OFFSET + size_of::<u32>()].copy_from_slice(&receiver.to_be_bytes());
         Ok(())
     }
 }

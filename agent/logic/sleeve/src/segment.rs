@@ -18,8 +18,8 @@
 //! ```
 
 use crate::header::Flags;
+use crate::inner_headers::{IPV4_ID, TCP_CWR, TCP_FIN, TCP_FLAGS, TCP_PSH, TCP_SEQUENCE};
 use crate::inner_headers::{InnerHeaders, MAX_HEADERS_LEN, MalformedPacket, Transport, finish_checksum};
-use crate::inner_headers::{TCP_CWR, TCP_FIN, TCP_FLAGS, TCP_PSH, TCP_SEQUENCE};
 use crate::vnet::{Gso, VNET_LEN, VnetHeader};
 
 /// Why a packet cannot be sent.
@@ -100,6 +100,7 @@ impl<'p> Segmenter<'p> {
         if inner.claimed_len != packet.len() {
             return Err(SegmentError::Malformed);
         }
+
         let vnet = if packet.len() > capacity { tcp_as_gso(vnet, &inner) } else { vnet };
         let headers = [0; MAX_HEADERS_LEN];
         let segmenter = Self { packet, inner, headers, segment_len: 0, segments: 1, partial: false, next: 0 };
@@ -136,11 +137,13 @@ impl<'p> Segmenter<'p> {
         if self.inner.transport != expected || header_len > MAX_HEADERS_LEN || vnet.gso_size == 0 {
             return Err(SegmentError::Malformed);
         }
+
         let max_len = capacity.checked_sub(header_len).filter(|&len| len > 0).ok_or(SegmentError::TooLong)?;
         let requested = usize::from(vnet.gso_size);
         if requested > max_len && expected == Transport::Udp {
             return Err(SegmentError::TooLong);
         }
+
         self.segment_len = requested.min(max_len);
         self.segments = (self.packet.len() - header_len).div_ceil(self.segment_len).max(1);
         self.partial = true;
@@ -164,6 +167,7 @@ impl<'p> Segmenter<'p> {
         let is_last = self.next == self.segments;
         let start = index * self.segment_len;
         let end = if is_last { self.packet.len() } else { start + self.inner.header_len + self.segment_len };
+
         let mut flags = Flags::empty();
         flags.set(Flags::PARTIAL, self.partial);
         flags.set(Flags::CONTINUES, index > 0);
@@ -179,17 +183,21 @@ impl<'p> Segmenter<'p> {
         let header_len = self.inner.header_len;
         let headers = &mut self.packet[start..start + header_len];
         headers.copy_from_slice(&self.headers[..header_len]);
+
         if self.inner.v4 {
-            let id = u16::from_be_bytes([headers[4], headers[5]]);
+            let id = u16::from_be_bytes([headers[IPV4_ID], headers[IPV4_ID + 1]]);
             #[expect(clippy::cast_possible_truncation, reason = "the identification wraps around")]
-            headers[4..6].copy_from_slice(&id.wrapping_add(index as u16).to_be_bytes());
+            headers[IPV4_ID..IPV4_ID + 2].copy_from_slice(&id.wrapping_add(index as u16).to_be_bytes());
         }
+
         if self.inner.transport == Transport::Tcp {
             let tcp = &mut headers[self.inner.ip_len..];
-            let sequence = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]);
+            let field = &mut tcp[TCP_SEQUENCE..TCP_SEQUENCE + size_of::<u32>()];
+            let sequence = u32::from_be_bytes([field[0], field[1], field[2], field[3]]);
             #[expect(clippy::cast_possible_truncation, reason = "a packet has at most 64 KiB")]
             let sequence = sequence.wrapping_add((index * self.segment_len) as u32);
-            tcp[TCP_SEQUENCE..TCP_SEQUENCE + 4].copy_from_slice(&sequence.to_be_bytes());
+            field.copy_from_slice(&sequence.to_be_bytes());
+
             let cleared_unless_first = if index > 0 { TCP_CWR } else { 0 };
             let cleared_unless_last = if is_last { 0 } else { TCP_FIN | TCP_PSH };
             tcp[TCP_FLAGS] &= !(cleared_unless_first | cleared_unless_last);

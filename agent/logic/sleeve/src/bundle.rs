@@ -1,0 +1,138 @@
+//! Collects small packets, so that they share one record: a *bundle*.
+//!
+//! Each packet follows a chunk header with its length. A length of zero ends the bundle, and the rest is padding.
+
+use crate::ack_filter::supersedes;
+use crate::header::{Flags, RecordKind};
+use crate::inner_headers::InnerHeaders;
+
+/// Maximum length of a packet in a bundle. For longer packets, the additional copy costs more than a separate record.
+const MAX_BUNDLED_LEN: usize = 400;
+
+/// Length of the *chunk header* before each packet of a bundle: two flags, and the packet's length in 14 bits.
+pub(crate) const CHUNK_HEADER_LEN: usize = 2;
+pub(crate) const CHUNK_PARTIAL: u16 = 1 << 15;
+pub(crate) const CHUNK_CONTINUES: u16 = 1 << 14;
+pub(crate) const CHUNK_LEN_MASK: u16 = CHUNK_CONTINUES - 1;
+
+/// Small packets that will share a record. The default has no buffer, and only stands in for a moved bundle.
+#[derive(Default)]
+pub(crate) struct Bundle {
+    bytes: Box<[u8]>,
+    len: usize,
+    packets: usize,
+    first_flags: Flags,
+    /// Where the last packet's chunk header starts.
+    last_start: usize,
+    last_flags: Flags,
+}
+
+/// How long a bundle's record is made. A full one does not end the batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Padding {
+    None,
+    ToFullRecord,
+}
+
+/// The content of the record that carries a bundle.
+pub(crate) struct BundleRecord<'b> {
+    pub(crate) kind: RecordKind,
+    pub(crate) flags: Flags,
+    pub(crate) plaintext: &'b [u8],
+}
+
+impl Bundle {
+    pub(crate) fn new() -> Self {
+        Self { bytes: vec![0; usize::from(CHUNK_LEN_MASK)].into_boxed_slice(), ..Self::default() }
+    }
+
+    /// Returns whether a packet of `len` bytes belongs in a bundle. `capacity` is the longest plaintext of a record.
+    #[inline]
+    pub(crate) const fn is_small(len: usize, capacity: usize) -> bool {
+        len <= MAX_BUNDLED_LEN && len + 2 * CHUNK_HEADER_LEN <= capacity
+    }
+
+    #[inline]
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.packets == 0
+    }
+
+    /// Returns whether a packet of `len` bytes fits, with its chunk header and the one that ends the bundle.
+    #[inline]
+    pub(crate) fn has_room(&self, len: usize, capacity: usize) -> bool {
+        self.len + len + 2 * CHUNK_HEADER_LEN <= self.max_len(capacity)
+    }
+
+    #[inline]
+    fn max_len(&self, capacity: usize) -> usize {
+        capacity.min(self.bytes.len())
+    }
+
+    /// Removes the last packet if it is a TCP ACK that `next` supersedes.
+    #[inline]
+    pub(crate) fn drop_superseded_ack(&mut self, inner: &InnerHeaders, next: &[u8], flags: Flags) {
+        if self.is_empty() || self.last_flags != flags {
+            return;
+        }
+        let last = &self.bytes[self.last_start + CHUNK_HEADER_LEN..self.len];
+        if supersedes(inner, next, last) {
+            self.len = self.last_start;
+            self.packets -= 1;
+        }
+    }
+
+    #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "at most MAX_BUNDLED_LEN")]
+    pub(crate) fn push(&mut self, plaintext: &[u8], flags: Flags) {
+        let mut chunk_header = plaintext.len() as u16;
+        if flags.contains(Flags::PARTIAL) {
+            chunk_header |= CHUNK_PARTIAL;
+        }
+        if flags.contains(Flags::CONTINUES) {
+            chunk_header |= CHUNK_CONTINUES;
+        }
+
+        if self.is_empty() {
+            self.first_flags = flags;
+        }
+        self.last_start = self.len;
+        self.last_flags = flags;
+
+        let body = self.len + CHUNK_HEADER_LEN;
+        self.bytes[self.len..body].copy_from_slice(&chunk_header.to_be_bytes());
+        self.bytes[body..body + plaintext.len()].copy_from_slice(plaintext);
+        self.len = body + plaintext.len();
+        self.packets += 1;
+    }
+
+    /// Returns the content of the bundle's record. A single packet needs no chunk header, and is not padded.
+    #[inline]
+    pub(crate) fn finish(&mut self, padding: Padding, capacity: usize) -> BundleRecord<'_> {
+        if self.packets == 1 {
+            let plaintext = &self.bytes[CHUNK_HEADER_LEN..self.len];
+            return BundleRecord { kind: RecordKind::Packet, flags: self.first_flags, plaintext };
+        }
+
+        let mut len = self.len;
+        if padding == Padding::ToFullRecord {
+            len = self.max_len(capacity).max(self.len);
+            // The buffer still has earlier packets, also those for other peers. Zeros end the bundle.
+            self.bytes[self.len..len].fill(0);
+        }
+        BundleRecord { kind: RecordKind::Bundle, flags: Flags::empty(), plaintext: &self.bytes[..len] }
+    }
+
+    #[inline]
+    pub(crate) const fn clear(&mut self) {
+        self.len = 0;
+        self.packets = 0;
+    }
+
+    /// Returns a probe with zeros up to `len` bytes, as far as they fit. It uses the buffer, so the bundle must be empty.
+    pub(crate) fn pad_probe(&mut self, probe: &[u8], len: usize) -> &[u8] {
+        let len = len.clamp(probe.len(), self.bytes.len());
+        self.bytes[..probe.len()].copy_from_slice(probe);
+        self.bytes[probe.len()..len].fill(0);
+        &self.bytes[..len]
+    }
+}
