@@ -27,6 +27,7 @@
 mod budget;
 mod forwarding;
 mod health;
+mod needs;
 mod peer;
 mod pmtu;
 mod probing;
@@ -176,19 +177,22 @@ impl Overlay {
                 self.remove_peer(name);
                 continue;
             };
+
             possible_relays.extend(&info.relays);
             let state = self.peers.entry(name).or_default();
             self.relays.replace_candidates(&state.info, &info);
-            let is_rerouted = (state.info.is_distant, &state.info.relays) != (info.is_distant, &info.relays);
+            let is_rerouted = state.info.is_distant != info.is_distant || state.info.relays != info.relays;
             self.is_table_stale |= is_rerouted && !self.remote_peers.is_empty();
             self.is_table_stale |= state.set_info(info);
             updated.push(name);
         }
+
         // Paths are selected only now, because one peer's path can depend on the information about another.
         for name in updated {
             self.adopt_early_state(name);
             self.update_peer(name, now);
         }
+
         // A peer without pods needs a QUIC connection only as a relay, which it may have become.
         for name in possible_relays {
             if self.peers.get(&name).is_some_and(|state| state.info.ranges.is_empty()) {
@@ -240,14 +244,17 @@ impl Overlay {
 
     /// Handles a change of a transport.
     pub fn handle_transport(&mut self, event: TransportEvent, now: Instant) {
-        let (name, transport, state) = match event {
+        match event {
             TransportEvent::Up { peer, transport, max_packet } => {
-                (peer, transport, TransportState::Up { max_packet })
+                self.set_transport(peer, transport, TransportState::Up { max_packet }, now);
             }
             TransportEvent::Down { peer, transport, reason } => {
-                (peer, transport, TransportState::Down { reason })
+                self.set_transport(peer, transport, TransportState::Down { reason }, now);
             }
-        };
+        }
+    }
+
+    fn set_transport(&mut self, name: PeerName, transport: Transport, state: TransportState, now: Instant) {
         let Some(peer) = self.peers.get_mut(&name) else {
             self.early_state(name).transports.insert(transport, state);
             return;
@@ -270,12 +277,14 @@ impl Overlay {
     pub fn handle_reply(&mut self, reply: ProbeReply, now: Instant) {
         let Some(peer) = self.peers.get_mut(&reply.peer) else { return };
         let id = PathId::of(reply.path);
-        let in_use = peer.carries(id, now);
+        let usage = peer.usage(id, now);
         let Some(path) = peer.paths.get_mut(&id) else { return };
+
         // The nonce belongs to a small probe, or to one that tests the path MTU.
         let small_probe = path.health.take_probe(reply.nonce);
-        let sent = small_probe.or_else(|| path.pmtu.on_reply(reply.nonce, reply.packet_len, in_use, now));
+        let sent = small_probe.or_else(|| path.pmtu.on_reply(reply.nonce, reply.packet_len, usage, now));
         let Some(sent) = sent else { return };
+
         path.health.on_reply(sent, now);
         if id == PathId::FASTDP {
             self.survey.on_reply(reply.peer);
@@ -287,7 +296,10 @@ impl Overlay {
     pub fn handle_contact(&mut self, peer: PeerName, method: Method, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
         let Some(path) = state.paths.get_mut(&PathId::Direct(method)) else { return };
-        path.health.on_contact(!state.traffic.has_any(now), now);
+        path.health.on_contact(now);
+        if !state.traffic.has_any(now) {
+            path.health.count_contact_as_reply(now);
+        }
         self.update_peer(peer, now);
     }
 
@@ -296,7 +308,9 @@ impl Overlay {
         if let Some(state) = self.peers.get_mut(&peer)
             && state.selected.is_some_and(|selected| selected.id.is_encrypted())
         {
-            state.paths.values_mut().for_each(|path| path.health.set_down());
+            for path in state.paths.values_mut() {
+                path.health.set_down();
+            }
             self.update_peer(peer, now);
         }
     }
@@ -329,7 +343,9 @@ impl Overlay {
 
     /// Handles the list of peers to which pods have sent packets since the last call.
     pub fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) {
-        peers.iter().for_each(|&peer| self.on_traffic(peer, TrafficSign::PodPackets, now));
+        for &peer in peers {
+            self.on_traffic(peer, TrafficSign::PodPackets, now);
+        }
     }
 
     /// Handles an urgent probe: the peer may be losing packets to this node. Replies need a path in the other direction,
@@ -377,7 +393,10 @@ impl Overlay {
 
     /// Returns when to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next().into_iter().chain(self.survey.due()).min()
+        match (self.timers.next(), self.survey.due()) {
+            (Some(probe), Some(turn)) => Some(probe.min(turn)),
+            (probe, turn) => probe.or(turn),
+        }
     }
 
     /// Returns the next output.

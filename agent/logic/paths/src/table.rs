@@ -112,7 +112,8 @@ impl ForwardingTable {
 
     /// Returns the route to a peer.
     pub fn route(&self, peer: PeerName) -> Option<&PeerRoute> {
-        self.routes.get(self.routes.binary_search_by_key(&peer, |route| route.peer).ok()?)
+        let index = self.routes.binary_search_by_key(&peer, |route| route.peer).ok()?;
+        self.routes.get(index)
     }
 }
 

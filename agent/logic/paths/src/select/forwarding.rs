@@ -46,31 +46,52 @@ impl Overlay {
             remote_peers: self.remote_peers.clone(),
             ..ForwardingTable::default()
         };
-        let mut sources = Vec::new();
-        let mut must_encrypt = BTreeSet::new();
         for (&peer, state) in &self.peers {
-            table.routes.extend(self.route_to(peer, state).ok());
-            let onward = relay_path(state).or_else(|| self.path_along_links(state));
-            table.relay_routes.extend(onward.map(|path| RelayRoute { peer, path }));
+            if let Ok(route) = self.route_to(peer, state) {
+                table.routes.push(route);
+            }
+            if let Some(path) = relay_path(state).or_else(|| self.path_along_links(state)) {
+                table.relay_routes.push(RelayRoute { peer, path });
+            }
             if state.quic_need != QuicNeed::None {
                 let immediate = state.quic_need == QuicNeed::Immediate;
                 table.quic_requests.push(QuicRequest { peer, immediate });
             }
             table.is_large |= state.info.is_sparse;
+        }
+        self.add_vteps(&mut table);
+        table
+    }
+
+    /// Adds the peers to which VXLAN may be sent, and the addresses from which it is accepted.
+    fn add_vteps(&self, table: &mut ForwardingTable) {
+        let mut sources = Vec::new();
+        let mut must_encrypt = BTreeSet::new();
+        for (&peer, state) in &self.peers {
             if self.requires_encryption(state) {
-                must_encrypt.extend(state.info.underlay);
+                if let Some(underlay) = state.info.underlay {
+                    must_encrypt.insert(underlay);
+                }
             } else if let Some(vtep) = self.vtep(peer, state) {
                 table.vteps.push(vtep);
-                sources.extend([vtep.underlay].into_iter().chain(state.vxlan_source));
+                sources.push(vtep.underlay);
+                if let Some(source) = state.vxlan_source {
+                    sources.push(source);
+                }
             }
         }
-        // If this node requires encryption, it accepts VXLAN only from trusted networks. It never accepts VXLAN from the address
-        // of a peer that must encrypt, even if another peer has the same address: both may be behind one router.
-        let is_trusted = |addr: &IpAddr| !self.encryption.required || self.encryption.trusts(*addr);
-        let is_accepted = |addr: &IpAddr| is_trusted(addr) && !must_encrypt.contains(addr);
-        table.vxlan_from = sources.into_iter().filter(is_accepted).collect();
-        table.vteps.iter_mut().for_each(|vtep| vtep.is_accepted = is_accepted(&vtep.underlay));
-        table
+
+        sources.retain(|&source| self.accepts_vxlan(source, &must_encrypt));
+        table.vxlan_from = sources.into_iter().collect();
+        for vtep in &mut table.vteps {
+            vtep.is_accepted = self.accepts_vxlan(vtep.underlay, &must_encrypt);
+        }
+    }
+
+    /// If this node requires encryption, it accepts VXLAN only from trusted networks. It never accepts VXLAN from the address of a peer that must encrypt, even if another peer has the same address: both may be behind one router.
+    fn accepts_vxlan(&self, source: IpAddr, must_encrypt: &BTreeSet<IpAddr>) -> bool {
+        let is_trusted = !self.encryption.required || self.encryption.trusts(source);
+        is_trusted && !must_encrypt.contains(&source)
     }
 
     /// Returns the route to a peer's pods, or why they cannot be reached.
@@ -85,18 +106,15 @@ impl Overlay {
         if underlay.is_none() && selected.path == Path::direct(Method::FastDp) {
             return Err(NoPath::NoDirectLink);
         }
-        let ranges = Arc::clone(&state.info.ranges);
-        let path = selected.path;
-        let mtu = selected.mtu;
-        let is_on_demand = state.is_on_demand;
+
         Ok(PeerRoute {
             peer,
-            path,
+            path: selected.path,
             underlay,
             overlay,
-            ranges,
-            mtu,
-            is_on_demand,
+            ranges: Arc::clone(&state.info.ranges),
+            mtu: selected.mtu,
+            is_on_demand: state.is_on_demand,
             awaits_path: state.awaits_path(),
         })
     }
@@ -112,11 +130,10 @@ impl Overlay {
 
     /// Returns the peer's end of the VXLAN tunnel, if both nodes have one.
     fn vtep(&self, peer: PeerName, state: &PeerState) -> Option<Vtep> {
-        let is_supported =
-            self.own_features.has(Features::FASTDP) && state.info.features.has(Features::FASTDP);
-        let underlay = state.info.underlay?;
-        let overlay = state.info.overlay?;
-        is_supported.then_some(Vtep { peer, underlay, overlay, is_accepted: false })
+        if !self.own_features.has(Features::FASTDP) || !state.info.features.has(Features::FASTDP) {
+            return None;
+        }
+        Some(Vtep { peer, underlay: state.info.underlay?, overlay: state.info.overlay?, is_accepted: false })
     }
 
     pub(super) fn context(&self, state: &PeerState) -> SelectionContext<'_> {

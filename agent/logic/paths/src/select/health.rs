@@ -25,6 +25,24 @@ use super::schedule::{
     NEW_PATH_PERIOD, PROBE_LIFETIME, ProbeRate, REPLY_TIMEOUT,
 };
 
+/// The weight of one reply in the smoothed round-trip time is one in so many, as in TCP (RFC 6298).
+const RTT_SMOOTHING: u32 = 8;
+
+/// 2^64 divided by the golden ratio, the factor of Fibonacci hashing.
+const FIBONACCI_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// [`hashed_jitter`] returns a number below this.
+pub(super) const JITTER_STEPS: u32 = 32;
+
+/// Jitter shortens the interval of small probes by up to one part in so many.
+const JITTER_DIVISOR: u32 = 8;
+
+#[derive(Debug, Clone, Copy)]
+struct SentProbe {
+    at: Instant,
+    nonce: u64,
+}
+
 /// When a path becomes suspect, and how often it is probed then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SuspectPolicy {
@@ -39,8 +57,8 @@ pub(crate) struct Health {
     pub(super) usable_since: Instant,
     /// When each small probe without a reply was sent, by nonce.
     unanswered: BTreeMap<u64, Instant>,
-    /// The time and the nonce of the last small probe.
-    last_sent: Option<(Instant, u64)>,
+    /// The last small probe.
+    last_sent: Option<SentProbe>,
     pub(super) last_reply: Option<Instant>,
     /// When a remote peer last sent a probe or a key confirmation on this path.
     last_contact: Option<Instant>,
@@ -50,7 +68,7 @@ pub(crate) struct Health {
     pub(super) alive_since: Option<Instant>,
     /// The result of the last [`Self::update_state`].
     pub(super) is_down: bool,
-    /// Smoothed over eight replies.
+    /// The smoothed round-trip time.
     pub(super) round_trip: Option<Duration>,
     /// Twice the usual reply time, and at least [`REPLY_TIMEOUT`].
     pub(super) reply_timeout: Duration,
@@ -79,13 +97,17 @@ impl Health {
         }
         self.unanswered.retain(|_, at| now < *at + PROBE_LIFETIME);
         self.unanswered.insert(nonce, now);
-        self.last_sent = Some((now, nonce));
+        self.last_sent = Some(SentProbe { at: now, nonce });
     }
 
-    /// Notes a probe or a key confirmation of the peer. On an idle path that works, it takes the place of a reply.
-    pub(crate) fn on_contact(&mut self, is_idle: bool, now: Instant) {
+    /// Notes a probe or a key confirmation of the peer.
+    pub(crate) const fn on_contact(&mut self, now: Instant) {
         self.last_contact = Some(now);
-        if is_idle && self.is_alive() && !self.has_unanswered() {
+    }
+
+    /// Lets such a contact take the place of a reply, if the path works. That is enough for an idle path.
+    pub(crate) fn count_contact_as_reply(&mut self, now: Instant) {
+        if self.is_alive() && !self.has_unanswered() {
             self.last_reply = Some(now);
         }
     }
@@ -102,8 +124,10 @@ impl Health {
         self.last_reply = Some(now);
         self.is_down = false;
         self.last_answered_probe = self.last_answered_probe.max(Some(sent));
+
         let trip = now.saturating_duration_since(sent);
-        let round_trip = self.round_trip.map_or(trip, |old| (old * 7 + trip) / 8);
+        let round_trip =
+            self.round_trip.map_or(trip, |old| (old * (RTT_SMOOTHING - 1) + trip) / RTT_SMOOTHING);
         self.round_trip = Some(round_trip);
         self.reply_timeout = (2 * trip.max(round_trip)).max(REPLY_TIMEOUT);
         self.alive_since.get_or_insert(now);
@@ -175,7 +199,7 @@ impl Health {
         interval: Duration,
         suspect: SuspectPolicy,
     ) -> Instant {
-        let Some((last, nonce)) = self.last_sent else { return self.usable_since };
+        let Some(SentProbe { at: last, nonce }) = self.last_sent else { return self.usable_since };
         let regular = match (rate, self.last_contact.filter(|&contact| contact > last)) {
             (ProbeRate::KeepAlive, Some(contact)) => {
                 (contact + jittered(KEEP_ALIVE_DELAY, nonce)).min(last + MAX_KEEP_ALIVE_INTERVAL)
@@ -187,6 +211,7 @@ impl Health {
             }
             _ => last + jittered(interval, nonce),
         };
+
         let Some(&oldest) = self.unanswered.values().min() else { return regular };
         if !self.is_alive() {
             return regular;
@@ -197,12 +222,14 @@ impl Health {
     }
 }
 
-/// Shortens an interval by up to an eighth, so that probes to many peers do not coincide.
+/// Shortens an interval a little, so that probes to many peers do not coincide.
 fn jittered(interval: Duration, nonce: u64) -> Duration {
-    interval * (256 - hashed_jitter(nonce)) / 256
+    let whole = JITTER_STEPS * JITTER_DIVISOR;
+    interval * (whole - hashed_jitter(nonce)) / whole
 }
 
-/// Returns a pseudorandom number below 32: the upper five bits of a Fibonacci hash.
+/// Returns a pseudorandom number below [`JITTER_STEPS`]: the upper bits of a Fibonacci hash.
 pub(crate) fn hashed_jitter(nonce: u64) -> u32 {
-    u32::try_from(nonce.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 59).unwrap_or(0)
+    let hash = nonce.wrapping_mul(FIBONACCI_FACTOR);
+    (hash >> (u64::BITS - JITTER_STEPS.ilog2())) as u32
 }

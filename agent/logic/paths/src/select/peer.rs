@@ -12,7 +12,7 @@ use weave_proto::{Names, PeerName};
 
 use super::budget::PathCounts;
 use super::health::Health;
-use super::pmtu::Pmtu;
+use super::pmtu::{Pmtu, Usage};
 use super::relays::Relays;
 use super::traffic::Traffic;
 use crate::reason::Unusable;
@@ -74,6 +74,14 @@ impl TransportState {
     pub(super) const fn is_up(&self) -> bool {
         matches!(self, Self::Up { .. })
     }
+}
+
+/// A path whose transport is up.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UsablePath {
+    path: Path,
+    /// The largest pod packet that this node's devices allow on it.
+    max_packet: u32,
 }
 
 /// A path that is probed.
@@ -176,7 +184,7 @@ impl PeerState {
     /// Restores the path that was selected before the agent restarted.
     pub(crate) fn restored(saved: SavedPath) -> Self {
         Self {
-            allows_plaintext: saved.allows_plaintext.then_some(true),
+            allows_plaintext: if saved.allows_plaintext { Some(true) } else { None },
             vxlan_source: saved.vxlan_source,
             selected: saved.path.map(|path| SelectedPath {
                 id: PathId::of(path),
@@ -201,8 +209,11 @@ impl PeerState {
         if new.is_distant && old.underlay != new.underlay {
             self.paths.clear();
         }
-        (old.features, old.underlay, old.overlay, &old.ranges)
-            != (new.features, new.underlay, new.overlay, &new.ranges)
+
+        old.features != new.features
+            || old.underlay != new.underlay
+            || old.overlay != new.overlay
+            || old.ranges != new.ranges
     }
 
     /// Returns all conceivable paths, best first.
@@ -212,7 +223,7 @@ impl PeerState {
     }
 
     /// Returns a path and its largest packet, or why it cannot be probed.
-    pub(crate) fn usable(&self, id: PathId, context: &SelectionContext<'_>) -> Result<(Path, u32), Unusable> {
+    pub(crate) fn usable(&self, id: PathId, context: &SelectionContext<'_>) -> Result<UsablePath, Unusable> {
         let path = self.permitted(id, context)?;
         // The session of a new link may be ready before the peer's address is published. Its reply would replace `fastdp`.
         let needs_address = id.is_direct() && !(id == PathId::QUIC && self.info.has_tcp_link());
@@ -220,7 +231,7 @@ impl PeerState {
             return Err(Unusable::NoAddress);
         }
         match self.transports.get(&id.transport()) {
-            Some(TransportState::Up { max_packet }) => Ok((path, *max_packet)),
+            Some(TransportState::Up { max_packet }) => Ok(UsablePath { path, max_packet: *max_packet }),
             Some(TransportState::Down { reason }) => Err(Unusable::Down(reason.clone())),
             None => Err(Unusable::NotReported),
         }
@@ -228,14 +239,9 @@ impl PeerState {
 
     /// Returns a path whatever the state of its transport, or why it must not or cannot be used.
     pub(super) fn permitted(&self, id: PathId, context: &SelectionContext<'_>) -> Result<Path, Unusable> {
-        let require = |feature| match (context.own_features.has(feature), self.info.features.has(feature)) {
-            (false, _) => Err(Unusable::UnsupportedHere),
-            (true, false) => Err(Unusable::UnsupportedByPeer),
-            (true, true) => Ok(()),
-        };
         match id {
             PathId::Direct(method) => {
-                require(method.feature())?;
+                self.require_feature(method.feature(), context)?;
                 if method == Method::FastDp && context.encryption_required {
                     return Err(Unusable::Unencrypted);
                 }
@@ -245,19 +251,34 @@ impl PeerState {
                 Ok(Path::direct(method))
             }
             PathId::Relay(hop) => {
-                require(Features::RELAY)?;
+                self.require_feature(Features::RELAY, context)?;
                 let method = context.relays.method(hop).ok_or(Unusable::NoRelay)?;
                 Ok(Path::relay(method, hop))
             }
         }
     }
 
+    fn require_feature(&self, feature: Features, context: &SelectionContext<'_>) -> Result<(), Unusable> {
+        if !context.own_features.has(feature) {
+            return Err(Unusable::UnsupportedHere);
+        }
+        if !self.info.features.has(feature) {
+            return Err(Unusable::UnsupportedByPeer);
+        }
+        Ok(())
+    }
+
     /// Adds paths that have become usable, and removes those that no longer are.
     pub(crate) fn refresh_paths(&mut self, context: &SelectionContext<'_>, now: Instant) {
-        let usable: BTreeMap<PathId, (Path, u32)> =
-            self.path_ids().filter_map(|id| Some((id, self.usable(id, context).ok()?))).collect();
+        let mut usable = BTreeMap::new();
+        for id in self.path_ids() {
+            if let Ok(path) = self.usable(id, context) {
+                usable.insert(id, path);
+            }
+        }
+
         self.paths.retain(|id, _| usable.contains_key(id));
-        for (id, (path, max_packet)) in usable {
+        for (id, UsablePath { path, max_packet }) in usable {
             let last_mtu =
                 self.selected.filter(|selected| selected.id == id).and_then(|selected| selected.mtu);
             let state = self.paths.entry(id).or_insert_with(|| {
@@ -303,5 +324,9 @@ impl PeerState {
     /// Returns whether pods send packets on this path.
     pub(super) fn carries(&self, id: PathId, now: Instant) -> bool {
         self.traffic.has_own(now) && self.selected.is_some_and(|selected| selected.id == id)
+    }
+
+    pub(super) fn usage(&self, id: PathId, now: Instant) -> Usage {
+        if self.carries(id, now) { Usage::InUse } else { Usage::Idle }
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::health::{Health, hashed_jitter};
+use super::health::{Health, JITTER_STEPS, hashed_jitter};
 use super::schedule::{
     MAX_RAISE_INTERVAL, MIN_LOST_PROBES, MIN_RAISE_INTERVAL, SIZE_PROBE_INTERVAL, VERIFY_INTERVAL,
     VERIFY_INTERVAL_IDLE,
@@ -31,6 +31,13 @@ const COMMON_PLPMTU: u32 = 1380;
 
 /// The search ends when its bounds differ by at most this many bytes.
 const SEARCH_PRECISION: u32 = 4;
+
+/// Whether pods send packets on a path. The size of a path in use is tested more often, and faster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Usage {
+    InUse,
+    Idle,
+}
 
 /// A size under test.
 #[derive(Debug, Clone)]
@@ -119,7 +126,8 @@ impl Pmtu {
         self.too_large = self.too_large.filter(|too_large| *too_large <= max_packet);
         self.current = if is_trusted { max_packet } else { self.current.min(max_packet) };
         self.last_result = if is_trusted { max_packet } else { self.last_result };
-        self.raise_at = self.too_large.map(|_| now);
+
+        self.raise_at = if self.too_large.is_some() { Some(now) } else { None };
         self.test = None;
         self.next_probe_at = now;
         self.raise_interval = MIN_RAISE_INTERVAL;
@@ -143,43 +151,47 @@ impl Pmtu {
         self.next_probe_at
     }
 
-    /// Returns the size to probe now, if one is due. `in_use` says whether the path carries packets.
-    pub(crate) fn poll(&mut self, nonce: u64, in_use: bool, health: &Health, now: Instant) -> Option<u32> {
+    /// Returns the size to probe now, if one is due.
+    pub(crate) fn poll(&mut self, nonce: u64, usage: Usage, health: &Health, now: Instant) -> Option<u32> {
         if now < self.next_probe_at {
             return None;
         }
         if let Some(test) = self.test.as_ref().filter(|test| test.sent.len() >= MIN_LOST_PROBES) {
             if test.spans_a_reply {
-                self.conclude_loss(in_use, nonce, now);
+                self.conclude_loss(usage, nonce, now);
                 return None;
             }
             if !test.has_path_replied(health) {
                 // The whole path may be down, so the test is repeated. An idle path sends small probes rarely. It repeats
                 // without a pause, so that the next small probe falls within a test.
                 self.test = None;
-                self.next_probe_at = if in_use { now + health.reply_timeout } else { now };
+                self.next_probe_at = if usage == Usage::InUse { now + health.reply_timeout } else { now };
                 return None;
             }
             // The path has replied only after the last probe, so one more probe decides.
         }
+
         let is_raise_due = self.raise_at.is_some_and(|at| at <= now);
         if is_raise_due && self.test.is_none() {
-            (self.too_large, self.raise_at) = (None, None);
+            self.too_large = None;
+            self.raise_at = None;
         }
+
         let size = self.test.as_ref().map_or_else(|| self.next_size(), |test| test.size);
         let test =
             self.test.get_or_insert_with(|| SizeTest { size, sent: BTreeMap::new(), spans_a_reply: false });
         test.spans_a_reply = test.has_path_replied(health);
         test.sent.insert(nonce, now);
+
         // The next probe is needed only if this one is lost. Without traffic, and after the last one, wait until that is certain.
-        let waits_for_loss = !in_use || test.sent.len() >= MIN_LOST_PROBES;
+        let waits_for_loss = usage == Usage::Idle || test.sent.len() >= MIN_LOST_PROBES;
         let round_trip = SIZE_PROBE_INTERVAL.max(health.round_trip.unwrap_or_default());
         self.next_probe_at = now + if waits_for_loss { health.reply_timeout } else { round_trip };
         Some(size)
     }
 
     /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it was one for the size.
-    pub(crate) fn on_reply(&mut self, nonce: u64, len: u32, in_use: bool, now: Instant) -> Option<Instant> {
+    pub(crate) fn on_reply(&mut self, nonce: u64, len: u32, usage: Usage, now: Instant) -> Option<Instant> {
         let test = self.test.as_ref()?;
         let size = test.size;
         let sent = *test.sent.get(&nonce)?;
@@ -189,33 +201,34 @@ impl Pmtu {
             self.confirmed = self.confirmed.max(Some(size));
             self.too_large = self.too_large.filter(|too_large| *too_large > size);
             self.current = self.confirmed.unwrap_or(size).min(self.max_packet);
-            self.schedule_next_test(in_use, nonce, now);
+            self.schedule_next_test(usage, nonce, now);
         }
         Some(sent)
     }
 
     /// Ends a test of which all probes are lost although the path works. So the size is too large.
-    fn conclude_loss(&mut self, in_use: bool, nonce: u64, now: Instant) {
+    fn conclude_loss(&mut self, usage: Usage, nonce: u64, now: Instant) {
         let Some(test) = self.test.take() else { return };
         self.too_large = Some(self.too_large.map_or(test.size, |old| old.min(test.size)));
         // If this size was confirmed earlier, the path has shrunk.
         self.confirmed = self.confirmed.filter(|confirmed| *confirmed < test.size);
-        self.needs_confirmation = in_use && self.confirmed.is_some();
+        self.needs_confirmation = usage == Usage::InUse && self.confirmed.is_some();
+
         let fallback = if test.size > BASE { BASE } else { MIN_PLPMTU };
         self.current = self.confirmed.unwrap_or(fallback).min(self.max_packet);
-        self.schedule_next_test(in_use, nonce, now);
+        self.schedule_next_test(usage, nonce, now);
     }
 
-    fn schedule_next_test(&mut self, in_use: bool, nonce: u64, now: Instant) {
+    fn schedule_next_test(&mut self, usage: Usage, nonce: u64, now: Instant) {
         if self.is_searching() {
             self.next_probe_at = now + SIZE_PROBE_INTERVAL;
             return;
         }
+
         self.last_result = self.current;
-        self.was_idle = !in_use;
-        // A jitter of up to a quarter in each direction separates paths that became usable at the same time.
-        let idle_interval = VERIFY_INTERVAL_IDLE * (48 + hashed_jitter(nonce)) / 64;
-        self.next_probe_at = now + if in_use { VERIFY_INTERVAL } else { idle_interval };
+        self.was_idle = usage == Usage::Idle;
+        self.next_probe_at = now + verify_interval(usage, nonce);
+
         if self.too_large.is_none() {
             self.raise_interval = MIN_RAISE_INTERVAL;
         } else if self.raise_at.is_none() {
@@ -243,4 +256,15 @@ impl Pmtu {
         let likely: &[u32] = if high > BASE { &[BASE, COMMON_PLPMTU] } else { &[MIN_PLPMTU] };
         likely.iter().copied().find(|&size| low < size && size < high).unwrap_or_else(|| low.midpoint(high))
     }
+}
+
+/// Returns the time until a settled size is tested again.
+fn verify_interval(usage: Usage, nonce: u64) -> Duration {
+    if usage == Usage::InUse {
+        return VERIFY_INTERVAL;
+    }
+    // A jitter of up to a quarter in each direction separates paths that became usable at the same time.
+    let whole = 2 * JITTER_STEPS;
+    let shortest = whole - JITTER_STEPS / 2;
+    VERIFY_INTERVAL_IDLE * (shortest + hashed_jitter(nonce)) / whole
 }

@@ -7,6 +7,7 @@ use std::time::Instant;
 use weave_proto::PeerName;
 
 use super::peer::{PathState, PeerState};
+use super::pmtu::Usage;
 use super::schedule::ProbeRate;
 use super::timers::ProbeTimer;
 use super::{Output, Overlay};
@@ -19,35 +20,40 @@ impl Overlay {
         state.forget_unprobed_paths(&rates, now);
         let urgent = state.may_lose_packets(&rates, now);
         let suspect = self.budget.suspect_policy(&state.traffic, now);
-        let deadlines = [state.session_until, state.link_needed_until(now)];
-        let mut timers: Vec<_> = deadlines.into_iter().flatten().map(ProbeTimer::on_time).collect();
+
+        let mut timers = Vec::new();
+        if let Some(until) = state.session_until {
+            timers.push(ProbeTimer::on_time(until));
+        }
+        if let Some(until) = state.link_needed_until(now) {
+            timers.push(ProbeTimer::on_time(until));
+        }
+
         // The budget counts the peer's paths again, at their new rates.
         self.budget.remove_paths(std::mem::take(&mut state.probed_paths));
         for (id, rate) in rates {
             let rate = self.budget.add_path(rate, &mut state.probed_paths);
             let interval = self.budget.interval(rate);
-            let in_use = state.carries(id, now);
+            let usage = state.usage(id, now);
             let Some(path) = state.paths.get_mut(&id) else { continue };
+
             let at = path.health.next_probe_at(rate, interval, suspect);
             if at > now {
                 timers.push(ProbeTimer::on_time(at));
             } else if let Err(wake) = self.budget.take_probe(rate, now) {
                 timers.push(ProbeTimer { at, wake });
             } else {
-                self.send_small_probe(peer, path, urgent, now);
+                let nonce = self.next_nonce;
+                path.health.on_probe_sent(nonce, now);
+                self.send(Probe { peer, path: path.path, nonce, packet_len: 0, urgent });
                 timers.push(ProbeTimer::on_time(path.health.next_probe_at(rate, interval, suspect)));
             }
+
             if path.health.is_alive() && rate != ProbeRate::KeepAlive {
-                timers.push(self.probe_size(peer, path, in_use, now));
+                timers.push(self.probe_size(peer, path, usage, now));
             }
         }
         self.timers.set(peer, timers.into_iter().reduce(ProbeTimer::earliest));
-    }
-
-    fn send_small_probe(&mut self, peer: PeerName, state: &mut PathState, urgent: bool, now: Instant) {
-        let nonce = self.next_nonce;
-        state.health.on_probe_sent(nonce, now);
-        self.send(Probe { peer, path: state.path, nonce, packet_len: 0, urgent });
     }
 
     /// Sends a probe for the path MTU if one is due. Returns the timer of the next one.
@@ -55,22 +61,23 @@ impl Overlay {
         &mut self,
         peer: PeerName,
         state: &mut PathState,
-        in_use: bool,
+        usage: Usage,
         now: Instant,
     ) -> ProbeTimer {
-        if in_use {
+        if usage == Usage::InUse {
             state.pmtu.on_use(now);
         }
         let at = state.pmtu.due();
         if at > now {
             return ProbeTimer::on_time(at);
         }
+
         // Pays for the largest possible size, because the size is not known yet.
         if let Err(wake) = self.budget.take_size_probe(state.pmtu.max_packet(), now) {
             return ProbeTimer { at, wake };
         }
         let nonce = self.next_nonce;
-        if let Some(packet_len) = state.pmtu.poll(nonce, in_use, &state.health, now) {
+        if let Some(packet_len) = state.pmtu.poll(nonce, usage, &state.health, now) {
             self.send(Probe { peer, path: state.path, nonce, packet_len, urgent: false });
         }
         ProbeTimer::on_time(state.pmtu.due())

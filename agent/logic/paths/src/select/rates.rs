@@ -63,6 +63,7 @@ impl PeerState {
         if self.traffic.is_relaying && id.is_encrypted() && id.is_direct() {
             return ProbeRate::Active;
         }
+
         let is_alive = path.health.is_alive();
         if path.health.is_new(now) {
             return if self.awaits_path() { ProbeRate::Revalidate } else { ProbeRate::Active };
@@ -73,6 +74,7 @@ impl PeerState {
         if is_dead && !may_be_replaced {
             return standby;
         }
+
         let Some(selected) = self.selected else { return ProbeRate::Preferred };
         if id == selected.id {
             return self.selected_probe_rate(path, now);
@@ -80,6 +82,7 @@ impl PeerState {
         if !self.may_not_work(selected.id, now) {
             return if id.is_direct() && id < selected.id { ProbeRate::Preferred } else { standby };
         }
+
         // This path may have to replace the selected one.
         if is_alive && self.has_better_replacement(id, selected) {
             standby

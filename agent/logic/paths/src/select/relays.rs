@@ -45,9 +45,10 @@ impl Relays {
             *self.candidacies.entry(relay).or_default() += 1;
         }
         for relay in old.relays_to_pods() {
-            // Count down by one. An entry with the count 1 is not put back.
-            if let Some(count @ 2..) = self.candidacies.remove(relay) {
-                self.candidacies.insert(*relay, count - 1);
+            let Some(count) = self.candidacies.get_mut(relay) else { continue };
+            *count -= 1;
+            if *count == 0 {
+                self.candidacies.remove(relay);
             }
         }
     }

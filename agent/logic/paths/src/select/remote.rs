@@ -49,22 +49,36 @@ impl PeerState {
 
     /// Returns how often a path to an idle remote peer is probed. `None` if it gets no probes.
     pub(super) fn idle_remote_rate(&self, id: PathId, path: &PathState, now: Instant) -> Option<ProbeRate> {
-        let works = |path: &PathState| path.health.is_alive() && !self.loses_probes(path, now);
-        let selected = self.selected.map(|selected| selected.id);
-        match selected.filter(|selected| self.paths.get(selected).is_some_and(|path| works(path))) {
-            Some(working) if id == working => working_path_rate(id, path),
-            Some(working) if id > working || !id.is_direct() => None,
-            Some(_) if path.health.is_alive() => Some(ProbeRate::Preferred),
-            // A change of the path needs replies on the new one, and lost probes on the selected one.
-            None if path.health.is_alive()
-                || (selected == Some(id) && self.alive_paths().next().is_some()) =>
-            {
-                Some(ProbeRate::SuspectIdle)
-            }
-            // Without a selected path there is no route, so no packet could start the search.
-            None if selected.is_none() && !path.health.is_new(now) => Some(ProbeRate::StandbyIdle),
-            Some(_) | None => silent_path_rate(id, path, now),
+        let Some(working) = self.working_path(now) else { return self.search_rate(id, path, now) };
+        if id == working {
+            return working_path_rate(id, path);
         }
+        // Only a better direct path is worth a probe.
+        if id > working || !id.is_direct() {
+            return None;
+        }
+        if path.health.is_alive() { Some(ProbeRate::Preferred) } else { silent_path_rate(id, path, now) }
+    }
+
+    /// Returns the selected path, if it is alive and does not lose probes.
+    fn working_path(&self, now: Instant) -> Option<PathId> {
+        let id = self.selected?.id;
+        let path = self.paths.get(&id)?;
+        if path.health.is_alive() && !self.loses_probes(path, now) { Some(id) } else { None }
+    }
+
+    /// Returns the rate of a path while no working one is selected.
+    fn search_rate(&self, id: PathId, path: &PathState, now: Instant) -> Option<ProbeRate> {
+        // A change of the path needs replies on the new one, and lost probes on the selected one.
+        let is_selected = self.selected.is_some_and(|selected| selected.id == id);
+        if path.health.is_alive() || (is_selected && self.alive_paths().next().is_some()) {
+            return Some(ProbeRate::SuspectIdle);
+        }
+        // Without a selected path there is no route, so no packet could start the search.
+        if self.selected.is_none() && !path.health.is_new(now) {
+            return Some(ProbeRate::StandbyIdle);
+        }
+        silent_path_rate(id, path, now)
     }
 }
 
@@ -81,5 +95,5 @@ fn silent_path_rate(id: PathId, path: &PathState, now: Instant) -> Option<ProbeR
     if path.health.is_new(now) {
         return Some(ProbeRate::Active);
     }
-    id.is_encrypted().then_some(ProbeRate::Retry)
+    if id.is_encrypted() { Some(ProbeRate::Retry) } else { None }
 }

@@ -112,11 +112,14 @@ pub(super) fn path_change(
     now: Instant,
 ) -> Option<PathChange> {
     let to = state.selected.map(|selected| selected.path);
-    let reason = || match state.selected {
+    if to == Some(from) {
+        return None;
+    }
+    let reason = match state.selected {
         Some(selected) => selection_reason(state, selected, context, now),
         None => state.no_path_reason(context).explain(context.names),
     };
-    if to != Some(from) { Some(PathChange { peer, from, to, reason: reason(), suppressed: 0 }) } else { None }
+    Some(PathChange { peer, from, to, reason, suppressed: 0 })
 }
 
 fn path_name(id: PathId) -> String {
@@ -151,9 +154,7 @@ fn selection_reason(
     if selected.basis == SelectionBasis::Restored {
         return "selected before the agent restarted, not confirmed yet".to_owned();
     }
-    let why_not = |better: Method| {
-        format!("{better}: {}", rejection_reason(state, PathId::Direct(better), context, now))
-    };
+
     match (selected.id, context.encryption_required) {
         (PathId::Relay(_), _) => "no direct path replies".to_owned(),
         (PathId::Direct(Method::FastDp), _) => "direct, encryption not required".to_owned(),
@@ -161,10 +162,15 @@ fn selection_reason(
             "encryption required, the first packet opens a session".to_owned()
         }
         (PathId::Direct(Method::Sleeve), true) => "encryption required".to_owned(),
-        (PathId::Direct(Method::Sleeve), false) => why_not(Method::FastDp),
+        (PathId::Direct(Method::Sleeve), false) => why_not(Method::FastDp, state, context, now),
         (PathId::Direct(Method::Quic), _) if state.info.has_tcp_link() => "over TCP".to_owned(),
-        (PathId::Direct(Method::Quic), _) => why_not(Method::Sleeve),
+        (PathId::Direct(Method::Quic), _) => why_not(Method::Sleeve, state, context, now),
     }
+}
+
+/// Names a better method, and explains why it is not selected.
+fn why_not(better: Method, state: &PeerState, context: &SelectionContext<'_>, now: Instant) -> String {
+    format!("{better}: {}", rejection_reason(state, PathId::Direct(better), context, now))
 }
 
 /// Explains why a path is not selected.

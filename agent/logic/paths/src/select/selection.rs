@@ -31,10 +31,9 @@ use std::time::{Duration, Instant};
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::peer::Features;
 
-use super::peer::{PathId, PathState, PeerState, QuicNeed, SelectedPath, SelectionBasis, SelectionContext};
+use super::peer::{PathId, PathState, PeerState, SelectedPath, SelectionBasis, SelectionContext};
 use super::schedule::{
     DOWN_AFTER, FAILOVER_CONFIRM_TIME, FAILOVER_LOST_PROBES, FAILOVER_PROBE_DELAY, MAX_HOLD, MIN_HOLD,
-    SESSION_IDLE_TIMEOUT,
 };
 use crate::reason::Unusable;
 use crate::{Method, Path};
@@ -47,26 +46,30 @@ impl PeerState {
                 self.failures.remove(id);
             }
         }
+
         if self.selected.is_some_and(|selected| self.must_give_up(selected, context)) {
             self.selected = None;
         }
         self.update_agent_proofs();
         match self.selected {
             None => self.select_first(context),
-            Some(selected) => {
-                if let Some(better) = self.find_upgrade(selected.id, context) {
-                    self.select_alive(better);
-                } else if let Some(fallback) = self.find_fallback(selected, context, now) {
-                    if !self.awaits_path() {
-                        *self.failures.entry(selected.id).or_default() += 1;
-                    }
-                    self.select_alive(fallback);
-                } else if self.has_lost_agent(selected) {
-                    self.select_fastdp(SelectionBasis::LastResort, context);
-                }
-            }
+            Some(selected) => self.reconsider(selected, context, now),
         }
         self.refresh_selected();
+    }
+
+    /// Replaces the selected path if a better one is stable, or if it is down.
+    fn reconsider(&mut self, selected: SelectedPath, context: &SelectionContext<'_>, now: Instant) {
+        if let Some(better) = self.find_upgrade(selected.id, context) {
+            self.select_alive(better);
+        } else if let Some(fallback) = self.find_fallback(selected, context, now) {
+            if !self.awaits_path() {
+                *self.failures.entry(selected.id).or_default() += 1;
+            }
+            self.select_alive(fallback);
+        } else if self.has_lost_agent(selected) {
+            self.select_fastdp(SelectionBasis::LastResort, context);
+        }
     }
 
     /// Returns whether a path must not be used any more, even if there is no other.
@@ -92,46 +95,6 @@ impl PeerState {
             self.selected = Some(SelectedPath::ASSUMED_SLEEVE);
         } else {
             self.select_fastdp(SelectionBasis::Assumed, context);
-        }
-    }
-
-    /// Returns whether the peer has a session only while it has traffic.
-    fn has_session_on_demand(&self, context: &SelectionContext<'_>) -> bool {
-        self.info.is_distant
-            && (context.encryption_required || self.is_remote())
-            && self.permitted(PathId::SLEEVE, context).is_ok()
-    }
-
-    /// Updates whether the peer needs a session, and forgets the paths of an idle one.
-    pub(super) fn update_session_need(&mut self, context: &SelectionContext<'_>, now: Instant) {
-        if !self.has_session_on_demand(context) {
-            self.session_until = None;
-            // If the peer has just got a link, its packets wait for the session of that link.
-            self.is_on_demand = self.selected.is_some_and(SelectedPath::is_assumed_sleeve);
-            return;
-        }
-        self.is_on_demand = true;
-        let idle_at = self.traffic.last_own().map(|last| last + SESSION_IDLE_TIMEOUT);
-        self.session_until = idle_at.filter(|&idle_at| now < idle_at);
-        // The session of an idle peer ends, so its paths cannot be probed any more. The next packets assume again that the path
-        // works.
-        if self.session_until.is_none() && (self.is_remote() || !self.is_failing(context.best_path(), now)) {
-            self.paths.clear();
-            if let Some(selected) = &mut self.selected {
-                selected.basis = SelectionBasis::Assumed;
-            }
-        }
-        if self.is_remote() && self.alive_paths().next().is_none() {
-            self.selected = Some(SelectedPath::ASSUMED_SLEEVE);
-        }
-    }
-
-    /// Returns whether the peer needs a link, even in a large mesh.
-    pub(super) fn needs_link(&self, context: &SelectionContext<'_>, now: Instant) -> bool {
-        if self.is_remote() && self.permitted(PathId::SLEEVE, context).is_ok() {
-            self.link_needed_until(now).is_some()
-        } else {
-            self.is_failing(context.best_path(), now)
         }
     }
 
@@ -172,7 +135,8 @@ impl PeerState {
 
     /// Returns how long a path must still reply until it is selected. `None` if it can be selected now.
     pub(crate) fn hold_remaining(&self, id: PathId) -> Option<Duration> {
-        self.reply_time_left(id, (MIN_HOLD * 2_u32.saturating_pow(self.failures_of(id))).min(MAX_HOLD))
+        let hold = MIN_HOLD * 2_u32.saturating_pow(self.failures_of(id));
+        self.reply_time_left(id, hold.min(MAX_HOLD))
     }
 
     /// Returns how long a path must still reply until it has done so for `hold`. Silence does not count, because a stopping
@@ -222,6 +186,7 @@ impl PeerState {
             let has_replied = self.alive_paths().any(|id| id == selected.id);
             return if has_replied { None } else { others.next() };
         }
+
         let Some(failed) = self.paths.get(&selected.id) else {
             // The path cannot be probed. The kernel may still forward by fastdp, unless it is known to fail.
             let is_down = selected.id.is_encrypted()
@@ -284,40 +249,5 @@ impl PeerState {
 
     pub(super) fn loses_probes(&self, path: &PathState, now: Instant) -> bool {
         path.health.late_probes(self.traffic.max_reply_wait(now), now) >= FAILOVER_LOST_PROBES
-    }
-
-    /// Updates whether a QUIC connection is needed: if it is in use, or no better path works well. Otherwise it would only
-    /// cost a handshake and keep-alives. `has_use` says whether packets may be sent to the peer at all.
-    pub(super) fn update_quic_need(&mut self, has_use: bool, context: &SelectionContext<'_>, now: Instant) {
-        // Relayed packets cannot use fastdp, because they are encrypted.
-        let better: Vec<PathId> = [PathId::FASTDP, PathId::SLEEVE]
-            .into_iter()
-            .filter(|&id| self.permitted(id, context).is_ok())
-            .filter(|id| id.is_encrypted() || !self.traffic.is_relaying)
-            .collect();
-        let is_in_use = self.selected.is_some_and(|selected| selected.id == PathId::QUIC);
-        let is_needed = is_in_use || (has_use && !better.iter().any(|&id| self.is_sound(id, now)));
-        // A path that has replied before has failed. One that has never replied may still become ready.
-        let has_replied = |id| self.paths.get(id).is_some_and(|path| path.health.last_reply.is_some());
-        self.quic_need = if !is_needed || self.permitted(PathId::QUIC, context).is_err() {
-            QuicNeed::None
-        } else if is_in_use || self.info.has_tcp_link() || better.is_empty() || better.iter().any(has_replied)
-        {
-            QuicNeed::Immediate
-        } else {
-            QuicNeed::Later
-        };
-    }
-
-    /// Returns whether a path works well enough to do without a QUIC connection.
-    fn is_sound(&self, id: PathId, now: Instant) -> bool {
-        // Late replies of an idle peer in a large mesh show a busy node, which a handshake would make busier.
-        if self.info.is_sparse && !self.is_remote() && !self.traffic.has_any(now) {
-            // While the peer waits for its first probe of `fastdp`, only `sleeve` shows whether UDP passes.
-            let probed = if self.awaits_survey() { PathId::SLEEVE } else { id };
-            let is_down = self.paths.get(&probed).is_some_and(|path| path.health.is_down);
-            return !is_down && !self.is_transport_down(id);
-        }
-        self.paths.get(&id).is_some_and(|path| path.health.is_alive() && !self.loses_probes(path, now))
     }
 }

@@ -68,7 +68,9 @@ impl Survey {
     }
 
     pub(super) fn on_reply(&mut self, peer: PeerName) {
-        self.asked.take_if(|asked| *asked == peer);
+        if self.asked == Some(peer) {
+            self.asked = None;
+        }
     }
 
     /// Returns the time of the next turn.

@@ -36,8 +36,10 @@ impl Timers {
         if let Some(old) = self.by_peer.remove(&peer) {
             self.by_wake.remove(&(old.wake, peer));
         }
-        self.by_peer.extend(timer.map(|timer| (peer, timer)));
-        self.by_wake.extend(timer.map(|timer| (timer.wake, peer)));
+        if let Some(timer) = timer {
+            self.by_peer.insert(peer, timer);
+            self.by_wake.insert((timer.wake, peer));
+        }
     }
 
     pub(super) fn next(&self) -> Option<Instant> {

@@ -19,11 +19,13 @@ impl Overlay {
             let old_relay = state.selected_relay();
             state.traffic.is_relaying =
                 self.relays_own_traffic(name, now) || state.traffic.is_relayed_to(now);
+
             // The selection comes first, because the selected path decides how often each path is probed.
             self.select(name, &mut state, now);
             self.survey.update(name, &mut state, now);
             self.probe(name, &mut state, now);
             self.save(name, &state);
+
             let new_relay = state.selected_relay();
             let relay_method = state.relay_method();
             self.peers.insert(name, state);
@@ -31,8 +33,12 @@ impl Overlay {
             // A relay is probed more often while it carries traffic.
             if old_relay != new_relay {
                 self.relays.move_user(name, old_relay, new_relay);
-                queue.extend(old_relay);
-                queue.extend(new_relay);
+                if let Some(relay) = old_relay {
+                    queue.insert(relay);
+                }
+                if let Some(relay) = new_relay {
+                    queue.insert(relay);
+                }
             }
             // Paths that use this peer as a relay take `relay_method` for their first hop. Without one, they cannot be used.
             if self.relays.set_method(name, relay_method) {
@@ -53,15 +59,13 @@ impl Overlay {
     fn select(&mut self, name: PeerName, state: &mut PeerState, now: Instant) {
         let before = forwarding::TableInputs::from(&*state);
         let needed_session = state.session_until.is_some();
-        // A QUIC connection needs a link, and serves the peer's own pods or those that it relays to.
-        let has_use_for_quic =
-            !state.info.is_distant && (!state.info.ranges.is_empty() || self.relays.is_candidate(name));
 
         let context = self.context(state);
         state.refresh_paths(&context, now);
         state.select_path(&context, now);
         state.update_session_need(&context, now);
-        state.update_quic_need(has_use_for_quic, &context, now);
+        state.update_quic_need(name, &context, now);
+
         // The start and the end of a session on demand are no changes to log.
         let old_path = if before.awaits_path || state.awaits_path() { None } else { before.path };
         let change = old_path.and_then(|from| report::path_change(name, from, state, &context, now));
