@@ -5,7 +5,7 @@ use crate::peer::{Message, SUPPORTED_VERSIONS, WireVersion};
 
 /// The largest capacity that an empty receive buffer keeps. Otherwise each link would keep the memory of its
 /// largest frame.
-const KEPT_BUFFER: usize = 32 * KIB;
+pub(super) const KEPT_BUFFER: usize = 32 * KIB;
 
 /// What the kind number in a frame's header stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Framer {
     /// The agreed version. `None` before the hello.
     version: Option<WireVersion>,
     /// Received bytes. After the first `consumed` and `to_skip` bytes, a frame begins.
-    buffer: Vec<u8>,
+    pub(super) buffer: Vec<u8>,
     /// How many bytes at the front of `buffer` have been read.
     consumed: usize,
     /// How many bytes of an unknown frame are still to be skipped.

@@ -10,6 +10,7 @@ use samples::{
     refusal, state,
 };
 
+use super::framer::KEPT_BUFFER;
 use super::*;
 use crate::PeerUid;
 use crate::peer::ipam::{

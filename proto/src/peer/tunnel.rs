@@ -52,6 +52,13 @@ pub struct SessionOffer {
     pub port: u16,
 }
 
+impl SessionOffer {
+    /// Returns the UDP port that receives records. `None` if the sender only accepts them in QUIC datagrams.
+    pub const fn udp_port(&self) -> Option<u16> {
+        if self.port == 0 { None } else { Some(self.port) }
+    }
+}
+
 /// Negotiates keys between two peers without a link, by TLS inside of [`FrameUnicast`](super::FrameUnicast)s.
 /// The receiver trusts only what TLS proves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
