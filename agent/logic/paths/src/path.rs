@@ -1,7 +1,7 @@
 //! Paths to a peer, and the events and probes that concern them.
 //!
-//! A `Path` is a method, used directly or through a relay. A `Transport` is what the data plane must have ready before a path can
-//! be probed. All paths through relays to one peer share one transport.
+//! A `Path` is a method, used directly or through a relay. A `Transport` is what the data plane must have
+//! ready before a path can be probed. All paths through relays to one peer share one transport.
 
 use std::fmt;
 
@@ -145,10 +145,11 @@ pub struct Probe {
     pub path: Path,
     /// Identifies the reply.
     pub nonce: u64,
-    /// The request is as long on the wire as a pod packet of so many bytes. 0 asks for the smallest request. Replies
-    /// are always small.
+    /// The request is as long on the wire as a pod packet of so many bytes. 0 asks for the smallest request.
+    /// Replies are always small.
     pub packet_len: u32,
-    /// Whether pod packets may be lost at present. The peer then probes its own paths to this node more often, too.
+    /// Whether pod packets may be lost at present. The peer then probes its own paths to this node more
+    /// often, too.
     pub urgent: bool,
 }
 

@@ -8,21 +8,25 @@
 //!   traffic, time ───────────┘    [schedule]: all times
 //! ```
 //!
-//! Each `handle_*` method stores what it has learnt about a peer, and then [updates](update) that peer. Peers are independent,
-//! with one exception: a peer can relay to others only while an encrypted path to it is alive.
+//! Each `handle_*` method stores what it has learnt about a peer, and then [updates](update) that peer. Peers
+//! are independent, with one exception: a peer can relay to others only while an encrypted path to it is
+//! alive.
 //!
-//! A path is *alive* while it replies to probes. A peer's *terms* are its message that says whether it allows unencrypted packets
-//! with this node. The *survey* probes the idle peers of a large mesh for the first time, one after the other.
+//! A path is *alive* while it replies to probes. A peer's *terms* are its message that says whether it allows
+//! unencrypted packets with this node. The *survey* probes the idle peers of a large mesh for the first time,
+//! one after the other.
 //!
-//! **Relays and loops.** The possible relays to a peer are the neighbours that are nearest to the peer in the mesh. A relay is
-//! used only after a probe has come back through it, and it forwards only to a hop that is alive. Relays drop a packet that
-//! returns to where it was, so a probe never comes back from a loop. If a path becomes part of a loop later, its probes fail, and
-//! it is replaced within 3 s. Until then, the hop limit bounds the packets in the loop.
+//! **Relays and loops.** The possible relays to a peer are the neighbours that are nearest to the peer in the
+//! mesh. A relay is used only after a probe has come back through it, and it forwards only to a hop that is
+//! alive. Relays drop a packet that returns to where it was, so a probe never comes back from a loop. If a
+//! path becomes part of a loop later, its probes fail, and it is replaced within 3 s. Until then, the hop
+//! limit bounds the packets in the loop.
 //!
-//! **Sessions on demand.** In a large mesh, a peer without a link with this node is *distant*. If it needs encryption, it has
-//! the path `sleeve` from the start, without a session or probes. Its first packets wait in the data plane, which reports them as
-//! traffic. The peer then [needs a session](Overlay::needs_session), and is probed until the traffic has ended for some minutes.
-//! The same holds for a distant peer that is [remote]: across a NAT, or without UDP.
+//! **Sessions on demand.** In a large mesh, a peer without a link with this node is *distant*. If it needs
+//! encryption, it has the path `sleeve` from the start, without a session or probes. Its first packets wait
+//! in the data plane, which reports them as traffic. The peer then [needs a session](Overlay::needs_session),
+//! and is probed until the traffic has ended for some minutes. The same holds for a distant peer that is
+//! [remote]: across a NAT, or without UDP.
 
 mod budget;
 mod forwarding;
@@ -88,8 +92,8 @@ pub enum Output {
     Notify(PathChange),
 }
 
-/// What was reported about a peer that the mesh does not know yet. A link and its session exist before the first gossip
-/// about the peer, and their events are not repeated.
+/// What was reported about a peer that the mesh does not know yet. A link and its session exist before the
+/// first gossip about the peer, and their events are not repeated.
 #[derive(Debug, Default)]
 struct EarlyState {
     allows_plaintext: Option<bool>,
@@ -210,7 +214,8 @@ impl Overlay {
         self.is_table_stale = true;
     }
 
-    /// Returns the peers that need a link and a session: remote ones with recent traffic, and others whose best method fails.
+    /// Returns the peers that need a link and a session: remote ones with recent traffic, and others whose
+    /// best method fails.
     pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
         &self.needed_links
     }
@@ -348,8 +353,8 @@ impl Overlay {
         }
     }
 
-    /// Handles an urgent probe: the peer may be losing packets to this node. Replies need a path in the other direction,
-    /// so this node probes its paths more often, too.
+    /// Handles an urgent probe: the peer may be losing packets to this node. Replies need a path in the other
+    /// direction, so this node probes its paths more often, too.
     pub fn handle_urgent_probe(&mut self, peer: PeerName, now: Instant) {
         self.on_traffic(peer, TrafficSign::UrgentProbe, now);
     }
@@ -423,8 +428,8 @@ impl Overlay {
     fn requires_encryption(&self, state: &PeerState) -> bool {
         let is_trusted = state.info.underlay.is_some_and(|addr| self.encryption.trusts(addr));
         let peer_requires = match state.allows_plaintext {
-            // An encrypting peer announces SPARSE only if it trusts no subnet. That overrides its terms. Terms arrive only over a
-            // link, so they may be from an earlier configuration.
+            // An encrypting peer announces SPARSE only if it trusts no subnet. That overrides its terms.
+            // Terms arrive only over a link, so they may be from an earlier configuration.
             Some(_) if state.info.features.has(Features::ENCRYPT.with(Features::SPARSE)) => true,
             Some(allows_plaintext) => !allows_plaintext,
             None => state.info.features.has(Features::ENCRYPT),

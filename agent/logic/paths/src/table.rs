@@ -1,7 +1,7 @@
 //! What the overlay knows of peers, and the forwarding table that it builds from that.
 //!
-//! A *VTEP* is a node's end of the VXLAN tunnels. The *FDB* is the kernel's table that maps a VTEP's MAC address to its underlay
-//! address.
+//! A *VTEP* is a node's end of the VXLAN tunnels. The *FDB* is the kernel's table that maps a VTEP's MAC
+//! address to its underlay address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,11 +27,11 @@ pub struct PeerInfo {
     pub ranges: Arc<[Cidr]>,
     /// Neighbours of this node that may relay to the peer, best first.
     pub relays: Vec<PeerName>,
-    /// Whether the mesh is large, and the peer needs no link with every other one. Its first probe of `fastdp` then waits for
-    /// traffic, or until the idle peers are probed one after the other.
+    /// Whether the mesh is large, and the peer needs no link with every other one. Its first probe of
+    /// `fastdp` then waits for traffic, or until the idle peers are probed one after the other.
     pub is_sparse: bool,
-    /// Whether the mesh is large, and the peer has no link with this one. Once `fastdp` has replied, it is probed only with
-    /// traffic. With encryption or an obstacle, it also has a session only with traffic.
+    /// Whether the mesh is large, and the peer has no link with this one. Once `fastdp` has replied, it is
+    /// probed only with traffic. With encryption or an obstacle, it also has a session only with traffic.
     pub is_distant: bool,
     /// What is between the two nodes. With any obstacle, `fastdp` is unlikely to work.
     pub obstacle: Option<Obstacle>,
@@ -85,7 +85,8 @@ impl EncryptionPolicy {
     }
 }
 
-/// How packets reach all peers that have a path. Lists are sorted by peer, and equal knowledge gives equal tables.
+/// How packets reach all peers that have a path. Lists are sorted by peer, and equal knowledge gives equal
+/// tables.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ForwardingTable {
     /// One route per reachable peer.
@@ -98,7 +99,8 @@ pub struct ForwardingTable {
     pub relay_routes: Vec<RelayRoute>,
     /// Peers with which there should be a QUIC connection for packets.
     pub quic_requests: Vec<QuicRequest>,
-    /// Peers that `fastdp` does not reach, because a NAT or a network without UDP is in between. Their idle paths are rarely probed.
+    /// Peers that `fastdp` does not reach, because a NAT or a network without UDP is in between. Their idle
+    /// paths are rarely probed.
     pub remote_peers: BTreeSet<PeerName>,
     /// Whether the mesh is large.
     pub is_large: bool,
@@ -132,8 +134,8 @@ pub struct PeerRoute {
     pub ranges: Arc<[Cidr]>,
     /// The largest pod packet that fits the path. `None` if only the devices limit it.
     pub mtu: Option<u32>,
-    /// Whether the peer gets a session only while it has traffic, as distant peers do. Packets that find no session wait for
-    /// one, and are reported as traffic.
+    /// Whether the peer gets a session only while it has traffic, as distant peers do. Packets that find no
+    /// session wait for one, and are reported as traffic.
     pub is_on_demand: bool,
     /// Whether packets wait even if there is a session, because no path has replied yet.
     pub awaits_path: bool,

@@ -1,12 +1,12 @@
 //! Finds TCP ACKs that need not be sent because a newer ACK contains the same information.
 //!
-//! A TCP receiver acknowledges each GSO packet. Often, several ACKs of one flow wait for the next record. The newest
-//! ACK replaces the others, so they need no encryption and no processing at the other node. RFC 3449 section 5.2.1
-//! describes such a filter.
+//! A TCP receiver acknowledges each GSO packet. Often, several ACKs of one flow wait for the next record. The
+//! newest ACK replaces the others, so they need no encryption and no processing at the other node. RFC 3449
+//! section 5.2.1 describes such a filter.
 //!
-//! An ACK is superseded only if no information is lost. Both packets must be pure ACKs of the same flow: without
-//! payload, other flags, or options except timestamps. The newer one must acknowledge *more* bytes. So duplicate ACKs,
-//! selective ACKs, window updates, ECN echoes and keepalive probes are all sent.
+//! An ACK is superseded only if no information is lost. Both packets must be pure ACKs of the same flow:
+//! without payload, other flags, or options except timestamps. The newer one must acknowledge *more* bytes.
+//! So duplicate ACKs, selective ACKs, window updates, ECN echoes and keepalive probes are all sent.
 
 use std::ops::Range;
 
@@ -69,7 +69,8 @@ fn same_ip_flow(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bool {
         && newer.get(IPV4_ADDRESSES) == older.get(IPV4_ADDRESSES)
 }
 
-/// Returns true if timestamps are the only option of both, and the newer one has the same timestamp or a later one.
+/// Returns true if timestamps are the only option of both, and the newer one has the same timestamp or a
+/// later one.
 fn has_newer_timestamp(newer: &[u8], older: &[u8]) -> bool {
     has_only_timestamps(newer)
         && has_only_timestamps(older)

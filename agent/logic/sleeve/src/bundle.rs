@@ -1,15 +1,18 @@
 //! Collects small packets, so that they share one record: a *bundle*.
 //!
-//! Each packet follows a chunk header with its length. A length of zero ends the bundle, and the rest is padding.
+//! Each packet follows a chunk header with its length. A length of zero ends the bundle, and the rest is
+//! padding.
 
 use crate::ack_filter::supersedes;
 use crate::header::{Flags, RecordKind};
 use crate::inner_headers::InnerHeaders;
 
-/// Maximum length of a packet in a bundle. For longer packets, the additional copy costs more than a separate record.
+/// Maximum length of a packet in a bundle. For longer packets, the additional copy costs more than a separate
+/// record.
 const MAX_BUNDLED_LEN: usize = 400;
 
-/// Length of the *chunk header* before each packet of a bundle: two flags, and the packet's length in 14 bits.
+/// Length of the *chunk header* before each packet of a bundle: two flags, and the packet's length in 14
+/// bits.
 pub(crate) const CHUNK_HEADER_LEN: usize = 2;
 pub(crate) const CHUNK_PARTIAL: u16 = 1 << 15;
 pub(crate) const CHUNK_CONTINUES: u16 = 1 << 14;
@@ -46,7 +49,8 @@ impl Bundle {
         Self { bytes: vec![0; usize::from(CHUNK_LEN_MASK)].into_boxed_slice(), ..Self::default() }
     }
 
-    /// Returns whether a packet of `len` bytes belongs in a bundle. `capacity` is the longest plaintext of a record.
+    /// Returns whether a packet of `len` bytes belongs in a bundle. `capacity` is the longest plaintext of a
+    /// record.
     #[inline]
     pub(crate) const fn is_small(len: usize, capacity: usize) -> bool {
         len <= MAX_BUNDLED_LEN && len + 2 * CHUNK_HEADER_LEN <= capacity
@@ -128,7 +132,8 @@ impl Bundle {
         self.packets = 0;
     }
 
-    /// Returns a probe with zeros up to `len` bytes, as far as they fit. It uses the buffer, so the bundle must be empty.
+    /// Returns a probe with zeros up to `len` bytes, as far as they fit. It uses the buffer, so the bundle
+    /// must be empty.
     pub(crate) fn pad_probe(&mut self, probe: &[u8], len: usize) -> &[u8] {
         let len = len.clamp(probe.len(), self.bytes.len());
         self.bytes[..probe.len()].copy_from_slice(probe);

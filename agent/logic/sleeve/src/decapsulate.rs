@@ -1,18 +1,18 @@
 //! Decrypts records, and joins the segments of a GSO packet again.
 //!
-//! A *GSO packet* is up to 64 KiB of one TCP or UDP flow, which the sender has split into one record per segment. A *bundle* is
-//! a record with several small packets, each after a chunk header with its length.
+//! A *GSO packet* is up to 64 KiB of one TCP or UDP flow, which the sender has split into one record per
+//! segment. A *bundle* is a record with several small packets, each after a chunk header with its length.
 //!
-//! The packet that is being joined is *held* in one buffer until its last segment has arrived, like in the kernel's
-//! GRO. Each segment is decrypted so that its payload directly follows the payload before it. Its headers overwrite the
-//! end of that payload, which is saved and restored. So no payload is moved.
+//! The packet that is being joined is *held* in one buffer until its last segment has arrived, like in the
+//! kernel's GRO. Each segment is decrypted so that its payload directly follows the payload before it. Its
+//! headers overwrite the end of that payload, which is saved and restored. So no payload is moved.
 //!
-//! A segment is appended to the held packet only if its size fits, and its record has the flag CONTINUES, the next
-//! counter and the same key. Otherwise it starts a new packet. That works because each segment has complete headers. So
-//! lost, reordered and duplicated records never mix payloads.
+//! A segment is appended to the held packet only if its size fits, and its record has the flag CONTINUES, the
+//! next counter and the same key. Otherwise it starts a new packet. That works because each segment has
+//! complete headers. So lost, reordered and duplicated records never mix payloads.
 //!
-//! No packet waits for a timer. The held packet is delivered when there is nothing more to receive, or earlier if the
-//! sender has marked its last segment.
+//! No packet waits for a timer. The held packet is delivered when there is nothing more to receive, or
+//! earlier if the sender has marked its last segment.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -26,7 +26,8 @@ use crate::keys::{AuthenticationFailed, QueueKey};
 use crate::udp_run::MAX_UDP_SEGMENTS;
 use crate::vnet::{Gso, VNET_LEN, VnetHeader};
 
-/// Where the held packet starts in its buffer: after space for the virtio header, and aligned to a cache line.
+/// Where the held packet starts in its buffer: after space for the virtio header, and aligned to a cache
+/// line.
 const START: usize = 64;
 /// The longest packet that the length field of IPv4 allows.
 const MAX_PACKET_LEN: usize = u16::MAX as usize;
@@ -200,8 +201,8 @@ impl Decapsulator {
         Ok(Opened::Packets)
     }
 
-    /// Delivers the held packet, unless the sender has announced another segment. Call it after the last record of each
-    /// receive call.
+    /// Delivers the held packet, unless the sender has announced another segment. Call it after the last
+    /// record of each receive call.
     #[inline]
     pub fn end_batch(&mut self, device: &mut impl PacketSink) {
         if self.held.as_ref().is_some_and(|held| !held.expects_more) {
@@ -244,8 +245,9 @@ impl Decapsulator {
             let mut flags = Flags::empty();
             flags.set(Flags::PARTIAL, chunk_header & CHUNK_PARTIAL != 0);
             flags.set(Flags::CONTINUES, chunk_header & CHUNK_CONTINUES != 0);
-            // The bundle's first packet can continue a packet of the previous record. A later one can continue the packet
-            // before it in the bundle, which has already set `next_counter` to `counter + 1`.
+            // The bundle's first packet can continue a packet of the previous record. A later one can
+            // continue the packet before it in the bundle, which has already set `next_counter` to
+            // `counter + 1`.
             let expected = if at == 0 { counter } else { counter + 1 };
             let packet = &self.scratch[start..start + len];
             if let Some(held) = &mut self.held
@@ -270,7 +272,8 @@ impl Decapsulator {
     fn hold(&mut self, segment: FirstSegment, device: &mut impl PacketSink) {
         let FirstSegment { origin, next_counter, flags, len } = segment;
         let packet = &mut self.buffer[START..START + len];
-        // The sender has left the lengths and checksums of a partial packet to this node. Only such packets are joined.
+        // The sender has left the lengths and checksums of a partial packet to this node. Only such packets
+        // are joined.
         let partial = flags.contains(Flags::PARTIAL);
         let Ok(inner) = InnerHeaders::parse(packet) else {
             self.drops.malformed += 1;
@@ -339,8 +342,8 @@ impl HeldPacket {
             && (self.inner.transport == Transport::Tcp || self.segments < MAX_UDP_SEGMENTS)
     }
 
-    /// Appends the payload of a segment. `write` writes the segment with its headers, `len` bytes in all. If it
-    /// fails, the held packet is not changed.
+    /// Appends the payload of a segment. `write` writes the segment with its headers, `len` bytes in all. If
+    /// it fails, the held packet is not changed.
     #[inline]
     fn append<E>(
         &mut self,

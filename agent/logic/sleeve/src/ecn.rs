@@ -1,8 +1,8 @@
 //! Explicit congestion notification (ECN) through the tunnel, by RFC 6040.
 //!
-//! The sender copies the codepoint of the inner packet to the outer IP header. So a router on the path can mark it. The
-//! receiver transfers the mark to the inner packet. If the inner packet does not support ECN, the receiver drops it
-//! instead, as the router would have done.
+//! The sender copies the codepoint of the inner packet to the outer IP header. So a router on the path can
+//! mark it. The receiver transfers the mark to the inner packet. If the inner packet does not support ECN,
+//! the receiver drops it instead, as the router would have done.
 
 /// The two low bits of the IPv4 TOS byte or the IPv6 traffic class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -30,8 +30,8 @@ impl Ecn {
         }
     }
 
-    /// Returns the new codepoint of an inner packet with the codepoint `self`, by the table in RFC 6040 section 4.2.
-    /// Returns `None` if the packet must be dropped.
+    /// Returns the new codepoint of an inner packet with the codepoint `self`, by the table in RFC 6040
+    /// section 4.2. Returns `None` if the packet must be dropped.
     #[inline]
     pub const fn decapsulated(self, outer: Self) -> Option<Self> {
         match (self, outer) {

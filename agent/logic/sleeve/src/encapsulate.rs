@@ -1,18 +1,19 @@
 //! Encrypts the packets for one peer, and groups the records into batches.
 //!
-//! A **batch** is what one send with `UDP_SEGMENT` accepts: datagrams of one length, of which only the last may be
-//! shorter. A **GSO packet** is up to 64 KiB of one flow, as the TUN device passes it. Its segments have the form of a batch
-//! already. For other packets:
+//! A **batch** is what one send with `UDP_SEGMENT` accepts: datagrams of one length, of which only the last
+//! may be shorter. A **GSO packet** is up to 64 KiB of one flow, as the TUN device passes it. Its segments
+//! have the form of a batch already. For other packets:
 //!
-//! * **Bundles.** Small packets, such as ACKs and requests, share a record. A full bundle is padded to the length of a
-//!   full record, so that it does not end the batch. Other bundles are sent when the device has nothing more to read. A
-//!   TCP ACK replaces the previous packet of the bundle if that is an older ACK of the same flow
-//!   ([`crate::ack_filter`]).
-//! * **UDP runs.** If a UDP packet follows one of the same flow and length, its record gets the flag CONTINUES. The
-//!   receiver then joins the packets into one GSO packet. Each packet is compared with the previous one only, so there
-//!   is no table of flows.
+//! * **Bundles.** Small packets, such as ACKs and requests, share a record. A full bundle is padded to the
+//!   length of a full record, so that it does not end the batch. Other bundles are sent when the device has
+//!   nothing more to read. A TCP ACK replaces the previous packet of the bundle if that is an older ACK of
+//!   the same flow ([`crate::ack_filter`]).
+//! * **UDP runs.** If a UDP packet follows one of the same flow and length, its record gets the flag
+//!   CONTINUES. The receiver then joins the packets into one GSO packet. Each packet is compared with the
+//!   previous one only, so there is no table of flows.
 //!
-//! While the device has more to read, up to [`MAX_BATCHES`] batches wait. One system call then sends all of them.
+//! While the device has more to read, up to [`MAX_BATCHES`] batches wait. One system call then sends all of
+//! them.
 //!
 //! An [`Encapsulator`] holds packets for one peer at a time, and keeps their order.
 
@@ -31,10 +32,12 @@ use crate::vnet::VnetHeader;
 /// Maximum number of records in a batch. All kernels with `UDP_SEGMENT` accept as many.
 pub const MAX_RECORDS: usize = 64;
 
-/// Maximum length of a batch: the UDP payload that an IPv6 packet can have. Over IPv4, a little more would fit.
+/// Maximum length of a batch: the UDP payload that an IPv6 packet can have. Over IPv4, a little more would
+/// fit.
 pub const MAX_BATCH_LEN: usize = u16::MAX as usize - Ipv6Header::LEN - UdpHeader::LEN;
 
-/// Maximum number of batches for one system call. They have about 500 KB, and so stay in the processor's cache.
+/// Maximum number of batches for one system call. They have about 500 KB, and so stay in the processor's
+/// cache.
 pub const MAX_BATCHES: usize = 8;
 
 /// Datagrams for one send with `UDP_SEGMENT`.
@@ -44,7 +47,8 @@ pub struct Batch<'b> {
     pub datagrams: &'b [u8],
     /// Length of each datagram. The last one may be shorter.
     pub segment: usize,
-    /// The IPv4 TOS or IPv6 traffic class byte for the outer IP header: the DSCP and ECN of all packets in the batch.
+    /// The IPv4 TOS or IPv6 traffic class byte for the outer IP header: the DSCP and ECN of all packets in
+    /// the batch.
     pub traffic_class: u8,
 }
 
@@ -159,8 +163,8 @@ impl Encapsulator {
     /// Adds a packet of the device. Sends the batches if [`MAX_BATCHES`] are complete.
     ///
     /// # Errors
-    /// Returns an error if the packet is malformed or too long for the path, or if the key is exhausted. No part of the
-    /// packet is sent then.
+    /// Returns an error if the packet is malformed or too long for the path, or if the key is exhausted. No
+    /// part of the packet is sent then.
     #[inline]
     pub fn push(
         &mut self,
@@ -201,7 +205,8 @@ impl Encapsulator {
         Ok(())
     }
 
-    /// Adds an IPv6 packet that is too long for the path as fragments. Its segments must not exceed the minimum MTU of IPv6.
+    /// Adds an IPv6 packet that is too long for the path as fragments. Its segments must not exceed the
+    /// minimum MTU of IPv6.
     #[cold]
     #[inline(never)]
     fn push_fragments(
@@ -268,8 +273,8 @@ impl Encapsulator {
         Ok(())
     }
 
-    /// Sends all waiting packets. Call it when the device has nothing more to read, and before the first packet for
-    /// another peer.
+    /// Sends all waiting packets. Call it when the device has nothing more to read, and before the first
+    /// packet for another peer.
     ///
     /// # Errors
     /// Returns an error if the key is exhausted. The open bundle is dropped then.
@@ -311,7 +316,8 @@ impl Encapsulator {
             self.seal_bundle(Padding::ToFullRecord, params, out)?;
         }
 
-        // The bundle gets its counter later. It is the key's next one, because an open bundle is always sealed first.
+        // The bundle gets its counter later. It is the key's next one, because an open bundle is always
+        // sealed first.
         let counter = if self.bundle.is_empty() { Some(params.key.used()) } else { None };
         let flags = packet.flags | self.continue_udp_run(packet, counter);
         self.bundle.push(packet.plaintext, flags);

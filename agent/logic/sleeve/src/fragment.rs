@@ -1,7 +1,7 @@
 //! Splits IPv6 packets that are too long for the path into fragments (RFC 8200 section 4.5).
 //!
-//! No sender makes its packets shorter than 1280 bytes, so a narrower tunnel must split them itself (RFC 8200 section 5).
-//! Fragments are ordinary packets for the other agent. A kernel behind it joins them.
+//! No sender makes its packets shorter than 1280 bytes, so a narrower tunnel must split them itself (RFC 8200
+//! section 5). Fragments are ordinary packets for the other agent. A kernel behind it joins them.
 
 use etherparse::{IpFragOffset, IpNumber, Ipv6FragmentHeader, Ipv6Header};
 use weave_proto::ipv6::IPV6_MIN_MTU;
@@ -14,8 +14,9 @@ pub(crate) const MAX_LEN: usize = IPV6_MIN_MTU as usize;
 const OFFSET_UNIT: usize = 8;
 const HEADERS_LEN: usize = Ipv6Header::LEN + Ipv6FragmentHeader::LEN;
 
-/// Calls `send` with each fragment of an IPv6 packet of at most [`MAX_LEN`] bytes. No fragment is longer than `capacity`.
-/// `serial` counts the packets that the caller's queue has split. The first error of `send` ends the work.
+/// Calls `send` with each fragment of an IPv6 packet of at most [`MAX_LEN`] bytes. No fragment is longer than
+/// `capacity`. `serial` counts the packets that the caller's queue has split. The first error of `send` ends
+/// the work.
 pub(crate) fn split<E: From<SegmentError>>(
     packet: &[u8],
     serial: u32,
@@ -48,7 +49,8 @@ pub(crate) fn split<E: From<SegmentError>>(
     Ok(())
 }
 
-/// Returns the fragment header of a packet and the bytes behind it. A packet without one gets that of a sole fragment.
+/// Returns the fragment header of a packet and the bytes behind it. A packet without one gets that of a sole
+/// fragment.
 fn as_fragment(
     next_header: IpNumber,
     ip_payload: &[u8],
@@ -58,11 +60,13 @@ fn as_fragment(
         IpNumber::IPV6_FRAGMENTATION_HEADER => {
             Ipv6FragmentHeader::from_slice(ip_payload).map_err(|_| SegmentError::Malformed)
         }
-        // Each fragment would have to repeat these extension headers. That is not supported, so the packet stays too long.
+        // Each fragment would have to repeat these extension headers. That is not supported, so the packet
+        // stays too long.
         IpNumber::IPV6_HEADER_HOP_BY_HOP | IpNumber::IPV6_ROUTE_HEADER => Err(SegmentError::TooLong),
         protocol => {
-            // Two queues can have the same serial number, but never the same flow. So the identification includes the ports,
-            // with which TCP and UDP headers begin. The rotation moves the source port away from the serial's changing bits.
+            // Two queues can have the same serial number, but never the same flow. So the identification
+            // includes the ports, with which TCP and UDP headers begin. The rotation moves the source port
+            // away from the serial's changing bits.
             let ports = ip_payload.first_chunk().ok_or(SegmentError::Malformed)?;
             let identification = serial ^ u32::from_le_bytes(*ports).rotate_left(16);
             Ok((Ipv6FragmentHeader::new(protocol, IpFragOffset::ZERO, false, identification), ip_payload))

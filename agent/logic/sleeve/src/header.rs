@@ -12,8 +12,8 @@ pub const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 /// Position of the queue number. The receiver's kernel selects a socket by this byte.
 pub const QUEUE_OFFSET: usize = 2;
 
-/// The protocol version, in the upper half of the first byte. It must not be 0: then QUIC and VXLAN packets, which may
-/// arrive by mistake, are dropped because of their first byte.
+/// The protocol version, in the upper half of the first byte. It must not be 0: then QUIC and VXLAN packets,
+/// which may arrive by mistake, are dropped because of their first byte.
 pub(crate) const VERSION: u8 = 1;
 
 /// The first byte has the version in its upper half, and the kind in its lower half.

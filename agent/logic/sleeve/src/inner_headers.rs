@@ -1,6 +1,8 @@
-//! Finds the headers of an *inner* packet, which is a pod's packet in the tunnel. Updates the few fields that the tunnel changes.
+//! Finds the headers of an *inner* packet, which is a pod's packet in the tunnel. Updates the few fields that
+//! the tunnel changes.
 //!
-//! `etherparse` parses the headers. This module writes single fields by their offsets, without copying the headers.
+//! `etherparse` parses the headers. This module writes single fields by their offsets, without copying the
+//! headers.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -27,7 +29,8 @@ const TCP_CSUM: usize = 16;
 const UDP_LEN: usize = 4;
 const UDP_CSUM: usize = 6;
 
-/// The ECN codepoint in the second byte of the IP header. The traffic class of IPv6 begins after the version's four bits.
+/// The ECN codepoint in the second byte of the IP header. The traffic class of IPv6 begins after the
+/// version's four bits.
 const IPV4_ECN_MASK: u8 = 0b11;
 const IPV6_ECN_SHIFT: u32 = 4;
 const IPV6_ECN_MASK: u8 = IPV4_ECN_MASK << IPV6_ECN_SHIFT;
@@ -37,8 +40,8 @@ pub(crate) const TCP_PSH: u8 = 0x08;
 pub(crate) const TCP_ACK: u8 = 0x10;
 pub(crate) const TCP_CWR: u8 = 0x80;
 
-/// Maximum length of all headers of a packet whose segments are split and joined: IPv6 with some extension headers, and
-/// TCP with all options.
+/// Maximum length of all headers of a packet whose segments are split and joined: IPv6 with some extension
+/// headers, and TCP with all options.
 pub(crate) const MAX_HEADERS_LEN: usize = 160;
 
 /// The transport protocol.
@@ -118,8 +121,8 @@ impl<'a> IpLayer<'a> {
 }
 
 impl InnerHeaders {
-    /// Finds the headers. Does not check [`Self::claimed_len`], because the segments of a GSO packet have the length of
-    /// the whole packet there.
+    /// Finds the headers. Does not check [`Self::claimed_len`], because the segments of a GSO packet have the
+    /// length of the whole packet there.
     ///
     /// # Errors
     /// Returns an error if the bytes do not start with a complete IPv4 or IPv6 header.
@@ -191,8 +194,8 @@ impl InnerHeaders {
         }
     }
 
-    /// Writes the lengths in the IP and UDP headers and the IPv4 header checksum. The transport checksum gets the sum
-    /// of the pseudo-header only, because the kernel adds the rest.
+    /// Writes the lengths in the IP and UDP headers and the IPv4 header checksum. The transport checksum gets
+    /// the sum of the pseudo-header only, because the kernel adds the rest.
     pub fn fill_in_headers(&self, packet: &mut [u8]) {
         let transport_len = packet.len() - self.ip_len;
         if self.v4 {
@@ -222,10 +225,11 @@ impl InnerHeaders {
     }
 }
 
-/// Computes a transport checksum that the kernel left to this program. For TCP and UDP, that is normally left to the
-/// receiver, unless the packet is split into fragments.
+/// Computes a transport checksum that the kernel left to this program. For TCP and UDP, that is normally left
+/// to the receiver, unless the packet is split into fragments.
 ///
-/// The checksum's field already contains the sum of the pseudo-header. So it is the sum of all bytes from `start`.
+/// The checksum's field already contains the sum of the pseudo-header. So it is the sum of all bytes from
+/// `start`.
 pub(crate) fn finish_checksum(packet: &mut [u8], start: usize, offset: usize) -> Result<(), MalformedPacket> {
     let at = start.checked_add(offset).ok_or(MalformedPacket)?;
     if start > packet.len() || at + 2 > packet.len() {

@@ -10,12 +10,12 @@
 //! nonce = iv xor (queue: 32 bits | counter: 64 bits)
 //! ```
 //!
-//! A *suite* is a cipher. A *queue* belongs to one packet thread of the sender. A *chain key* is the secret of one direction and
-//! epoch, and encrypts nothing itself.
+//! A *suite* is a cipher. A *queue* belongs to one packet thread of the sender. A *chain key* is the secret
+//! of one direction and epoch, and encrypts nothing itself.
 //!
-//! Each chain key is erased after the next one has been derived. So an attacker who gets a node's memory cannot decrypt
-//! records of earlier epochs. No two queues use the same key and nonce, because both the key and the nonce depend on
-//! the queue.
+//! Each chain key is erased after the next one has been derived. So an attacker who gets a node's memory
+//! cannot decrypt records of earlier epochs. No two queues use the same key and nonce, because both the key
+//! and the nonce depend on the queue.
 
 use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN};
 use aws_lc_rs::aead::{Nonce, UnboundKey};
@@ -30,7 +30,8 @@ const SALT: &[u8] = b"weave sleeve 1";
 /// Where the counter begins in the nonce, after the queue.
 const NONCE_COUNTER_OFFSET: usize = size_of::<u32>();
 
-// RFC 9001 allows 2^28 packets of at most 2^11 bytes for a key of AES-GCM (appendix B.1), and 2^23 packets of any size (section 6.6). These limits are half as high, because the peer may confirm the current epoch late.
+// RFC 9001 allows 2^28 packets of at most 2^11 bytes for a key of AES-GCM (appendix B.1), and 2^23 packets of
+// any size (section 6.6). These limits are half as high, because the peer may confirm the current epoch late.
 const MAX_SHORT_RECORD_LEN: usize = 1 << 11;
 const RECORD_LIMIT: u64 = 1 << 27;
 const LONG_RECORD_LIMIT: u64 = 1 << 22;
@@ -42,8 +43,8 @@ pub enum Suite {
     Aes128Gcm = 1,
     /// 10 % slower than AES-128. Some regulations require it.
     Aes256Gcm = 2,
-    /// For processors without AES instructions. There, it is the fastest, and the only one without timing side
-    /// channels.
+    /// For processors without AES instructions. There, it is the fastest, and the only one without timing
+    /// side channels.
     ChaCha20Poly1305 = 3,
 }
 
@@ -59,8 +60,8 @@ impl Suite {
 
     /// Selects a suite that is in both offers. Both peers get the same result.
     ///
-    /// For each common suite, take the worse of its two ranks. The suite whose worse rank is best is selected. If two
-    /// are equal, it is the one with the lower number.
+    /// For each common suite, take the worse of its two ranks. The suite whose worse rank is best is
+    /// selected. If two are equal, it is the one with the lower number.
     pub fn agreed(mine: &[Self], theirs: &[Self]) -> Option<Self> {
         mine.iter()
             .filter_map(|&suite| Some((suite.rank_in(mine)?.max(suite.rank_in(theirs)?), suite)))
@@ -140,8 +141,8 @@ impl Drop for ChainKey {
 }
 
 impl ChainKey {
-    /// Derives the first chain key for the records that `sender` sends, from the secret that the connection has
-    /// exported.
+    /// Derives the first chain key for the records that `sender` sends, from the secret that the connection
+    /// has exported.
     pub fn first(exported: &[u8], sender: Role, suite: Suite) -> Self {
         let root = Salt::new(HKDF_SHA256, SALT).extract(exported);
         let secret = expand(&root, &[sender.label(), &[suite as u8]]);
@@ -220,8 +221,8 @@ impl QueueKey {
         Nonce::assume_unique_for_key(nonce)
     }
 
-    /// Encrypts `plaintext` into `sealed`, which must be longer by [`TAG_LEN`]. The counter must not have been used
-    /// before.
+    /// Encrypts `plaintext` into `sealed`, which must be longer by [`TAG_LEN`]. The counter must not have
+    /// been used before.
     ///
     /// # Panics
     /// Panics if `sealed` has the wrong length.

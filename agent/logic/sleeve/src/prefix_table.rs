@@ -1,7 +1,7 @@
 //! Finds the owner of an address by the longest matching prefix.
 //!
-//! `new` converts the prefixes to disjoint intervals in ascending order. Each has the owner of the longest prefix that
-//! contains it. So a lookup is one binary search: for 100 peers with ten ranges each, ten steps.
+//! `new` converts the prefixes to disjoint intervals in ascending order. Each has the owner of the longest
+//! prefix that contains it. So a lookup is one binary search: for 100 peers with ten ranges each, ten steps.
 
 use std::net::IpAddr;
 
@@ -63,8 +63,8 @@ fn find<A: Ord + Copy, T: Copy>(intervals: &[Interval<A, T>], address: A) -> Opt
 
 /// Converts prefixes to disjoint intervals.
 ///
-/// Two prefixes are either disjoint, or one contains the other. So, at each address, the prefixes that contain it form
-/// a stack. The longest one is on top.
+/// Two prefixes are either disjoint, or one contains the other. So, at each address, the prefixes that
+/// contain it form a stack. The longest one is on top.
 fn to_intervals<T: Copy + Eq>(mut prefixes: Vec<(Cidr, T)>) -> Vec<Interval<u128, T>> {
     prefixes.sort_by_key(|&(prefix, _)| (position(prefix.first()), prefix.prefix()));
     let mut intervals = Vec::with_capacity(prefixes.len());

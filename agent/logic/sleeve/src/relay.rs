@@ -1,17 +1,18 @@
 //! The header of relay frames, which bring a record to a peer through another node.
 //!
-//! If two nodes cannot reach each other, they send their records to a node that reaches both. The record stays
-//! encrypted, and the relay does not have its key. A header of 20 unencrypted bytes before the record says where it
-//! goes ([`RelayHeader`], `docs/development/wire-sleeve.md`).
+//! If two nodes cannot reach each other, they send their records to a node that reaches both. The record
+//! stays encrypted, and the relay does not have its key. A header of 20 unencrypted bytes before the record
+//! says where it goes ([`RelayHeader`], `docs/development/wire-sleeve.md`).
 //!
-//! * **A relay changes five bytes**: the hop limit and the receiver index. So it can forward a whole batch from the
-//!   kernel's buffer with one system call.
-//! * **The header is not authenticated.** If an attacker changes it, the receiver or the record's own protection drops
-//!   the frame.
-//! * **An attacker cannot use a relay for its own frames.** The *receiver index* is a random number that the relay has sent
-//!   only to its neighbour, over their link. The frame must also come from that neighbour's address.
-//! * **Frames do not circulate.** There is a hop limit. A frame never returns to the node that it came from, nor to the
-//!   node that encrypted the record. A frame never contains another frame.
+//! * **A relay changes five bytes**: the hop limit and the receiver index. So it can forward a whole batch
+//!   from the kernel's buffer with one system call.
+//! * **The header is not authenticated.** If an attacker changes it, the receiver or the record's own
+//!   protection drops the frame.
+//! * **An attacker cannot use a relay for its own frames.** The *receiver index* is a random number that the
+//!   relay has sent only to its neighbour, over their link. The frame must also come from that neighbour's
+//!   address.
+//! * **Frames do not circulate.** There is a hop limit. A frame never returns to the node that it came from,
+//!   nor to the node that encrypted the record. A frame never contains another frame.
 
 use weave_proto::PeerName;
 
@@ -23,10 +24,12 @@ pub const RELAY_LEN: usize = 20;
 /// How much longer a relay frame is than the record's plaintext.
 pub const RELAYED_OVERHEAD: usize = RELAY_LEN + OVERHEAD;
 
-/// The hop limit of a new frame. Paths through a mesh are short. While routes change, there can be a loop for a moment.
+/// The hop limit of a new frame. Paths through a mesh are short. While routes change, there can be a loop for
+/// a moment.
 pub const MAX_HOPS: u8 = 8;
 
-/// The kind in the lower half of the first byte. Records have the kinds of [`crate::header::RecordKind`] there.
+/// The kind in the lower half of the first byte. Records have the kinds of [`crate::header::RecordKind`]
+/// there.
 const KIND: u8 = 3;
 const FIRST: u8 = VERSION << VERSION_SHIFT | KIND;
 const HOPS_OFFSET: usize = 1;
@@ -37,7 +40,8 @@ const RECEIVER_OFFSET: usize = 4;
 pub struct RelayHeader {
     /// How many more nodes may forward the frame.
     pub hops_left: u8,
-    /// The queue of the record, at the same position as there. So the kernel selects the socket in the same way.
+    /// The queue of the record, at the same position as there. So the kernel selects the socket in the same
+    /// way.
     pub queue: u8,
     /// The session between this datagram's sender and receiver. The receiver has chosen this number.
     pub receiver: u32,
@@ -89,8 +93,8 @@ impl RelayHeader {
         Self { queue: 0, ..*self } == Self { queue: 0, ..*other }
     }
 
-    /// Prepares a parsed frame for the next node. `receiver` is the number that the next node has chosen for its session
-    /// with the relay.
+    /// Prepares a parsed frame for the next node. `receiver` is the number that the next node has chosen for
+    /// its session with the relay.
     ///
     /// # Errors
     /// Returns an error if no hops are left. The frame is not changed then.

@@ -1,16 +1,19 @@
 //! The replay window: remembers which counters have been received (RFC 6479).
 //!
-//! The window is a circular buffer of 64-bit words with one bit per counter. Moving it clears whole words and shifts nothing.
+//! The window is a circular buffer of 64-bit words with one bit per counter. Moving it clears whole words and
+//! shifts nothing.
 //!
-//! A counter is checked before decryption, so that replayed records cost little. It is marked only after the record has
-//! proved authentic. Otherwise an attacker could move the window past all valid records with one forged counter.
+//! A counter is checked before decryption, so that replayed records cost little. It is marked only after the
+//! record has proved authentic. Otherwise an attacker could move the window past all valid records with one
+//! forged counter.
 
 /// Number of words in the buffer. A power of two.
 const WORDS: usize = 256;
 const WORD_BITS: u64 = 64;
 
-/// How far a record's counter may be behind the highest one. This is one word less than the buffer has, because the
-/// newest word is only partly in use. At 10 Gb/s with records of 1,400 bytes, it allows reordering by 18 ms.
+/// How far a record's counter may be behind the highest one. This is one word less than the buffer has,
+/// because the newest word is only partly in use. At 10 Gb/s with records of 1,400 bytes, it allows
+/// reordering by 18 ms.
 pub const REPLAY_WINDOW: u64 = (WORDS as u64 - 1) * WORD_BITS;
 
 /// The window of one session, queue and epoch.

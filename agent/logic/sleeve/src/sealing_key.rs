@@ -1,7 +1,8 @@
-//! Encrypts (*seals*) the records of one queue, and gives each one its own counter. A queue belongs to one packet thread.
+//! Encrypts (*seals*) the records of one queue, and gives each one its own counter. A queue belongs to one
+//! packet thread.
 //!
-//! The counter is part of the nonce, so it must never repeat for a key. The caller first reserves counters, and then seals one
-//! record with each.
+//! The counter is part of the nonce, so it must never repeat for a key. The caller first reserves counters,
+//! and then seals one record with each.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,7 +20,8 @@ pub struct SealingKey {
     end: u64,
 }
 
-/// The key has encrypted as many records as it may, and the peer has not confirmed the epoch, so there is no new key.
+/// The key has encrypted as many records as it may, and the peer has not confirmed the epoch, so there is no
+/// new key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the key is exhausted, and the peer has not confirmed its epoch")]
 pub struct KeyExhausted;
@@ -29,8 +31,8 @@ impl SealingKey {
         Self { key, receiver, queue, epoch, next: AtomicU64::new(0), end }
     }
 
-    /// Reserves `count` consecutive counters, and returns the first. No counter is returned twice, even if several
-    /// threads call this.
+    /// Reserves `count` consecutive counters, and returns the first. No counter is returned twice, even if
+    /// several threads call this.
     ///
     /// # Errors
     /// Returns an error if fewer counters are left. They may be lost then.

@@ -1,14 +1,15 @@
 //! Splits a GSO packet into its segments, without computing checksums.
 //!
-//! A *GSO packet* is up to 64 KiB of one TCP or UDP flow behind one set of headers, as the TUN device passes it.
+//! A *GSO packet* is up to 64 KiB of one TCP or UDP flow behind one set of headers, as the TUN device passes
+//! it.
 //!
-//! Each segment becomes a complete packet: all headers of the GSO packet, then the segment's payload. So a lost record
-//! costs one segment only. The receiver computes the lengths and checksums, once for all segments that it joins. This
-//! module writes only the TCP sequence number, the IPv4 identification, and flags that belong to the first segment
-//! (CWR) or the last one (PSH, FIN).
+//! Each segment becomes a complete packet: all headers of the GSO packet, then the segment's payload. So a
+//! lost record costs one segment only. The receiver computes the lengths and checksums, once for all segments
+//! that it joins. This module writes only the TCP sequence number, the IPv4 identification, and flags that
+//! belong to the first segment (CWR) or the last one (PSH, FIN).
 //!
-//! The headers of segment *k* are written directly before its payload, over the end of segment *k−1*. That one has been
-//! encrypted into the send buffer by then. So no payload is moved.
+//! The headers of segment *k* are written directly before its payload, over the end of segment *k−1*. That
+//! one has been encrypted into the send buffer by then. So no payload is moved.
 //!
 //! ```text
 //! GSO packet     | headers  | payload 0      | payload 1      | payload 2   |
@@ -52,7 +53,8 @@ impl<'p> TunPacket<'p> {
     /// Parses what was read from the device: a virtio header and a packet.
     ///
     /// # Errors
-    /// Returns an error if the packet is malformed, or if the kernel used an offload that this program does not enable.
+    /// Returns an error if the packet is malformed, or if the kernel used an offload that this program does
+    /// not enable.
     #[inline]
     pub fn parse(frame: &'p mut [u8]) -> Result<Self, MalformedPacket> {
         let (vnet, bytes) = frame.split_first_chunk_mut::<VNET_LEN>().ok_or(MalformedPacket)?;
@@ -62,8 +64,8 @@ impl<'p> TunPacket<'p> {
     }
 }
 
-/// Changes the virtio header of a single TCP packet without a checksum yet to that of a GSO packet with one segment. So
-/// the packet can be split.
+/// Changes the virtio header of a single TCP packet without a checksum yet to that of a GSO packet with one
+/// segment. So the packet can be split.
 fn tcp_as_gso(vnet: VnetHeader, inner: &InnerHeaders) -> VnetHeader {
     let lacks_checksum =
         vnet.gso == Gso::None && vnet.needs_csum && usize::from(vnet.csum_start) == inner.ip_len;
@@ -89,8 +91,8 @@ pub struct Segmenter<'p> {
 }
 
 impl<'p> Segmenter<'p> {
-    /// Prepares the segments of `packet`. No segment, with its headers, will be longer than `capacity`. If the path has
-    /// become narrower than the kernel knows, TCP packets get smaller segments.
+    /// Prepares the segments of `packet`. No segment, with its headers, will be longer than `capacity`. If
+    /// the path has become narrower than the kernel knows, TCP packets get smaller segments.
     ///
     /// # Errors
     /// Returns an error if the packet is malformed or too long for the path.
@@ -156,7 +158,8 @@ impl<'p> Segmenter<'p> {
         self.segments
     }
 
-    /// Returns the next segment as a complete packet, with the flags for its record. Returns `None` after the last one.
+    /// Returns the next segment as a complete packet, with the flags for its record. Returns `None` after the
+    /// last one.
     #[inline]
     pub fn next_segment(&mut self) -> Option<(Flags, &mut [u8])> {
         if self.next == self.segments {

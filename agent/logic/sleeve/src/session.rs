@@ -1,21 +1,23 @@
 //! Replaces the keys of a session, without a message and without losing a record.
 //!
-//! A session belongs to one TLS connection: a link, or a handshake through the mesh. Both peers derive the same sequence of keys
-//! for each direction from the connection's exported secret ([`crate::keys`]). The lifetime of a key is an **epoch**. The sender
-//! starts a new epoch on its own. The receiver always has the key of the next epoch, so it can decrypt the first record at once.
-//! In names, *seal* means encrypt and *open* means decrypt.
+//! A session belongs to one TLS connection: a link, or a handshake through the mesh. Both peers derive the
+//! same sequence of keys for each direction from the connection's exported secret ([`crate::keys`]). The
+//! lifetime of a key is an **epoch**. The sender starts a new epoch on its own. The receiver always has the
+//! key of the next epoch, so it can decrypt the first record at once. In names, *seal* means encrypt and
+//! *open* means decrypt.
 //!
 //! ```text
 //! sender      epoch 0 ──── old enough, and confirmed ───▶ epoch 1
 //! receiver    keys 0, 1 ── first record of epoch 1 ─────▶ keys 0, 1, 2 ── 10 s later ─▶ keys 1, 2
 //! ```
 //!
-//! * **The sender waits for a confirmation.** Each record contains the newest epoch that its sender has received. A new
-//!   epoch starts only when the peer has confirmed the current one. Without a confirmation, the sender keeps the key
-//!   until its hard limit, and then stops.
+//! * **The sender waits for a confirmation.** Each record contains the newest epoch that its sender has
+//!   received. A new epoch starts only when the peer has confirmed the current one. Without a confirmation,
+//!   the sender keeps the key until its hard limit, and then stops.
 //! * **The receiver keeps the previous key for a while**, for records that arrive late.
-//! * **A new connection has a new session.** The old session can still decrypt until its owner drops it. A peer sends
-//!   with the new session only after the other one has reported its receiver index. The other one is then ready to decrypt.
+//! * **A new connection has a new session.** The old session can still decrypt until its owner drops it. A
+//!   peer sends with the new session only after the other one has reported its receiver index. The other one
+//!   is then ready to decrypt.
 //!
 //! After each call of a `handle_*` method, call [`Session::poll_output`] until it returns `None`. Call
 //! [`Session::handle_timeout`] about once per second.
@@ -27,12 +29,12 @@ use std::time::{Duration, Instant};
 use crate::keys::{ChainKey, QueueKey, Role, Suite};
 use crate::sealing_key::SealingKey;
 
-/// The age at which a key is replaced. WireGuard uses the same. One processor core cannot reach a key's limit of
-/// records in this time.
+/// The age at which a key is replaced. WireGuard uses the same. One processor core cannot reach a key's limit
+/// of records in this time.
 pub const REKEY_AFTER: Duration = Duration::from_secs(120);
 
-/// How long the previous epoch's keys are kept after the first record of a new epoch. Records are not delayed as long
-/// in any network.
+/// How long the previous epoch's keys are kept after the first record of a new epoch. Records are not delayed
+/// as long in any network.
 pub const OLD_EPOCH_LIFETIME: Duration = Duration::from_secs(10);
 
 /// What the two peers have agreed on.
@@ -93,8 +95,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates the session of a connection. `exported` is the secret that both peers have exported from it, with at
-    /// least 32 bytes.
+    /// Creates the session of a connection. `exported` is the secret that both peers have exported from it,
+    /// with at least 32 bytes.
     pub fn new(config: SessionConfig, exported: &[u8], now: Instant) -> Self {
         let sending = ChainKey::first(exported, config.role, config.suite);
         let receiving = ChainKey::first(exported, config.role.other(), config.suite);
@@ -131,7 +133,8 @@ impl Session {
         self.confirmed = self.confirmed || epoch == low_byte(self.sending.epoch());
     }
 
-    /// Handles the number of records that were encrypted in the current epoch, in the queue that has the most.
+    /// Handles the number of records that were encrypted in the current epoch, in the queue that has the
+    /// most.
     pub fn handle_sealed(&mut self, records: u64, now: Instant) {
         if records >= self.config.suite.record_limit(self.config.record_len) {
             self.start_next_epoch(now);
@@ -158,7 +161,8 @@ impl Session {
         self.sending.epoch()
     }
 
-    /// Returns the low byte of the newest received epoch: the field `confirmed` of the records that this peer sends.
+    /// Returns the low byte of the newest received epoch: the field `confirmed` of the records that this peer
+    /// sends.
     pub const fn opened_epoch(&self) -> u8 {
         low_byte(self.expected.epoch()).wrapping_sub(1)
     }

@@ -30,12 +30,14 @@ pub(crate) struct UdpRun {
     pub(crate) headers: [u8; HEADERS_LEN],
     pub(crate) payload_len: usize,
     pub(crate) packets: usize,
-    /// The counter that the next packet's record must have. `None` while the last packet is in the open bundle.
+    /// The counter that the next packet's record must have. `None` while the last packet is in the open
+    /// bundle.
     pub(crate) next_counter: Option<u64>,
 }
 
 impl UdpRun {
-    /// Returns true if the receiver can join `next` with this packet. `counter` belongs to the record of `next`.
+    /// Returns true if the receiver can join `next` with this packet. `counter` belongs to the record of
+    /// `next`.
     #[inline]
     pub(crate) fn is_continued_by(&self, next: &Self, counter: Option<u64>) -> bool {
         self.has_same_flow(next)
@@ -54,7 +56,8 @@ impl UdpRun {
             && self.headers[ADDRESSES_AND_PORTS] == next.headers[ADDRESSES_AND_PORTS]
     }
 
-    /// The kernel gives the segments of a GSO packet consecutive identifications. They matter only if fragments are allowed.
+    /// The kernel gives the segments of a GSO packet consecutive identifications. They matter only if
+    /// fragments are allowed.
     #[inline]
     const fn keeps_identification_of(&self, next: &Self) -> bool {
         next.headers[IPV4_FLAGS] & DONT_FRAGMENT != 0

@@ -1,7 +1,7 @@
 //! The virtio header before each packet of a TUN device with `IFF_VNET_HDR` (linux/virtio_net.h).
 //!
-//! It says which offloads are still to be done for the packet: segmentation (`gso_*`) and the transport checksum
-//! (`csum_*`). Numbers are in the byte order of the machine.
+//! It says which offloads are still to be done for the packet: segmentation (`gso_*`) and the transport
+//! checksum (`csum_*`). Numbers are in the byte order of the machine.
 
 /// Length of the header.
 pub const VNET_LEN: usize = 10;

@@ -3,8 +3,8 @@
 //! A [`ProbeRate`] says how often one path is probed, and which [`ProbeBudget`] pays for that.
 //!
 //! Each budget refills at its own rate. The interval between the probes of a path grows with the number of
-//! paths that share its budget. So a budget is normally not used up, and the wait of each path is bounded by the number
-//! of paths alone. If a budget is used up, the path that has waited longest is probed first.
+//! paths that share its budget. So a budget is normally not used up, and the wait of each path is bounded by
+//! the number of paths alone. If a budget is used up, the path that has waited longest is probed first.
 
 use std::time::{Duration, Instant};
 
@@ -46,8 +46,8 @@ impl Budget {
 
     /// Adds a path, also to the `counts` of its peer. Returns the rate at which it is to be probed.
     pub(crate) fn add_path(&mut self, rate: ProbeRate, counts: &mut PathCounts) -> ProbeRate {
-        // Idle paths with overdue replies share a small budget. With too many of them, each would be probed more rarely than an
-        // unused path. Further ones get the rate of an unused path instead.
+        // Idle paths with overdue replies share a small budget. With too many of them, each would be probed
+        // more rarely than an unused path. Further ones get the rate of an unused path instead.
         let is_crowded =
             rate == ProbeRate::SuspectIdle && self.interval(rate) >= ProbeRate::StandbyIdle.interval();
         let rate = if is_crowded { ProbeRate::StandbyIdle } else { rate };
@@ -57,8 +57,8 @@ impl Budget {
         rate
     }
 
-    /// Returns the interval between two probes of a path, given the present number of paths. For example, 166 paths that share 83
-    /// probes per second are each probed at most every 2 s.
+    /// Returns the interval between two probes of a path, given the present number of paths. For example, 166
+    /// paths that share 83 probes per second are each probed at most every 2 s.
     pub(crate) fn interval(&self, rate: ProbeRate) -> Duration {
         let interval = rate.interval();
         let budget = rate.budget();
@@ -80,7 +80,8 @@ impl Budget {
         self.probes[rate.budget() as usize].take(1, now).map_err(|wait| retry_at(wait, now))
     }
 
-    /// Pays for a probe of `len` bytes that tests the path MTU. If the budget is used up, the error says when to try again.
+    /// Pays for a probe of `len` bytes that tests the path MTU. If the budget is used up, the error says when
+    /// to try again.
     pub(crate) fn take_size_probe(&mut self, len: u32, now: Instant) -> Result<(), Instant> {
         self.size_probe_bytes.take(len.min(SIZE_PROBE_LIMIT.burst), now).map_err(|wait| retry_at(wait, now))
     }

@@ -11,7 +11,8 @@ use super::Overlay;
 use super::peer::{PeerState, QuicNeed, SelectionContext};
 use crate::{ForwardingTable, Method, NoPath, Path, PeerRoute, QuicRequest, RelayRoute, Via, Vtep};
 
-/// What the selection for one peer contributes to the table. A comparison shows whether the table must be built again.
+/// What the selection for one peer contributes to the table. A comparison shows whether the table must be
+/// built again.
 #[derive(PartialEq, Eq)]
 pub(super) struct TableInputs {
     pub(super) path: Option<Path>,
@@ -88,7 +89,9 @@ impl Overlay {
         }
     }
 
-    /// If this node requires encryption, it accepts VXLAN only from trusted networks. It never accepts VXLAN from the address of a peer that must encrypt, even if another peer has the same address: both may be behind one router.
+    /// If this node requires encryption, it accepts VXLAN only from trusted networks. It never accepts VXLAN
+    /// from the address of a peer that must encrypt, even if another peer has the same address: both may be
+    /// behind one router.
     fn accepts_vxlan(&self, source: IpAddr, must_encrypt: &BTreeSet<IpAddr>) -> bool {
         let is_trusted = !self.encryption.required || self.encryption.trusts(source);
         is_trusted && !must_encrypt.contains(&source)
@@ -119,8 +122,8 @@ impl Overlay {
         })
     }
 
-    /// Returns the path to a distant peer through the neighbour that is nearest to it. The first packets of remote peers take such
-    /// paths from relay to relay, so a mesh without remote peers has none.
+    /// Returns the path to a distant peer through the neighbour that is nearest to it. The first packets of
+    /// remote peers take such paths from relay to relay, so a mesh without remote peers has none.
     pub(super) fn path_along_links(&self, state: &PeerState) -> Option<Path> {
         if !state.info.is_distant || self.remote_peers.is_empty() {
             return None;

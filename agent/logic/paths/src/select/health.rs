@@ -8,14 +8,15 @@
 //!      └── down: no reply for DOWN_AFTER, MIN_LOST_PROBES overdue ─┘
 //! ```
 //!
-//! A *small probe* tests only whether the path replies; `pmtu` sends the large ones. A probe is *overdue* after `REPLY_TIMEOUT`
-//! without a reply.
+//! A *small probe* tests only whether the path replies; `pmtu` sends the large ones. A probe is *overdue*
+//! after `REPLY_TIMEOUT` without a reply.
 //!
-//! A path is down only if both conditions in the drawing hold. Time alone proves nothing, because this agent may have been
-//! stopped. Lost probes alone prove little, because a usable path may lose a tenth of all packets.
+//! A path is down only if both conditions in the drawing hold. Time alone proves nothing, because this agent
+//! may have been stopped. Lost probes alone prove little, because a usable path may lose a tenth of all
+//! packets.
 //!
-//! A slow path must not be taken for a dead one, because more probes make a busy machine busier. So a path is suspect
-//! only after twice its usual reply time, and late replies count.
+//! A slow path must not be taken for a dead one, because more probes make a busy machine busier. So a path is
+//! suspect only after twice its usual reply time, and late replies count.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -154,7 +155,8 @@ impl Health {
         self.alive_since.is_some()
     }
 
-    /// Returns whether a reply is missing for longer than this path's reply timeout, or than `max_reply_wait` if that is shorter.
+    /// Returns whether a reply is missing for longer than this path's reply timeout, or than `max_reply_wait`
+    /// if that is shorter.
     pub(crate) fn is_suspect(&self, max_reply_wait: Duration, now: Instant) -> bool {
         self.late_probes(max_reply_wait, now) > 0
     }
@@ -216,7 +218,8 @@ impl Health {
         if !self.is_alive() {
             return regular;
         }
-        // From the moment at which a missing reply makes the path suspect, it is probed at the shorter interval.
+        // From the moment at which a missing reply makes the path suspect, it is probed at the shorter
+        // interval.
         let as_suspect = self.suspect_at(oldest, suspect.max_reply_wait).max(last + suspect.probe_interval);
         regular.min(as_suspect)
     }

@@ -1,6 +1,7 @@
 //! Decides whether a peer needs a session, a link and a QUIC connection, given the state of its paths.
 //!
-//! Each of them costs a handshake and keep-alives. So a large mesh has them only where packets depend on them. A *distant* peer is one in such a mesh that has no link with this node.
+//! Each of them costs a handshake and keep-alives. So a large mesh has them only where packets depend on
+//! them. A *distant* peer is one in such a mesh that has no link with this node.
 
 use std::time::Instant;
 
@@ -30,8 +31,8 @@ impl PeerState {
         let idle_at = self.traffic.last_own().map(|last| last + SESSION_IDLE_TIMEOUT);
         self.session_until = idle_at.filter(|&idle_at| now < idle_at);
 
-        // The session of an idle peer ends, so its paths cannot be probed any more. The next packets assume again that the path
-        // works.
+        // The session of an idle peer ends, so its paths cannot be probed any more. The next packets assume
+        // again that the path works.
         if self.session_until.is_none() && (self.is_remote() || !self.is_failing(context.best_path(), now)) {
             self.paths.clear();
             if let Some(selected) = &mut self.selected {
@@ -52,8 +53,8 @@ impl PeerState {
         }
     }
 
-    /// Updates whether a QUIC connection is needed: if it is in use, or no better path works well. Otherwise it would only
-    /// cost a handshake and keep-alives.
+    /// Updates whether a QUIC connection is needed: if it is in use, or no better path works well. Otherwise
+    /// it would only cost a handshake and keep-alives.
     ///
     /// `name` is that of this peer.
     pub(super) fn update_quic_need(&mut self, name: PeerName, context: &SelectionContext<'_>, now: Instant) {

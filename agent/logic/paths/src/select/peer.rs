@@ -1,7 +1,8 @@
 //! What the overlay knows of one peer, and which paths to it can be used.
 //!
-//! A path is *permitted* if both nodes support it and the rules for encryption allow it. It is *usable*, and gets probes, if its
-//! transport is also up. It is *alive* while it replies. A *distant* peer is one in a large mesh that has no link with this node.
+//! A path is *permitted* if both nodes support it and the rules for encryption allow it. It is *usable*, and
+//! gets probes, if its transport is also up. It is *alive* while it replies. A *distant* peer is one in a
+//! large mesh that has no link with this node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +29,8 @@ pub(super) enum SurveyState {
     HasTurn,
 }
 
-/// Identifies a path, and orders paths from best to worst. A relay is one path, whichever method leads to it at present.
+/// Identifies a path, and orders paths from best to worst. A relay is one path, whichever method leads to it
+/// at present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PathId {
     Direct(Method),
@@ -97,7 +99,8 @@ pub(crate) struct PathState {
 pub(crate) enum SelectionBasis {
     /// It was selected before the agent restarted.
     Restored,
-    /// Nothing shows that it fails. It needs no agent at the other end, or its first packets wait for a session.
+    /// Nothing shows that it fails. It needs no agent at the other end, or its first packets wait for a
+    /// session.
     Assumed,
     /// No path replies, and it is the only one that needs no agent at the other end.
     LastResort,
@@ -122,8 +125,8 @@ impl SelectedPath {
         mtu: None,
     };
 
-    /// Returns whether this is `sleeve`, selected without a reply. That is the path to a distant peer until its first packets
-    /// have opened a session.
+    /// Returns whether this is `sleeve`, selected without a reply. That is the path to a distant peer until
+    /// its first packets have opened a session.
     pub(super) fn is_assumed_sleeve(self) -> bool {
         self.id == PathId::SLEEVE && self.basis == SelectionBasis::Assumed
     }
@@ -200,12 +203,13 @@ impl PeerState {
     pub(super) fn set_info(&mut self, info: PeerInfo) -> bool {
         let old = std::mem::replace(&mut self.info, info);
         let new = &self.info;
-        // A peer that no longer encrypts does not report whether it allows unencrypted packets. Forget its last report.
+        // A peer that no longer encrypts does not report whether it allows unencrypted packets. Forget its
+        // last report.
         if old.features.has(Features::ENCRYPT) && !new.features.has(Features::ENCRYPT) {
             self.allows_plaintext = None;
         }
-        // Replies from the peer's former address prove nothing. An idle distant peer that has replied is not probed again, so its
-        // paths must start again.
+        // Replies from the peer's former address prove nothing. An idle distant peer that has replied is not
+        // probed again, so its paths must start again.
         if new.is_distant && old.underlay != new.underlay {
             self.paths.clear();
         }
@@ -225,7 +229,8 @@ impl PeerState {
     /// Returns a path and its largest packet, or why it cannot be probed.
     pub(crate) fn usable(&self, id: PathId, context: &SelectionContext<'_>) -> Result<UsablePath, Unusable> {
         let path = self.permitted(id, context)?;
-        // The session of a new link may be ready before the peer's address is published. Its reply would replace `fastdp`.
+        // The session of a new link may be ready before the peer's address is published. Its reply would
+        // replace `fastdp`.
         let needs_address = id.is_direct() && !(id == PathId::QUIC && self.info.has_tcp_link());
         if needs_address && self.info.underlay.is_none() {
             return Err(Unusable::NoAddress);

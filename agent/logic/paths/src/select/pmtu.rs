@@ -7,9 +7,10 @@
 //! | searching | sizes are left between `confirmed` and `too_large` | they narrow that gap. With traffic, they verify the size in use after each loss |
 //! | settled | no size is left between the two | they verify the confirmed size at intervals |
 //!
-//! At first `max_packet` is used, the size that the devices allow. If probes of that size are lost while small ones are answered,
-//! the size falls to a confirmed one or to [`BASE`]. So a black hole lasts one or two seconds, and the search can only raise the
-//! size. After a search, the *raise timer* makes the path try `max_packet` again.
+//! At first `max_packet` is used, the size that the devices allow. If probes of that size are lost while
+//! small ones are answered, the size falls to a confirmed one or to [`BASE`]. So a black hole lasts one or
+//! two seconds, and the search can only raise the size. After a search, the *raise timer* makes the path try
+//! `max_packet` again.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -23,7 +24,8 @@ use super::schedule::{
 /// Fits through each method over a path of 1280 bytes, the minimum of IPv6 and QUIC.
 const BASE: u32 = 1100;
 
-/// The smallest size of the search: every IPv4 host accepts it. *PLPMTU* is the name in RFC 8899 for the size that is searched.
+/// The smallest size of the search: every IPv4 host accepts it. *PLPMTU* is the name in RFC 8899 for the size
+/// that is searched.
 const MIN_PLPMTU: u32 = 552;
 
 /// Fits over Ethernet by each method. It is tried early, because it is the most likely result.
@@ -45,7 +47,8 @@ struct SizeTest {
     size: u32,
     /// When each probe of this size was sent, by nonce.
     sent: BTreeMap<u64, Instant>,
-    /// Whether the path worked between the first probe and the last. Otherwise one outage may explain the loss of all.
+    /// Whether the path worked between the first probe and the last. Otherwise one outage may explain the
+    /// loss of all.
     spans_a_reply: bool,
 }
 
@@ -62,13 +65,15 @@ pub(crate) struct Pmtu {
     max_packet: u32,
     /// The size in use.
     current: u32,
-    /// The result of the last finished search. Unlike `current`, it does not fall to [`BASE`] while a search is running.
+    /// The result of the last finished search. Unlike `current`, it does not fall to [`BASE`] while a search
+    /// is running.
     last_result: u32,
     /// The largest size that has arrived since the path last shrank.
     confirmed: Option<u32>,
     /// The smallest size that was lost.
     too_large: Option<u32>,
-    /// Whether to test `confirmed` before the search continues. A lost size can also mean that the path has shrunk again.
+    /// Whether to test `confirmed` before the search continues. A lost size can also mean that the path has
+    /// shrunk again.
     needs_confirmation: bool,
     test: Option<SizeTest>,
     next_probe_at: Instant,
@@ -80,8 +85,8 @@ pub(crate) struct Pmtu {
 }
 
 impl Pmtu {
-    /// Starts with `max_packet`, or with a smaller size that the path last used. That size is no limit, because a restart may have
-    /// interrupted its search.
+    /// Starts with `max_packet`, or with a smaller size that the path last used. That size is no limit,
+    /// because a restart may have interrupted its search.
     pub(crate) fn new(max_packet: u32, last_used: Option<u32>, now: Instant) -> Self {
         let current = last_used.filter(|size| (MIN_PLPMTU..max_packet).contains(size)).unwrap_or(max_packet);
         Self {
@@ -104,7 +109,8 @@ impl Pmtu {
         self.current
     }
 
-    /// Returns whether the devices allow packets of this size, but the last search has found that the path loses them.
+    /// Returns whether the devices allow packets of this size, but the last search has found that the path
+    /// loses them.
     pub(crate) const fn loses(&self, size: u32) -> bool {
         self.last_result < size && size <= self.max_packet
     }
@@ -118,8 +124,8 @@ impl Pmtu {
         if max_packet == self.max_packet {
             return;
         }
-        // The limit of the devices is trusted until a size is lost. The raise timer forgets that loss before a larger size has
-        // arrived, so the size in use must be checked, too.
+        // The limit of the devices is trusted until a size is lost. The raise timer forgets that loss before
+        // a larger size has arrived, so the size in use must be checked, too.
         let is_trusted = self.too_large.is_none() && self.current == self.max_packet;
         self.max_packet = max_packet;
         self.confirmed = self.confirmed.map(|confirmed| confirmed.min(max_packet));
@@ -133,7 +139,8 @@ impl Pmtu {
         self.raise_interval = MIN_RAISE_INTERVAL;
     }
 
-    /// Notes that the path carries packets. If it was idle, its size is verified now, because it may have shrunk unnoticed.
+    /// Notes that the path carries packets. If it was idle, its size is verified now, because it may have
+    /// shrunk unnoticed.
     pub(crate) fn on_use(&mut self, now: Instant) {
         let was_idle = std::mem::take(&mut self.was_idle);
         if was_idle && self.test.is_none() {
@@ -162,8 +169,8 @@ impl Pmtu {
                 return None;
             }
             if !test.has_path_replied(health) {
-                // The whole path may be down, so the test is repeated. An idle path sends small probes rarely. It repeats
-                // without a pause, so that the next small probe falls within a test.
+                // The whole path may be down, so the test is repeated. An idle path sends small probes
+                // rarely. It repeats without a pause, so that the next small probe falls within a test.
                 self.test = None;
                 self.next_probe_at = if usage == Usage::InUse { now + health.reply_timeout } else { now };
                 return None;
@@ -183,14 +190,16 @@ impl Pmtu {
         test.spans_a_reply = test.has_path_replied(health);
         test.sent.insert(nonce, now);
 
-        // The next probe is needed only if this one is lost. Without traffic, and after the last one, wait until that is certain.
+        // The next probe is needed only if this one is lost. Without traffic, and after the last one, wait
+        // until that is certain.
         let waits_for_loss = usage == Usage::Idle || test.sent.len() >= MIN_LOST_PROBES;
         let round_trip = SIZE_PROBE_INTERVAL.max(health.round_trip.unwrap_or_default());
         self.next_probe_at = now + if waits_for_loss { health.reply_timeout } else { round_trip };
         Some(size)
     }
 
-    /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it was one for the size.
+    /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it was one for the
+    /// size.
     pub(crate) fn on_reply(&mut self, nonce: u64, len: u32, usage: Usage, now: Instant) -> Option<Instant> {
         let test = self.test.as_ref()?;
         let size = test.size;

@@ -1,4 +1,5 @@
-//! Sends the probes that are due, within the budget. [`super::rates`] decides which paths get them, and how often.
+//! Sends the probes that are due, within the budget. [`super::rates`] decides which paths get them, and how
+//! often.
 //!
 //! Small probes test whether a path replies. A path that replies also gets large ones, which test its MTU.
 

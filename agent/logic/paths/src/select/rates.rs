@@ -1,7 +1,7 @@
 //! Decides how often each path to a peer is probed: the more packets depend on the result, the more often.
 //!
-//! `ProbeRate` explains the rates. A path is *alive* from its first reply until it is down, and *suspect* while a reply is late.
-//! It is *dead* if it is not alive and has been silent for `DEAD_PATH_AFTER`.
+//! `ProbeRate` explains the rates. A path is *alive* from its first reply until it is down, and *suspect*
+//! while a reply is late. It is *dead* if it is not alive and has been silent for `DEAD_PATH_AFTER`.
 //!
 //! | peer | probed paths |
 //! |---|---|
@@ -31,7 +31,8 @@ impl PeerState {
         rates
     }
 
-    /// Forgets the replies on spare tunnels that get no more probes. Such a path must reply again before it is selected.
+    /// Forgets the replies on spare tunnels that get no more probes. Such a path must reply again before it
+    /// is selected.
     pub(super) fn forget_unprobed_paths(&mut self, rates: &[(PathId, ProbeRate)], now: Instant) {
         for (&id, path) in &mut self.paths {
             let is_spare = id.is_encrypted() && self.selected.is_none_or(|selected| selected.id != id);
@@ -95,7 +96,8 @@ impl PeerState {
         }
     }
 
-    /// Returns whether the selected path is in doubt: it is not alive, is suspect, or has not replied since its traffic began.
+    /// Returns whether the selected path is in doubt: it is not alive, is suspect, or has not replied since
+    /// its traffic began.
     fn may_not_work(&self, selected: PathId, now: Instant) -> bool {
         match self.paths.get(&selected) {
             Some(path) if !self.awaits_survey() => {
@@ -108,8 +110,8 @@ impl PeerState {
         }
     }
 
-    /// Returns whether a better path than `id` has replied since the selected one did. Until then, `id` is probed often too,
-    /// because one fault may have stopped several.
+    /// Returns whether a better path than `id` has replied since the selected one did. Until then, `id` is
+    /// probed often too, because one fault may have stopped several.
     fn has_better_replacement(&self, id: PathId, selected: SelectedPath) -> bool {
         let last_reply = self.paths.get(&selected.id).map(|path| path.health.last_reply_or_start());
         self.paths.range(..id).any(|(&other, path)| {
@@ -117,8 +119,8 @@ impl PeerState {
         })
     }
 
-    /// Returns the rate of the selected path. When traffic begins, its last reply may be seconds old, so it is probed fast
-    /// until the next one.
+    /// Returns the rate of the selected path. When traffic begins, its last reply may be seconds old, so it
+    /// is probed fast until the next one.
     fn selected_probe_rate(&self, path: &PathState, now: Instant) -> ProbeRate {
         let is_alive = path.health.is_alive();
         let Some(traffic_start) = self.traffic.own_since(now) else {

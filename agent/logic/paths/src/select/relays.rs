@@ -1,7 +1,7 @@
 //! Tracks which neighbours can relay records to other peers, and which of them are in use.
 //!
-//! A neighbour is a *candidate* for a peer if the mesh lists it as a possible relay to that peer. A peer is a *user* of the relay
-//! that its selected path leads through.
+//! A neighbour is a *candidate* for a peer if the mesh lists it as a possible relay to that peer. A peer is a
+//! *user* of the relay that its selected path leads through.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Keeps the paths to remote peers quiet while they are idle.
 //!
-//! A peer is *remote* if an obstacle or the internet is between it and this node, and `fastdp` to it does not work. Such lines
-//! are often metered. The first packet after a silence must still arrive:
+//! A peer is *remote* if an obstacle or the internet is between it and this node, and `fastdp` to it does not
+//! work. Such lines are often metered. The first packet after a silence must still arrive:
 //!
 //! | idle peer | probes | its first packet takes |
 //! |---|---|---|
@@ -23,8 +23,9 @@ impl PeerState {
         (self.info.obstacle.is_some() || self.info.is_in_other_network) && !self.has_working_fastdp()
     }
 
-    /// Returns whether `fastdp` is selected for a better reason than a guess. It passes a NAT that forwards all ports.
-    /// Lost probes do not count, because the peer's kernel forwards packets while its agent is stopped.
+    /// Returns whether `fastdp` is selected for a better reason than a guess. It passes a NAT that forwards
+    /// all ports. Lost probes do not count, because the peer's kernel forwards packets while its agent is
+    /// stopped.
     fn has_working_fastdp(&self) -> bool {
         self.selected.is_some_and(|selected| {
             selected.id == PathId::FASTDP
@@ -32,12 +33,14 @@ impl PeerState {
         })
     }
 
-    /// Returns whether packets must wait until a path replies. `sleeve` is selected meanwhile, so that they reach the data plane.
+    /// Returns whether packets must wait until a path replies. `sleeve` is selected meanwhile, so that they
+    /// reach the data plane.
     pub(super) fn awaits_path(&self) -> bool {
         self.is_remote() && self.selected.is_some_and(SelectedPath::is_assumed_sleeve)
     }
 
-    /// Returns until when a remote peer needs a link, without which the NATs allow no direct path. `None` if it needs none.
+    /// Returns until when a remote peer needs a link, without which the NATs allow no direct path. `None` if
+    /// it needs none.
     pub(super) fn link_needed_until(&self, now: Instant) -> Option<Instant> {
         let until = self.traffic.last_sent()? + SESSION_IDLE_TIMEOUT;
         if self.is_remote() && self.info.obstacle != Some(Obstacle::NoUdp) && now < until {
@@ -90,7 +93,8 @@ fn working_path_rate(id: PathId, path: &PathState) -> Option<ProbeRate> {
     if id.is_direct() || path.health.has_unanswered() { Some(ProbeRate::KeepAlive) } else { None }
 }
 
-/// Returns the rate of a path that would be selected if it replied. `fastdp` is given up, because few NATs let it pass.
+/// Returns the rate of a path that would be selected if it replied. `fastdp` is given up, because few NATs
+/// let it pass.
 fn silent_path_rate(id: PathId, path: &PathState, now: Instant) -> Option<ProbeRate> {
     if path.health.is_new(now) {
         return Some(ProbeRate::Active);

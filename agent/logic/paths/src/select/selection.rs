@@ -9,22 +9,26 @@
 //!                 └─ the path is down, another proves that the agent runs┘
 //! ```
 //!
-//! A path is *alive* from its first reply to a probe until it is *down*. A *distant* peer is one in a large mesh that has no link
-//! with this node.
+//! A path is *alive* from its first reply to a probe until it is *down*. A *distant* peer is one in a large
+//! mesh that has no link with this node.
 //!
-//! * **A path is selected only after it has replied.** The exception is `fastdp`, which needs no agent at the other end. It is
-//!   assumed to work at first, and used if no path replies: the kernel of a peer whose agent is down still forwards packets. If
-//!   encryption is required, `sleeve` to a distant peer is assumed to work, too.
-//! * **Across NAT or without UDP, an assumption counts for little.** The first path that replies replaces an assumed one.
-//! * **A stopped agent is not a failed path.** If an agent stops, all its paths stop replying almost together. So a path
-//!   is replaced only if another one replies to probes that were sent [`FAILOVER_PROBE_DELAY`] after the last reply on the
-//!   selected path. To replace `fastdp`, it must do so for [`FAILOVER_CONFIRM_TIME`].
-//! * **A restart of this agent changes nothing.** The path from before the restart is replaced by the same rules.
-//! * **Better paths must be stable.** A better path is selected after it has been alive for its *hold time*, which doubles with
-//!   each failure.
+//! * **A path is selected only after it has replied.** The exception is `fastdp`, which needs no agent at the
+//!   other end. It is assumed to work at first, and used if no path replies: the kernel of a peer whose agent
+//!   is down still forwards packets. If encryption is required, `sleeve` to a distant peer is assumed to
+//!   work, too.
+//! * **Across NAT or without UDP, an assumption counts for little.** The first path that replies replaces an
+//!   assumed one.
+//! * **A stopped agent is not a failed path.** If an agent stops, all its paths stop replying almost
+//!   together. So a path is replaced only if another one replies to probes that were sent
+//!   [`FAILOVER_PROBE_DELAY`] after the last reply on the selected path. To replace `fastdp`, it must do so
+//!   for [`FAILOVER_CONFIRM_TIME`].
+//! * **A restart of this agent changes nothing.** The path from before the restart is replaced by the same
+//!   rules.
+//! * **Better paths must be stable.** A better path is selected after it has been alive for its *hold time*,
+//!   which doubles with each failure.
 //! * **IPv6 needs 1280 bytes.** If `fastdp` carries less, `sleeve` replaces it, because it can split packets.
-//! * **Encryption is not a preference.** If encryption is required, `fastdp` is given up at once, even without a
-//!   replacement.
+//! * **Encryption is not a preference.** If encryption is required, `fastdp` is given up at once, even
+//!   without a replacement.
 
 use std::time::{Duration, Instant};
 
@@ -125,7 +129,8 @@ impl PeerState {
             .find(|&id| id.is_direct() && rank(id) < rank(selected) && self.hold_remaining(id).is_none())
     }
 
-    /// Returns whether both peers have IPv6 for pods, and the path loses packets that each IPv6 link must carry.
+    /// Returns whether both peers have IPv6 for pods, and the path loses packets that each IPv6 link must
+    /// carry.
     pub(super) fn is_too_narrow(&self, id: PathId, context: &SelectionContext<'_>) -> bool {
         id == PathId::FASTDP
             && context.own_features.has(Features::IPV6)
@@ -139,8 +144,8 @@ impl PeerState {
         self.reply_time_left(id, hold.min(MAX_HOLD))
     }
 
-    /// Returns how long a path must still reply until it has done so for `hold`. Silence does not count, because a stopping
-    /// agent still replies for a moment.
+    /// Returns how long a path must still reply until it has done so for `hold`. Silence does not count,
+    /// because a stopping agent still replies for a moment.
     fn reply_time_left(&self, id: PathId, hold: Duration) -> Option<Duration> {
         let health = &self.paths.get(&id)?.health;
         let left = (health.alive_since? + hold).saturating_duration_since(health.last_answered_probe?);
@@ -170,7 +175,8 @@ impl PeerState {
         }
     }
 
-    /// Returns the replacement for a selected path that is down: the best path that proves that the peer's agent runs.
+    /// Returns the replacement for a selected path that is down: the best path that proves that the peer's
+    /// agent runs.
     fn find_fallback(
         &self,
         selected: SelectedPath,
@@ -203,8 +209,9 @@ impl PeerState {
         others.find(|&id| self.proves_fastdp_down(id, failed, now))
     }
 
-    /// Returns whether the path `other` has replied for so long that the silence of `fastdp` is no restart of the peer's agent. The
-    /// kernel forwards by `fastdp` during a restart, and a restarted agent needs time to reply on all paths.
+    /// Returns whether the path `other` has replied for so long that the silence of `fastdp` is no restart of
+    /// the peer's agent. The kernel forwards by `fastdp` during a restart, and a restarted agent needs time
+    /// to reply on all paths.
     fn proves_fastdp_down(&self, other: PathId, fastdp: &PathState, now: Instant) -> bool {
         let Some(alive_since) = self.paths.get(&other).and_then(|path| path.health.alive_since) else {
             return false;

@@ -2,9 +2,9 @@
 //!
 //! Each *turn* takes the peer that has waited longest from the queue. The caller then probes that peer.
 //!
-//! A peer that does not reply gets a link, which costs both nodes time. If the nodes were only busy, the link delays more
-//! replies, and the mesh may not recover. So the survey waits until no more peers appear, and each turn waits for the reply of
-//! the last one.
+//! A peer that does not reply gets a link, which costs both nodes time. If the nodes were only busy, the link
+//! delays more replies, and the mesh may not recover. So the survey waits until no more peers appear, and
+//! each turn waits for the reply of the last one.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -19,8 +19,8 @@ impl PeerState {
         matches!(self.survey, SurveyState::WaitsSince(_))
     }
 
-    /// Returns whether a path gets no probes, because that of the survey is enough. The tunnels to a neighbour always get probes,
-    /// because it may have to relay.
+    /// Returns whether a path gets no probes, because that of the survey is enough. The tunnels to a
+    /// neighbour always get probes, because it may have to relay.
     pub(super) fn is_left_to_survey(&self, id: PathId, now: Instant) -> bool {
         if self.awaits_survey() {
             return id == PathId::FASTDP || self.info.is_distant;

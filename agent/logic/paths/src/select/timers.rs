@@ -8,7 +8,8 @@ use weave_proto::PeerName;
 /// When a peer's next probe is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ProbeTimer {
-    /// When the probe is due. In the past if the budget was used up. It orders the peers that wait for the budget.
+    /// When the probe is due. In the past if the budget was used up. It orders the peers that wait for the
+    /// budget.
     pub(super) at: Instant,
     /// When to try to send it.
     pub(super) wake: Instant,

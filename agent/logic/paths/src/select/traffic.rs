@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::schedule::{MAX_REPLY_WAIT, MAX_REPLY_WAIT_IDLE, TRAFFIC_TIMEOUT};
 
-/// *Own* traffic flows between the pods of this node and the peer. Relayed traffic has one end at a third node.
+/// *Own* traffic flows between the pods of this node and the peer. Relayed traffic has one end at a third
+/// node.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     /// The latest period of own traffic. It may have ended.
@@ -23,8 +24,8 @@ struct TrafficPeriod {
     last: Instant,
 }
 
-/// What shows that there is own traffic: packets of this node's pods, or a probe in which the peer reports that it may be losing
-/// packets.
+/// What shows that there is own traffic: packets of this node's pods, or a probe in which the peer reports
+/// that it may be losing packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TrafficSign {
     PodPackets,
@@ -54,8 +55,8 @@ impl Traffic {
         self.last_relayed.is_some_and(|last| now < last + TRAFFIC_TIMEOUT)
     }
 
-    /// Returns whether this node sends packets to the peer. Urgent probes of the peer do not count: otherwise two peers
-    /// could keep each other probing forever.
+    /// Returns whether this node sends packets to the peer. Urgent probes of the peer do not count: otherwise
+    /// two peers could keep each other probing forever.
     pub(super) fn is_sending(&self, now: Instant) -> bool {
         self.is_relaying || self.last_sent.is_some_and(|last| now < last + TRAFFIC_TIMEOUT)
     }

@@ -40,7 +40,8 @@ impl Overlay {
                     queue.insert(relay);
                 }
             }
-            // Paths that use this peer as a relay take `relay_method` for their first hop. Without one, they cannot be used.
+            // Paths that use this peer as a relay take `relay_method` for their first hop. Without one, they
+            // cannot be used.
             if self.relays.set_method(name, relay_method) {
                 self.is_table_stale = true;
                 let dependents = self.peers.iter().filter(|(_, other)| other.info.relays.contains(&name));
