@@ -1,7 +1,9 @@
-//! Keeps the batches that wait for a QUIC connection. Each queue of `weave-tun` has its own list, served round-robin.
+//! Keeps the batches that wait for a QUIC connection. Each queue of `weave-tun` has its own list, served
+//! round-robin.
 //!
-//! A *batch* is a buffer with several encrypted datagrams. The packet threads encrypt faster than quinn sends, so a stream fills
-//! its list. Small requests use another queue, the express queue. So they wait for at most one batch of each other queue.
+//! A *batch* is a buffer with several encrypted datagrams. The packet threads encrypt faster than quinn
+//! sends, so a stream fills its list. Small requests use another queue, the express queue. So they wait for
+//! at most one batch of each other queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};

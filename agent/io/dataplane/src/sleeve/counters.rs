@@ -1,9 +1,10 @@
 //! Counts the engine's packets, records, errors and drops.
 //!
-//! Each peer has its own [`Counters`], and the engine has one more for events without a known peer. An event is counted in
-//! exactly one of them. The totals are added up when they are read.
+//! Each peer has its own [`Counters`], and the engine has one more for events without a known peer. An event
+//! is counted in exactly one of them. The totals are added up when they are read.
 //!
-//! In the names, *sealed* means encrypted, and *opened* means decrypted and authentic. The *device* is `weave-tun`.
+//! In the names, *sealed* means encrypted, and *opened* means decrypted and authentic. The *device* is
+//! `weave-tun`.
 
 use std::collections::BTreeMap;
 use std::ops::Add;

@@ -1,8 +1,9 @@
 //! Describes where records are sent to and received from.
 //!
-//! The driver selects an `Egress` for each peer, and the engine resolves it to an `Endpoint`: a UDP address or a QUIC connection.
-//! A *relay frame* is a record behind a header that names its final receiver. Each of the two peers of a session has its own
-//! *index* for it, and received records and relay frames name the session by the receiver's index.
+//! The driver selects an `Egress` for each peer, and the engine resolves it to an `Endpoint`: a UDP address
+//! or a QUIC connection. A *relay frame* is a record behind a header that names its final receiver. Each of
+//! the two peers of a session has its own *index* for it, and received records and relay frames name the
+//! session by the receiver's index.
 
 use std::net::SocketAddr;
 
@@ -83,7 +84,8 @@ pub(super) enum Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the maximum length of a datagram, at most `len`. For QUIC, it depends on the connection's path MTU.
+    /// Returns the maximum length of a datagram, at most `len`. For QUIC, it depends on the connection's path
+    /// MTU.
     #[inline]
     pub(super) fn max_datagram(&self, len: usize) -> usize {
         match self {
@@ -97,7 +99,11 @@ impl Endpoint {
     pub(super) fn send(&self, socket: &Socket, batches: &[Batch<'_>], count: &Counters) {
         match self {
             Self::Udp(remote) => socket.send(remote, batches, count),
-            Self::Quic(quic) => batches.iter().for_each(|batch| quic.send(socket.queue, batch, count)),
+            Self::Quic(quic) => {
+                for batch in batches {
+                    quic.send(socket.queue, batch, count);
+                }
+            }
         }
     }
 }

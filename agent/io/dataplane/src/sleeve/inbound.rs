@@ -1,11 +1,12 @@
 //! Receives UDP datagrams from the socket, and passes them to the [`RecordReceiver`].
 //!
-//! One call receives several *runs*: buffers in which the kernel has joined datagrams of one sender (UDP GRO).
-//! A *burst* is a GSO packet of UDP that is written to `weave-tun`. All its datagrams reach the pod's socket at once.
+//! One call receives several *runs*: buffers in which the kernel has joined datagrams of one sender (UDP
+//! GRO). A *burst* is a GSO packet of UDP that is written to `weave-tun`. All its datagrams reach the pod's
+//! socket at once.
 
 use std::io::ErrorKind;
 
-use weave_kernel::sys::udp::{MAX_RUNS, ReceiveBuffers, Received};
+use weave_kernel::sys::udp::{MAX_RUNS, ReceiveBuffers};
 use weave_sessions::ports::{PerPort, Port};
 
 use super::endpoint::RecordSource;
@@ -18,14 +19,16 @@ const RECEIVES_PER_TURN: usize = 2;
 /// A busy thread does not poll. So it reads a port that had nothing at the last poll once in so many turns.
 const TURNS_PER_IDLE_READ: u8 = 8;
 
-/// Maximum number of long runs per receive call. More would not stay in the processor's cache until they are decrypted.
+/// Maximum number of long runs per receive call. More would not stay in the processor's cache until they are
+/// decrypted.
 const LONG_RUNS: usize = 8;
 
 /// Average length from which runs are long, in bytes.
 const LONG_RUN_BYTES: usize = 16_384;
 
-/// Returns how many runs to receive with the next call, after a call that received `count` runs with `bytes` in total.
-/// Long runs that contained a burst are received one at a time, so that the pod can read its socket in between.
+/// Returns how many runs to receive with the next call, after a call that received `count` runs with `bytes`
+/// in total. Long runs that contained a burst are received one at a time, so that the pod can read its socket
+/// in between.
 const fn next_max_runs(count: usize, bytes: usize, burst: bool) -> usize {
     if bytes < count * LONG_RUN_BYTES {
         MAX_RUNS
@@ -65,7 +68,8 @@ impl Inbound {
         }
     }
 
-    /// Notes which ports a poll has found readable. If there is none, answers are expected on the same ports as before.
+    /// Notes which ports a poll has found readable. If there is none, answers are expected on the same ports
+    /// as before.
     pub(super) fn on_poll(&mut self, is_readable: PerPort<bool>) {
         self.turns_since_poll = 0;
         if is_readable.0.contains(&true) {
@@ -73,7 +77,8 @@ impl Inbound {
         }
     }
 
-    /// Receives datagrams, up to a limit, and writes their packets to the device. Returns true if the socket is empty.
+    /// Receives datagrams, up to a limit, and writes their packets to the device. Returns true if the socket
+    /// is empty.
     pub(super) fn turn(&mut self) -> bool {
         self.turns_since_poll = self.turns_since_poll.wrapping_add(1);
         let mut is_empty = true;
@@ -106,11 +111,16 @@ impl Inbound {
             };
             self.is_active[port] = true;
             if self.after_burst {
-                // The pod's socket may have room for only one burst, and the pod may wait for this processor. Let it
-                // read first. Otherwise the next burst is dropped there.
+                // The pod's socket may have room for only one burst, and the pod may wait for this processor.
+                // Let it read first. Otherwise the next burst is dropped there.
                 rustix::thread::sched_yield();
             }
-            let bytes: usize = (0..count).map(|at| self.handle_run(port, at)).sum();
+
+            let mut bytes = 0;
+            for at in 0..count {
+                bytes += self.handle_run(port, at);
+            }
+
             let delivered = self.receiver.take_delivered();
             self.delivered += delivered.packets;
             self.after_burst = delivered.bursts > 0;
@@ -125,8 +135,8 @@ impl Inbound {
     /// Handles a run of the last receive call, and returns its length.
     fn handle_run(&mut self, port: Port, at: usize) -> usize {
         // An empty datagram is no fault: peers open their NAT with it. The receiver finds no record in it.
-        let is_whole = |received: &Received| !received.truncated;
-        let Some((received, run)) = self.buffers.run(at).filter(|(received, _)| is_whole(received)) else {
+        let run = self.buffers.run(at).filter(|(received, _)| !received.truncated);
+        let Some((received, run)) = run else {
             self.worker.shared.count.unknown_records.increment();
             return 0;
         };

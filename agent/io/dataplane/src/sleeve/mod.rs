@@ -1,4 +1,5 @@
-//! The sleeve engine: threads that encrypt packets from the device `weave-tun`, and decrypt records from peers.
+//! The sleeve engine: threads that encrypt packets from the device `weave-tun`, and decrypt records from
+//! peers.
 //!
 //! ```text
 //!            ┌ outbound ─▶ read ─ route lookup ─ segment, encrypt ─ send with GSO ──▶ ┐
@@ -6,40 +7,46 @@
 //!            └ inbound  ◀─ write ─ coalesce ─ decrypt ─ replay check ─ receive run ◀─ ┘
 //! ```
 //!
-//! The *driver* (`crate::driver`) owns the engine. A *run* is a buffer with several received datagrams of one sender (UDP GRO).
+//! The *driver* (`crate::driver`) owns the engine. A *run* is a buffer with several received datagrams of one
+//! sender (UDP GRO).
 //!
-//! **Threads.** Each queue of the device has one operating system thread, because waking an async task costs more than
-//! handling a packet. The thread serves both directions in turn. One thread per direction needed a sixth more processor
-//! time, because each TCP acknowledgement woke the second one (docs/adr/0019).
+//! **Threads.** Each queue of the device has one operating system thread, because waking an async task costs
+//! more than handling a packet. The thread serves both directions in turn. One thread per direction needed a
+//! sixth more processor time, because each TCP acknowledgement woke the second one (docs/adr/0019).
 //!
-//! More queues use more processors. The kernel keeps a flow on one queue of the device. The queue byte of a record
-//! selects the thread with the same number on the other node. So no flow is reordered. `weave_flow_cache` may reserve the first
-//! queue, the *express queue*, for flows with small packets. A thread sleeps in `poll` on the device, the socket,
-//! and an event file that is written to stop the engine.
+//! More queues use more processors. The kernel keeps a flow on one queue of the device. The queue byte of a
+//! record selects the thread with the same number on the other node. So no flow is reordered.
+//! `weave_flow_cache` may reserve the first queue, the *express queue*, for flows with small packets. A
+//! thread sleeps in `poll` on the device, the socket, and an event file that is written to stop the engine.
 //!
-//! **Tables.** The threads read an immutable table, which is replaced as a whole. So they need no lock, only one atomic
-//! load per packet to see whether there is a new table. They report rare events through [`Shared`]: a peer's new
-//! address, a new or confirmed epoch, a probe.
+//! **Tables.** The threads read an immutable table, which is replaced as a whole. So they need no lock, only
+//! one atomic load per packet to see whether there is a new table. They report rare events through
+//! [`Shared`]: a peer's new address, a new or confirmed epoch, a probe.
 //!
-//! **Sessions.** The driver opens a session with a secret ([`Engine::open_session`]), and selects the session to send
-//! with to each peer ([`Engine::set_peers`]). Records of all open sessions are decrypted. So a new session interrupts
-//! nothing. [`weave_sleeve::session`] changes the keys; the driver calls [`Engine::on_tick`] regularly for that.
+//! **Sessions.** The driver opens a session with a secret ([`Engine::open_session`]), and selects the session
+//! to send with to each peer ([`Engine::set_peers`]). Records of all open sessions are decrypted. So a new
+//! session interrupts nothing. [`weave_sleeve::session`] changes the keys; the driver calls
+//! [`Engine::on_tick`] regularly for that.
 //!
-//! **Sessions on demand.** Packets to some peers wait if there is no session ([`waiting`]). The engine reports that, and sends
-//! them as soon as the driver selects a session.
+//! **Sessions on demand.** Packets to some peers wait if there is no session ([`waiting`]). The engine
+//! reports that, and sends them as soon as the driver selects a session.
 //!
-//! **Roaming.** UDP records are sent to the source address of the peer's newest authentic UDP record on the same port.
+//! **Roaming.** UDP records are sent to the source address of the peer's newest authentic UDP record on the
+//! same port.
 //!
-//! **Ports.** Where UDP 6785 is blocked, records share the port of the links with QUIC ([`weave_sessions::ports`]).
+//! **Ports.** Where UDP 6785 is blocked, records share the port of the links with QUIC
+//! ([`weave_sessions::ports`]).
 //!
-//! **Transports.** Records travel over UDP, over a QUIC connection, or in relay frames through another node. The driver
-//! selects the transport to each peer ([`PeerConfig`]). Records are accepted from any transport. Relay frames for other
-//! peers are forwarded without decryption, entire runs in place.
+//! **Transports.** Records travel over UDP, over a QUIC connection, or in relay frames through another node.
+//! The driver selects the transport to each peer ([`PeerConfig`]). Records are accepted from any transport.
+//! Relay frames for other peers are forwarded without decryption, entire runs in place.
 //!
-//! The crate `weave-sleeve` has the packet formats and the cryptography. This module has the files, threads and tables.
+//! The crate `weave-sleeve` has the packet formats and the cryptography. This module has the files, threads
+//! and tables.
 
 mod backlog;
 mod counters;
+mod device_writer;
 mod endpoint;
 mod engine_state;
 mod inbound;
@@ -124,6 +131,7 @@ impl Engine {
             Socket::bind_group(listen, queues).map_err(|source| EngineError::Bind { listen, source })?;
         let wake = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map_err(|error| EngineError::Start(error.into()))?;
+
         let shared = Arc::new(Shared {
             name,
             table: Arc::new(ArcSwap::from_pointee(Table::default())),
@@ -137,6 +145,7 @@ impl Engine {
             #[cfg(test)]
             allocated: Default::default(),
         });
+
         let mut engine = Self { shared, workers: Vec::new(), threads: Vec::new() };
         for (queue, (file, socket)) in tun.queues.into_iter().zip(sockets).enumerate() {
             let tun = Arc::new(file);
@@ -144,16 +153,20 @@ impl Engine {
             let shared = Arc::clone(&engine.shared);
             let worker = Worker { queue, tun, socket, shared };
             engine.workers.push(worker.clone());
-            let thread = std::thread::Builder::new().name(format!("{THREAD_PREFIX}{queue}"));
-            engine.threads.push(thread.spawn(move || worker::run(&worker)).map_err(EngineError::Start)?);
+
+            let builder = std::thread::Builder::new().name(format!("{THREAD_PREFIX}{queue}"));
+            let thread = builder.spawn(move || worker::run(&worker)).map_err(EngineError::Start)?;
+            engine.threads.push(thread);
         }
         Ok(engine)
     }
 
-    /// Also exchanges the records of later sessions at `listen`, where the socket of the links must be bound already.
+    /// Also exchanges the records of later sessions at `listen`, where the socket of the links must be bound
+    /// already.
     ///
     /// # Errors
-    /// Returns an error if the port cannot be shared. The engine must then be dropped, because it may receive QUIC's packets.
+    /// Returns an error if the port cannot be shared. The engine must then be dropped, because it may receive
+    /// QUIC's packets.
     pub fn share_link_port(&self, listen: SocketAddr) -> Result<(), EngineError> {
         let queues = self.workers.len() as u32;
         for Worker { socket, .. } in &self.workers {
@@ -173,27 +186,33 @@ impl Engine {
         self.shared.change(|state| state.update_port_choice(session, update));
     }
 
-    /// Accepts source addresses in `range` from all peers, for a migration from another network. Only the first call counts.
+    /// Accepts source addresses in `range` from all peers, for a migration from another network. Only the
+    /// first call counts.
     pub fn accept_sources(&self, range: weave_proto::Cidr) {
         self.shared.old_range.get_or_init(|| range);
     }
 
-    /// Replaces the peers, with their pods' addresses and the sessions to send with. Sends the packets that have waited for these.
+    /// Replaces the peers, with their pods' addresses and the sessions to send with. Sends the packets that
+    /// have waited for these.
     pub fn set_peers(&self, peers: Vec<PeerConfig>) {
         let mut state = self.shared.state();
         state.set_peers(peers);
         let Some(table) = state.take_table() else { return };
         let Some(worker) = self.workers.first() else { return };
-        // Send the waiting packets before the threads get the table, so that newer packets do not overtake them.
+
+        // Send the waiting packets before the threads get the table, so that newer packets do not overtake
+        // them.
         let mut waiting = self.shared.waiting();
-        let send =
-            |frame: &mut [u8]| outbound::send_now(frame, &table, 0, &worker.socket, &mut state.encapsulator);
-        waiting.release(send, Instant::now());
+        let encapsulator = &mut state.encapsulator;
+        waiting.release(
+            |frame| outbound::send_now(frame, &table, worker.queue, &worker.socket, encapsulator),
+            Instant::now(),
+        );
         self.shared.table.store(Arc::new(table));
     }
 
-    /// Opens a session with the secret that both peers have `exported` from their TLS connection. Its records are decrypted
-    /// from now on. [`Engine::set_peers`] selects it for sending.
+    /// Opens a session with the secret that both peers have `exported` from their TLS connection. Its records
+    /// are decrypted from now on. [`Engine::set_peers`] selects it for sending.
     pub fn open_session(&self, settings: SessionSettings, exported: &[u8], now: Instant) {
         let first = self.workers.first();
         let remote = first.map_or(settings.remote, |worker| worker.socket.mapped(settings.remote));
@@ -205,16 +224,15 @@ impl Engine {
         self.shared.change(|state| state.close_session(index));
     }
 
-    /// Changes the keys that are due, and drops packets that have waited too long. It must be called once per second, because
-    /// only this function checks how often a key was used.
+    /// Changes the keys that are due, and drops packets that have waited too long. It must be called once per
+    /// second, because only this function checks how often a key was used.
     pub fn on_tick(&self, now: Instant) {
-        let send_none = |_: &mut [u8]| false;
-        self.shared.waiting().release(send_none, now);
+        self.shared.waiting().drop_expired(now);
         self.shared.change(|state| state.on_tick(now));
     }
 
-    /// Sends a probe with `content` in a session, in a datagram that is padded to `len` bytes. Returns false if the
-    /// session or the transport does not exist, or the datagram exceeds the known path MTU.
+    /// Sends a probe with `content` in a session, in a datagram that is padded to `len` bytes. Returns false
+    /// if the session or the transport does not exist, or the datagram exceeds the known path MTU.
     pub fn probe(&self, session: u32, egress: &Egress, content: &[u8], len: usize) -> bool {
         let Some(Worker { socket, .. }) = self.workers.first() else { return false };
         self.shared.state().probe(ProbeRequest { session, egress, content, len }, socket)
@@ -233,8 +251,8 @@ impl Engine {
         }
     }
 
-    /// Uses a QUIC connection with `peer` as a transport. The returned task receives records until it is dropped or the
-    /// connection ends. Needs a tokio runtime. Returns `None` only if the device has no queue.
+    /// Uses a QUIC connection with `peer` as a transport. The returned task receives records until it is
+    /// dropped or the connection ends. Needs a tokio runtime. Returns `None` only if the device has no queue.
     pub fn attach_quic(
         &self,
         peer: PeerName,

@@ -1,13 +1,15 @@
 //! Reads packets from one queue of the device `weave-tun`, encrypts them and sends them to peers.
 //!
-//! Consecutive packets to one peer are collected in a *batch*, which is sent with one system call. When the device is empty, the
-//! last batch is sent even if it is not full. So no packet waits for a timer, and under load one wake-up serves many packets.
+//! Consecutive packets to one peer are collected in a *batch*, which is sent with one system call. When the
+//! device is empty, the last batch is sent even if it is not full. So no packet waits for a timer, and under
+//! load one wake-up serves many packets.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Cache};
+use etherparse::Ipv6Header;
 use weave_kernel::tun::Queue;
 use weave_sleeve::encapsulate::{EncapsulateError, Encapsulator, SendParams};
 use weave_sleeve::segment::TunPacket;
@@ -20,7 +22,7 @@ use super::table::{PeerSlot, SendRoute, Table};
 use super::waiting::Frame;
 
 /// Length of a virtio header and the longest packet. An IPv6 packet's length field does not count its header.
-const BUFFER_LEN: usize = VNET_LEN + 65_535 + 40;
+const BUFFER_LEN: usize = VNET_LEN + Ipv6Header::LEN + u16::MAX as usize;
 
 /// Maximum number of packets that are read before the thread serves its socket again.
 pub(super) const READS_PER_TURN: usize = 256;
@@ -79,6 +81,7 @@ impl Outbound {
             self.flush();
             self.table = Arc::clone(self.newest_table.load());
         }
+
         let count = &self.shared.count;
         let Ok(packet) = TunPacket::parse(frame) else { return count.unsendable.increment() };
         let table = Arc::clone(&self.table);
@@ -89,6 +92,7 @@ impl Outbound {
             let source = packet.inner.source(packet.bytes);
             return self.hold_back(peer, &Frame { source, bytes: frame });
         };
+
         if !self.route.as_ref().is_some_and(|current| Arc::ptr_eq(current, route)) {
             self.flush();
             self.route = Some(Arc::clone(route));
@@ -99,16 +103,19 @@ impl Outbound {
         }
     }
 
-    /// Handles a packet without a route. It waits if the peer gets its session on demand, and is dropped otherwise.
+    /// Handles a packet without a route. It waits if the peer gets its session on demand, and is dropped
+    /// otherwise.
     #[cold]
     fn hold_back(&mut self, peer: &PeerSlot, frame: &Frame<'_>) {
         let Some(name) = peer.on_demand else { return peer.count.no_route.increment() };
         self.flush();
+
         let mut waiting = self.shared.waiting();
         let now = Instant::now();
         if waiting.push(name, &peer.count, frame, now) {
             self.shared.emit(Event::Demand(name));
         }
+
         // The route may have come since this thread read the table. Nothing else would send the packet then.
         let newest = self.newest_table.load();
         if !Arc::ptr_eq(newest, &self.table) {
@@ -130,7 +137,8 @@ impl Outbound {
     }
 }
 
-/// Sends one packet that has waited for a session. `encapsulator` must be empty. Returns false if it has no route.
+/// Sends one packet that has waited for a session. `encapsulator` must be empty. Returns false if it has no
+/// route.
 pub(super) fn send_now(
     frame: &mut [u8],
     table: &Table,
@@ -144,6 +152,7 @@ pub(super) fn send_now(
     else {
         return false;
     };
+
     let pushed = encapsulator.push(packet, &params, &mut out);
     let flushed = encapsulator.flush(&params, &mut out);
     if let Err(error) = pushed.and(flushed) {
@@ -159,8 +168,8 @@ fn count_drop(error: EncapsulateError, peer: &PeerSlot) {
     }
 }
 
-/// Returns the parameters to encrypt packets of this queue, and the writer for its batches. `None` if the session has
-/// no queue.
+/// Returns the parameters to encrypt packets of this queue, and the writer for its batches. `None` if the
+/// session has no queue.
 #[inline]
 fn prepare_send<'a>(
     route: &'a SendRoute,

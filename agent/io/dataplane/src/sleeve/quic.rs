@@ -1,14 +1,16 @@
-//! Sends and receives records as datagrams of a QUIC connection, for networks that block all other transports.
+//! Sends and receives records as datagrams of a QUIC connection, for networks that block all other
+//! transports.
 //!
 //! The connection is separate from the link, so that pods' packets do not delay gossip (docs/adr/0007).
-//! [`super::Engine::attach_quic`] returns a [`QuicConnection`], which the tables use to send, and a task that sends and receives.
+//! [`super::Engine::attach_quic`] returns a [`QuicConnection`], which the tables use to send, and a task that
+//! sends and receives.
 //!
-//! **Sending.** The packet threads encrypt a batch as for UDP, and put it into the connection's [`super::backlog`].
-//! If its queue is full, the batch is dropped and counted. The pods' flows notice the loss and slow down. The task
-//! passes the batches to quinn, whose own queue is short.
+//! **Sending.** The packet threads encrypt a batch as for UDP, and put it into the connection's
+//! [`super::backlog`]. If its queue is full, the batch is dropped and counted. The pods' flows notice the
+//! loss and slow down. The task passes the batches to quinn, whose own queue is short.
 //!
-//! **Receiving.** The task joins datagrams in one buffer, a *run*, as the kernel does for UDP (GRO). So the same code decrypts,
-//! coalesces and forwards them.
+//! **Receiving.** The task joins datagrams in one buffer, a *run*, as the kernel does for UDP (GRO). So the
+//! same code decrypts, coalesces and forwards them.
 //!
 //! The receiving task can be cancelled at any `await`. All packets that it has received by then are written.
 
@@ -19,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etherparse::{Ipv4Header, UdpHeader};
 use futures_util::FutureExt as _;
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use weave_peer::{Protocol, Watchdog};
@@ -31,22 +34,29 @@ use super::shared::{Event, Shared};
 /// Maximum size of quinn's send queue in bytes: what two system calls send. All flows wait in it together.
 const SEND_BUFFER: usize = 128 << 10;
 
-/// Maximum size of a connection's receive queue in bytes. It must hold the bursts that arrive while the task is not
-/// running.
+/// Replaces [`SEND_BUFFER`] over TCP, which is for slower networks.
+const SEND_BUFFER_OVER_TCP: usize = SEND_BUFFER / 2;
+
+/// Maximum size of a connection's receive queue in bytes. It must hold the bursts that arrive while the task
+/// is not running.
 const RECEIVE_BUFFER: usize = 8 << 20;
 
-/// Upper bound of path MTU discovery: the UDP payload of a jumbo frame of 9000 bytes over IPv4.
-pub const MAX_UDP_PAYLOAD: u16 = 9000 - 28;
+/// The usual MTU of Ethernet with jumbo frames.
+const JUMBO_MTU: u16 = 9000;
 
-/// Delay before path MTU discovery starts again after the MTU has dropped. Loss by congestion looks like a lower MTU,
-/// and must not reduce it for a minute.
+/// Upper bound of path MTU discovery: the UDP payload of a jumbo frame over IPv4.
+pub const MAX_UDP_PAYLOAD: u16 = JUMBO_MTU - (Ipv4Header::MIN_LEN + UdpHeader::LEN) as u16;
+
+/// Delay before path MTU discovery starts again after the MTU has dropped. Loss by congestion looks like a
+/// lower MTU, and must not reduce it for a minute.
 const MTU_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time between two searches for a larger path MTU, as in RFC 8899. An idle connection searches too, with large packets.
+/// Time between two searches for a larger path MTU, as in RFC 8899. An idle connection searches too, with
+/// large packets.
 const MTU_SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Number of packets that the peer may receive before it sends an acknowledgement: as many as one call sends. By
-/// default, QUIC acknowledges every second packet.
+/// Number of packets that the peer may receive before it sends an acknowledgement: as many as one call sends.
+/// By default, QUIC acknowledges every second packet.
 const ACKNOWLEDGE_EVERY: u32 = 20;
 
 /// Maximum length of a run in bytes, as for UDP.
@@ -70,10 +80,11 @@ pub fn configure_transport(config: &mut TransportConfig, protocol: Protocol) {
     }
 }
 
-/// TCP carries datagrams of any length and loses none. So there is no MTU to find, and only the delay shows a full path.
+/// TCP carries datagrams of any length and loses none. So there is no MTU to find, and only the delay shows a
+/// full path.
 fn configure_for_tcp(config: &mut TransportConfig) {
     config
-        .datagram_send_buffer_size(SEND_BUFFER / 2)
+        .datagram_send_buffer_size(SEND_BUFFER_OVER_TCP)
         .initial_mtu(MAX_UDP_PAYLOAD)
         .min_mtu(MAX_UDP_PAYLOAD)
         .mtu_discovery_config(None)

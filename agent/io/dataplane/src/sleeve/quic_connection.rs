@@ -1,7 +1,8 @@
 //! A QUIC connection as a transport of records: sends batches as datagrams.
 //!
-//! A *batch* is a buffer with several encrypted datagrams. The packet threads put batches into the backlog with `send`. The
-//! connection's task passes them to quinn with `send_backlog`. The receiving side is in `quic.rs`.
+//! A *batch* is a buffer with several encrypted datagrams. The packet threads put batches into the backlog
+//! with `send`. The connection's task passes them to quinn with `send_backlog`. The receiving side is in
+//! `quic.rs`.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -94,7 +95,8 @@ impl QuicConnection {
                     Err(_) => count.send_failures.increment(),
                 }
             }
-            // A failed send returns at once. Yield now and then, so that the receiving half of this task still runs.
+            // A failed send returns at once. Yield now and then, so that the receiving half of this task
+            // still runs.
             tokio::task::consume_budget().await;
         }
     }

@@ -1,28 +1,29 @@
 //! Decrypts received records and writes their packets to the device. Forwards relay frames for other peers.
 //!
-//! A *run* is a buffer with several datagrams of the same length, as UDP GRO returns them. Runs come from a UDP socket
-//! ([`super::inbound`]) or a QUIC connection ([`super::quic`]).
+//! A *run* is a buffer with several datagrams of the same length, as UDP GRO returns them. Runs come from a
+//! UDP socket ([`super::inbound`]) or a QUIC connection ([`super::quic`]).
 //!
-//! A datagram is either a record or a *relay frame*: a record behind a header that names its final receiver. To *open* a record
-//! is to decrypt it. Consecutive packets of a flow are *coalesced*: written to `weave-tun` as one GSO packet.
+//! A datagram is either a record or a *relay frame*: a record behind a header that names its final receiver.
+//! To *open* a record is to decrypt it. Consecutive packets of a flow are *coalesced*: written to `weave-tun`
+//! as one GSO packet.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arc_swap::{ArcSwap, Cache};
 use weave_kernel::tun::Queue;
 use weave_os::sync::lock;
-use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, PacketSink, Record};
+use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, Record};
 use weave_sleeve::ecn::Ecn;
 use weave_sleeve::encapsulate::Batch;
 use weave_sleeve::header::{Header, OVERHEAD};
-use weave_sleeve::relay::{RELAY_LEN, RelayHeader};
+use weave_sleeve::relay::{HopLimitExceeded, RELAY_LEN, RelayHeader};
 use weave_sleeve::replay::Replayed;
-use weave_sleeve::segment::{Segmenter, TunPacket};
-use weave_sleeve::vnet::{Gso, VnetHeader};
 
 use super::counters::Counters;
+#[cfg(test)]
+pub(super) use super::device_writer::refuse_gso;
+use super::device_writer::{DeliveredCounts, DeviceWriter};
 use super::endpoint::RecordSource;
 use super::shared::{Event, Shared, Worker};
 use super::socket::Socket;
@@ -50,110 +51,10 @@ pub(super) struct RecordReceiver {
     delivered: DeliveredCounts,
 }
 
-/// Numbers of packets that were written to the device.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct DeliveredCounts {
-    /// All packets. A GSO packet counts as one.
-    pub(super) packets: usize,
-    /// *Bursts* are GSO packets of UDP. Their segments reach a socket all at once.
-    pub(super) bursts: usize,
-}
-
 /// A relay frame from a peer with a session.
 struct AcceptedFrame<'t> {
     header: RelayHeader,
     previous_hop: &'t ReceiveSession,
-}
-
-/// Writes the packets of one peer to the device.
-struct DeviceWriter<'a> {
-    tun: &'a Queue,
-    /// The engine's counters, not the peer's: a write may flush a coalesced packet that came from another peer.
-    count: &'a Counters,
-    table: &'a Table,
-    /// The sending peer's index in `table.peers`.
-    slot: u32,
-    /// Source addresses that every peer may use, while the cluster migrates from another network.
-    old_range: Option<&'a weave_proto::Cidr>,
-    /// Number of packets with a source address of the peer.
-    accepted: u64,
-    /// Disabled for the types of GSO packets that the device refuses.
-    coalescing: &'a mut Coalescing,
-    delivered: &'a mut DeliveredCounts,
-}
-
-impl PacketSink for DeviceWriter<'_> {
-    #[inline]
-    fn accepts_source(&mut self, source: IpAddr) -> bool {
-        let is_of_peer = self.table.ranges.lookup(source) == Some(self.slot)
-            || self.old_range.is_some_and(|range| range.contains(source));
-        self.accepted += u64::from(is_of_peer);
-        is_of_peer
-    }
-
-    #[inline]
-    fn deliver(&mut self, frame: &mut [u8]) {
-        self.delivered.packets += 1;
-        self.delivered.bursts += usize::from(is_burst(frame));
-        match self.tun.write(frame) {
-            Ok(()) => self.count.device_writes.increment(),
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => self.deliver_segments(frame),
-            Err(_) => self.count.device_write_failures.increment(),
-        }
-    }
-}
-
-impl DeviceWriter<'_> {
-    /// Segments a GSO packet that the kernel does not support, and disables coalescing for its type.
-    fn deliver_segments(&mut self, frame: &mut [u8]) {
-        let Ok(packet) = TunPacket::parse(frame) else { return self.count.device_write_failures.increment() };
-        let vnet = packet.vnet;
-        let inner = packet.inner;
-        match vnet.gso {
-            Gso::None => return self.count.device_write_failures.increment(),
-            Gso::TcpV4 | Gso::TcpV6 => self.coalescing.tcp = false,
-            Gso::Udp => self.coalescing.udp = false,
-        }
-        let single = VnetHeader { gso: Gso::None, gso_size: 0, ..vnet };
-        let Ok(mut segmenter) = Segmenter::new(packet, usize::MAX) else {
-            return self.count.device_write_failures.increment();
-        };
-        self.count.device_splits.increment();
-        while let Some((_, segment)) = segmenter.next_segment() {
-            inner.fill_in_headers(segment);
-            match self.tun.write_parts(&single.to_bytes(), segment) {
-                Ok(()) => self.count.device_writes.increment(),
-                Err(_) => self.count.device_write_failures.increment(),
-            }
-        }
-    }
-}
-
-/// Returns true if the frame is a GSO packet of UDP.
-#[inline]
-pub(super) fn is_burst(frame: &[u8]) -> bool {
-    let vnet = frame.first_chunk().and_then(|head| VnetHeader::parse(head).ok());
-    vnet.is_some_and(|vnet| vnet.gso == Gso::Udp)
-}
-
-/// Handles a GSO packet as if the kernel had refused it.
-#[cfg(test)]
-pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coalescing {
-    let mut coalescing = Coalescing { tcp: true, udp: true };
-    let table = Table::default();
-    let mut delivered = DeliveredCounts::default();
-    DeviceWriter {
-        tun,
-        count,
-        table: &table,
-        slot: 0,
-        old_range: None,
-        accepted: 0,
-        coalescing: &mut coalescing,
-        delivered: &mut delivered,
-    }
-    .deliver_segments(frame);
-    coalescing
 }
 
 impl RecordReceiver {
@@ -161,7 +62,8 @@ impl RecordReceiver {
         let Worker { tun, socket, shared, .. } = worker.clone();
         let table = shared.table.load_full();
         let newest_table = Cache::new(Arc::clone(&shared.table));
-        // Writing GSO packets needs no offload of the device. The first write shows whether the kernel supports them.
+        // Writing GSO packets needs no offload of the device. The first write shows whether the kernel
+        // supports them.
         let coalescing = Coalescing { tcp: true, udp: true };
         let decapsulator = Decapsulator::new(coalescing);
         let delivered = DeliveredCounts::default();
@@ -177,6 +79,7 @@ impl RecordReceiver {
         let count = &self.shared.count;
         count.batches_received.increment();
         count.bytes_received.add(datagrams.len() as u64);
+
         let table = Arc::clone(&self.table);
         let mut rest = datagrams;
         while !rest.is_empty() {
@@ -221,17 +124,15 @@ impl RecordReceiver {
         let mut rest = frames;
         while !rest.is_empty() {
             let segment = info.segment;
-            let first = RelayHeader::parse(rest.get(..segment).unwrap_or(rest));
-            let has_same_hop = |frame: &[u8]| match (first, RelayHeader::parse(frame)) {
-                (Ok(first), Ok(this)) => first.has_same_next_hop(&this),
-                _ => false,
-            };
+            let first = RelayHeader::parse(rest.get(..segment).unwrap_or(rest)).ok();
             // The first frame is handled alone if it is malformed.
-            let len = leading_len(rest, segment, has_same_hop).max(segment.min(rest.len()));
+            let len = leading_len(rest, segment, |frame| has_same_next_hop(first, frame))
+                .max(segment.min(rest.len()));
             let (run, behind) = rest.split_at_mut(len);
             rest = behind;
+
             let frames = len.div_ceil(segment) as u64;
-            let Some(frame) = first.ok().and_then(|header| accept_frame(table, header, &info.source)) else {
+            let Some(frame) = first.and_then(|header| accept_frame(table, header, &info.source)) else {
                 self.shared.count.relay_refused.add(frames);
                 continue;
             };
@@ -252,11 +153,11 @@ impl RecordReceiver {
         let frames = run.len().div_ceil(info.segment) as u64;
         let Some(route) = table.relay_route(header.to) else { return count.relay_no_route.add(frames) };
         let leads_back = route.next == previous_hop.peer || route.next == header.from;
-        let rewrite_header = |frame: &mut [u8]| RelayHeader::forward_in_place(frame, route.receiver).is_ok();
         // Rewriting fails for a frame that has no hops left.
-        if leads_back || !run.chunks_mut(info.segment).all(rewrite_header) {
+        if leads_back || rewrite_headers(run, info.segment, route.receiver).is_err() {
             return count.relay_loops.add(frames);
         }
+
         count.relayed.add(frames);
         route.status.relayed.fetch_add(frames, Ordering::Relaxed);
         let batch = Batch { datagrams: run, segment: info.segment, traffic_class: info.traffic_class };
@@ -298,18 +199,20 @@ impl RecordReceiver {
             records.next();
             return;
         };
+
         let Self { tun, shared, coalescing, delivered, .. } = self;
         let slot = session.slot;
         let engine = &shared.count;
         let old_range = shared.old_range.get();
         let mut device =
             DeviceWriter { tun, count: engine, table, slot, old_range, accepted: 0, coalescing, delivered };
+
         let mut window = lock(&queue.window);
         let next_counter_before = window.next_counter();
         let outer = Ecn::of(info.traffic_class);
-        // Each record confirms the newest epoch that its sender has received from this node.
         let mut opened = 0;
         let mut bytes = 0;
+        // Each record confirms the newest epoch that its sender has received from this node.
         let mut confirmed = None;
         while let Some(record) = records.peek() {
             let Ok(record) = Record::parse(record, outer) else { break };
@@ -319,6 +222,7 @@ impl RecordReceiver {
                 break;
             }
             records.next();
+
             if !window.is_fresh(header.counter) {
                 count.replayed.increment();
                 continue;
@@ -336,22 +240,26 @@ impl RecordReceiver {
                     continue;
                 }
             }
+
             // Cannot fail: the counter was fresh, and the window is still locked.
             let _: Result<(), Replayed> = window.mark_received(header.counter);
             opened += 1;
             confirmed = Some(header.confirmed);
         }
         self.decapsulator.end_batch(&mut device);
-        // Only the newest record may change the peer's address: an older one can come from its former address.
+        // Only the newest record may change the peer's address: an older one can come from its former
+        // address.
         let has_newest = window.next_counter() > next_counter_before;
         drop(window);
+
         count.records_opened.add(opened);
         count.packets_opened.add(device.accepted);
         count.packet_bytes_opened.add(bytes as u64);
         self.decapsulator.set_coalescing(self.coalescing);
         if let Some(confirmed) = confirmed {
             session.status.received.fetch_add(opened, Ordering::Relaxed);
-            self.update_session(session, &first, confirmed, has_newest.then_some(info.source));
+            let newest_source = if has_newest { Some(info.source) } else { None };
+            self.update_session(session, &first, confirmed, newest_source);
         }
         count_drops(&mut self.decapsulator, count);
     }
@@ -382,8 +290,8 @@ impl RecordReceiver {
     }
 }
 
-/// Finds the session with the peer that sent a relay frame. `None` if the frame names no session, or does not come from
-/// the address or connection of the session's peer.
+/// Finds the session with the peer that sent a relay frame. `None` if the frame names no session, or does not
+/// come from the address or connection of the session's peer.
 fn accept_frame<'t>(
     table: &'t Table,
     header: RelayHeader,
@@ -395,7 +303,25 @@ fn accept_frame<'t>(
         RecordSource::Quic(peer) => session.peer == *peer,
         RecordSource::Relay(_) => false,
     };
-    is_from_peer.then_some(AcceptedFrame { header, previous_hop: session })
+    if is_from_peer { Some(AcceptedFrame { header, previous_hop: session }) } else { None }
+}
+
+/// Returns whether `frame` goes where the one with the header `first` does. False if either is malformed.
+#[inline]
+fn has_same_next_hop(first: Option<RelayHeader>, frame: &[u8]) -> bool {
+    match (first, RelayHeader::parse(frame)) {
+        (Some(first), Ok(header)) => first.has_same_next_hop(&header),
+        _ => false,
+    }
+}
+
+/// Prepares each frame of a run for the next hop, which knows its session by `receiver`.
+#[inline]
+fn rewrite_headers(run: &mut [u8], segment: usize, receiver: u32) -> Result<(), HopLimitExceeded> {
+    for frame in run.chunks_mut(segment) {
+        RelayHeader::forward_in_place(frame, receiver)?;
+    }
+    Ok(())
 }
 
 /// Returns the length of the first datagrams of a run for which `holds` returns true, in bytes.
@@ -406,13 +332,13 @@ fn leading_len(run: &[u8], segment: usize, holds: impl Fn(&[u8]) -> bool) -> usi
 
 fn count_drops(decapsulator: &mut Decapsulator, count: &Counters) {
     let dropped = decapsulator.take_drop_counts();
-    for (counter, number) in [
-        (&count.malformed, dropped.malformed),
-        (&count.foreign_source, dropped.source),
-        (&count.congestion_drops, dropped.congested),
-    ] {
-        if number > 0 {
-            counter.add(number);
-        }
+    if dropped.malformed > 0 {
+        count.malformed.add(dropped.malformed);
+    }
+    if dropped.source > 0 {
+        count.foreign_source.add(dropped.source);
+    }
+    if dropped.congested > 0 {
+        count.congestion_drops.add(dropped.congested);
     }
 }

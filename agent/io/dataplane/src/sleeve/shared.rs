@@ -43,7 +43,8 @@ pub enum Event {
         /// The new address.
         to: SocketAddr,
     },
-    /// The maximum length of a datagram on a QUIC connection is known or has changed. 0 if the peer accepts no datagrams.
+    /// The maximum length of a datagram on a QUIC connection is known or has changed. 0 if the peer accepts
+    /// no datagrams.
     QuicMaxDatagram(usize),
     /// A QUIC connection has ended.
     QuicLost {

@@ -1,13 +1,15 @@
 //! Sends and receives records on UDP sockets, with GSO and GRO if the kernel supports them.
 //!
-//! With GSO, the kernel splits a *batch*, a buffer with datagrams of equal length. With GRO, it joins received datagrams to a
-//! similar buffer, a *run*. Each packet thread has its own socket on sleeve's port, and one on the port of the links.
+//! With GSO, the kernel splits a *batch*, a buffer with datagrams of equal length. With GRO, it joins
+//! received datagrams to a similar buffer, a *run*. Each packet thread has its own socket on sleeve's port,
+//! and one on the port of the links.
 
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use weave_kernel::sys;
 use weave_kernel::sys::udp::{self, ReceiveBuffers};
@@ -23,8 +25,13 @@ const RECEIVE_BUFFER: i32 = 16 << 20;
 /// Size of the send buffer in bytes: a few milliseconds of traffic. A larger one would only add delay.
 const SEND_BUFFER: i32 = 4 << 20;
 
-/// The time to live of records on the port of the links. It differs from the usual defaults, one of which QUIC's packets have.
-/// Otherwise the receiver's GRO would join both kinds to one run, and pass it to one socket.
+/// How long a thread waits for room in the send buffer, before it drops the batch and serves other peers: 100
+/// ms.
+const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+
+/// The time to live of records on the port of the links. It differs from the usual defaults, one of which
+/// QUIC's packets have. Otherwise the receiver's GRO would join both kinds to one run, and pass it to one
+/// socket.
 const LINK_PORT_TTL: i32 = 65;
 
 /// A peer's address, and the local port that exchanges records with it.
@@ -48,8 +55,8 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    /// Binds one socket per queue to the same address. The kernel selects the socket by the queue byte of a record. So
-    /// all records of a queue arrive at one thread, and no flow is reordered.
+    /// Binds one socket per queue to the same address. The kernel selects the socket by the queue byte of a
+    /// record. So all records of a queue arrive at one thread, and no flow is reordered.
     pub(super) fn bind_group(listen: SocketAddr, queues: u8) -> io::Result<Vec<Self>> {
         let group: Vec<Self> =
             (0..queues.max(1)).map(|queue| Self::bind(listen, queue)).collect::<io::Result<_>>()?;
@@ -61,7 +68,7 @@ impl Socket {
 
     fn bind(listen: SocketAddr, queue: u8) -> io::Result<Self> {
         let is_ipv6 = listen.is_ipv6();
-        let fds = PerPort([Self::open(is_ipv6)?, Self::open(is_ipv6)?]);
+        let fds = PerPort([Self::open(listen)?, Self::open(listen)?]);
         rustix::net::bind(&fds[Port::Sleeve], &listen)?;
         Ok(Self {
             queue,
@@ -73,31 +80,28 @@ impl Socket {
         })
     }
 
-    fn open(is_ipv6: bool) -> io::Result<OwnedFd> {
+    /// Opens an unbound socket in the family of `listen`.
+    fn open(listen: SocketAddr) -> io::Result<OwnedFd> {
+        let is_ipv6 = listen.is_ipv6();
         let family = if is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let fd = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-        let option = |level, name, value| sys::set_option(fd.as_fd(), level, name, value);
+        let socket = fd.as_fd();
+
         if is_ipv6 {
-            option(libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 0)?;
-            option(libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, 1)?;
-            option(libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DO)?;
+            sys::set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 0)?;
+            sys::set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, 1)?;
+            sys::set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DO)?;
         }
         // On a dual-stack socket, these options apply to IPv4.
-        option(libc::IPPROTO_IP, libc::IP_RECVTOS, 1)?;
-        option(libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
-        option(libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
-        for (forced, limited, size) in [
-            (libc::SO_RCVBUFFORCE, libc::SO_RCVBUF, RECEIVE_BUFFER),
-            (libc::SO_SNDBUFFORCE, libc::SO_SNDBUF, SEND_BUFFER),
-        ] {
-            // Exceed the system's limit if that is allowed.
-            if option(libc::SOL_SOCKET, forced, size).is_err() {
-                option(libc::SOL_SOCKET, limited, size)?;
-            }
-        }
+        sys::set_option(socket, libc::IPPROTO_IP, libc::IP_RECVTOS, 1)?;
+        sys::set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
+
+        sys::set_option(socket, libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
+        set_buffer_size(socket, libc::SO_RCVBUFFORCE, libc::SO_RCVBUF, RECEIVE_BUFFER)?;
+        set_buffer_size(socket, libc::SO_SNDBUFFORCE, libc::SO_SNDBUF, SEND_BUFFER)?;
         // Without GRO, the kernel returns single datagrams. That is slower, but works.
-        drop(option(libc::SOL_UDP, libc::UDP_GRO, 1));
+        drop(sys::set_option(socket, libc::SOL_UDP, libc::UDP_GRO, 1));
         Ok(fd)
     }
 
@@ -135,41 +139,52 @@ impl Socket {
         }
     }
 
-    /// Sends batches in order, with as few system calls as possible. If the kernel cannot segment a batch, its
-    /// datagrams are sent one by one.
+    /// Sends batches in order, with as few system calls as possible. If the kernel cannot segment a batch,
+    /// its datagrams are sent one by one.
     #[inline]
     pub(super) fn send(&self, to: &Destination, batches: &[Batch<'_>], count: &Counters) {
         let mut rest = batches;
-        while let Some(first) = rest.first() {
-            let needs_gso = first.datagrams.len() > first.segment;
-            let mut handled = 1;
-            if !self.uses_gso.load(Ordering::Relaxed) {
-                self.send_unsegmented(to, first, count);
-            } else {
-                match self.send_blocking(to, rest) {
-                    Ok(sent) => {
-                        handled = sent.clamp(1, rest.len());
-                        count.batches_sent.add(handled as u64);
-                        let bytes = rest[..handled].iter().map(|it| it.datagrams.len() as u64).sum();
-                        count.bytes_sent.add(bytes);
-                    }
-                    Err(error) if needs_gso && is_gso_error(&error) => {
-                        self.retry_without_gso(to, first, &error, count)
-                    }
-                    Err(error) => {
-                        let lost = first.datagrams.len().div_ceil(first.segment);
-                        failure_counter(&error, count).add(lost as u64);
-                    }
-                }
-            }
+        while !rest.is_empty() {
+            let handled = self.send_some(to, rest, count);
             rest = &rest[handled..];
         }
     }
 
-    /// Sends the datagrams of a refused batch one by one. If that works, GSO was the cause, and is not used again.
+    /// Sends or drops at least the first of the batches. Returns how many it has handled.
+    #[inline]
+    fn send_some(&self, to: &Destination, batches: &[Batch<'_>], count: &Counters) -> usize {
+        let Some(first) = batches.first() else { return 0 };
+        if !self.uses_gso.load(Ordering::Relaxed) {
+            self.send_unsegmented(to, first, count);
+            return 1;
+        }
+
+        let error = match self.send_blocking(to, batches) {
+            Ok(sent) => {
+                let sent = sent.clamp(1, batches.len());
+                let bytes = batches[..sent].iter().map(|batch| batch.datagrams.len() as u64).sum();
+                count.batches_sent.add(sent as u64);
+                count.bytes_sent.add(bytes);
+                return sent;
+            }
+            Err(error) => error,
+        };
+
+        let needs_gso = first.datagrams.len() > first.segment;
+        if needs_gso && is_gso_error(&error) {
+            self.retry_without_gso(to, first, &error, count);
+        } else {
+            let lost = first.datagrams.len().div_ceil(first.segment);
+            failure_counter(&error, count).add(lost as u64);
+        }
+        1
+    }
+
+    /// Sends the datagrams of a refused batch one by one. If that works, GSO was the cause, and is not used
+    /// again.
     fn retry_without_gso(&self, to: &Destination, batch: &Batch<'_>, error: &io::Error, count: &Counters) {
-        // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single datagrams fail, too,
-        // and GSO still works for other peers.
+        // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single
+        // datagrams fail, too, and GSO still works for other peers.
         let all_sent = self.send_unsegmented(to, batch, count);
         if all_sent && error.raw_os_error() != Some(libc::EMSGSIZE) {
             self.uses_gso.store(false, Ordering::Relaxed);
@@ -192,8 +207,9 @@ impl Socket {
         all_sent
     }
 
-    /// Sends as many batches as the kernel accepts in one call. Waits while the send buffer is full. Tries again after
-    /// a signal, and once after ECONNREFUSED: the kernel reports the ICMP error of an earlier send with the next call.
+    /// Sends as many batches as the kernel accepts in one call. Waits while the send buffer is full. Tries
+    /// again after a signal, and once after ECONNREFUSED: the kernel reports the ICMP error of an earlier
+    /// send with the next call.
     fn send_blocking(&self, to: &Destination, batches: &[Batch<'_>]) -> io::Result<usize> {
         #[cfg(test)]
         if batches.iter().any(|batch| batch.datagrams.len() > batch.segment)
@@ -217,9 +233,7 @@ impl Socket {
     }
 
     fn wait_until_writable(&self, port: Port) -> io::Result<()> {
-        use rustix::event::{PollFd, PollFlags, poll};
-        let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-        match poll(&mut [PollFd::from_borrowed_fd(self.fd(port), PollFlags::OUT)], Some(&timeout)) {
+        match poll(&mut [PollFd::from_borrowed_fd(self.fd(port), PollFlags::OUT)], Some(&SEND_TIMEOUT)) {
             Ok(0) => Err(io::Error::from(io::ErrorKind::TimedOut)),
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(error.into()),
@@ -232,9 +246,16 @@ impl Socket {
     }
 }
 
-/// Returns true if the datagrams of a failed batch should be sent one by one. A device without checksum offload returns
-/// EIO. A kernel without GSO returns EINVAL or EOPNOTSUPP. EMSGSIZE means that the segments exceed the path MTU. A
-/// shorter last segment can still be sent.
+/// Sets a buffer's size with the option `forced`, which exceeds the system's limit. Without the right to, it
+/// uses `limited`.
+fn set_buffer_size(socket: BorrowedFd<'_>, forced: i32, limited: i32, size: i32) -> io::Result<()> {
+    sys::set_option(socket, libc::SOL_SOCKET, forced, size)
+        .or_else(|_| sys::set_option(socket, libc::SOL_SOCKET, limited, size))
+}
+
+/// Returns true if the datagrams of a failed batch should be sent one by one. A device without checksum
+/// offload returns EIO. A kernel without GSO returns EINVAL or EOPNOTSUPP. EMSGSIZE means that the segments
+/// exceed the path MTU. A shorter last segment can still be sent.
 fn is_gso_error(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),

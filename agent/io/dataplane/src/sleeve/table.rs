@@ -1,7 +1,8 @@
-//! Tables that the packet threads use to send, receive and relay records. They are immutable and replaced as a whole.
+//! Tables that the packet threads use to send, receive and relay records. They are immutable and replaced as
+//! a whole.
 //!
-//! `engine_state.rs` builds them. A peer's *slot* is its index in `Table::peers`. A session's *index* is the number by which
-//! its receiver identifies it.
+//! `engine_state.rs` builds them. A peer's *slot* is its index in `Table::peers`. A session's *index* is the
+//! number by which its receiver identifies it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -83,8 +84,9 @@ pub(super) struct ReceiveKeys {
     pub(super) queues: Vec<ReceiveQueue>,
 }
 
-/// The key and the replay window of one queue. The window is locked once per batch. Normally no other thread waits for it,
-/// because all records of a queue arrive at one thread. If they do not, the lock still prevents replays.
+/// The key and the replay window of one queue. The window is locked once per batch. Normally no other thread
+/// waits for it, because all records of a queue arrive at one thread. If they do not, the lock still prevents
+/// replays.
 pub(super) struct ReceiveQueue {
     pub(super) key: QueueKey,
     pub(super) window: Mutex<ReplayWindow>,

@@ -1,9 +1,11 @@
 //! Keeps the first packets to a peer until there is a session with it.
 //!
-//! Some peers get a session only on *demand*: the engine reports that packets wait, and the driver then negotiates keys.
-//! Only packets without a route get here, so other packets neither take the lock nor allocate memory.
+//! Some peers get a session only on *demand*: the engine reports that packets wait, and the driver then
+//! negotiates keys. Only packets without a route get here, so other packets neither take the lock nor
+//! allocate memory.
 //!
-//! A source address may hold at most half of the space that the other sources leave. So a flood of one pod leaves room for the others.
+//! A source address may hold at most half of the space that the other sources leave. So a flood of one pod
+//! leaves room for the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -20,7 +22,8 @@ const PACKET_LIFETIME: Duration = Duration::from_secs(3);
 /// Each packet counts as at least so many bytes. So the limits of bytes also limit the number of packets.
 const MIN_PACKET_BYTES: usize = 2 << 10;
 
-/// Limits the packets to one peer: 64 small ones of a single source. Most senders wait for a reply to their first packet.
+/// Limits the packets to one peer: 64 small ones of a single source. Most senders wait for a reply to their
+/// first packet.
 const MAX_PEER_BYTES: usize = 256 << 10;
 
 /// Limits the packets to all peers: 4,096 small ones.
@@ -58,7 +61,8 @@ struct PeerQueue {
 }
 
 impl WaitingPackets {
-    /// Keeps a frame, or counts it as dropped if it exceeds a limit. Returns true if the demand must be reported.
+    /// Keeps a frame, or counts it as dropped if it exceeds a limit. Returns true if the demand must be
+    /// reported.
     pub(super) fn push(
         &mut self,
         peer: PeerName,
@@ -66,16 +70,14 @@ impl WaitingPackets {
         frame: &Frame<'_>,
         now: Instant,
     ) -> bool {
-        let new =
-            || PeerQueue { frames: VecDeque::new(), bytes: 0, next_report: now, count: Arc::clone(count) };
-        let queue = self.peers.entry(peer).or_insert_with(new);
+        let queue = self.peers.entry(peer).or_insert_with(|| PeerQueue::new(Arc::clone(count), now));
         let source = frame.source;
         let bytes = counted_bytes(frame.bytes);
-        let own_frames = queue.frames.iter().filter(|waiting| waiting.source == source);
-        let own_for_peer = own_frames.map(|waiting| counted_bytes(&waiting.bytes)).sum();
         let own_in_all = self.bytes_by_source.get(&source).copied().unwrap_or(0);
-        let fits = |own: usize, used: usize, max: usize| own + bytes <= (max - (used - own)) / 2;
-        if fits(own_for_peer, queue.bytes, MAX_PEER_BYTES) && fits(own_in_all, self.bytes, MAX_TOTAL_BYTES) {
+        let peer_share = share(MAX_PEER_BYTES, queue.bytes, queue.bytes_from(source));
+        let total_share = share(MAX_TOTAL_BYTES, self.bytes, own_in_all);
+
+        if bytes <= peer_share.min(total_share) {
             let expires_at = now + PACKET_LIFETIME;
             queue.frames.push_back(WaitingFrame { expires_at, source, bytes: frame.bytes.into() });
             self.bytes_by_source.insert(source, own_in_all + bytes);
@@ -84,6 +86,7 @@ impl WaitingPackets {
         } else {
             count.no_route.increment();
         }
+
         let is_due = now >= queue.next_report;
         if is_due {
             queue.next_report = now + DEMAND_INTERVAL;
@@ -91,8 +94,13 @@ impl WaitingPackets {
         is_due
     }
 
-    /// Drops and counts the frames that are too old. Passes the others of each peer to `send`, oldest first, until it returns
-    /// false for one. That frame and the following ones wait on.
+    /// Drops and counts the frames that are too old.
+    pub(super) fn drop_expired(&mut self, now: Instant) {
+        self.release(|_| false, now);
+    }
+
+    /// Drops and counts the frames that are too old. Passes the others of each peer to `send`, oldest first,
+    /// until it returns false for one. That frame and the following ones wait on.
     pub(super) fn release(&mut self, mut send: impl FnMut(&mut [u8]) -> bool, now: Instant) {
         for queue in self.peers.values_mut() {
             while let Some(WaitingFrame { expires_at, source, bytes: frame }) = queue.frames.front_mut() {
@@ -108,9 +116,28 @@ impl WaitingPackets {
                 queue.frames.pop_front();
             }
         }
+
         self.bytes_by_source.retain(|_, own| *own > 0);
         self.peers.retain(|_, queue| !queue.frames.is_empty() || now < queue.next_report);
     }
+}
+
+impl PeerQueue {
+    const fn new(count: Arc<Counters>, now: Instant) -> Self {
+        Self { frames: VecDeque::new(), bytes: 0, next_report: now, count }
+    }
+
+    fn bytes_from(&self, source: IpAddr) -> usize {
+        let frames = self.frames.iter().filter(|frame| frame.source == source);
+        frames.map(|frame| counted_bytes(&frame.bytes)).sum()
+    }
+}
+
+/// Returns how many more bytes a source may add to a space of `max` bytes. Of the `used` ones, `own` are from
+/// this source.
+const fn share(max: usize, used: usize, own: usize) -> usize {
+    let left_by_others = max - (used - own);
+    (left_by_others / 2).saturating_sub(own)
 }
 
 fn counted_bytes(frame: &[u8]) -> usize {

@@ -1,9 +1,10 @@
 //! Runs the packet thread of a queue: serves both directions in turn, and decides when to sleep.
 //!
-//! *Inbound* is from the UDP socket to the device `weave-tun`, and *outbound* is the reverse. Each `turn` handles a limited
-//! number of packets, so that neither direction starves the other.
+//! *Inbound* is from the UDP socket to the device `weave-tun`, and *outbound* is the reverse. Each `turn`
+//! handles a limited number of packets, so that neither direction starves the other.
 
 use std::io;
+use std::num::NonZeroU64;
 use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -23,13 +24,16 @@ const SHORT_SLEEP: Duration = Duration::from_micros(100);
 /// Number of short sleeps in a row, all ended by the same direction, that indicate one-way traffic.
 const FLOOD_SLEEPS: u32 = 16;
 
-/// How long the thread sleeps to collect packets of one-way traffic. At 100,000 packets per second, that saves five of
-/// six wake-ups. Other traffic is not delayed.
+/// How long the thread sleeps to collect packets of one-way traffic. At 100,000 packets per second, that
+/// saves five of six wake-ups. Other traffic is not delayed.
 const GATHER_DELAY: Duration = Duration::from_micros(60);
 
-/// The time slice that the thread requests from the scheduler, the shortest that the kernel grants. With a short slice,
-/// a thread that was woken by a packet preempts other threads, instead of waiting some milliseconds
-/// (docs/adr/0019).
+/// How much later than requested the kernel may end a sleep, in nanoseconds. The default is 50 µs.
+const TIMER_SLACK_NS: u64 = 1_000;
+
+/// The time slice that the thread requests from the scheduler, the shortest that the kernel grants. With a
+/// short slice, a thread that was woken by a packet preempts other threads, instead of waiting some
+/// milliseconds (docs/adr/0019).
 const SCHED_SLICE: Duration = Duration::from_micros(100);
 
 /// Which files may have packets.
@@ -44,9 +48,9 @@ impl Ready {
 
     /// Returns how many packets to read from the device, after `written` packets were written to it.
     ///
-    /// If the device was empty, it normally has at most one answer per written packet now, such as a TCP acknowledgement. Reading
-    /// only so many saves the system call that finds it empty. A thread that `is_busy` receiving does not poll the device. So it
-    /// reads at least once, to notice new packets.
+    /// If the device was empty, it normally has at most one answer per written packet now, such as a TCP
+    /// acknowledgement. Reading only so many saves the system call that finds it empty. A thread that
+    /// `is_busy` receiving does not poll the device. So it reads at least once, to notice new packets.
     const fn read_limit(self, written: usize, is_busy: bool) -> usize {
         if self.tun {
             READS_PER_TURN
@@ -61,9 +65,11 @@ impl Ready {
 /// Serves the queue until the engine stops or the device is removed.
 pub(super) fn run(worker: &Worker) {
     // Without this, the kernel may double a sleep of GATHER_DELAY. If it fails, sleeps are only less precise.
-    let _: Result<(), Errno> = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1_000));
-    // Older kernels do not support this, and a container may forbid it. Packets then wait longer on a busy machine.
+    let _: Result<(), Errno> = rustix::thread::set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS));
+    // Older kernels do not support this, and a container may forbid it. Packets then wait longer on a busy
+    // machine.
     let _: io::Result<()> = sys::set_sched_slice(SCHED_SLICE);
+
     let mut outbound = Outbound::new(worker.clone());
     let mut inbound = Inbound::new(worker.clone());
     let mut ready = Ready::UNKNOWN;
@@ -71,17 +77,21 @@ pub(super) fn run(worker: &Worker) {
     while !worker.shared.stopping.load(Ordering::Relaxed) {
         #[cfg(test)]
         worker.shared.allocated.store(super::tests::allocations::of_this_thread(), Ordering::Relaxed);
+
         // Receive first: pods have often answered these packets by the time the device is read.
         let is_socket_empty = if ready.socket { inbound.turn() } else { true };
         let more_to_receive = !is_socket_empty;
         let is_device_empty = outbound.turn(ready.read_limit(inbound.take_delivered(), more_to_receive));
-        // If only the expected answers were read, the thread sleeps. `poll` returns at once if the device has more.
+
+        // If only the expected answers were read, the thread sleeps. `poll` returns at once if the device has
+        // more.
         let more_to_read = !is_device_empty && (ready.tun || more_to_receive);
         if more_to_receive || more_to_read {
             // If the device has more packets, check the socket again before sleeping, too.
             ready = Ready { tun: more_to_read, socket: true };
             continue;
         }
+
         let sleep_start = Instant::now();
         let Some(woken) = sleep(worker, &mut inbound) else { return worker.shared.emit(Event::DeviceLost) };
         ready = woken;
@@ -92,8 +102,8 @@ pub(super) fn run(worker: &Worker) {
     }
 }
 
-/// Sleeps until there are packets or the engine stops. Returns `None` if the device was removed. The thread must
-/// then end, because `poll` would always return at once.
+/// Sleeps until there are packets or the engine stops. Returns `None` if the device was removed. The thread
+/// must then end, because `poll` would always return at once.
 fn sleep(worker: &Worker, inbound: &mut Inbound) -> Option<Ready> {
     let mut files = [
         PollFd::from_borrowed_fd(worker.tun.as_fd(), PollFlags::IN),
@@ -105,19 +115,23 @@ fn sleep(worker: &Worker, inbound: &mut Inbound) -> Option<Ready> {
         Ok(_) | Err(Errno::INTR) => {}
         Err(error) => tracing::error!(%error, "waiting for packets failed"),
     }
-    let [tun, sleeve, link, _] = files.map(|file| file.revents());
-    inbound.on_poll(PerPort([!sleeve.is_empty(), !link.is_empty()]));
+
+    let [tun, sleeve, link, _wake] = &files;
+    let tun = tun.revents();
+    let has_sleeve = !sleeve.revents().is_empty();
+    let has_link = !link.revents().is_empty();
+    inbound.on_poll(PerPort([has_sleeve, has_link]));
     if tun.contains(PollFlags::ERR) {
         return None;
     }
-    Some(Ready { tun: !tun.is_empty(), socket: !(sleeve | link).is_empty() })
+    Some(Ready { tun: !tun.is_empty(), socket: has_sleeve || has_link })
 }
 
 /// Detects one-way traffic.
 ///
-/// If the thread is faster than a sender of single datagrams, each datagram wakes it, and also the thread of the other
-/// peer. Collecting some datagrams before they are sent saves these wake-ups. Traffic with packets in both directions,
-/// such as ping, requests or TCP, is never delayed.
+/// If the thread is faster than a sender of single datagrams, each datagram wakes it, and also the thread of
+/// the other peer. Collecting some datagrams before they are sent saves these wake-ups. Traffic with packets
+/// in both directions, such as ping, requests or TCP, is never delayed.
 #[derive(Debug, Default)]
 struct FloodDetector {
     direction: Option<Ready>,

@@ -1,7 +1,7 @@
 use weave_sleeve::vnet::{Gso, VnetHeader};
 
 use super::*;
-use crate::sleeve::record_receiver::is_burst;
+use crate::sleeve::device_writer::is_burst;
 
 #[test]
 fn number_of_received_runs_depends_on_their_length() {

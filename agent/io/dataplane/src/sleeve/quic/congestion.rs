@@ -1,15 +1,15 @@
 //! The congestion controller of QUIC connections that carry pods' packets.
 //!
-//! The pods' flows have their own congestion control: they notice lost packets and slow down. A second controller would
-//! react later, and for all flows together. So this one only limits the bytes in flight, for flows that do not slow
-//! down:
+//! The pods' flows have their own congestion control: they notice lost packets and slow down. A second
+//! controller would react later, and for all flows together. So this one only limits the bytes in flight, for
+//! flows that do not slow down:
 //!
 //! * The limit is high enough for a path with 10 Gb/s and 6 ms.
-//! * If more than a quarter of a round trip's bytes were lost, the limit is halved, down to a minimum. If less than a
-//!   sixteenth was lost, it is doubled. Flows with congestion control stay below the limit. Random loss of every tenth
-//!   packet does not change it.
-//! * A congestion mark (ECN) on the connection's own packets reduces the limit by an eighth per round trip. The pods
-//!   cannot see the mark, but they notice the packets that are then dropped before they are sent.
+//! * If more than a quarter of a round trip's bytes were lost, the limit is halved, down to a minimum. If
+//!   less than a sixteenth was lost, it is doubled. Flows with congestion control stay below the limit.
+//!   Random loss of every tenth packet does not change it.
+//! * A congestion mark (ECN) on the connection's own packets reduces the limit by an eighth per round trip.
+//!   The pods cannot see the mark, but they notice the packets that are then dropped before they are sent.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -24,6 +24,13 @@ const MAX_IN_FLIGHT: u64 = 8 << 20;
 const MIN_IN_FLIGHT: u64 = 64 << 10;
 /// The limit of a new connection, in bytes.
 const INITIAL_IN_FLIGHT: u64 = 1 << 20;
+
+/// A round trip that loses more than one in so many bytes halves the limit.
+const HEAVY_LOSS_DIVISOR: u64 = 4;
+/// A round trip that loses less than one in so many bytes doubles the limit.
+const LIGHT_LOSS_DIVISOR: u64 = 16;
+/// A round trip with a congestion mark reduces the limit by one part in so many.
+const MARK_DIVISOR: u64 = 8;
 
 /// Creates the controller of each connection.
 #[derive(Debug)]
@@ -59,11 +66,11 @@ impl RoundTrip {
     fn next_limit(self, before: u64) -> u64 {
         let Self { acked, lost, marked, .. } = self;
         let all = acked + lost;
-        let next = if lost > all / 4 {
+        let next = if lost > all / HEAVY_LOSS_DIVISOR {
             before / 2
         } else if marked {
-            before - before / 8
-        } else if lost < all / 16 {
+            before - before / MARK_DIVISOR
+        } else if lost < all / LIGHT_LOSS_DIVISOR {
             before * 2
         } else {
             before

@@ -1,8 +1,9 @@
 //! The congestion controller of QUIC connections that carry pods' packets over TCP.
 //!
-//! TCP never drops a packet. What the path cannot carry waits in the kernel, in a proxy or in a router, and every later packet waits
-//! behind it. So this controller limits the bytes in flight by the delay that they cause. Packets beyond the limit wait in the
-//! backlog, where each queue has its turn, or are dropped there. The pods' flows then slow down.
+//! TCP never drops a packet. What the path cannot carry waits in the kernel, in a proxy or in a router, and
+//! every later packet waits behind it. So this controller limits the bytes in flight by the delay that they
+//! cause. Packets beyond the limit wait in the backlog, where each queue has its turn, or are dropped there.
+//! The pods' flows then slow down.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -17,6 +18,11 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(8);
 const MAX_IN_FLIGHT: u64 = 4 << 20;
 /// Lower bound of the limit, in bytes: some datagrams.
 const MIN_IN_FLIGHT: u64 = 64 << 10;
+
+/// A round trip with too much delay reduces the limit by one part in so many.
+const DECREASE_DIVISOR: u64 = 8;
+/// Any other round trip that uses more than half of the limit raises it by one part in so many.
+const INCREASE_DIVISOR: u64 = 4;
 
 /// Creates the controller of each connection.
 #[derive(Debug)]
@@ -51,9 +57,9 @@ impl DelayController {
             return;
         }
         let limit = if self.shortest_trip > idle_trip + MAX_QUEUE_DELAY {
-            self.limit - self.limit / 8
+            self.limit - self.limit / DECREASE_DIVISOR
         } else if self.acked > self.limit / 2 {
-            self.limit + self.limit / 4
+            self.limit + self.limit / INCREASE_DIVISOR
         } else {
             // A limit that is not used says nothing about the path.
             self.limit
@@ -92,7 +98,8 @@ impl Controller for DelayController {
 mod tests {
     use super::*;
 
-    /// Sends as much as the limit allows over a path of 100 Mb/s with an endless queue, one round trip after the other.
+    /// Sends as much as the limit allows over a path of 100 Mb/s with an endless queue, one round trip after
+    /// the other.
     #[test]
     fn limit_fills_the_path_but_not_its_queue() {
         const BYTES_PER_SECOND: f64 = 12.5e6;
