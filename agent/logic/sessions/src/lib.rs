@@ -1,9 +1,21 @@
-//! Decides which sessions and QUIC connections the encrypted tunnels have. The crate `weave-dataplane` opens and closes them.
+//! Decides which sessions and QUIC connections the encrypted tunnels have. The crate `weave-dataplane` opens
+//! and closes them.
 //!
-//! A **session** is a set of keys that two peers use for their records. Each of the two chooses a random **index** for it,
-//! which the other one writes into the records that it sends. This node identifies a session by its own index.
+//! A **session** is a set of keys that two peers use for their records. Each of the two chooses a random
+//! **index** for it, which the other one writes into the records that it sends. This node identifies a
+//! session by its own index.
 
 pub mod offers;
 pub mod ports;
 pub mod quic_connector;
+mod retry;
 pub mod sessions;
+
+/// Why a link has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkEnd {
+    /// The connection was closed or lost. The peer is still trusted.
+    Closed,
+    /// The secret that admitted the peer is no longer valid.
+    SecretWithdrawn,
+}

@@ -1,7 +1,9 @@
-//! Exchanges session offers on links, and derives sessions from them. The data plane's driver calls this module.
+//! Exchanges session offers on links, and derives sessions from them. The data plane's driver calls this
+//! module.
 //!
-//! An *offer* names its sender's index, ciphers, number of queues and UDP port. The *index* is the random number by which a peer
-//! identifies the session in the records that it receives. The keys depend on the link's TLS secret and on both indices.
+//! An *offer* names its sender's index, ciphers, number of queues and UDP port. The *index* is the random
+//! number by which a peer identifies the session in the records that it receives. The keys depend on the
+//! link's TLS secret and on both indices.
 //!
 //! ```text
 //!   link up ── send own offer, repeat it until the session is confirmed ──┐
@@ -9,15 +11,16 @@
 //!   link up ── receive the peer's offer, keep the last one ───────────────┘
 //! ```
 //!
-//! Offers of one link arrive in the order in which they were sent, because a link is one QUIC stream. So the last offer
-//! is the valid one. If an older offer could arrive after it, the peers would use different keys and not notice.
+//! Offers of one link arrive in the order in which they were sent, because a link is one QUIC stream. So the
+//! last offer is the valid one. If an older offer could arrive after it, the peers would use different keys
+//! and not notice.
 //!
-//! Offers can be lost, for example if the receiver does not know the link yet. Each peer repeats its offer, at growing
-//! intervals, until it has received an authentic record in the session. It keeps the other peer's offer. So it can
-//! choose a new index for itself without another offer from there.
+//! Offers can be lost, for example if the receiver does not know the link yet. Each peer repeats its offer,
+//! at growing intervals, until it has received an authentic record in the session. It keeps the other peer's
+//! offer. So it can choose a new index for itself without another offer from there.
 //!
-//! No offer is sent in reply to an offer, because two peers would then reply to each other forever. A peer that
-//! receives the same offer twice sends a record, because the other peer may not have received one.
+//! No offer is sent in reply to an offer, because two peers would then reply to each other forever. A peer
+//! that receives the same offer twice sends a record, because the other peer may not have received one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -31,22 +34,42 @@ use weave_sleeve::session::SessionConfig;
 use weave_topology::LinkId;
 use zeroize::Zeroizing;
 
-use crate::sessions::{RetryInterval, SessionSettings, Sessions};
+use crate::retry::RetryInterval;
+use crate::sessions::{NO_PORT, SessionSettings, Sessions, udp_address};
 
 /// The time between repetitions of an offer. A session is normally confirmed within two round trips.
 const OFFER_INTERVAL: RetryInterval =
     RetryInterval { min: Duration::from_secs(1), max: Duration::from_secs(30) };
 
+/// A link whose TLS secret gives the keys of a session.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyLink {
+    /// The peer at the other end.
+    pub peer: PeerName,
+    /// Whether this peer dialled the link or accepted it.
+    pub role: Role,
+    /// The peer's address.
+    pub address: IpAddr,
+    /// The peer's UDP port for links. `None` if the link uses TCP. Then no record is sent to the address by
+    /// UDP.
+    pub udp_port: Option<u16>,
+}
+
+/// The two indices of a session, as seen by this peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Indices {
+    own: u32,
+    remote: u32,
+}
+
 /// The offers of one link.
 #[derive(Debug, Clone)]
 struct LinkOffer {
-    peer: PeerName,
-    dialled: bool,
-    addr: SocketAddr,
+    link: KeyLink,
     own: Option<OwnIndex>,
     peer_offer: Option<SessionOffer>,
-    /// The own and the peer's index of the open session. A second session with both would have the same keys.
-    open_indices: Option<(u32, u32)>,
+    /// The indices of the open session. A second session with both would have the same keys.
+    open_indices: Option<Indices>,
     /// Why no session could be derived from the last offer.
     last_error: Option<String>,
     /// The source address of VXLAN packets that was last sent to the peer.
@@ -75,15 +98,15 @@ pub struct OfferParams {
     pub suites: &'static [Suite],
     /// The number of this peer's queues.
     pub queues: u8,
-    /// The UDP port. 0 if this peer receives nothing over UDP.
-    pub port: u16,
+    /// The UDP port. `None` if this peer receives nothing over UDP.
+    pub port: Option<u16>,
 }
 
 impl OfferParams {
     /// Returns this peer's offer with an own index.
     pub fn offer(self, index: u32) -> SessionOffer {
         let suites = self.suites.iter().map(|&suite| suite as u8).collect();
-        SessionOffer { index, suites, queues: self.queues, port: self.port }
+        SessionOffer { index, suites, queues: self.queues, port: self.port.unwrap_or(NO_PORT) }
     }
 }
 
@@ -102,19 +125,17 @@ pub type NegotiatedSession = (SessionSettings, Zeroizing<[u8; 32]>);
 
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl LinkOffers {
-    /// Adds a link. Its offer is sent after [`Self::assign_index`]. If the port of `addr` is 0, no record is sent there by UDP.
-    pub fn up(&mut self, link: LinkId, peer: PeerName, dialled: bool, addr: SocketAddr) {
+    /// Adds a link. Its offer is sent after [`Self::assign_index`].
+    pub fn up(&mut self, id: LinkId, link: KeyLink) {
         let new = LinkOffer {
-            peer,
-            dialled,
-            addr,
+            link,
             own: None,
             peer_offer: None,
             open_indices: None,
             last_error: None,
             vxlan_source: None,
         };
-        self.all.insert(link, new);
+        self.all.insert(id, new);
     }
 
     pub fn down(&mut self, link: LinkId) {
@@ -131,36 +152,39 @@ impl LinkOffers {
     }
 
     pub fn peers(&self) -> BTreeSet<PeerName> {
-        self.all.values().map(|link| link.peer).collect()
+        self.all.values().map(|entry| entry.link.peer).collect()
     }
 
-    /// Returns the address of the peer at the other end of a link.
-    pub fn remote_address(&self, link: LinkId) -> Option<SocketAddr> {
-        Some(self.all.get(&link)?.addr)
+    /// Returns a link that is up.
+    pub fn link(&self, id: LinkId) -> Option<KeyLink> {
+        Some(self.all.get(&id)?.link)
     }
 
     /// Returns why no session with a peer could be derived from its offers.
     pub fn last_error(&self, peer: PeerName) -> Option<&str> {
-        self.all.values().filter(|link| link.peer == peer).find_map(|link| link.last_error.as_deref())
+        self.all
+            .values()
+            .filter(|entry| entry.link.peer == peer)
+            .find_map(|entry| entry.last_error.as_deref())
     }
 
-    /// Returns the links whose peers must receive the new source address of this node's VXLAN packets. `source` returns the
-    /// source address that the kernel selects for a destination.
+    /// Returns the links whose peers must receive the new source address of this node's VXLAN packets.
+    /// `source` returns the source address that the kernel selects for a destination.
     pub fn new_sources(&mut self, mut source: impl FnMut(IpAddr) -> Option<IpAddr>) -> Vec<(LinkId, IpAddr)> {
         let mut changed = Vec::new();
-        for (&id, link) in &mut self.all {
-            if let Some(addr) = source(link.addr.ip())
-                && link.vxlan_source != Some(addr)
+        for (&id, entry) in &mut self.all {
+            if let Some(addr) = source(entry.link.address)
+                && entry.vxlan_source != Some(addr)
             {
-                link.vxlan_source = Some(addr);
+                entry.vxlan_source = Some(addr);
                 changed.push((id, addr));
             }
         }
         changed
     }
 
-    /// Chooses an unused index for the records that this peer receives with the keys of a link. `random` returns a
-    /// random number.
+    /// Chooses an unused index for the records that this peer receives with the keys of a link. `random`
+    /// returns a random number.
     pub fn assign_index(
         &mut self,
         link: LinkId,
@@ -169,15 +193,15 @@ impl LinkOffers {
         now: Instant,
     ) {
         let taken: BTreeSet<u32> =
-            self.all.values().filter_map(|link| link.own).map(|own| own.index).collect();
-        let Some(link) = self.all.get_mut(&link) else { return };
+            self.all.values().filter_map(|entry| entry.own).map(|own| own.index).collect();
+        let Some(entry) = self.all.get_mut(&link) else { return };
         let index = loop {
             let index = random();
             if !taken.contains(&index) && !sessions.contains(index) {
                 break index;
             }
         };
-        link.own = Some(OwnIndex { index, since: now, last_sent: None });
+        entry.own = Some(OwnIndex { index, since: now, last_sent: None });
     }
 
     /// Returns the offers to send now: new ones, and those to repeat because their session is not confirmed.
@@ -188,8 +212,8 @@ impl LinkOffers {
         now: Instant,
     ) -> Vec<(LinkId, SessionOffer)> {
         let mut offers = Vec::new();
-        for (&id, link) in &mut self.all {
-            let Some(own) = &mut link.own else { continue };
+        for (&id, entry) in &mut self.all {
+            let Some(own) = &mut entry.own else { continue };
             // A peer that sends records in the session has received the offer: the keys depend on it.
             if !sessions.is_confirmed(own.index) && OFFER_INTERVAL.is_due(own.since, own.last_sent, now) {
                 own.last_sent = Some(now);
@@ -201,45 +225,50 @@ impl LinkOffers {
 
     /// Stores a peer's offer. Returns the own index of its session if that is already open.
     pub fn on_peer_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) -> Option<u32> {
-        let link = self.all.get_mut(&link).filter(|link| link.peer == peer)?;
-        let theirs = offer.index;
-        link.peer_offer = Some(offer);
-        let own = link.own?.index;
-        if link.open_indices == Some((own, theirs)) { Some(own) } else { None }
+        let entry = self.all.get_mut(&link).filter(|entry| entry.link.peer == peer)?;
+        let remote = offer.index;
+        entry.peer_offer = Some(offer);
+        let own = entry.own?.index;
+        if entry.open_indices == Some(Indices { own, remote }) { Some(own) } else { None }
     }
 
-    /// Derives the session from both offers of a link. Returns `None` if it is already open or an offer is missing.
+    /// Derives the session from both offers of a link. Returns `None` if it is already open or an offer is
+    /// missing.
     pub fn negotiate(
         &mut self,
         link: LinkId,
         inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
         now: Instant,
     ) -> Option<NegotiatedSession> {
-        let link = self.all.get_mut(&link)?;
-        let own = link.own?.index;
-        let offer = link.peer_offer.clone()?;
-        if link.open_indices == Some((own, offer.index)) {
+        let entry = self.all.get_mut(&link)?;
+        let offer = entry.peer_offer.clone()?;
+        let indices = Indices { own: entry.own?.index, remote: offer.index };
+        if entry.open_indices == Some(indices) {
             return None;
         }
-        let remote = SocketAddr::new(link.addr.ip(), if link.addr.port() == 0 { 0 } else { offer.port });
-        let ends = SessionEnds { peer: link.peer, remote, dialled: link.dialled, own };
+
+        let KeyLink { peer, role, address, udp_port } = entry.link;
+        let port = if udp_port.is_some() { offer.udp_port() } else { None };
+        let ends = SessionEnds { peer, remote: udp_address(address, port), role, own: indices.own };
         let negotiated = match ends.session(&offer, inputs) {
             Ok(Some(negotiated)) => negotiated,
             // TLS exports no secret if the link has just gone down.
             Ok(None) => return None,
             Err(error) => {
                 let reason = error.to_string();
-                if link.last_error.as_ref() != Some(&reason) {
-                    tracing::warn!(peer = %link.peer, reason, "cannot agree on a session");
-                    link.last_error = Some(reason);
+                if entry.last_error.as_ref() != Some(&reason) {
+                    tracing::warn!(%peer, reason, "cannot agree on a session");
+                    entry.last_error = Some(reason);
                 }
                 return None;
             }
         };
-        link.open_indices = Some((own, offer.index));
-        link.last_error = None;
-        // The peer may have restarted its data plane and lost this peer's offer. So repeat the offer at short intervals again.
-        if let Some(own) = &mut link.own {
+
+        entry.open_indices = Some(indices);
+        entry.last_error = None;
+        // The peer may have restarted its data plane and lost this peer's offer. So repeat the offer at short
+        // intervals again.
+        if let Some(own) = &mut entry.own {
             own.since = now;
         }
         Some(negotiated)
@@ -264,8 +293,8 @@ pub struct SessionEnds {
     pub peer: PeerName,
     /// Where the other peer receives records.
     pub remote: SocketAddr,
-    /// Whether this peer started the TLS handshake that the keys come from.
-    pub dialled: bool,
+    /// This peer's role in the TLS handshake that the keys come from.
+    pub role: Role,
     /// The own index.
     pub own: u32,
 }
@@ -286,9 +315,12 @@ impl SessionEnds {
         let send_queues = NonZeroU8::new(params.queues).ok_or(NegotiationError::NoOwnQueue)?;
         let receive_queues = NonZeroU8::new(offer.queues).ok_or(NegotiationError::NoPeerQueue)?;
 
-        let role = if self.dialled { Role::Initiator } else { Role::Responder };
+        let role = self.role;
         // The dialer's index comes first. New indices on the same link lead to new keys.
-        let (first, second) = if self.dialled { (self.own, offer.index) } else { (offer.index, self.own) };
+        let (first, second) = match role {
+            Role::Initiator => (self.own, offer.index),
+            Role::Responder => (offer.index, self.own),
+        };
         let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
         let Some(secret) = export(&context) else { return Ok(None) };
 

@@ -1,14 +1,16 @@
 //! Selects the UDP port on which the method `sleeve` sends to a peer (docs/adr/0007).
 //!
-//! The router probes `sleeve` as one path. After a request without a reply, the next one is sent on both ports. A reply returns on
-//! the port of its request, so it proves both directions. Only the smallest probes count, because large ones may exceed the MTU.
+//! The router probes `sleeve` as one path. After a request without a reply, the next one is sent on both
+//! ports. A reply returns on the port of its request, so it proves both directions. Only the smallest probes
+//! count, because large ones may exceed the MTU.
 
 use std::ops::{Index, IndexMut};
 
 /// While the link's port is selected, one in so many requests also tries sleeve's own port.
 const RETRY_EVERY: u8 = 16;
 
-/// After so many requests in a row on the other port, the peer has selected that one. Two also occur while it gives a port up.
+/// After so many requests in a row on the other port, the peer has selected that one. Two also occur while it
+/// gives a port up.
 const REQUESTS_TO_FOLLOW: u8 = 3;
 
 /// A local UDP port for records.
@@ -86,7 +88,8 @@ impl PortChoice {
         }
     }
 
-    /// Follows the peer's choice. On an idle path, only one end may probe, and a NAT stays open only for the port of its requests.
+    /// Follows the peer's choice. On an idle path, only one end may probe, and a NAT stays open only for the
+    /// port of its requests.
     pub fn handle_request(&mut self, port: Port) {
         self.requests_on_other_port = if port == self.selected { 0 } else { self.requests_on_other_port + 1 };
         if self.requests_on_other_port == REQUESTS_TO_FOLLOW {
@@ -99,7 +102,8 @@ impl PortChoice {
 mod tests {
     use super::*;
 
-    /// Sends a request that gets replies on the `open` ports, in their order. Returns the number of sent datagrams.
+    /// Sends a request that gets replies on the `open` ports, in their order. Returns the number of sent
+    /// datagrams.
     fn probe(choice: &mut PortChoice, open: &[Port]) -> usize {
         let ports = choice.start_request();
         open.iter().filter(|port| ports.contains(port)).for_each(|&port| choice.handle_reply(port));

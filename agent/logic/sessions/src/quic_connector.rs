@@ -5,17 +5,18 @@
 //!   none ────────────────────────────────────────────> dialling ───> up
 //!    ^                                                    │           │
 //!    ├────── backoff, doubled after each failure ─────────┴── lost ───┤
-//!    └── not wanted for UNUSED_LIFETIME, no link for UNLINKED_GRACE ──┘
+//!    └── not wanted for UNUSED_LIFETIME, no link for UNLINKED_LIFETIME ──┘
 //! ```
 //!
-//! These are the connections of the method `quic`. One is *wanted* if the overlay's forwarding table requests it, which it does
-//! not while a better path works. No connection is kept in reserve, because a handshake is faster than the detection of a failed
-//! path. A connection needs a link with the same peer. **The peer that dialled the link also dials the connection**, because
-//! this direction is known to work.
+//! These are the connections of the method `quic`. One is *wanted* if the overlay's forwarding table requests
+//! it, which it does not while a better path works. No connection is kept in reserve, because a handshake is
+//! faster than the detection of a failed path. A connection needs a link with the same peer. **The peer that
+//! dialled the link also dials the connection**, because this direction is known to work.
 //!
-//! A connection is *retired* when it is replaced, when its links are gone, or when the cluster secret of one of them is no longer
-//! valid. It is closed [`RETIRED_LIFETIME`] later, and meanwhile carries packets if there is no other. The peer that accepted a
-//! connection closes it only if it is retired, or if there is no link.
+//! A connection is *retired* when it is replaced, when its links are gone, or when the cluster secret of one
+//! of them is no longer valid. It is closed [`RETIRED_LIFETIME`] later, and meanwhile carries packets if
+//! there is no other. The peer that accepted a connection closes it only if it is retired, or if there is no
+//! link.
 //!
 //! `C` is the type of a connection.
 
@@ -24,22 +25,25 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::{Backoff, PeerKey, PeerName};
+use weave_sleeve::keys::Role;
 use weave_topology::LinkId;
 
-/// How long a better path is waited for before a connection is dialled. Probes may be answered late if many peers start
-/// together on a busy machine.
+use crate::LinkEnd;
+
+/// How long a better path is waited for before a connection is dialled. Probes may be answered late if many
+/// peers start together on a busy machine.
 const DIAL_DELAY: Duration = Duration::from_secs(5);
 
-/// Maximum number of connections that are dialled at the same time. Each needs a TLS handshake, and too many of them
-/// can delay the probes of better paths.
+/// Maximum number of connections that are dialled at the same time. Each needs a TLS handshake, and too many
+/// of them can delay the probes of better paths.
 const MAX_DIALS: usize = 4;
 
-/// How long a connection that is not wanted stays open. The other peer may select a better path later, and still use
-/// the connection.
+/// How long a connection that is not wanted stays open. The other peer may select a better path later, and
+/// still use the connection.
 const UNUSED_LIFETIME: Duration = Duration::from_secs(120);
 
 /// How long a connection stays open without a link. The link may be restored soon.
-const UNLINKED_GRACE: Duration = Duration::from_secs(5);
+const UNLINKED_LIFETIME: Duration = Duration::from_secs(5);
 
 /// How long a retired connection still carries packets.
 const RETIRED_LIFETIME: Duration = Duration::from_secs(10);
@@ -50,7 +54,8 @@ const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::fro
 /// If a connection was up for this long, its loss starts a new series of failures.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// Maximum number of connections with one peer: one per direction, and retired ones. The oldest is closed first.
+/// Maximum number of connections with one peer: one per direction, and retired ones. The oldest is closed
+/// first.
 const MAX_PER_PEER: usize = 4;
 
 /// A link with a peer that may get a connection.
@@ -60,8 +65,8 @@ pub struct ControlLink {
     pub addr: SocketAddr,
     /// The key that the peer must present again.
     pub key: PeerKey,
-    /// Whether this peer dialled the link.
-    pub dialled: bool,
+    /// Whether this peer dialled the link or accepted it.
+    pub role: Role,
     /// When the link came up.
     pub since: Instant,
 }
@@ -69,7 +74,7 @@ pub struct ControlLink {
 #[derive(Debug)]
 struct OpenConnection<C> {
     connection: C,
-    dialled: bool,
+    role: Role,
     since: Instant,
     /// The links that were up together with the connection, and still are.
     links: BTreeSet<LinkId>,
@@ -77,20 +82,46 @@ struct OpenConnection<C> {
     close_at: Option<Instant>,
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Wanted {
-    since: Instant,
-    /// Whether to dial without [`DIAL_DELAY`].
-    immediate: bool,
+/// How soon a wanted connection is dialled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Urgency {
+    /// No better path can become ready.
+    Immediate,
+    /// The probes of better paths get some time first.
+    Delayed,
+}
+
+/// Whether the forwarding table requests a connection with a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Demand {
+    /// No table has arrived since the peer appeared.
+    Unknown,
+    Wanted {
+        since: Instant,
+        urgency: Urgency,
+    },
+    Unwanted {
+        since: Instant,
+    },
+}
+
+impl Demand {
+    /// Returns the demand after a new table. `request` is `None` if the table requests no connection.
+    const fn updated(self, request: Option<Urgency>, now: Instant) -> Self {
+        match (self, request) {
+            (Self::Wanted { since, .. }, Some(urgency)) => Self::Wanted { since, urgency },
+            (_, Some(urgency)) => Self::Wanted { since: now, urgency },
+            (Self::Unwanted { .. }, None) => self,
+            (_, None) => Self::Unwanted { since: now },
+        }
+    }
 }
 
 #[derive(Debug)]
 struct PeerConnections<C> {
     links: BTreeMap<LinkId, ControlLink>,
     unlinked_since: Option<Instant>,
-    /// Set while the overlay requests a connection. Otherwise `unwanted_since` is, after the first list of requests.
-    wanted: Option<Wanted>,
-    unwanted_since: Option<Instant>,
+    demand: Demand,
     dialling: bool,
     backoff: Backoff,
     retry_at: Option<Instant>,
@@ -104,8 +135,7 @@ impl<C> Default for PeerConnections<C> {
         Self {
             links: BTreeMap::new(),
             unlinked_since: None,
-            wanted: None,
-            unwanted_since: None,
+            demand: Demand::Unknown,
             dialling: false,
             backoff: RETRY_DELAYS,
             retry_at: None,
@@ -121,7 +151,27 @@ pub enum QuicAction<C> {
     /// Dial a connection to this address, to the peer with this key.
     Dial(SocketAddr, PeerKey),
     /// Close a connection, with a reason.
-    Close(C, &'static str),
+    Close(C, CloseReason),
+}
+
+/// Why this peer closes a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the text of each reason explains it")]
+pub enum CloseReason {
+    Unlinked,
+    Replaced,
+    Unwanted,
+}
+
+impl CloseReason {
+    /// Returns the text for the log and for the other peer.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unlinked => "the link is down",
+            Self::Replaced => "the connection was replaced",
+            Self::Unwanted => "a better path is alive",
+        }
+    }
 }
 
 /// The connections with all peers.
@@ -136,8 +186,8 @@ impl<C> Default for QuicConnector<C> {
     }
 }
 
-#[expect(missing_docs, reason = "the names explain the other methods")]
 impl<C> QuicConnector<C> {
+    /// Handles a new link with a peer.
     pub fn link_up(&mut self, id: LinkId, peer: PeerName, link: ControlLink) {
         let state = self.peers.entry(peer).or_default();
         // The peer may have opened the connection before this peer knew the link.
@@ -151,8 +201,8 @@ impl<C> QuicConnector<C> {
         state.retry_at = None;
     }
 
-    /// Handles the loss of a link. `withdrawn` is true if the secret that admitted the peer is no longer valid.
-    pub fn link_down(&mut self, id: LinkId, withdrawn: bool, now: Instant) {
+    /// Handles the loss of a link.
+    pub fn link_down(&mut self, id: LinkId, end: LinkEnd, now: Instant) {
         for state in self.peers.values_mut() {
             if state.links.remove(&id).is_none() {
                 continue;
@@ -161,41 +211,47 @@ impl<C> QuicConnector<C> {
                 state.unlinked_since = Some(now);
             }
             for open in &mut state.open {
-                if open.links.remove(&id) && (withdrawn || open.links.is_empty()) {
+                if open.links.remove(&id) && (end == LinkEnd::SecretWithdrawn || open.links.is_empty()) {
                     open.retire(now);
                 }
             }
         }
     }
 
-    /// Replaces the list of peers that need a connection. The value is true if it should be dialled at once.
-    pub fn set_wanted(&mut self, wanted: &BTreeMap<PeerName, bool>, now: Instant) {
+    /// Replaces the list of peers that need a connection.
+    pub fn set_wanted(&mut self, wanted: &BTreeMap<PeerName, Urgency>, now: Instant) {
         for &peer in wanted.keys() {
             self.peers.entry(peer).or_default();
         }
         for (peer, state) in &mut self.peers {
-            let since = state.wanted.map_or(now, |wanted| wanted.since);
-            state.wanted = wanted.get(peer).map(|&immediate| Wanted { since, immediate });
-            state.unwanted_since =
-                if state.wanted.is_some() { None } else { state.unwanted_since.or(Some(now)) };
+            state.demand = state.demand.updated(wanted.get(peer).copied(), now);
         }
     }
 
-    pub fn opened(&mut self, peer: PeerName, dialled: bool, connection: C, now: Instant) {
+    /// Adds a connection in which this peer has `role`. It retires the earlier ones of the same direction.
+    pub fn opened(&mut self, peer: PeerName, role: Role, connection: C, now: Instant) {
         let state = self.peers.entry(peer).or_default();
         if state.links.is_empty() {
             state.unlinked_since.get_or_insert(now);
         }
-        if dialled {
-            (state.dialling, state.last_error) = (false, None);
+        if role == Role::Initiator {
+            state.dialling = false;
+            state.last_error = None;
         }
-        state.open.iter_mut().filter(|open| open.dialled == dialled).for_each(|open| open.retire(now));
+
+        for open in state.open.iter_mut().filter(|open| open.role == role) {
+            open.retire(now);
+        }
         let links = state.links.keys().copied().collect();
-        state.open.push(OpenConnection { connection, dialled, since: now, links, close_at: None });
+        state.open.push(OpenConnection { connection, role, since: now, links, close_at: None });
+
         let excess = state.open.len().saturating_sub(MAX_PER_PEER);
-        state.open.iter_mut().take(excess).for_each(|open| open.close_at = Some(now));
+        for open in &mut state.open[..excess] {
+            open.close_at = Some(now);
+        }
     }
 
+    /// Handles a failed attempt to dial.
     pub fn failed(&mut self, peer: PeerName, reason: String, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
         state.dialling = false;
@@ -208,7 +264,7 @@ impl<C> QuicConnector<C> {
             let Some(at) = state.open.iter().position(|open| is_lost(&open.connection)) else { continue };
             let lost = state.open.remove(at);
             // Only the loss of a connection that this peer would dial again counts as a failure.
-            if lost.is_retired() || !lost.dialled {
+            if lost.is_retired() || lost.role == Role::Responder {
                 continue;
             }
             if now >= lost.since + STABLE_AFTER {
@@ -218,8 +274,11 @@ impl<C> QuicConnector<C> {
         }
     }
 
+    /// Drops all connections. The links and the demand stay.
     pub fn clear(&mut self) {
-        self.peers.values_mut().for_each(|state| state.open.clear());
+        for state in self.peers.values_mut() {
+            state.open.clear();
+        }
     }
 
     /// Returns the connections to dial and to close now.
@@ -227,17 +286,10 @@ impl<C> QuicConnector<C> {
         let mut actions = Vec::new();
         let mut dialling = self.peers.values().filter(|state| state.dialling).count();
         for state in self.peers.values_mut() {
-            let is_unlinked = state.unlinked_since.is_some_and(|since| now >= since + UNLINKED_GRACE);
-            let unwanted = state.unwanted_since.is_some_and(|since| now >= since + UNUSED_LIFETIME);
             for open in std::mem::take(&mut state.open) {
-                if is_unlinked {
-                    actions.push(QuicAction::Close(open.connection, "the link is down"));
-                } else if open.close_at.is_some_and(|at| now >= at) {
-                    actions.push(QuicAction::Close(open.connection, "the connection was replaced"));
-                } else if open.dialled && unwanted {
-                    actions.push(QuicAction::Close(open.connection, "a better path is alive"));
-                } else {
-                    state.open.push(open);
+                match state.close_reason(&open, now) {
+                    Some(reason) => actions.push(QuicAction::Close(open.connection, reason)),
+                    None => state.open.push(open),
                 }
             }
             if dialling < MAX_DIALS
@@ -264,16 +316,23 @@ impl<C> QuicConnector<C> {
         let Some(state) = self.peers.get(&peer).filter(|state| !state.links.is_empty()) else {
             return "there is no link with the peer, which a connection needs".to_owned();
         };
-        match (&state.last_error, state.wanted) {
-            (_, None) => "no connection is opened while a better path is alive".to_owned(),
-            (Some(reason), Some(_)) => format!("cannot open the connection: {reason}"),
-            (None, Some(_)) if state.dialling => "the connection is being opened".to_owned(),
-            (None, Some(_)) if state.links.values().all(|link| !link.dialled) => {
-                "the peer dialled the link, but has not opened the connection".to_owned()
-            }
-            (None, Some(wanted)) if wanted.immediate => "the connection will be opened soon".to_owned(),
-            (None, Some(_)) => "the connection waits for the probes of better paths".to_owned(),
+        let Demand::Wanted { urgency, .. } = state.demand else {
+            return "no connection is opened while a better path is alive".to_owned();
+        };
+        if let Some(error) = &state.last_error {
+            return format!("cannot open the connection: {error}");
         }
+
+        let reason = if state.dialling {
+            "the connection is being opened"
+        } else if state.links.values().all(|link| link.role == Role::Responder) {
+            "the peer dialled the link, but has not opened the connection"
+        } else if urgency == Urgency::Immediate {
+            "the connection will be opened soon"
+        } else {
+            "the connection waits for the probes of better paths"
+        };
+        reason.to_owned()
     }
 }
 
@@ -288,15 +347,33 @@ impl<C> OpenConnection<C> {
 }
 
 impl<C> PeerConnections<C> {
+    /// Returns why a connection must be closed now. `None` if it stays open.
+    fn close_reason(&self, open: &OpenConnection<C>, now: Instant) -> Option<CloseReason> {
+        if self.unlinked_since.is_some_and(|since| now >= since + UNLINKED_LIFETIME) {
+            return Some(CloseReason::Unlinked);
+        }
+        if open.close_at.is_some_and(|at| now >= at) {
+            return Some(CloseReason::Replaced);
+        }
+        if let Demand::Unwanted { since } = self.demand
+            && open.role == Role::Initiator
+            && now >= since + UNUSED_LIFETIME
+        {
+            return Some(CloseReason::Unwanted);
+        }
+        None
+    }
+
     /// Returns the link whose peer must be dialled now.
     fn link_to_dial(&self, now: Instant) -> Option<ControlLink> {
-        let Wanted { since, immediate } = self.wanted?;
+        let Demand::Wanted { since, urgency } = self.demand else { return None };
         let is_up = self.open.iter().any(|open| !open.is_retired());
         if is_up || self.dialling || self.retry_at.is_some_and(|at| now < at) {
             return None;
         }
-        let link = self.links.values().rev().find(|link| link.dialled)?;
-        if immediate || now >= link.since.max(since) + DIAL_DELAY { Some(*link) } else { None }
+        let link = self.links.values().rev().find(|link| link.role == Role::Initiator)?;
+        let is_due = urgency == Urgency::Immediate || now >= link.since.max(since) + DIAL_DELAY;
+        if is_due { Some(*link) } else { None }
     }
 
     fn fail(&mut self, reason: String, now: Instant) {
@@ -305,7 +382,8 @@ impl<C> PeerConnections<C> {
     }
 
     fn is_obsolete(&self) -> bool {
-        self.links.is_empty() && self.open.is_empty() && self.wanted.is_none() && !self.dialling
+        let is_wanted = matches!(self.demand, Demand::Wanted { .. });
+        self.links.is_empty() && self.open.is_empty() && !is_wanted && !self.dialling
     }
 }
 
@@ -322,16 +400,16 @@ mod tests {
         Duration::from_secs(count)
     }
 
-    fn link(dialled: bool, since: Instant) -> ControlLink {
+    fn link(role: Role, since: Instant) -> ControlLink {
         let addr = SocketAddr::from(([192, 0, 2, 1], 6783));
-        ControlLink { addr, key: PeerKey([7; 32]), dialled, since }
+        ControlLink { addr, key: PeerKey([7; 32]), role, since }
     }
 
     /// Returns a connector with a link that this peer dialled, and whose peer needs a connection.
     fn wanting() -> (QuicConnector<u32>, Instant) {
         let (mut connector, now) = (QuicConnector::default(), Instant::now());
-        connector.link_up(LINK, PEER, link(true, now));
-        connector.set_wanted(&BTreeMap::from([(PEER, true)]), now);
+        connector.link_up(LINK, PEER, link(Role::Initiator, now));
+        connector.set_wanted(&BTreeMap::from([(PEER, Urgency::Immediate)]), now);
         (connector, now)
     }
 
@@ -350,9 +428,9 @@ mod tests {
     #[test]
     fn connection_is_dialled_only_after_waiting_for_a_better_path() {
         let (mut connector, now) = (QuicConnector::<u32>::default(), Instant::now());
-        connector.link_up(LINK, PEER, link(true, now));
+        connector.link_up(LINK, PEER, link(Role::Initiator, now));
         assert_eq!(connector.poll_actions(now + secs(100)), []);
-        connector.set_wanted(&BTreeMap::from([(PEER, false)]), now);
+        connector.set_wanted(&BTreeMap::from([(PEER, Urgency::Delayed)]), now);
         assert_eq!(connector.poll_actions(now), []);
         assert!(connector.unavailable_reason(PEER).contains("waits for the probes"));
         assert_eq!(dials(&connector.poll_actions(now + DIAL_DELAY)), 1);
@@ -366,17 +444,18 @@ mod tests {
         let (mut connector, now) = (QuicConnector::<u32>::default(), Instant::now());
         let peers: Vec<PeerName> = (0..10).map(|last| PeerName::from_bits([2, 0, 0, 0, 0, last])).collect();
         for (&peer, id) in peers.iter().zip(10..) {
-            connector.link_up(LinkId(id), peer, link(true, now));
+            connector.link_up(LinkId(id), peer, link(Role::Initiator, now));
         }
         // The delay starts when the connection is wanted, not when the link comes up.
         let missed = now + secs(100);
-        let wanted: BTreeMap<PeerName, bool> = peers.iter().map(|&peer| (peer, false)).collect();
+        let wanted: BTreeMap<PeerName, Urgency> =
+            peers.iter().map(|&peer| (peer, Urgency::Delayed)).collect();
         connector.set_wanted(&wanted, missed);
         assert_eq!(connector.poll_actions(missed), []);
         connector.set_wanted(&wanted, missed + secs(1));
         assert_eq!(dials(&connector.poll_actions(missed + DIAL_DELAY)), MAX_DIALS);
         assert_eq!(dials(&connector.poll_actions(missed + DIAL_DELAY)), 0);
-        connector.opened(peers[0], true, 1, missed + DIAL_DELAY);
+        connector.opened(peers[0], Role::Initiator, 1, missed + DIAL_DELAY);
         connector.failed(peers[1], "no answer".to_owned(), missed + DIAL_DELAY);
         assert_eq!(dials(&connector.poll_actions(missed + DIAL_DELAY)), 2);
     }
@@ -384,10 +463,10 @@ mod tests {
     #[test]
     fn only_the_peer_that_dialled_the_link_dials_the_connection() {
         let (mut connector, now) = (QuicConnector::<u32>::default(), Instant::now());
-        connector.link_up(LINK, PEER, link(false, now));
-        connector.set_wanted(&BTreeMap::from([(PEER, true)]), now);
+        connector.link_up(LINK, PEER, link(Role::Responder, now));
+        connector.set_wanted(&BTreeMap::from([(PEER, Urgency::Immediate)]), now);
         assert_eq!(connector.poll_actions(now + secs(100)), []);
-        connector.opened(PEER, false, 1, now);
+        connector.opened(PEER, Role::Responder, 1, now);
         assert_eq!(connector.connection_to(PEER), Some(&1));
         // The peer that dialled the connection closes it.
         connector.set_wanted(&BTreeMap::new(), now);
@@ -399,10 +478,10 @@ mod tests {
     fn unwanted_connection_is_closed_after_its_lifetime() {
         let (mut connector, now) = wanting();
         connector.poll_actions(now);
-        connector.opened(PEER, true, 1, now);
+        connector.opened(PEER, Role::Initiator, 1, now);
         connector.set_wanted(&BTreeMap::new(), now);
         assert_eq!(connector.poll_actions(now + UNUSED_LIFETIME - secs(1)), []);
-        connector.set_wanted(&BTreeMap::from([(PEER, false)]), now + UNUSED_LIFETIME - secs(1));
+        connector.set_wanted(&BTreeMap::from([(PEER, Urgency::Delayed)]), now + UNUSED_LIFETIME - secs(1));
         connector.set_wanted(&BTreeMap::new(), now + UNUSED_LIFETIME);
         assert_eq!(connector.poll_actions(now + UNUSED_LIFETIME + secs(1)), []);
         assert_eq!(closed(&connector.poll_actions(now + UNUSED_LIFETIME * 2)), [1]);
@@ -425,7 +504,7 @@ mod tests {
         assert!(connector.unavailable_reason(PEER).contains("no answer"));
         now += secs(60);
         assert_eq!(dials(&connector.poll_actions(now)), 1);
-        connector.opened(PEER, true, 1, now);
+        connector.opened(PEER, Role::Initiator, 1, now);
         connector.lost(|&connection| connection == 1, "silence", now + STABLE_AFTER);
         assert_eq!(connector.connection_to(PEER), None);
         assert_eq!(dials(&connector.poll_actions(now + STABLE_AFTER + secs(1))), 1);
@@ -435,47 +514,47 @@ mod tests {
     fn connection_is_replaced_with_a_new_link_and_closed_without_links() {
         let (mut connector, now) = wanting();
         connector.poll_actions(now);
-        connector.opened(PEER, true, 1, now);
-        connector.link_down(LINK, false, now);
+        connector.opened(PEER, Role::Initiator, 1, now);
+        connector.link_down(LINK, LinkEnd::Closed, now);
         assert_eq!(connector.poll_actions(now + secs(1)), []);
-        connector.link_up(OTHER, PEER, link(true, now + secs(2)));
+        connector.link_up(OTHER, PEER, link(Role::Initiator, now + secs(2)));
         assert_eq!(dials(&connector.poll_actions(now + secs(2))), 1);
         assert_eq!(connector.connection_to(PEER), Some(&1));
-        connector.opened(PEER, true, 2, now + secs(3));
+        connector.opened(PEER, Role::Initiator, 2, now + secs(3));
         assert_eq!(closed(&connector.poll_actions(now + RETIRED_LIFETIME)), [1]);
         assert_eq!(connector.poll_actions(now + secs(100)), []);
-        connector.link_down(OTHER, false, now + secs(100));
-        assert_eq!(closed(&connector.poll_actions(now + secs(100) + UNLINKED_GRACE)), [2]);
+        connector.link_down(OTHER, LinkEnd::Closed, now + secs(100));
+        assert_eq!(closed(&connector.poll_actions(now + secs(100) + UNLINKED_LIFETIME)), [2]);
     }
 
     #[test]
     fn connection_that_precedes_its_link_belongs_to_it() {
         let (mut connector, now) = (QuicConnector::<u32>::default(), Instant::now());
-        connector.opened(PEER, false, 1, now);
-        connector.link_up(LINK, PEER, link(false, now));
-        connector.link_up(OTHER, PEER, link(false, now));
+        connector.opened(PEER, Role::Responder, 1, now);
+        connector.link_up(LINK, PEER, link(Role::Responder, now));
+        connector.link_up(OTHER, PEER, link(Role::Responder, now));
         assert_eq!(connector.poll_actions(now + secs(100)), []);
-        connector.link_down(LINK, false, now + secs(100));
+        connector.link_down(LINK, LinkEnd::Closed, now + secs(100));
         assert_eq!(closed(&connector.poll_actions(now + secs(100) + RETIRED_LIFETIME)), [1]);
     }
 
     #[test]
     fn connection_without_link_is_closed_soon() {
         let (mut connector, now) = (QuicConnector::<u32>::default(), Instant::now());
-        connector.opened(PEER, false, 1, now);
-        assert_eq!(closed(&connector.poll_actions(now + UNLINKED_GRACE)), [1]);
+        connector.opened(PEER, Role::Responder, 1, now);
+        assert_eq!(closed(&connector.poll_actions(now + UNLINKED_LIFETIME)), [1]);
     }
 
     #[test]
     fn withdrawn_secret_replaces_the_connection() {
         let (mut connector, now) = wanting();
         connector.poll_actions(now);
-        connector.opened(PEER, true, 1, now);
-        connector.link_up(OTHER, PEER, link(true, now));
-        connector.link_down(LINK, true, now);
+        connector.opened(PEER, Role::Initiator, 1, now);
+        connector.link_up(OTHER, PEER, link(Role::Initiator, now));
+        connector.link_down(LINK, LinkEnd::SecretWithdrawn, now);
         assert_eq!(dials(&connector.poll_actions(now)), 1);
         assert_eq!(connector.connection_to(PEER), Some(&1));
-        connector.opened(PEER, true, 2, now + secs(1));
+        connector.opened(PEER, Role::Initiator, 2, now + secs(1));
         assert_eq!(connector.connection_to(PEER), Some(&2));
         assert_eq!(closed(&connector.poll_actions(now + RETIRED_LIFETIME)), [1]);
         assert_eq!(connector.connection_to(PEER), Some(&2));
@@ -484,8 +563,8 @@ mod tests {
     #[test]
     fn number_of_connections_per_peer_is_limited() {
         let (mut connector, now) = (QuicConnector::default(), Instant::now());
-        connector.link_up(LINK, PEER, link(false, now));
-        (0..20).for_each(|connection| connector.opened(PEER, false, connection, now));
+        connector.link_up(LINK, PEER, link(Role::Responder, now));
+        (0..20).for_each(|connection| connector.opened(PEER, Role::Responder, connection, now));
         assert_eq!(closed(&connector.poll_actions(now)).len(), 20 - MAX_PER_PEER);
         assert_eq!(connector.connection_to(PEER), Some(&19));
     }

@@ -7,11 +7,12 @@
 //!                                                  └── successor in use, or idle ──> closed
 //! ```
 //!
-//! A session's keys come from the TLS secret of a link. Peers without a link *negotiate through the mesh*: other peers forward
-//! their TLS handshake. A session's *own index* is the number that this peer has chosen for it, and finds in received records.
+//! A session's keys come from the TLS secret of a link. Peers without a link *negotiate through the mesh*:
+//! other peers forward their TLS handshake. A session's *own index* is the number that this peer has chosen
+//! for it, and finds in received records.
 //!
-//! A session outlives its link, because packets need no control connection. If there are several sessions with one
-//! peer, this order selects the one to send with:
+//! A session outlives its link, because packets need no control connection. If there are several sessions
+//! with one peer, this order selects the one to send with:
 //!
 //! 1. a confirmed session,
 //! 2. a session whose link is up,
@@ -19,66 +20,66 @@
 //! 4. the session whose link was up last,
 //! 5. the newest session.
 //!
-//! So a new link interrupts nothing. The age comes last because two peers that dial each other at once may disagree
-//! which link is newer. One peer would then close the session that the other one sends with.
+//! So a new link interrupts nothing. The age comes last because two peers that dial each other at once may
+//! disagree which link is newer. One peer would then close the session that the other one sends with.
 //!
-//! If the secret that admitted the peer was withdrawn, the session ends soon in any case. A peer that has the new
-//! secret reconnects before that.
+//! If the secret that admitted the peer was withdrawn, the session ends soon in any case. A peer that has the
+//! new secret reconnects before that.
 //!
-//! A session that was negotiated through the mesh never has a link. It becomes unlinked when its peer gets a link,
-//! leaves the mesh, negotiates a newer session, or no longer needs one.
+//! A session that was negotiated through the mesh never has a link. It becomes unlinked when its peer gets a
+//! link, leaves the mesh, negotiates a newer session, or no longer needs one.
 //!
 //! In a large mesh, some peers keep a session only while they have traffic (*on demand*).
 //! They may close or lose a session without notice. So packets to them are sent only in a session
 //! that [is live](Session::is_live). Otherwise they wait for a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_sleeve::session::SessionConfig;
 use weave_topology::LinkId;
 
-/// How long an unlinked session still decrypts records after another one has replaced it. No record travels longer.
+use crate::LinkEnd;
+use crate::retry::RetryInterval;
+
+/// How long an unlinked session still decrypts records after another one has replaced it. No record travels
+/// longer.
 const RETIRED_LIFETIME: Duration = Duration::from_secs(10);
 
-/// How long an unlinked session without a successor may receive nothing. Its peer may only have lost the link.
+/// How long an unlinked session without a successor may receive nothing. Its peer may only have lost the
+/// link.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A session that has received nothing for so long may be unknown to its peer. An idle path in a LAN gets two replies in this time.
+/// A session that has received nothing for so long may be unknown to its peer. An idle path in a LAN gets two
+/// replies in this time.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The first interval between key confirmations: the records that show the other peer that this one has a new session's keys.
-/// They are repeated, because the other peer may open the session a little later.
+/// The first interval between key confirmations: the records that show the other peer that this one has a new
+/// session's keys. They are repeated, because the other peer may open the session a little later.
 pub const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Longest time between two key confirmations.
 const MAX_CONFIRM_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time between repetitions of a message. It is a quarter of the time since the first attempt, within these bounds.
-pub(crate) struct RetryInterval {
-    pub(crate) min: Duration,
-    pub(crate) max: Duration,
-}
+/// The port of a peer that receives nothing over UDP, in offers and in [`SessionSettings::remote`].
+pub(crate) const NO_PORT: u16 = 0;
 
-impl RetryInterval {
-    /// Returns true if a message must be sent again. `since` is the time of the first attempt.
-    pub(crate) fn is_due(&self, since: Instant, last: Option<Instant>, now: Instant) -> bool {
-        let interval = (now.saturating_duration_since(since) / 4).clamp(self.min, self.max);
-        last.is_none_or(|last| now >= last + interval)
-    }
+/// Returns the value of [`SessionSettings::remote`]. Without a `port`, no record is sent to the address.
+pub fn udp_address(address: IpAddr, port: Option<u16>) -> SocketAddr {
+    SocketAddr::new(address, port.unwrap_or(NO_PORT))
 }
 
 /// The settings of a new session.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionSettings {
-    /// The session index in received records. It must be unique among the open sessions. It should be random, so that
-    /// records of a closed session do not match a new one.
+    /// The session index in received records. It must be unique among the open sessions. It should be random,
+    /// so that records of a closed session do not match a new one.
     pub index: u32,
     /// The peer at the other end.
     pub peer: PeerName,
-    /// The peer's address, until a record arrives from another one.
+    /// The peer's address, until a record arrives from another one. See [`udp_address`].
     pub remote: SocketAddr,
     /// The negotiated parameters.
     pub config: SessionConfig,
@@ -89,7 +90,8 @@ pub struct SessionSettings {
 pub struct Session {
     /// The peer at the other end.
     pub peer: PeerName,
-    /// The link that the keys come from. `None` if it is down, or if the session was negotiated through the mesh.
+    /// The link that the keys come from. `None` if it is down, or if the session was negotiated through the
+    /// mesh.
     pub(crate) link: Option<LinkId>,
     /// The peer's address when the session was opened.
     pub remote: SocketAddr,
@@ -101,7 +103,8 @@ pub struct Session {
     received: u64,
     last_received: Option<Instant>,
     unlinked_since: Option<Instant>,
-    /// Since when the session is unlinked and another one is selected. The peer may select that one a little later.
+    /// Since when the session is unlinked and another one is selected. The peer may select that one a little
+    /// later.
     replaced_since: Option<Instant>,
     /// Whether the secret that admitted the peer was withdrawn.
     withdrawn: bool,
@@ -111,6 +114,17 @@ impl Session {
     /// Returns true if the peer has recently proved that it has the keys.
     pub fn is_live(&self, now: Instant) -> bool {
         self.last_received.is_some_and(|received| now < received + SILENCE_TIMEOUT)
+    }
+
+    /// Returns the peer's underlay address when the session was opened. `None` if only relays reach the peer.
+    pub const fn address(&self) -> Option<IpAddr> {
+        let address = self.remote.ip();
+        if address.is_unspecified() { None } else { Some(address) }
+    }
+
+    /// Returns whether the peer receives records over UDP.
+    pub const fn accepts_udp(&self) -> bool {
+        self.remote.port() != NO_PORT
     }
 
     const fn is_confirmed(&self) -> bool {
@@ -126,7 +140,8 @@ impl Session {
             || now >= silent_since + IDLE_TIMEOUT
     }
 
-    /// Returns the five criteria of the module's documentation. The session with the highest rank is selected.
+    /// Returns the five criteria of the module's documentation. The session with the highest rank is
+    /// selected.
     fn rank(&self) -> impl Ord + use<> {
         let Self { link, unlinked_since, number, .. } = *self;
         (self.is_confirmed(), link.is_some(), unlinked_since.is_none(), unlinked_since, number)
@@ -172,7 +187,7 @@ impl Sessions {
         }
     }
 
-    fn of(&self, peer: PeerName) -> impl Iterator<Item = (u32, &Session)> {
+    fn with_peer(&self, peer: PeerName) -> impl Iterator<Item = (u32, &Session)> {
         let indices = self.by_peer.range((peer, 0)..=(peer, u32::MAX));
         indices.filter_map(|&(_, index)| Some((index, self.all.get(&index)?)))
     }
@@ -205,14 +220,16 @@ impl Sessions {
 
     /// Forgets the sessions with a peer, and returns their own indices.
     pub fn remove_peer(&mut self, peer: PeerName) -> Vec<u32> {
-        let indices: Vec<u32> = self.of(peer).map(|(index, _)| index).collect();
-        indices.iter().for_each(|&index| self.remove(index));
+        let indices: Vec<u32> = self.with_peer(peer).map(|(index, _)| index).collect();
+        for &index in &indices {
+            self.remove(index);
+        }
         indices
     }
 
     /// Returns the session to send with to a peer, and its own index.
     pub fn session_for(&self, peer: PeerName) -> Option<(u32, &Session)> {
-        self.of(peer).max_by_key(|(_, session)| session.rank())
+        self.with_peer(peer).max_by_key(|(_, session)| session.rank())
     }
 
     /// Returns all peers with an open session.
@@ -220,13 +237,12 @@ impl Sessions {
         self.all.values().map(|session| session.peer).collect()
     }
 
-    /// Marks the sessions of a link as unlinked. `withdrawn` is true if the secret that admitted the peer is no longer
-    /// valid.
-    pub fn link_down(&mut self, link: LinkId, withdrawn: bool, now: Instant) {
+    /// Marks the sessions of a link as unlinked.
+    pub fn link_down(&mut self, link: LinkId, end: LinkEnd, now: Instant) {
         for session in self.all.values_mut().filter(|session| session.link == Some(link)) {
             session.link = None;
             session.unlinked_since = Some(now);
-            session.withdrawn = withdrawn;
+            session.withdrawn = end == LinkEnd::SecretWithdrawn;
         }
     }
 
@@ -241,16 +257,18 @@ impl Sessions {
     /// Marks a session as unlinked, and the secret that admitted its peer as no longer valid.
     pub fn withdraw(&mut self, index: u32, now: Instant) {
         self.unlink(index, now);
-        self.all.entry(index).and_modify(|session| session.withdrawn = true);
+        if let Some(session) = self.all.get_mut(&index) {
+            session.withdrawn = true;
+        }
     }
 
     /// Returns the own indices of a peer's sessions without a link.
     pub fn without_link(&self, peer: PeerName) -> Vec<u32> {
-        self.of(peer).filter(|(_, session)| session.link.is_none()).map(|(index, _)| index).collect()
+        self.with_peer(peer).filter(|(_, session)| session.link.is_none()).map(|(index, _)| index).collect()
     }
 
-    /// Treats the unlinked sessions that `includes` selects as if their secret were withdrawn. Their certificates are no longer
-    /// known, so they cannot be checked against new secrets.
+    /// Treats the unlinked sessions that `includes` selects as if their secret were withdrawn. Their
+    /// certificates are no longer known, so they cannot be checked against new secrets.
     pub fn withdraw_unlinked(&mut self, includes: impl Fn(&Session) -> bool, now: Instant) {
         for session in self.all.values_mut() {
             if session.unlinked_since.is_some() && !session.withdrawn && includes(session) {
@@ -260,8 +278,8 @@ impl Sessions {
         }
     }
 
-    /// Removes the sessions that are over, and returns their own indices. First notes which sessions have received records:
-    /// `received` returns their total number for an own index.
+    /// Removes the sessions that are over, and returns their own indices. First notes which sessions have
+    /// received records: `received` returns their total number for an own index.
     pub fn expire(&mut self, received: impl Fn(u32) -> Option<u64>, now: Instant) -> Vec<u32> {
         for (&index, session) in &mut self.all {
             let count = received(index).unwrap_or(0);
@@ -270,9 +288,10 @@ impl Sessions {
                 session.last_received = Some(now);
             }
         }
+
         self.note_replaced(now);
         let over: Vec<u32> =
-            self.all.iter().filter(|(_, it)| it.is_over(now)).map(|(&index, _)| index).collect();
+            self.all.iter().filter(|(_, session)| session.is_over(now)).map(|(&index, _)| index).collect();
         for &index in &over {
             self.remove(index);
         }
@@ -377,7 +396,7 @@ mod tests {
     fn session_with_link_is_preferred_to_newer_one_without() {
         let (mut sessions, now) = two();
         sessions.expire(|_| Some(5), now);
-        sessions.link_down(LinkId(2), false, now);
+        sessions.link_down(LinkId(2), LinkEnd::Closed, now);
         assert_eq!(sent_with(&sessions), Some(11));
         assert!(sessions.expire(|_| Some(5), now).is_empty());
         assert_eq!(sessions.expire(|_| Some(6), now + RETIRED_LIFETIME), [22]);
@@ -386,7 +405,7 @@ mod tests {
     #[test]
     fn session_that_was_long_unlinked_still_decrypts_after_its_replacement() {
         let (mut sessions, now) = two();
-        sessions.link_down(LinkId(1), false, now);
+        sessions.link_down(LinkId(1), LinkEnd::Closed, now);
         let confirmed = now + RETIRED_LIFETIME * 2;
         assert!(sessions.expire(|_| Some(6), confirmed).is_empty());
         assert_eq!(sent_with(&sessions), Some(22));
@@ -397,19 +416,19 @@ mod tests {
     fn without_links_the_session_linked_last_is_selected() {
         let (mut sessions, now) = two();
         sessions.expire(|_| Some(5), now);
-        sessions.link_down(LinkId(2), false, now);
-        sessions.link_down(LinkId(1), false, now + CONFIRM_INTERVAL);
+        sessions.link_down(LinkId(2), LinkEnd::Closed, now);
+        sessions.link_down(LinkId(1), LinkEnd::Closed, now + CONFIRM_INTERVAL);
         assert_eq!(sent_with(&sessions), Some(11));
     }
 
     #[test]
     fn unlinked_session_ends_after_its_successor_is_confirmed_or_when_idle() {
         let (mut sessions, now) = two();
-        sessions.link_down(LinkId(1), false, now);
+        sessions.link_down(LinkId(1), LinkEnd::Closed, now);
         assert!(sessions.expire(|_| Some(5), now).is_empty());
         assert_eq!(sessions.expire(|_| Some(5), now + RETIRED_LIFETIME), [11]);
         assert_eq!(sent_with(&sessions), Some(22));
-        sessions.link_down(LinkId(2), false, now + RETIRED_LIFETIME);
+        sessions.link_down(LinkId(2), LinkEnd::Closed, now + RETIRED_LIFETIME);
         assert!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT).is_empty());
         assert!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT + RETIRED_LIFETIME).is_empty());
         assert_eq!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT * 2), [22]);
@@ -435,7 +454,7 @@ mod tests {
     #[test]
     fn unlinked_session_ends_after_new_secrets_despite_traffic() {
         let (mut sessions, now) = two();
-        sessions.link_down(LinkId(1), false, now);
+        sessions.link_down(LinkId(1), LinkEnd::Closed, now);
         sessions.withdraw_unlinked(|_| true, now);
         assert_eq!(sessions.expire(|index| (index == 11).then_some(6), now + RETIRED_LIFETIME), [11]);
     }
@@ -443,10 +462,10 @@ mod tests {
     #[test]
     fn session_with_withdrawn_secret_ends_soon_despite_traffic() {
         let (mut sessions, now) = two();
-        sessions.link_down(LinkId(1), true, now);
+        sessions.link_down(LinkId(1), LinkEnd::SecretWithdrawn, now);
         assert!(sessions.expire(|_| Some(6), now).is_empty());
         assert_eq!(sessions.expire(|index| Some(u64::from(index)), now + RETIRED_LIFETIME), [11]);
-        sessions.link_down(LinkId(2), true, now);
+        sessions.link_down(LinkId(2), LinkEnd::SecretWithdrawn, now);
         assert_eq!(sessions.expire(|_| Some(99), now + RETIRED_LIFETIME), [22]);
     }
 }

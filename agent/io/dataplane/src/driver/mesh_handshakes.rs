@@ -7,18 +7,21 @@
 //!   higher name:  no keys ── request ──> handshake ── third flight received ──> completed
 //! ```
 //!
-//! A *flight* is the TLS messages that one side sends before it waits for the other. In the handshake, each side also sends an
-//! *offer*: its session parameters, among them the *own index*, the number by which that side identifies the session.
+//! A *flight* is the TLS messages that one side sends before it waits for the other. In the handshake, each
+//! side also sends an *offer*: its session parameters, among them the *own index*, the number by which that
+//! side identifies the session.
 //!
-//! The peer with the lower name starts the handshake. The other one can request it. Lost messages are not repeated.
-//! Instead, a peer without keys starts or requests a new handshake, at growing intervals. A requested handshake starts
-//! at once. So a peer that has lost its keys, for example after a crash, soon has new ones.
+//! The peer with the lower name starts the handshake. The other one can request it. Lost messages are not
+//! repeated. Instead, a peer without keys starts or requests a new handshake, at growing intervals. A
+//! requested handshake starts at once. So a peer that has lost its keys, for example after a crash, soon has
+//! new ones.
 //!
-//! In a large mesh, a peer without a link (a *distant* peer) starts a handshake only if it has traffic. So this node does not
-//! wait for that peer: it starts or requests a handshake at once if the peer's agent has restarted, or if packets wait because
-//! the session receives nothing.
+//! In a large mesh, a peer without a link (a *distant* peer) starts a handshake only if it has traffic. So
+//! this node does not wait for that peer: it starts or requests a handshake at once if the peer's agent has
+//! restarted, or if packets wait because the session receives nothing.
 //!
-//! Other peers cannot cause much work. Only known peers without a link get a handshake, one at a time and at a limited rate.
+//! Other peers cannot cause much work. Only known peers without a link get a handshake, one at a time and at
+//! a limited rate.
 //!
 //! TLS authenticates the peer: the key in its certificate must be the key in the peer's advertisement.
 
@@ -32,6 +35,7 @@ use weave_proto::peer::{HandshakeStep, MeshHandshake};
 use weave_proto::{Backoff, PeerName};
 use weave_router::UnlinkedPeer;
 use weave_sessions::sessions::SILENCE_TIMEOUT;
+use weave_sleeve::keys::Role;
 
 /// The times between attempts. A handshake takes some round trips through the mesh.
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -45,10 +49,12 @@ const MIN_ANSWER_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between a started handshake and the next one that the peer requests.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Replaces [`ATTEMPT_TIMEOUT`] while the peer has not answered the first flight. It exceeds [`MIN_ANSWER_INTERVAL`].
+/// Replaces [`ATTEMPT_TIMEOUT`] while the peer has not answered the first flight. It exceeds
+/// [`MIN_ANSWER_INTERVAL`].
 const UNANSWERED_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Maximum number of handshakes that start at once. Each takes a millisecond, and a mesh may have hundreds of peers.
+/// Maximum number of handshakes that start at once. Each takes a millisecond, and a mesh may have hundreds of
+/// peers.
 const MAX_STARTS: usize = 32;
 
 /// A message to send through the mesh, and its receiver.
@@ -56,7 +62,7 @@ pub(super) type MeshMessage = (PeerName, MeshHandshake);
 
 pub(super) struct CompletedHandshake {
     pub(super) unlinked: UnlinkedPeer,
-    pub(super) dialled: bool,
+    pub(super) role: Role,
     /// This peer's offer.
     pub(super) own: MeshOffer,
     pub(super) verified: VerifiedPeer,
@@ -115,10 +121,9 @@ impl MeshHandshakes {
     /// Replaces the list of peers. Returns the own indices of the sessions with removed and restarted peers.
     pub(super) fn set_peers(&mut self, unlinked: Vec<UnlinkedPeer>, now: Instant) -> Vec<u32> {
         let mut before = std::mem::take(&mut self.peers);
-        let identity = |peer: &UnlinkedPeer| (peer.key, peer.distant_uid);
         for unlinked in unlinked {
             let entry = match before.entry(unlinked.name) {
-                Entry::Occupied(old) if identity(&old.get().unlinked) == identity(&unlinked) => {
+                Entry::Occupied(old) if is_same_agent(&old.get().unlinked, &unlinked) => {
                     PeerHandshake { unlinked, ..old.remove() }
                 }
                 Entry::Occupied(_) | Entry::Vacant(_) => self.new_entry(unlinked, now),
@@ -200,8 +205,11 @@ impl MeshHandshakes {
     pub(super) fn drop_untrusted(&mut self, now: Instant) -> Vec<u32> {
         let mut gone = Vec::new();
         for entry in self.peers.values_mut() {
-            let untrusted = entry.session.take_if(|session| !self.trust.is_trusted(&session.certificate));
-            gone.extend(untrusted.map(|session| session.own_index));
+            if let Some(session) =
+                entry.session.take_if(|session| !self.trust.is_trusted(&session.certificate))
+            {
+                gone.push(session.own_index);
+            }
             // With the new secrets, a handshake that failed before may succeed.
             if entry.session.is_none() {
                 entry.restart(now);
@@ -210,18 +218,21 @@ impl MeshHandshakes {
         gone
     }
 
-    /// Repeats the handshake with each peer towards which this node's VXLAN source address has changed, because the handshake
-    /// carries that address. `source` returns the address from which the kernel sends to a given destination.
+    /// Repeats the handshake with each peer towards which this node's VXLAN source address has changed,
+    /// because the handshake carries that address. `source` returns the address from which the kernel sends
+    /// to a given destination.
     pub(super) fn update_sources(&mut self, mut source: impl FnMut(IpAddr) -> Option<IpAddr>, now: Instant) {
         for entry in self.peers.values_mut().filter(|entry| entry.session.is_some()) {
             let addr = entry.unlinked.underlay.and_then(&mut source);
             if addr.is_some() && addr != entry.vxlan_source {
-                (entry.vxlan_source, entry.next_start) = (addr, Some(now));
+                entry.vxlan_source = addr;
+                entry.next_start = Some(now);
             }
         }
     }
 
-    /// Returns the messages that start or request the handshakes that are due. `offer` makes this peer's offer.
+    /// Returns the messages that start or request the handshakes that are due. `offer` makes this peer's
+    /// offer.
     pub(super) fn poll(
         &mut self,
         mut offer: impl FnMut(&UnlinkedPeer) -> MeshOffer,
@@ -238,7 +249,9 @@ impl MeshHandshakes {
             } else {
                 Some(MeshHandshake { attempt: 0, step: HandshakeStep::Request })
             };
-            messages.extend(message.map(|message| (peer, message)));
+            if let Some(message) = message {
+                messages.push((peer, message));
+            }
         }
         messages
     }
@@ -276,8 +289,8 @@ impl MeshHandshakes {
 }
 
 impl PeerHandshake {
-    /// Handles a request for a handshake. The time between attempts keeps growing, because a request does not make
-    /// success more likely.
+    /// Handles a request for a handshake. The time between attempts keeps growing, because a request does not
+    /// make success more likely.
     fn on_request(&mut self, now: Instant) {
         // After a restart, the peer drops flights until the mesh has told it of this node.
         let is_unanswered = self.running.as_ref().is_some_and(|running| running.flights_received == 0);
@@ -333,6 +346,7 @@ impl PeerHandshake {
             return Progress::default();
         }
         running.flights_received += 1;
+
         let peer_offer = running.tls.read_flight(flight);
         // If reading failed, the answer is an alert.
         let answer = self.next_flight().map(|message| (self.unlinked.name, message));
@@ -352,15 +366,23 @@ impl PeerHandshake {
             self.fail(&HandshakeError::other_key());
             return None;
         };
-        (self.next_start, self.backoff, self.last_error) = (None, RETRY_DELAYS, None);
+
+        self.next_start = None;
+        self.backoff = RETRY_DELAYS;
+        self.last_error = None;
         self.vxlan_source = own.vxlan_source;
         Some(CompletedHandshake {
             unlinked: self.unlinked.clone(),
-            dialled: self.is_initiator,
+            role: if self.is_initiator { Role::Initiator } else { Role::Responder },
             own,
             verified,
         })
     }
+}
+
+/// Returns whether the peer has kept its key, and is not known to have restarted.
+fn is_same_agent(old: &UnlinkedPeer, new: &UnlinkedPeer) -> bool {
+    old.key == new.key && old.distant_uid == new.distant_uid
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! Opens sessions with peers without a link, with the keys from [`super::mesh_handshakes`].
 //!
-//! An *index* is the number by which this node identifies a session. An *offer* has one peer's parameters for a session.
+//! An *index* is the number by which this node identifies a session. An *offer* has one peer's parameters for
+//! a session.
 //!
-//! An old session is not closed at once, because its records may still be on their way. It is *retired*: it stays usable, and
-//! expires when it is replaced or idle, or soon after the cluster secret that admitted its peer was withdrawn.
+//! An old session is not closed at once, because its records may still be on their way. It is *retired*: it
+//! stays usable, and expires when it is replaced or idle, or soon after the cluster secret that admitted its
+//! peer was withdrawn.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
@@ -13,7 +15,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::MeshHandshake;
 use weave_router::UnlinkedPeer;
 use weave_sessions::offers::{OfferParams, SessionEnds, SessionInputs};
-use weave_sessions::sessions::Sessions;
+use weave_sessions::sessions::{Sessions, udp_address};
 use weave_sleeve::header::OVERHEAD;
 use weave_sleeve::relay::RELAY_LEN;
 
@@ -36,17 +38,19 @@ impl Driver {
         self.sessions.unlink(index, now);
     }
 
-    /// Handles packets that wait for a session. Reports the traffic, so that the router adds the peer to the unlinked peers.
+    /// Handles packets that wait for a session. Reports the traffic, so that the router adds the peer to the
+    /// unlinked peers.
     pub(super) fn on_demand(&mut self, peer: PeerName) {
         self.emit(DriverEvent::Traffic(vec![peer]));
         self.mesh_handshakes.renew(peer, Instant::now());
     }
 
-    /// Handles a change of the cluster secrets: retires the sessions that a withdrawn one has admitted, and starts new handshakes.
+    /// Handles a change of the cluster secrets: retires the sessions that a withdrawn one has admitted, and
+    /// starts new handshakes.
     pub(super) fn on_secrets(&mut self) {
         let now = Instant::now();
-        // A retired session cannot be checked against the new secrets, because its certificate is no longer known. With an
-        // on-demand peer, traffic could keep it open for ever. So it counts as withdrawn.
+        // A retired session cannot be checked against the new secrets, because its certificate is no longer
+        // known. With an on-demand peer, traffic could keep it open for ever. So it counts as withdrawn.
         self.sessions.withdraw_unlinked(|session| self.table.is_on_demand(session.peer), now);
         for index in self.mesh_handshakes.drop_untrusted(now) {
             self.sessions.withdraw(index, now);
@@ -80,22 +84,24 @@ impl Driver {
     }
 
     fn open_mesh_session(&mut self, completed: &CompletedHandshake, now: Instant) {
-        let CompletedHandshake { unlinked, dialled, own, verified } = completed;
+        let CompletedHandshake { unlinked, role, own, verified } = completed;
         let peer = unlinked.name;
         if let Some(addr) = verified.offer.vxlan_source {
             self.emit(DriverEvent::VxlanSource(peer, addr));
         }
+
         let max_direct = unlinked.underlay.map(|address| self.underlay.max_packet(address));
         let max_packet =
             self.max_relayed_packet(peer, max_direct).max(max_direct.unwrap_or(FALLBACK_MAX_PACKET));
         let Ok(tunnel) = &self.tunnel else { return };
-        let port = verified.offer.records.port;
-        let remote = match unlinked.underlay {
-            Some(address) if port != 0 && !unlinked.awaits_introduction => SocketAddr::new(address, port),
-            // The peer's address is unknown or behind NAT, or it receives nothing over UDP. So only relays can reach it.
-            Some(_) | None => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
+
+        let remote = match (unlinked.underlay, verified.offer.records.udp_port()) {
+            (Some(address), Some(port)) if !unlinked.awaits_introduction => SocketAddr::new(address, port),
+            // The peer's address is unknown or behind NAT, or it receives nothing over UDP. So only relays
+            // can reach it.
+            _ => udp_address(Ipv4Addr::UNSPECIFIED.into(), None),
         };
-        let ends = SessionEnds { peer, remote, dialled: *dialled, own: own.records.index };
+        let ends = SessionEnds { peer, remote, role: *role, own: own.records.index };
         let inputs = SessionInputs {
             params: self.offer_params(tunnel),
             record_len: max_packet as usize + OVERHEAD,
@@ -110,6 +116,7 @@ impl Driver {
                 return;
             }
         };
+
         tracing::debug!(%peer, "session negotiated through the mesh");
         tunnel.engine.open_session(settings, &secret[..], now);
         for older in self.sessions.without_link(peer) {
@@ -117,12 +124,13 @@ impl Driver {
         }
         self.sessions.open(settings, None, now);
         self.mesh_handshakes.on_session_opened(peer, settings.index, verified.certificate.clone());
+
         // The tick sends the peer the first record of the new session.
         self.on_tick();
     }
 
-    /// Returns the largest packet that fits into a relayed record to a peer, by the MTU towards the best relay. Without a
-    /// session to any relay, it assumes the MTU of the direct path, `max_direct`.
+    /// Returns the largest packet that fits into a relayed record to a peer, by the MTU towards the best
+    /// relay. Without a session to any relay, it assumes the MTU of the direct path, `max_direct`.
     pub(super) fn max_relayed_packet(&mut self, peer: PeerName, max_direct: Option<u32>) -> u32 {
         let relays = self.mesh_handshakes.relays(peer).iter();
         let sessions = relays.filter_map(|&relay| self.sessions.session_for(relay));
@@ -131,8 +139,8 @@ impl Driver {
     }
 }
 
-/// Returns a function that makes this peer's offer for a handshake: an unused session index, and the source address of
-/// VXLAN packets.
+/// Returns a function that makes this peer's offer for a handshake: an unused session index, and the source
+/// address of VXLAN packets.
 fn offer_maker(
     params: OfferParams,
     sessions: &Sessions,

@@ -1,8 +1,9 @@
 //! Decides whether packets that use the NIC's offloads reach a peer. It does no I/O.
 //!
-//! A faulty NIC passes ordinary probes, and damages the packets of pods. So a test sends *rounds* of probes: some that need the
-//! offloads, and then a *control* that needs none. Packet loss hits both alike. Only many answered controls, next to a probe that is
-//! never answered, show a fault. The test then turns the offload off, and leaves it off only if that helps.
+//! A faulty NIC passes ordinary probes, and damages the packets of pods. So a test sends *rounds* of probes:
+//! some that need the offloads, and then a *control* that needs none. Packet loss hits both alike. Only many
+//! answered controls, next to a probe that is never answered, show a fault. The test then turns the offload
+//! off, and leaves it off only if that helps.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -11,7 +12,8 @@ use std::time::{Duration, Instant};
 use weave_paths::Method;
 use weave_proto::PeerName;
 
-/// The number of the control within a round. A probe carries its number in the field `len`, in which 0 has another meaning.
+/// The number of the control within a round. A probe carries its number in the field `len`, in which 0 has
+/// another meaning.
 pub(super) const CONTROL: u32 = 1;
 /// The probe whose checksum the NIC computes.
 pub(super) const CHECKSUMMED: Range<u32> = 2..3;
@@ -22,7 +24,8 @@ pub(super) const SEGMENT_LEN: usize = 400;
 
 /// Time between two rounds, and between two tests.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// So many answered controls show a fault. If half of all packets are lost, chance does that in one of 300 million tests.
+/// So many answered controls show a fault. If half of all packets are lost, chance does that in one of 300
+/// million tests.
 const MIN_CONTROLS: u32 = 25;
 /// A test ends without a result if no control is answered for so long.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,7 +103,7 @@ impl OffloadTests {
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        self.running.is_some().then_some(self.next_round)
+        if self.running.is_some() { Some(self.next_round) } else { None }
     }
 
     pub(super) fn retain_peers(&mut self, is_known: impl Fn(PeerName) -> bool) {
@@ -147,6 +150,7 @@ impl OffloadTests {
             test.answered_controls += 1;
             test.last_control = now;
         }
+
         test.unanswered.remove(&number);
         if test.unanswered.is_empty() {
             self.failed.remove(&path);
@@ -159,6 +163,7 @@ impl OffloadTests {
         let Some(mut test) = self.running.take() else { return };
         let path = test.path;
         self.next_round = now + ROUND_INTERVAL;
+
         let has_fault = test.answered_controls >= MIN_CONTROLS;
         if has_fault && test.phase == Phase::AsConfigured && !self.failed.contains(&path) {
             self.actions.push_back((path, OffloadAction::TurnOff));

@@ -1,9 +1,9 @@
 //! Carries out the [tests of offloads](super::offload_test), and reports their results.
 
-use std::fs;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::{fs, io};
 
 use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_node::net::mtu::output_device;
@@ -17,10 +17,10 @@ use weave_state_files::run_dir::NO_UDP_OFFLOAD;
 use super::Driver;
 use super::offload_test::{CHECKSUMMED, CONTROL, OffloadAction, SEGMENT_LEN, SEGMENTED, TestedPath};
 use super::probe_packet::{PROBE_LEN, ProbePacket};
-use super::probes::prober;
 use crate::sleeve::Egress;
 
-/// By so many bytes the control is shorter than the other probes in QUIC. That leaves room for an acknowledgement in its packet.
+/// By so many bytes the control is shorter than the other probes in QUIC. That leaves room for an
+/// acknowledgement in its packet.
 const QUIC_CONTROL_MARGIN: usize = 64;
 
 /// The changes that the tests have caused.
@@ -55,6 +55,7 @@ impl Driver {
                 self.run_udp_action(path, action, fixes);
             }
         }
+
         let failure = self.offload_tests.failed().first().copied();
         if failure != fixes.reported_failure {
             fixes.reported_failure = failure;
@@ -69,23 +70,29 @@ impl Driver {
     }
 
     fn run_vxlan_action(&mut self, peer: PeerName, action: OffloadAction, fixes: &OffloadFixes) {
-        if action == OffloadAction::Revert {
-            return fixes.vxlan.revert();
+        let underlay = self.table.vteps.iter().find(|vtep| vtep.peer == peer).map(|vtep| vtep.underlay);
+        match (action, underlay) {
+            (OffloadAction::SendRound { nonce }, Some(underlay)) => {
+                if let Err(error) = self.send_vxlan_round(peer, underlay, nonce) {
+                    tracing::debug!(%peer, %error, "cannot test the offloads");
+                }
+            }
+            (OffloadAction::TurnOff, Some(underlay)) => {
+                let device = if underlay.is_ipv4() { VXLAN } else { VXLAN6 };
+                fixes.vxlan.turn_off(device, nic_towards(Some(underlay)));
+            }
+            (OffloadAction::Revert, _) => fixes.vxlan.revert(),
+            // The peer has lost its VTEP during the test.
+            (OffloadAction::SendRound { .. } | OffloadAction::TurnOff, None) => {}
         }
-        let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return };
-        let OffloadAction::SendRound { nonce } = action else {
-            let device = if vtep.underlay.is_ipv4() { VXLAN } else { VXLAN6 };
-            return fixes.vxlan.turn_off(device, nic_towards(Some(vtep.underlay)));
-        };
-        let prober = prober(&mut self.probers, vtep.underlay);
-        // A probe that cannot be sent says nothing about the NIC, so its round gets no control.
-        let sent = prober
-            .send_in_tcp(peer, &requests(nonce, CHECKSUMMED))
-            .and_then(|()| prober.send_in_tcp(peer, &requests(nonce, SEGMENTED)))
-            .and_then(|()| prober.send(peer, ProbePacket::request(nonce, CONTROL), SEGMENT_LEN));
-        if let Err(error) = sent {
-            tracing::debug!(%peer, %error, "cannot test the offloads");
-        }
+    }
+
+    /// A probe that cannot be sent says nothing about the NIC, so its round gets no control.
+    fn send_vxlan_round(&mut self, peer: PeerName, underlay: IpAddr, nonce: u64) -> io::Result<()> {
+        let prober = self.probers.towards(underlay);
+        prober.send_in_tcp(peer, &requests(nonce, CHECKSUMMED))?;
+        prober.send_in_tcp(peer, &requests(nonce, SEGMENTED))?;
+        prober.send(peer, ProbePacket::request(nonce, CONTROL), SEGMENT_LEN)
     }
 
     fn run_udp_action(&mut self, path: TestedPath, action: OffloadAction, fixes: &OffloadFixes) {
@@ -122,11 +129,12 @@ impl Driver {
         }
     }
 
-    /// quinn sends consecutive packets of one length as a batch. So each probe is too long to share a packet with another. The
-    /// control goes first and is a little shorter, which keeps it out of the batch.
+    /// quinn sends consecutive packets of one length as a batch. So each probe is too long to share a packet
+    /// with another. The control goes first and is a little shorter, which keeps it out of the batch.
     fn send_quic_round(&self, peer: PeerName, nonce: u64) {
         let Some((session, _)) = self.sessions.session_for(peer) else { return };
         let Some(quic) = self.quic_connection(peer) else { return };
+        // More than half of a packet, with room to spare if the MTU shrinks.
         let len = quic.max_datagram() * 2 / 3;
         let egress = Egress::Quic(quic.clone());
 

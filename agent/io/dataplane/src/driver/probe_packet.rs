@@ -7,10 +7,11 @@
 //!   +-------+-------+---------------+------------------------------+---------------+----------
 //! ```
 //!
-//! A *request* is padded so that it is as long on the underlay as a pod's packet of the given length. The *reply* has
-//! the same nonce and length, and no padding. A *key confirmation* needs no reply: it shows that the sender has the
-//! keys of a new session. In an *urgent* request, byte 2 is 1: packets from the sender's pods to the receiver may be
-//! lost. In a reply, byte 3 is 1 if the sender also answers [probes in TCP](super::tcp_probe).
+//! A *request* is padded so that it is as long on the underlay as a pod's packet of the given length. The
+//! *reply* has the same nonce and length, and no padding. A *key confirmation* needs no reply: it shows that
+//! the sender has the keys of a new session. In an *urgent* request, byte 2 is 1: packets from the sender's
+//! pods to the receiver may be lost. In a reply, byte 3 is 1 if the sender also answers [probes in
+//! TCP](super::tcp_probe).
 
 /// The version of this layout.
 const VERSION: u8 = 1;
@@ -18,11 +19,30 @@ const VERSION: u8 = 1;
 /// Length of a probe packet without padding, in bytes.
 pub(super) const PROBE_LEN: usize = 16;
 
+// Positions of the fields.
+const VERSION_OFFSET: usize = 0;
+const KIND_OFFSET: usize = 1;
+const URGENT_OFFSET: usize = 2;
+const ANSWERS_TCP_OFFSET: usize = 3;
+const NONCE_OFFSET: usize = 4;
+const LEN_OFFSET: usize = 12;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Request = 1,
     Reply = 2,
     KeyConfirmation = 3,
+}
+
+impl Kind {
+    const fn from_number(number: u8) -> Option<Self> {
+        match number {
+            1 => Some(Self::Request),
+            2 => Some(Self::Reply),
+            3 => Some(Self::KeyConfirmation),
+            _ => None,
+        }
+    }
 }
 
 /// A probe packet without its padding.
@@ -49,28 +69,29 @@ impl ProbePacket {
 
     pub(super) fn to_bytes(self) -> [u8; PROBE_LEN] {
         let mut bytes = [0; PROBE_LEN];
-        bytes[0] = VERSION;
-        bytes[1] = self.kind as u8;
-        bytes[2] = self.urgent.into();
-        bytes[3] = self.answers_tcp.into();
-        bytes[4..12].copy_from_slice(&self.nonce.to_be_bytes());
-        bytes[12..].copy_from_slice(&self.len.to_be_bytes());
+        bytes[VERSION_OFFSET] = VERSION;
+        bytes[KIND_OFFSET] = self.kind as u8;
+        bytes[URGENT_OFFSET] = self.urgent.into();
+        bytes[ANSWERS_TCP_OFFSET] = self.answers_tcp.into();
+        bytes[NONCE_OFFSET..LEN_OFFSET].copy_from_slice(&self.nonce.to_be_bytes());
+        bytes[LEN_OFFSET..].copy_from_slice(&self.len.to_be_bytes());
         bytes
     }
 
-    /// Decodes the packet at the start of `bytes`. Returns `None` if it is too short, or its version or kind is
-    /// unknown.
+    /// Decodes the packet at the start of `bytes`. Returns `None` if it is too short, or its version or kind
+    /// is unknown.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let packet: &[u8; PROBE_LEN] = bytes.first_chunk()?;
-        let kind = match (packet[0], packet[1]) {
-            (VERSION, 1) => Kind::Request,
-            (VERSION, 2) => Kind::Reply,
-            (VERSION, 3) => Kind::KeyConfirmation,
-            _ => return None,
-        };
-        let nonce = u64::from_be_bytes(*packet[4..].first_chunk()?);
-        let len = u32::from_be_bytes(*packet[12..].first_chunk()?);
-        Some(Self { kind, urgent: packet[2] == 1, answers_tcp: packet[3] == 1, nonce, len })
+        if packet[VERSION_OFFSET] != VERSION {
+            return None;
+        }
+        Some(Self {
+            kind: Kind::from_number(packet[KIND_OFFSET])?,
+            urgent: packet[URGENT_OFFSET] == 1,
+            answers_tcp: packet[ANSWERS_TCP_OFFSET] == 1,
+            nonce: u64::from_be_bytes(*packet[NONCE_OFFSET..].first_chunk()?),
+            len: u32::from_be_bytes(*packet[LEN_OFFSET..].first_chunk()?),
+        })
     }
 }
 

@@ -1,9 +1,9 @@
 //! Sends probes and key confirmations, answers the probes of peers, and reports replies to the router.
 //!
-//! A *key confirmation* is a record that only shows the peer that this node has the keys of a new session. A session is
-//! *confirmed* once a record has arrived in it. A probe is *urgent* if its sender suspects that its pods' packets are lost.
+//! A *key confirmation* is a record that only shows the peer that this node has the keys of a new session. A
+//! session is *confirmed* once a record has arrived in it. A probe is *urgent* if its sender suspects that
+//! its pods' packets are lost.
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weave_paths::{Method, Path, Probe, ProbeReply, Via};
@@ -13,7 +13,7 @@ use weave_sessions::ports::{Port, PortChoice};
 
 use super::offload_test::TestedPath;
 use super::probe_packet::{Kind, PROBE_LEN, ProbePacket};
-use super::vxlan_prober::{ReceivedProbe, VxlanProber};
+use super::vxlan_prober::ReceivedProbe;
 use super::{Driver, DriverEvent};
 use crate::sleeve::{Egress, RecordSource};
 
@@ -42,6 +42,7 @@ impl Driver {
         if packet.kind != Kind::Reply {
             self.report_contact(peer, from);
         }
+        // Only the smallest probes select the port, because larger ones may exceed the MTU.
         if let RecordSource::Udp(port, _) = from
             && packet.len == 0
         {
@@ -51,16 +52,10 @@ impl Driver {
                 Kind::KeyConfirmation => {}
             });
         }
+
         match packet.kind {
             Kind::Request => {
-                let egress = match from {
-                    RecordSource::Udp(port, _) => Egress::UdpPort(port),
-                    RecordSource::Relay(hop) => Egress::Relay(hop),
-                    RecordSource::Quic(peer) => match self.quic_connection(peer) {
-                        Some(quic) => Egress::Quic(quic.clone()),
-                        None => return,
-                    },
-                };
+                let Some(egress) = self.return_egress(from) else { return };
                 // If the reply cannot be sent, the peer repeats its probe.
                 self.send_in_session(session, &egress, packet.reply(), 0);
                 self.report_if_urgent(peer, packet);
@@ -74,12 +69,28 @@ impl Driver {
             }
             Kind::KeyConfirmation => {}
         }
-        // This is the session's first record. `on_tick` finds it in the engine's counters, and marks the session as confirmed.
-        // Running it now saves the wait for the next tick. Packets also wait for the first record after a silence.
-        let was_silent = self.sessions.get(session).is_some_and(|it| !it.is_live(Instant::now()));
+        self.confirm_if_first_record(peer, session);
+    }
+
+    /// Returns the transport back to where a record came from. `None` if its QUIC connection is gone.
+    fn return_egress(&self, from: RecordSource) -> Option<Egress> {
+        match from {
+            RecordSource::Udp(port, _) => Some(Egress::UdpPort(port)),
+            RecordSource::Relay(hop) => Some(Egress::Relay(hop)),
+            RecordSource::Quic(peer) => self.quic_connection(peer).cloned().map(Egress::Quic),
+        }
+    }
+
+    /// Confirms a session at once if it has received its first record, or the first one after a silence.
+    fn confirm_if_first_record(&mut self, peer: PeerName, session: u32) {
+        // `on_tick` finds the record in the engine's counters, and marks the session as confirmed.
+        // Running it now saves the wait for the next tick. Packets also wait for the first record after a
+        // silence.
+        let was_silent = self.sessions.get(session).is_some_and(|session| !session.is_live(Instant::now()));
         if !self.sessions.is_confirmed(session) || (was_silent && self.table.is_on_demand(peer)) {
             self.on_tick();
-            // The peer may have opened the session only now, and missed all records so far. Its packets wait for one.
+            // The peer may have opened the session only now, and missed all records so far. Its packets wait
+            // for one.
             self.send_key_confirmation(session);
             self.repeat_recent_probes(peer);
         }
@@ -87,7 +98,8 @@ impl Driver {
 
     /// Sends the small probes to a peer again that are so recent that their round trip time stays true.
     fn repeat_recent_probes(&self, peer: PeerName) {
-        let recent = self.pending_probes.values().rev().take_while(|it| it.sent.elapsed() < REPEAT_WINDOW);
+        let recent =
+            self.pending_probes.values().rev().take_while(|pending| pending.sent.elapsed() < REPEAT_WINDOW);
         for &PendingProbe { probe, .. } in recent {
             if probe.peer == peer && probe.packet_len == 0 && probe.path.method.is_encrypted() {
                 let packet = ProbePacket { urgent: probe.urgent, ..ProbePacket::request(probe.nonce, 0) };
@@ -102,7 +114,7 @@ impl Driver {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == from) else { return };
         match packet.kind {
             Kind::Request => {
-                if let Err(error) = prober(&mut self.probers, vtep.underlay).send(from, packet.reply(), 0) {
+                if let Err(error) = self.probers.towards(vtep.underlay).send(from, packet.reply(), 0) {
                     tracing::debug!(peer = %from, %error, "cannot answer a VXLAN probe");
                 }
                 self.report_if_urgent(from, packet);
@@ -130,18 +142,20 @@ impl Driver {
         }
     }
 
-    /// Reports a reply to the router, if it comes from the probed peer and is encrypted if and only if the probe was.
+    /// Reports a reply to the router, if it comes from the probed peer and is encrypted if and only if the
+    /// probe was.
     fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, method: Method) {
         let now = Instant::now();
         let tested = TestedPath { peer, method };
         let Some(&PendingProbe { probe, .. }) = self.pending_probes.get(&packet.nonce) else {
             return self.offload_tests.handle_reply(tested, packet.nonce, packet.len, now);
         };
-        let is_same_way = probe.path.method.is_encrypted() == method.is_encrypted();
-        if probe.peer != peer || probe.packet_len != packet.len || !is_same_way {
+        let has_same_encryption = probe.path.method.is_encrypted() == method.is_encrypted();
+        if probe.peer != peer || probe.packet_len != packet.len || !has_same_encryption {
             return;
         }
         self.pending_probes.remove(&packet.nonce);
+
         let is_testable = match method {
             Method::FastDp => packet.answers_tcp,
             Method::Sleeve => true,
@@ -158,6 +172,7 @@ impl Driver {
                 return;
             }
         }
+
         let reply = ProbeReply { peer, path: probe.path, nonce: packet.nonce, packet_len: packet.len };
         self.emit(DriverEvent::ProbeReply(reply));
     }
@@ -165,13 +180,12 @@ impl Driver {
     pub(super) fn send_probe(&mut self, probe: Probe) {
         let now = Instant::now();
         // Nonces increase, so the first probe is the oldest.
-        while self
-            .pending_probes
-            .first_key_value()
-            .is_some_and(|(_, oldest)| now >= oldest.sent + REPLY_TIMEOUT)
+        while let Some(oldest) = self.pending_probes.first_entry()
+            && now >= oldest.get().sent + REPLY_TIMEOUT
         {
-            self.pending_probes.pop_first();
+            oldest.remove();
         }
+
         let Probe { urgent, nonce, packet_len, .. } = probe;
         let packet = ProbePacket { urgent, ..ProbePacket::request(nonce, packet_len) };
         let len = packet_len.min(u16::MAX.into()) as usize;
@@ -186,14 +200,17 @@ impl Driver {
 
     fn probe_vxlan(&mut self, peer: PeerName, packet: ProbePacket, len: usize) -> bool {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return false };
-        let prober = prober(&mut self.probers, vtep.underlay);
+        let prober = self.probers.towards(vtep.underlay);
         // Routers never fragment IPv6.
         let sent = if len > 0 && vtep.underlay.is_ipv4() {
             prober.send_unfragmented(peer, (vtep.underlay, self.settings.vxlan_port).into(), packet, len)
         } else {
             prober.send(peer, packet, len)
         };
-        sent.inspect_err(|error| tracing::debug!(%peer, %error, "cannot send a VXLAN probe")).is_ok()
+        if let Err(error) = &sent {
+            tracing::debug!(%peer, %error, "cannot send a VXLAN probe");
+        }
+        sent.is_ok()
     }
 
     fn probe_session(&self, probe: Probe, packet: ProbePacket, len: usize) -> bool {
@@ -202,6 +219,7 @@ impl Driver {
         if egress != Egress::Udp || len > 0 {
             return self.send_in_session(index, &egress, packet, len);
         }
+
         let mut ports: &[Port] = &[];
         self.update_port_choice(index, |choice| ports = choice.start_request());
         let mut is_sent = false;
@@ -232,12 +250,16 @@ impl Driver {
     pub(super) fn send_key_confirmation(&self, index: u32) {
         let Some(session) = self.sessions.get(index) else { return };
         let confirmation = ProbePacket { kind: Kind::KeyConfirmation, ..ProbePacket::request(0, 0) };
-        let udp = Port::ALL.map(Egress::UdpPort);
-        let quic = self.quic_connection(session.peer).cloned().map(Egress::Quic);
-        let relays = self.mesh_handshakes.relays(session.peer).iter().copied().map(Egress::Relay);
-        for egress in udp.into_iter().chain(quic).chain(relays) {
-            // If this confirmation is lost, the next one serves as well.
-            self.send_in_session(index, &egress, confirmation, 0);
+
+        // If this confirmation is lost, the next one serves as well.
+        for port in Port::ALL {
+            self.send_in_session(index, &Egress::UdpPort(port), confirmation, 0);
+        }
+        if let Some(quic) = self.quic_connection(session.peer) {
+            self.send_in_session(index, &Egress::Quic(quic.clone()), confirmation, 0);
+        }
+        for &relay in self.mesh_handshakes.relays(session.peer) {
+            self.send_in_session(index, &Egress::Relay(relay), confirmation, 0);
         }
     }
 
@@ -252,10 +274,4 @@ impl Driver {
         let Ok(tunnel) = &self.tunnel else { return false };
         tunnel.engine.probe(index, egress, &packet.to_bytes(), len.max(PROBE_LEN) + egress.overhead())
     }
-}
-
-/// Returns the prober of the VXLAN device for the address family of `underlay`.
-pub(super) fn prober(probers: &mut [VxlanProber; 2], underlay: IpAddr) -> &mut VxlanProber {
-    let [ipv4, ipv6] = probers;
-    if underlay.is_ipv4() { ipv4 } else { ipv6 }
 }

@@ -1,22 +1,21 @@
-//! Publishes the driver's state: peers to the engine, transport events to the router.
+//! Publishes the driver's state, and reports the state of each transport to the router.
 //!
-//! The *engine* (`crate::sleeve`) has the threads that encrypt packets. A *transport* is a method, or relaying. Its event says
-//! whether this node can send to a peer by it, and up to which packet size. Probes then find out whether the packets arrive.
+//! A *transport* is a method, or relaying. Its event says
+//! whether this node can send to a peer by it, and up to which packet size. Probes then find out whether the
+//! packets arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Instant;
 
-use weave_paths::{Method, Path, Transport, TransportEvent};
+use weave_paths::{Method, Transport, TransportEvent};
 use weave_proto::PeerName;
 use weave_proto::peer::{Message, VxlanSource};
 use weave_sleeve::header::OVERHEAD;
 
-use super::probes::prober;
-use super::underlay_mtu::{FALLBACK_MAX_PACKET, SLEEVE_EXTRA_OVERHEAD};
+use super::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
+use super::vxlan_prober::{CREATION_TIMEOUT, DeviceState, LARGE_CREATION_TIMEOUT};
 use super::{Driver, DriverEvent};
-use crate::sleeve::{Egress, NextHop, PeerConfig, SendVia};
 
 const FASTDP: Transport = Transport::Direct(Method::FastDp);
 
@@ -40,7 +39,8 @@ enum TransportDown {
     NoVxlanProbes(String),
 }
 
-/// The last reports about `fastdp`, and their inputs. A report takes time, so it is made again only if its inputs have changed.
+/// The last reports about `fastdp`, and their inputs. A report takes time, so it is made again only if its
+/// inputs have changed.
 #[derive(Default)]
 pub(super) struct ReportedVxlan {
     /// Each peer and its underlay address, sorted.
@@ -48,16 +48,6 @@ pub(super) struct ReportedVxlan {
     ipv4_device: DeviceState,
     ipv6_device: DeviceState,
     events: BTreeMap<PeerName, TransportEvent>,
-}
-
-/// Whether probes can be sent on a VXLAN device.
-#[derive(Default, PartialEq)]
-enum DeviceState {
-    /// No peer needs the device, or it is being created. Nothing is reported.
-    #[default]
-    Unknown,
-    Ready,
-    Failed(String),
 }
 
 impl Driver {
@@ -68,21 +58,27 @@ impl Driver {
 
     /// Sends the engine and the router what has changed.
     pub(super) fn publish_changes(&mut self) {
-        let peers = self.build_engine_peers();
-        if let Ok(tunnel) = &self.tunnel
-            && peers != self.engine_peers
-        {
-            tunnel.engine.set_peers(peers.clone());
-            self.engine_peers = peers;
-        }
+        self.update_engine_peers();
+        self.report_vxlan_sources();
+        self.report_session_peers();
+        self.report_vxlan();
+    }
+
+    /// Sends peers the source address of this node's VXLAN packets, where it has changed.
+    fn report_vxlan_sources(&mut self) {
         for (link, addr) in self.links.new_sources(|to| self.underlay.source(to)) {
             self.emit(DriverEvent::Link(link, Message::VxlanSource(VxlanSource { addr })));
         }
         self.mesh_handshakes.update_sources(|to| self.underlay.source(to), Instant::now());
+    }
+
+    /// Reports the encrypted transports of all peers that have a session or can get one.
+    fn report_session_peers(&mut self) {
         let with_session = self.session_peers();
         for &peer in &with_session {
             self.report_encrypted_transports(peer);
         }
+
         // Peers that are gone are reported once more, and then forgotten.
         let gone = self.reported_transports.extract_if(.., |(peer, _), _| !with_session.contains(peer));
         for ((peer, transport), last) in gone.collect::<Vec<_>>() {
@@ -91,7 +87,6 @@ impl Driver {
                 self.emit(DriverEvent::Transport(event));
             }
         }
-        self.report_vxlan();
     }
 
     /// Reports the state of `fastdp` for the peers whose address, device or MTU may have changed.
@@ -99,10 +94,12 @@ impl Driver {
         let peers: Vec<_> = self.table.vteps.iter().map(|vtep| (vtep.peer, vtep.underlay)).collect();
         let ipv4_device = self.device_state(IpAddr::is_ipv4);
         let ipv6_device = self.device_state(IpAddr::is_ipv6);
+
         let mut last = std::mem::take(&mut self.reported_vxlan);
         for (gone, _) in difference(&last.peers, &peers) {
             last.events.remove(&gone);
         }
+
         let has_new_mtus = self.underlay.take_invalidated();
         let concerns_all = has_new_mtus || ipv4_device != last.ipv4_device || ipv6_device != last.ipv6_device;
         let up_to_date: &[_] = if concerns_all { &[] } else { &last.peers };
@@ -123,62 +120,16 @@ impl Driver {
         self.reported_vxlan = ReportedVxlan { peers, ipv4_device, ipv6_device, events: last.events };
     }
 
-    /// Returns the peers that the engine must know. In a large mesh, most peers have only VXLAN, and are left out.
-    fn build_engine_peers(&mut self) -> Vec<PeerConfig> {
-        let relay_paths: BTreeMap<PeerName, Path> =
-            self.table.relay_routes.iter().map(|route| (route.peer, route.path)).collect();
-        let mut names = self.session_peers();
-        names.extend(
-            self.table.routes.iter().filter(|route| route.path.is_encrypted()).map(|route| route.peer),
-        );
-        names.extend(relay_paths.keys());
-        let now = Instant::now();
-        names.into_iter().map(|name| self.engine_peer(name, relay_paths.get(&name).copied(), now)).collect()
-    }
-
-    /// Returns how the engine sends to a peer: the packets of pods by its route, and the relay frames of others by `relay_path`.
-    fn engine_peer(&mut self, peer: PeerName, relay_path: Option<Path>, now: Instant) -> PeerConfig {
-        let direct_mtu = self.max_direct_packet(peer);
-        let route = self.table.route(peer);
-        let is_on_demand = route.is_some_and(|route| route.is_on_demand);
-        let egress = route.and_then(|route| self.egress(peer, route.path)).unwrap_or(Egress::Udp);
-        let mtu = route.and_then(|route| route.mtu).or(direct_mtu).unwrap_or(FALLBACK_MAX_PACKET);
-        let record_len = mtu as usize + egress.overhead();
-        let send_with = self.sessions.session_for(peer).and_then(|(index, session)| {
-            // Port 0 means that the peer receives nothing over UDP.
-            let can_receive = egress != Egress::Udp || session.remote.port() != 0;
-            // Without `send_with`, the packets to an on-demand peer wait in the engine until it has a live session.
-            let has_keys = !is_on_demand || session.is_live(now);
-            let has_path = route.is_none_or(|route| !route.awaits_path);
-            if can_receive && has_keys && has_path { Some(SendVia { session: index, egress }) } else { None }
-        });
-        let ranges = route.map(|route| Arc::clone(&route.ranges)).unwrap_or_default();
-        let hop = relay_path.and_then(|path| self.next_hop(peer, path));
-        PeerConfig { peer, ranges, send_with, is_on_demand, hop, record_len }
-    }
-
-    /// Returns where relay frames to a peer go next. `None` if the path lacks its session or QUIC connection.
-    fn next_hop(&self, peer: PeerName, path: Path) -> Option<NextHop> {
-        let session = self.sessions.session_for(peer).map(|(index, _)| index);
-        Some(match self.egress(peer, path)? {
-            Egress::Relay(hop) => NextHop::Relay(hop),
-            Egress::Quic(quic) => NextHop::Quic { session: session?, quic },
-            Egress::Udp | Egress::UdpPort(_) => NextHop::Udp { session: session? },
-        })
-    }
-
-    /// Returns the largest packet that fits a record to a peer over UDP. `None` without a session or an address.
-    fn max_direct_packet(&mut self, peer: PeerName) -> Option<u32> {
+    /// Returns the largest packet that fits a record to a peer over UDP. `None` without a session or an
+    /// address.
+    pub(super) fn max_direct_packet(&mut self, peer: PeerName) -> Option<u32> {
         let (_, session) = self.sessions.session_for(peer)?;
-        let address = session.remote.ip();
-        if address.is_unspecified() {
-            return None;
-        }
+        let address = session.address()?;
         Some(self.underlay.max_packet(address))
     }
 
     /// Returns the peers that have a session or can get one.
-    fn session_peers(&self) -> BTreeSet<PeerName> {
+    pub(super) fn session_peers(&self) -> BTreeSet<PeerName> {
         let mut peers = self.links.peers();
         peers.extend(self.sessions.peers());
         peers.extend(self.mesh_handshakes.peers());
@@ -215,7 +166,7 @@ impl Driver {
 
         let max_direct = self.max_direct_packet(peer);
         let max_relayed = self.max_relayed_packet(peer, max_direct);
-        let has_port = self.sessions.session_for(peer).is_some_and(|(_, session)| session.remote.port() != 0);
+        let has_port = self.sessions.session_for(peer).is_some_and(|(_, session)| session.accepts_udp());
         let max_sleeve = match max_direct {
             Some(max_packet) if has_port => Ok(max_packet),
             _ => Err(TransportDown::NoAddress),
@@ -228,11 +179,8 @@ impl Driver {
     fn device_state(&mut self, is_of_family: fn(&IpAddr) -> bool) -> DeviceState {
         let mut underlays = self.table.vteps.iter().map(|vtep| vtep.underlay);
         let Some(underlay) = underlays.find(is_of_family) else { return DeviceState::Unknown };
-        match prober(&mut self.probers, underlay).try_open(self.table.is_large, Instant::now()) {
-            None => DeviceState::Unknown,
-            Some(Ok(())) => DeviceState::Ready,
-            Some(Err(error)) => DeviceState::Failed(error.to_string()),
-        }
+        let timeout = if self.table.is_large { LARGE_CREATION_TIMEOUT } else { CREATION_TIMEOUT };
+        self.probers.towards(underlay).try_open(timeout, Instant::now())
     }
 
     /// Returns the largest packet that the QUIC connection with a peer carries, or why it carries none.
@@ -285,7 +233,7 @@ fn transport_event(
 fn difference<T: Ord + Copy>(one: &[T], other: &[T]) -> impl Iterator<Item = T> {
     let mut other = other.iter().peekable();
     one.iter().copied().filter(move |item| {
-        while other.next_if(|it| *it < item).is_some() {}
+        while other.next_if(|smaller| *smaller < item).is_some() {}
         other.next_if_eq(&item).is_none()
     })
 }

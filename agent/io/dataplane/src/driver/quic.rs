@@ -1,6 +1,7 @@
 //! Opens and closes the connections of the method `quic`, as [`weave_sessions::quic_connector`] decides.
 //!
-//! These connections carry records, and are separate from the links. The forwarding table says which peers need one.
+//! These connections carry records, and are separate from the links. The forwarding table says which peers
+//! need one.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -9,9 +10,9 @@ use tokio::sync::mpsc;
 use weave_os::task::Task;
 use weave_peer::{DataConnectionEvent, DataDialer};
 use weave_proto::PeerName;
-use weave_sessions::quic_connector::QuicAction;
+use weave_sessions::quic_connector::{QuicAction, Urgency};
 
-use super::Driver;
+use super::{Driver, role};
 use crate::sleeve::QuicConnection;
 
 /// Opens QUIC connections for records, and reports them.
@@ -38,7 +39,12 @@ impl Driver {
                     && let Some((quic, task)) = tunnel.engine.attach_quic(peer, connection, protocol)
                 {
                     tracing::info!(%peer, dialled, "QUIC connection for packets is up");
-                    self.quic_connector.opened(peer, dialled, TunnelConnection { quic, _task: task }, now);
+                    self.quic_connector.opened(
+                        peer,
+                        role(dialled),
+                        TunnelConnection { quic, _task: task },
+                        now,
+                    );
                 } else {
                     let reason = "encrypted tunnels are disabled on this node".to_owned();
                     self.quic_connector.failed(peer, reason, now);
@@ -64,8 +70,11 @@ impl Driver {
 
     /// Reads from the forwarding table which peers need a connection.
     pub(super) fn update_wanted_quic(&mut self, now: Instant) {
-        let wanted: BTreeMap<PeerName, bool> =
-            self.table.quic_requests.iter().map(|wanted| (wanted.peer, wanted.immediate)).collect();
+        let mut wanted = BTreeMap::new();
+        for request in &self.table.quic_requests {
+            let urgency = if request.immediate { Urgency::Immediate } else { Urgency::Delayed };
+            wanted.insert(request.peer, urgency);
+        }
         self.quic_connector.set_wanted(&wanted, now);
         self.run_quic_actions(now);
     }
@@ -80,6 +89,7 @@ impl Driver {
             match action {
                 QuicAction::Dial(addr, key) => dialer.open(addr, key),
                 QuicAction::Close(connection, reason) => {
+                    let reason = reason.as_str();
                     tracing::info!(peer = %connection.quic.peer(), reason, "closing QUIC connection for packets");
                     connection.quic.close(reason);
                 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 use weave_proto::local::status::{PeerTraffic, SessionStatus, TunnelStatus};
 
-use crate::sleeve::CountersSnapshot;
+use super::{Driver, DriverEvent, Tunnel};
+use crate::sleeve::{CountersSnapshot, SessionCounts};
 
 /// Time between two reports. Prometheus typically reads the metrics every 15 s.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -23,6 +24,30 @@ pub struct DataplaneStats {
     pub tunnels: TunnelStatus,
     /// The session of each peer.
     pub sessions: BTreeMap<PeerName, SessionStatus>,
+}
+
+impl Driver {
+    /// Reads the counters, and reports them if that is due.
+    pub(super) fn report_stats(&mut self, now: Instant) {
+        let Ok(Tunnel { engine, .. }) = &self.tunnel else { return };
+        if !self.stats_reporter.is_due(now) {
+            return;
+        }
+
+        let mut sessions = BTreeMap::new();
+        for peer in self.sessions.peers() {
+            let Some((session, _)) = self.sessions.session_for(peer) else { continue };
+            let Some(counts) = engine.session_counts(session) else { continue };
+            let SessionCounts { sealed_records, opened_records, sending_epoch, .. } = counts;
+            sessions.insert(peer, SessionStatus { sealed_records, opened_records, rekeys: sending_epoch });
+        }
+
+        let tunnels = tunnel_status(&engine.counters(), &engine.peer_counters());
+        let counted = DataplaneStats { tunnels, sessions };
+        if let Some(report) = self.stats_reporter.next_report(counted, now) {
+            self.emit(DriverEvent::Stats(Box::new(report)));
+        }
+    }
 }
 
 /// Decides when to report.
@@ -56,15 +81,22 @@ impl StatsReporter {
 
 /// Returns the engine's counters by the names in the status document.
 pub fn tunnel_status(count: &CountersSnapshot, peers: &BTreeMap<PeerName, CountersSnapshot>) -> TunnelStatus {
-    // Most peers of a large mesh use only VXLAN.
-    let has_counts = |(_, traffic): &(_, PeerTraffic)| *traffic != PeerTraffic::default();
+    let mut by_peer = BTreeMap::new();
+    for (&peer, count) in peers {
+        let traffic = traffic(count);
+        // Most peers of a large mesh use only VXLAN.
+        if traffic != PeerTraffic::default() {
+            by_peer.insert(peer, traffic);
+        }
+    }
+
     TunnelStatus {
         sent_bytes: count.bytes_sent,
         received_bytes: count.bytes_received,
         opened_records: count.records_opened,
         relayed_frames: count.relayed,
         drops: by_name(drops(count)),
-        peers: peers.iter().map(|(&peer, count)| (peer, traffic(count))).filter(has_counts).collect(),
+        peers: by_peer,
         fallbacks: by_name([
             ("sent one by one", count.unsegmented_batches),
             ("cut for the device", count.device_splits),

@@ -1,7 +1,7 @@
 //! Wraps probes in TCP, so that the kernel and the NIC treat them as the data of a pod.
 //!
-//! Each segment has one probe. The packets belong to no connection. The receiver's kernel drops them before its firewall, because
-//! their MAC address is not that of its device.
+//! Each segment has one probe. The packets belong to no connection. The receiver's kernel drops them before
+//! its firewall, because their MAC address is not that of its device.
 
 use std::io;
 
@@ -22,12 +22,14 @@ const PADDING: u8 = 0xa5;
 /// Offset of the checksum in a TCP header.
 const CHECKSUM_OFFSET: u16 = 16;
 
-/// Returns an IPv4 packet with these probes, and the header that leaves its checksum and its segmentation to the device.
+/// Returns an IPv4 packet with these probes, and the header that leaves its checksum and its segmentation to
+/// the device.
 pub(super) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(VnetHeader, Vec<u8>)> {
     let tcp_len = (TcpHeader::MIN_LEN + probes.len() * SEGMENT_LEN) as u16;
     let mut ip =
         Ipv4Header::new(tcp_len, TTL, IpNumber::TCP, SOURCE, DESTINATION).map_err(io::Error::other)?;
     ip.header_checksum = ip.calc_header_checksum();
+
     let mut tcp = TcpHeader::new(source_port, DISCARD_PORT, 0, u16::MAX);
     tcp.ack = true;
     tcp.psh = true;
@@ -39,6 +41,7 @@ pub(super) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(
         packet.extend(probe);
         packet.extend([PADDING; SEGMENT_LEN - PROBE_LEN]);
     }
+
     let tcp_start = (Ethernet2Header::LEN + Ipv4Header::MIN_LEN) as u16;
     let mut offloads = VnetHeader {
         needs_csum: true,
@@ -60,14 +63,18 @@ pub(super) fn unwrap(offloads: VnetHeader, packet: &[u8]) -> Option<Vec<ProbePac
     if Sum16BitWords::new().add_slice(ip.header().slice()).ones_complement() != 0 {
         return None;
     }
+
     let segment = ip.payload().payload;
-    // An open checksum means that GRO has merged verified segments, or that the packet has never been on a wire.
+    // An open checksum means that GRO has merged verified segments, or that the packet has never been on a
+    // wire.
     if !offloads.needs_csum
         && pseudo_header_sum(segment.len() as u16).add_slice(segment).ones_complement() != 0
     {
         return None;
     }
-    TcpSlice::from_slice(segment).ok()?.payload().chunks_exact(SEGMENT_LEN).map(ProbePacket::parse).collect()
+
+    let tcp = TcpSlice::from_slice(segment).ok()?;
+    tcp.payload().chunks_exact(SEGMENT_LEN).map(ProbePacket::parse).collect()
 }
 
 fn pseudo_header_sum(tcp_len: u16) -> Sum16BitWords {

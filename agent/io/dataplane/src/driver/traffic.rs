@@ -1,12 +1,12 @@
 //! Finds the peers that packets are sent or relayed to. Paths with traffic are probed more often.
 //!
-//! For VXLAN, the kernel reports when each peer's forwarding entry was last used. For encrypted tunnels, the engine
-//! counts the records that it has encrypted. Both ignore probes. The request to the kernel is one system call for all
-//! peers. It runs on a blocking thread, because the kernel may hold its lock for devices. Without traffic, that thread repeats
-//! the request on its own, and wakes no other.
+//! For VXLAN, the kernel reports when each peer's forwarding entry was last used. For encrypted tunnels, the
+//! engine counts the records that it has encrypted. Both ignore probes. The request to the kernel is one
+//! system call for all peers. It runs on a blocking thread, because the kernel may hold its lock for devices.
+//! Without traffic, that thread repeats the request on its own, and wakes no other.
 //!
-//! A relay cannot tell probes from packets, because the frames are encrypted. So relayed frames count as traffic only if there
-//! are more of them than probing alone can cause ([`MAX_PROBE_FRAMES`]).
+//! A relay cannot tell probes from packets, because the frames are encrypted. So relayed frames count as
+//! traffic only if there are more of them than probing alone can cause ([`MAX_PROBE_FRAMES`]).
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -19,13 +19,15 @@ use weave_os::tick::align;
 use weave_proto::PeerName;
 use weave_reporting::notes::{Notes, ProblemKind};
 
+use super::{Driver, DriverEvent};
 use crate::sleeve::SessionCounts;
 
-/// Time between two samples. If an idle path fails, this agent notices it 3 s after the next packet. That is this
-/// interval plus the two seconds after which a path with traffic is down.
+/// Time between two samples. If an idle path fails, this agent notices it 3 s after the next packet. That is
+/// this interval plus the two seconds after which a path with traffic is down.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// With more VXLAN peers, the kernel is asked only at every second sample. Its answer takes about 2 µs per peer.
+/// With more VXLAN peers, the kernel is asked only at every second sample. Its answer takes about 2 µs per
+/// peer.
 const MANY_PEERS: usize = 2000;
 
 /// How much earlier a sample may be taken if the driver is awake anyway.
@@ -34,14 +36,27 @@ const MAX_ADVANCE: Duration = Duration::from_millis(300);
 /// Added to the time span that the kernel is asked about. Its ages are coarse, and the thread may start late.
 const KERNEL_AGE_RESOLUTION: Duration = Duration::from_millis(50);
 
-/// Up to this number per second and peer, relayed frames may all be probes. Two peers whose probes to each other have gone
-/// unanswered send 7 requests and 7 replies each.
+/// Up to this number per second and peer, relayed frames may all be probes. Two peers whose probes to each
+/// other have gone unanswered send 7 requests and 7 replies each.
 const MAX_PROBE_FRAMES: u64 = 30;
 
 /// The thread ends after so many samples without traffic, because the number of peers may have changed.
 const MAX_EMPTY_SAMPLES: u32 = 30;
 
-type KernelSample = Result<(KernelReader, Vec<PeerName>), KernelError>;
+/// The result of a request to the kernel.
+struct KernelSample {
+    /// The next request needs it.
+    reader: KernelReader,
+    /// The peers to which VXLAN packets were sent.
+    sent: Vec<PeerName>,
+}
+
+/// The counters of one session at the time of a sample.
+struct SessionSample {
+    index: u32,
+    peer: PeerName,
+    counts: SessionCounts,
+}
 
 struct KernelReader {
     socket: VxlanUsage,
@@ -59,11 +74,43 @@ pub(super) struct ActivePeers {
     pub(super) relayed: Vec<PeerName>,
 }
 
+impl Driver {
+    /// Takes a sample if one is due, and reports the peers with traffic.
+    pub(super) fn sample_traffic(&mut self, now: Instant) {
+        let engine = self.tunnel.as_ref().ok().map(|tunnel| &tunnel.engine);
+        let sessions = self.sessions.all().filter_map(|(index, peer)| {
+            let counts = engine?.session_counts(index)?;
+            Some(SessionSample { index, peer, counts })
+        });
+        let ActivePeers { mut sent, received, relayed } =
+            self.traffic.sample(sessions, self.table.vteps.len(), now);
+
+        // Both peers must keep a session on demand, even if only one of them sends. A NAT that has forgotten
+        // a flow opens again only for a packet from inside, so a site that only receives must probe, too.
+        for peer in received {
+            if self.table.is_on_demand(peer) || self.table.remote_peers.contains(&peer) {
+                sent.push(peer);
+            }
+        }
+        self.report_traffic(sent);
+        if !relayed.is_empty() {
+            self.emit(DriverEvent::Relayed(relayed));
+        }
+    }
+
+    pub(super) fn report_traffic(&mut self, peers: Vec<PeerName>) {
+        self.offload_tests.handle_traffic(&peers, Instant::now());
+        if !peers.is_empty() {
+            self.emit(DriverEvent::Traffic(peers));
+        }
+    }
+}
+
 /// Takes the samples.
 #[derive(Default)]
 pub(super) struct Traffic {
     last_sample: Option<Instant>,
-    kernel_request: Option<JoinHandle<KernelSample>>,
+    kernel_request: Option<JoinHandle<Result<KernelSample, KernelError>>>,
     /// Dropping this ends the request.
     stop: Option<mpsc::Sender<()>>,
     /// A running request has the reader, and returns it with its result.
@@ -73,12 +120,12 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Takes a sample if one is due, and returns the peers with encrypted or relayed traffic. If there are `vxlan_peers`,
-    /// it also starts a request to the kernel, whose result [`Self::kernel_sample`] returns. That needs a tokio
-    /// runtime.
-    pub(super) fn sample(
+    /// Takes a sample if one is due, and returns the peers with encrypted or relayed traffic. If there are
+    /// `vxlan_peers`, it also starts a request to the kernel, whose result [`Self::kernel_sample`] returns.
+    /// That needs a tokio runtime.
+    fn sample(
         &mut self,
-        sessions: impl Iterator<Item = (u32, PeerName, SessionCounts)>,
+        sessions: impl Iterator<Item = SessionSample>,
         vxlan_peers: usize,
         now: Instant,
     ) -> ActivePeers {
@@ -88,13 +135,15 @@ impl Traffic {
         if self.last_sample.is_some_and(|last_sample| now < last_sample + SAMPLE_INTERVAL - MAX_ADVANCE) {
             return ActivePeers::default();
         }
+
         let span = self.last_sample.map_or(SAMPLE_INTERVAL, |last| now.saturating_duration_since(last));
         self.last_sample = Some(now);
         let before = std::mem::take(&mut self.last_counts);
         let max_probe_frames = MAX_PROBE_FRAMES * u64::try_from(span.as_millis()).unwrap_or(u64::MAX) / 1000;
+
         let mut active = ActivePeers::default();
-        for (session, peer, counts) in sessions {
-            if let Some(before) = before.get(&session) {
+        for SessionSample { index, peer, counts } in sessions {
+            if let Some(before) = before.get(&index) {
                 if before.sealed_records != counts.sealed_records {
                     active.sent.push(peer);
                 } else if before.opened_packets != counts.opened_packets {
@@ -104,7 +153,7 @@ impl Traffic {
                     active.relayed.push(peer);
                 }
             }
-            self.last_counts.insert(session, counts);
+            self.last_counts.insert(index, counts);
         }
         active
     }
@@ -113,7 +162,7 @@ impl Traffic {
         let interval = if vxlan_peers > MANY_PEERS { 2 * SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
         let reader = self.reader.take();
         let (stop, stopped) = mpsc::channel();
-        self.stop.replace(stop);
+        self.stop = Some(stop);
         self.kernel_request = Some(tokio::task::spawn_blocking(move || match reader {
             Some(reader) => reader.wait_for_traffic(interval, &stopped),
             None => KernelReader::open(),
@@ -126,23 +175,35 @@ impl Traffic {
         let result = kernel_request.await;
         self.kernel_request = None;
         let Ok(sample) = result else { return Vec::new() };
-        let warning = |error| format!("a failure of VXLAN is noticed late or not at all: {error}");
-        notes.set(ProblemKind::VxlanTraffic, sample.as_ref().err().map(warning));
-        let Ok((reader, sent)) = sample else { return Vec::new() };
-        self.reader = Some(reader);
-        sent
+
+        match sample {
+            Ok(KernelSample { reader, sent }) => {
+                notes.set(ProblemKind::VxlanTraffic, None);
+                self.reader = Some(reader);
+                sent
+            }
+            Err(error) => {
+                let warning = format!("a failure of VXLAN is noticed late or not at all: {error}");
+                notes.set(ProblemKind::VxlanTraffic, Some(warning));
+                Vec::new()
+            }
+        }
     }
 }
 
 impl KernelReader {
     /// Opens the socket and takes one sample, so that a warning ends even without traffic.
-    fn open() -> KernelSample {
+    fn open() -> Result<KernelSample, KernelError> {
         let mut reader = Self { socket: VxlanUsage::open()?, last_read: Instant::now() };
         let sent = reader.read(SAMPLE_INTERVAL)?;
-        Ok((reader, sent))
+        Ok(KernelSample { reader, sent })
     }
 
-    fn wait_for_traffic(mut self, interval: Duration, stopped: &mpsc::Receiver<()>) -> KernelSample {
+    fn wait_for_traffic(
+        mut self,
+        interval: Duration,
+        stopped: &mpsc::Receiver<()>,
+    ) -> Result<KernelSample, KernelError> {
         for _ in 0..MAX_EMPTY_SAMPLES {
             let pause = align(self.last_read + interval).saturating_duration_since(Instant::now());
             if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
@@ -150,10 +211,10 @@ impl KernelReader {
             }
             let sent = self.read(self.last_read.elapsed())?;
             if !sent.is_empty() {
-                return Ok((self, sent));
+                return Ok(KernelSample { reader: self, sent });
             }
         }
-        Ok((self, Vec::new()))
+        Ok(KernelSample { reader: self, sent: Vec::new() })
     }
 
     /// Returns the peers to which either VXLAN device has sent packets within the last `span`.
@@ -209,7 +270,9 @@ mod tests {
                     },
                 ),
             ];
-            traffic.sample(counts.into_iter(), 0, start + Duration::from_secs(second))
+            let samples =
+                counts.into_iter().map(|(index, peer, counts)| SessionSample { index, peer, counts });
+            traffic.sample(samples, 0, start + Duration::from_secs(second))
         };
         assert_eq!(look(0, 5, 500), ActivePeers::default(), "nothing to compare with");
         assert_eq!(look(1, 5, 500 + MAX_PROBE_FRAMES), ActivePeers::default());

@@ -1,7 +1,7 @@
 //! Starts the engine of the encrypted tunnels (`crate::sleeve`), and receives its events.
 //!
-//! The device `weave-tun` has up to four queues for streams. An additional *express queue* keeps small packets from waiting
-//! behind those streams.
+//! The device `weave-tun` has up to four queues for streams. An additional *express queue* keeps small
+//! packets from waiting behind those streams.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -56,7 +56,8 @@ pub struct Tunnel {
     /// All other events. They are rare and must not be lost.
     changes: mpsc::UnboundedReceiver<Event>,
     pub(super) queues: u8,
-    /// The handle for the BPF program that steers flows to the express queue. `None` if there is no such queue.
+    /// The handle for the BPF program that steers flows to the express queue. `None` if there is no such
+    /// queue.
     pub steering: Option<Steering>,
 }
 

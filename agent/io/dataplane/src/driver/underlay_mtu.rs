@@ -8,16 +8,23 @@ use std::time::Duration;
 
 use weave_kernel::names;
 use weave_node::net::mtu;
+use weave_proto::ipv6::IPV6_MIN_MTU;
 
-/// How many more bytes a record adds to a packet than VXLAN: 60 instead of 50 over IPv4, 80 instead of 70 over IPv6.
+/// How many more bytes a record adds to a packet than VXLAN: 60 instead of 50 over IPv4, 80 instead of 70
+/// over IPv6.
 pub const SLEEVE_EXTRA_OVERHEAD: u32 = 10;
 
-/// Assumed size of the largest packet if the MTU is unknown: the minimum MTU of IPv6, minus the largest overhead.
-pub(super) const FALLBACK_MAX_PACKET: u32 = 1280 - 100;
+/// The most bytes that the tunnel adds to a packet: a relayed record in UDP over IPv6.
+const MAX_OVERHEAD: u32 = 100;
+
+/// Assumed size of the largest packet if the MTU is unknown: the minimum MTU of IPv6, minus the largest
+/// overhead.
+pub(super) const FALLBACK_MAX_PACKET: u32 = IPV6_MIN_MTU - MAX_OVERHEAD;
 
 /// How long the answers of the kernel are used.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// With many addresses, the interval grows to this time per address. The kernel reports a device's new MTU anyway.
+/// With many addresses, the interval grows to this time per address. The kernel reports a device's new MTU
+/// anyway.
 const REFRESH_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(30);
 
 /// Caches MTU and source address by underlay address.
@@ -59,23 +66,29 @@ impl UnderlayMtu {
         self.sources.remove(&to.to_canonical());
     }
 
-    /// Returns the source address of the VXLAN packets that the kernel sends to this address. `None` if there is no route.
+    /// Returns the source address of the VXLAN packets that the kernel sends to this address. `None` if there
+    /// is no route.
     pub(super) fn source(&mut self, to: IpAddr) -> Option<IpAddr> {
         let to = to.to_canonical();
         *self.sources.entry(to).or_insert_with(|| source(self.vxlan_port, to).ok())
     }
 
-    /// Returns the largest packet that fits into a record for this address, by the MTU of this node's devices and routes.
+    /// Returns the largest packet that fits into a record for this address, by the MTU of this node's devices
+    /// and routes.
     pub(super) fn max_packet(&mut self, to: IpAddr) -> u32 {
         let to = to.to_canonical();
-        *self.max_packets.entry(to).or_insert_with(|| {
-            let guess = mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD;
-            if self.lookup.is_none() {
-                self.lookup = mtu::UnderlayLookup::new().ok();
-            }
-            let found = self.lookup.as_ref().and_then(|lookup| lookup.overlay_mtu(to));
-            found.unwrap_or(guess).saturating_sub(SLEEVE_EXTRA_OVERHEAD)
-        })
+        if let Some(&cached) = self.max_packets.get(&to) {
+            return cached;
+        }
+
+        if self.lookup.is_none() {
+            self.lookup = mtu::UnderlayLookup::new().ok();
+        }
+        let found = self.lookup.as_ref().and_then(|lookup| lookup.overlay_mtu(to));
+        let vxlan_mtu = found.unwrap_or(mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD);
+        let max_packet = vxlan_mtu.saturating_sub(SLEEVE_EXTRA_OVERHEAD);
+        self.max_packets.insert(to, max_packet);
+        max_packet
     }
 }
 

@@ -1,23 +1,24 @@
-//! Sends and receives probes over VXLAN. They are Ethernet frames on a packet socket, because the route to a peer may
-//! lead to another device.
+//! Sends and receives probes over VXLAN. They are Ethernet frames on a packet socket, because the route to a
+//! peer may lead to another device.
 //!
-//! A probe has an EtherType that no protocol uses, and the MAC address that leads to a peer's VXLAN device ([`probe_mac`]). So
-//! it is encapsulated like all VXLAN packets to that peer. The peer's agent receives it on its own `weave-vx` and
-//! answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly those. Probes of the NIC's offloads
-//! have the same MAC address, but travel [in TCP](super::tcp_probe).
+//! A probe has an EtherType that no protocol uses, and the MAC address that leads to a peer's VXLAN device
+//! ([`probe_mac`]). So it is encapsulated like all VXLAN packets to that peer. The peer's agent receives it
+//! on its own `weave-vx` and answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly
+//! those. Probes of the NIC's offloads have the same MAC address, but travel [in TCP](super::tcp_probe).
 //!
-//! Probes over VXLAN are not authenticated. However, they can only come from addresses that may send VXLAN packets, and
-//! a reply must contain the nonce of the request. Paths that require encryption are not probed here.
+//! Probes over VXLAN are not authenticated. However, they can only come from addresses that may send VXLAN
+//! packets, and a reply must contain the nonce of the request. Paths that require encryption are not probed
+//! here.
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
 use etherparse::{EtherType, Ethernet2Header};
 use tokio::io::unix::AsyncFd;
-use weave_kernel::names::{Mac, PROBE_ETHERTYPE, VXLAN_ID, probe_mac};
+use weave_kernel::names::{Mac, PROBE_ETHERTYPE, VXLAN, VXLAN_ID, VXLAN6, probe_mac};
 use weave_kernel::sys;
 use weave_proto::PeerName;
 use weave_sleeve::vnet::{VNET_LEN, VnetHeader};
@@ -28,11 +29,44 @@ use super::tcp_probe;
 /// Number of bytes that are read of a frame. All probes in TCP fit, also if GRO has merged them.
 const READ_LEN: usize = 2048;
 
-/// How long the device may be missing before that is an error. `weave_node` creates it when it learns of the first peer, at the
-/// same time as the driver. That takes some hundred milliseconds on a busy node.
-const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Replaces [`CREATION_TIMEOUT`] in a large mesh. After an error, the node would link with all peers, and become still busier.
-const LARGE_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the device may be missing before that is an error. `weave_node` creates it when it learns of the
+/// first peer, at the same time as the driver. That takes some hundred milliseconds on a busy node.
+pub(super) const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Replaces [`CREATION_TIMEOUT`] in a large mesh. After an error, the node would link with all peers, and
+/// become still busier.
+pub(super) const LARGE_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A VXLAN header (RFC 7348): the flag that the VNI is valid, and the VNI, each followed by reserved bits.
+const VXLAN_FLAGS: [u8; 4] = [0x08, 0, 0, 0];
+const VXLAN_VNI: [u8; 4] = (VXLAN_ID << u8::BITS).to_be_bytes();
+
+/// The probers of the two VXLAN devices, by the family of the underlay.
+pub(super) struct VxlanProbers {
+    pub(super) ipv4: VxlanProber,
+    pub(super) ipv6: VxlanProber,
+}
+
+impl VxlanProbers {
+    pub(super) const fn new(own: PeerName) -> Self {
+        Self { ipv4: VxlanProber::new(VXLAN, own), ipv6: VxlanProber::new(VXLAN6, own) }
+    }
+
+    /// Returns the prober of the device that reaches an underlay address.
+    pub(super) const fn towards(&mut self, underlay: IpAddr) -> &mut VxlanProber {
+        if underlay.is_ipv4() { &mut self.ipv4 } else { &mut self.ipv6 }
+    }
+}
+
+/// Whether probes can be sent on a VXLAN device.
+#[derive(Debug, Default, PartialEq)]
+pub(super) enum DeviceState {
+    /// No peer needs the device, or it is being created. Nothing is reported.
+    #[default]
+    Unknown,
+    Ready,
+    /// With the error, for the operator.
+    Failed(String),
+}
 
 /// Sends and receives probes on one VXLAN device.
 pub(super) struct VxlanProber {
@@ -63,14 +97,16 @@ impl VxlanProber {
         Self { device, own, bound: None, needed_since: None, received: VecDeque::new() }
     }
 
-    /// Opens the socket if needed. Returns `None` while the device may still be created. An error at that time would move the
-    /// packets of a new node to an encrypted method, which is slower and works only while the agent runs.
-    pub(super) fn try_open(&mut self, is_mesh_large: bool, now: Instant) -> Option<io::Result<()>> {
-        let timeout = if is_mesh_large { LARGE_CREATION_TIMEOUT } else { CREATION_TIMEOUT };
-        let is_early = now < *self.needed_since.get_or_insert(now) + timeout;
+    /// Opens the socket if needed. A missing device is no failure until it has been needed for
+    /// `creation_timeout`. An early failure would move the packets of a new node to an encrypted method,
+    /// which is slower and works only while the agent runs.
+    pub(super) fn try_open(&mut self, creation_timeout: Duration, now: Instant) -> DeviceState {
+        let needed_since = *self.needed_since.get_or_insert(now);
+        let is_early = now < needed_since + creation_timeout;
         match self.open_socket() {
-            Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => None,
-            result => Some(result),
+            Ok(()) => DeviceState::Ready,
+            Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => DeviceState::Unknown,
+            Err(error) => DeviceState::Failed(error.to_string()),
         }
     }
 
@@ -98,10 +134,11 @@ impl VxlanProber {
         self.send_frame(to, VnetHeader::default(), EtherType(PROBE_ETHERTYPE), &padded(packet, len))
     }
 
-    /// Like [`Self::send`] to an IPv4 `vtep`, but with the flag DF, because a probe that arrives in fragments proves no MTU.
+    /// Like [`Self::send`] to an IPv4 `vtep`, but with the flag DF, because a probe that arrives in fragments
+    /// proves no MTU.
     ///
-    /// The device can set DF only for all packets. Those of pods must still pass until the MTU is known, and IPv6 needs 1280 bytes on
-    /// any path. So this function writes the VXLAN header (RFC 7348) itself.
+    /// The device can set DF only for all packets. Those of pods must still pass until the MTU is known, and
+    /// IPv6 needs 1280 bytes on any path. So this function writes the VXLAN header (RFC 7348) itself.
     pub(super) fn send_unfragmented(
         &self,
         to: PeerName,
@@ -109,15 +146,15 @@ impl VxlanProber {
         packet: ProbePacket,
         len: usize,
     ) -> io::Result<()> {
-        const VXLAN_FLAGS: [u8; 4] = [0x08, 0, 0, 0];
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         if len > sys::device_mtu(socket.as_fd(), self.device)? as usize {
             return Err(rustix::io::Errno::MSGSIZE.into());
         }
         sys::set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
-        let vni = (VXLAN_ID << 8).to_be_bytes();
+
         let header = self.header(to, EtherType(PROBE_ETHERTYPE));
-        socket.send_to(&[&VXLAN_FLAGS[..], &vni, &header, &padded(packet, len)].concat(), vtep)?;
+        let datagram = [&VXLAN_FLAGS[..], &VXLAN_VNI, &header, &padded(packet, len)].concat();
+        socket.send_to(&datagram, vtep)?;
         Ok(())
     }
 
@@ -144,6 +181,7 @@ impl VxlanProber {
             self.open_socket()?;
         }
         let Some(bound) = &self.bound else { return Err(io::ErrorKind::NotConnected.into()) };
+
         let frame = [&offloads.to_bytes()[..], &self.header(to, ether_type), payload].concat();
         let sent = rustix::net::send(bound.socket.get_ref(), &frame, rustix::net::SendFlags::DONTWAIT);
         if let Err(rustix::io::Errno::NXIO | rustix::io::Errno::NETDOWN | rustix::io::Errno::NODEV) = sent {
@@ -181,6 +219,7 @@ impl VxlanProber {
         if Mac(header.destination) != probe_mac(self.own) || from == self.own {
             return None;
         }
+
         let packets = match header.ether_type {
             EtherType(PROBE_ETHERTYPE) => vec![ProbePacket::parse(content)?],
             EtherType::IPV4 => tcp_probe::unwrap(VnetHeader::parse(offloads).ok()?, content)?,
@@ -204,10 +243,14 @@ mod tests {
     fn missing_device_is_an_error_only_after_its_creation_time() {
         let mut prober = VxlanProber::new("weave-missing", PeerName::from_bits([2, 0, 0, 0, 0, 1]));
         let start = Instant::now();
-        assert!(prober.try_open(false, start).is_none());
-        assert!(prober.try_open(false, start + CREATION_TIMEOUT / 2).is_none());
-        assert!(prober.try_open(false, start + CREATION_TIMEOUT).unwrap().is_err());
-        assert!(prober.try_open(true, start + CREATION_TIMEOUT).is_none());
-        assert!(prober.try_open(true, start + LARGE_CREATION_TIMEOUT).unwrap().is_err());
+        let mut state_after = |timeout, elapsed| prober.try_open(timeout, start + elapsed);
+        assert_eq!(state_after(CREATION_TIMEOUT, Duration::ZERO), DeviceState::Unknown);
+        assert_eq!(state_after(CREATION_TIMEOUT, CREATION_TIMEOUT / 2), DeviceState::Unknown);
+        assert!(matches!(state_after(CREATION_TIMEOUT, CREATION_TIMEOUT), DeviceState::Failed(_)));
+        assert_eq!(state_after(LARGE_CREATION_TIMEOUT, CREATION_TIMEOUT), DeviceState::Unknown);
+        assert!(matches!(
+            state_after(LARGE_CREATION_TIMEOUT, LARGE_CREATION_TIMEOUT),
+            DeviceState::Failed(_)
+        ));
     }
 }

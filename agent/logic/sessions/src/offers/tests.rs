@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::*;
+use crate::LinkEnd;
 
 const PEERS: [PeerName; 2] =
     [PeerName::from_bits([2, 0, 0, 0, 0, 7]), PeerName::from_bits([2, 0, 0, 0, 0, 8])];
 const TICK: Duration = Duration::from_millis(50);
-const PARAMS: OfferParams = OfferParams { suites: Suite::offered(true), queues: 1, port: 6785 };
+const PARAMS: OfferParams = OfferParams { suites: Suite::offered(true), queues: 1, port: Some(6785) };
 
 /// One peer. `engine` has the keys of its open sessions, in place of the real engine.
 #[derive(Default)]
@@ -77,8 +78,8 @@ impl World {
 
     fn link_up(&mut self, end: usize, link: LinkId) {
         let End { links, sessions, .. } = &mut self.ends[end];
-        let addr = SocketAddr::from(([192, 0, 2, 1], 6783));
-        links.up(link, PEERS[1 - end], end == 0, addr);
+        let role = if end == 0 { Role::Initiator } else { Role::Responder };
+        links.up(link, key_link(PEERS[1 - end], role));
         links.assign_index(link, sessions, || random_index(&mut self.rng_state), self.now);
         self.up[end].insert(link);
     }
@@ -88,7 +89,8 @@ impl World {
         let withdrawn = self.draw(3) == 0;
         let End { links, sessions, .. } = &mut self.ends[end];
         links.down(link);
-        sessions.link_down(link, withdrawn, self.now);
+        let reason = if withdrawn { LinkEnd::SecretWithdrawn } else { LinkEnd::Closed };
+        sessions.link_down(link, reason, self.now);
     }
 
     fn device_lost(&mut self, end: usize) {
@@ -267,10 +269,14 @@ fn repeated_offer_causes_no_endless_exchange() {
     assert!(world.in_flight.iter().all(VecDeque::is_empty), "the peers still send");
 }
 
+fn key_link(peer: PeerName, role: Role) -> KeyLink {
+    KeyLink { peer, role, address: IpAddr::from([192, 0, 2, 1]), udp_port: Some(6783) }
+}
+
 #[test]
 fn unanswered_offer_is_repeated_at_growing_intervals() {
     let (mut links, sessions, now) = (LinkOffers::default(), Sessions::default(), Instant::now());
-    links.up(LinkId(1), PEERS[0], true, SocketAddr::from(([192, 0, 2, 1], 6783)));
+    links.up(LinkId(1), key_link(PEERS[0], Role::Initiator));
     links.assign_index(LinkId(1), &sessions, || 1, now);
     let mut sent = |from: u64, to: u64| {
         let seconds = (from..to).map(|second| now + Duration::from_secs(second));

@@ -135,7 +135,7 @@ impl World {
         let [one, other] = [0, 1].map(|end| self.ends[end].completed.last().expect("a completed handshake"));
         assert_eq!(one.verified.export(b"x"), other.verified.export(b"x"));
         assert_eq!((&one.own, &other.own), (&other.verified.offer, &one.verified.offer));
-        assert!(one.dialled && !other.dialled);
+        assert_eq!((one.role, other.role), (Role::Initiator, Role::Responder));
         assert_eq!(one.verified.key, self.ends[1].identity.key());
         assert_eq!(other.verified.key, self.ends[0].identity.key());
     }

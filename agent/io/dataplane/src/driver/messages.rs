@@ -1,0 +1,91 @@
+//! The commands that the event loop sends to the driver, and the events that it receives.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
+use weave_proto::peer::{MeshHandshake, Message, SessionOffer};
+use weave_proto::{PeerKey, PeerName};
+use weave_router::UnlinkedPeer;
+use weave_topology::LinkId;
+
+use super::DataplaneStats;
+
+/// A command to the driver.
+#[derive(Debug)]
+pub enum DriverCommand {
+    /// A link with a peer is up.
+    LinkUp {
+        /// The link.
+        link: LinkId,
+        /// Whether this peer dialled the link.
+        dialled: bool,
+        /// The peer's address.
+        addr: SocketAddr,
+        /// Whether the link uses TCP. Its address then receives no UDP.
+        is_tcp: bool,
+        /// The peer at the other end.
+        peer: PeerName,
+        /// The peer's authenticated key.
+        key: PeerKey,
+    },
+    /// A link is down.
+    LinkDown {
+        /// The link.
+        link: LinkId,
+        /// Whether the secret that admitted the peer is no longer valid.
+        withdrawn: bool,
+    },
+    /// A peer has sent an offer for a session with the keys of a link.
+    Offer {
+        /// The link.
+        link: LinkId,
+        /// The sender.
+        peer: PeerName,
+        /// The offer.
+        offer: SessionOffer,
+    },
+    /// Replaces the list of peers without a link. Keys with them are negotiated through the mesh.
+    UnlinkedPeers(Vec<UnlinkedPeer>),
+    /// Closes the sessions with a peer at once, because another key may get its name.
+    CloseSessions(PeerName),
+    /// The data plane of a peer has sent a message through the mesh.
+    Handshake {
+        /// The sender. Not authenticated.
+        from: PeerName,
+        /// A step of the handshake.
+        message: MeshHandshake,
+    },
+    /// Sends a probe.
+    Probe(Probe),
+    /// Replaces the forwarding table.
+    Table(Arc<ForwardingTable>),
+}
+
+/// An event from the driver.
+#[derive(Debug)]
+pub enum DriverEvent {
+    /// A message to send on a link.
+    Link(LinkId, Message),
+    /// A message to send to a peer through the mesh.
+    Handshake(PeerName, MeshHandshake),
+    /// A peer without a link sends its VXLAN packets from this address.
+    VxlanSource(PeerName, IpAddr),
+    /// Authentic records of a peer come from a new address.
+    Roamed(PeerName, IpAddr),
+    /// A transport to a peer is up or down. A transport is what carries records or VXLAN packets to the peer.
+    Transport(TransportEvent),
+    /// A peer has answered a probe.
+    ProbeReply(ProbeReply),
+    /// Pods have recently sent packets to these peers, or received packets from a remote or on-demand peer.
+    Traffic(Vec<PeerName>),
+    /// This peer has sent an urgent probe: packets from its pods to this node may be lost.
+    UrgentProbe(PeerName),
+    /// One of [`ForwardingTable::remote_peers`] has sent a probe or a key confirmation directly, by this
+    /// method.
+    Contact(PeerName, Method),
+    /// This node has recently relayed packets to these peers.
+    Relayed(Vec<PeerName>),
+    /// New statistics.
+    Stats(Box<DataplaneStats>),
+}
