@@ -1,7 +1,8 @@
 //! The addresses that may be dialled, and the result of the last attempt at each.
 //!
-//! `connector.rs` decides which addresses these are and how urgent each is (its *intent*), and starts the attempts. This module
-//! says when each address is due. The *connection limit* is the most links that a peer wants. A peer that has reached it is *full*.
+//! `connector.rs` decides which addresses these are and how urgent each is (its *intent*), and starts the
+//! attempts. This module says when each address is due. The *connection limit* is the most links that a peer
+//! wants. A peer that has reached it is *full*.
 //!
 //! ```text
 //!               due                       link up
@@ -33,15 +34,17 @@ use crate::links::Link;
 use crate::rounds::QUIET_TIME;
 use crate::{DialId, Reason};
 
-/// A link that was up for this time resets the backoff. So an agent that crashes after each start is dialled less often.
+/// A link that was up for this time resets the backoff. So an agent that crashes after each start is dialled
+/// less often.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(20);
-/// The time after which an attempt without a result counts as failed. The caller has shorter timeouts, so this one is
-/// needed only if a result is lost.
+/// The time after which an attempt without a result counts as failed. The caller has shorter timeouts, so
+/// this one is needed only if a result is lost.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay after a peer has refused a link because of its connection limit.
 pub(crate) const FULL_PEER_BACKOFF: Duration = Duration::from_secs(300);
 
-/// Whether to dial an address. The first variant is the most urgent. `Search` and `Spare` occur only in a large mesh.
+/// Whether to dial an address. The first variant is the most urgent. `Search` and `Spare` occur only in a
+/// large mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DialPriority {
     /// The mesh may need this link to stay connected, so the connection limit does not apply.
@@ -52,7 +55,8 @@ pub(crate) enum DialPriority {
     Optional,
     /// Dial only if this peer has too few links.
     Spare,
-    /// Do not dial. There is a link with the peer, or the address is no longer wanted and only awaits an attempt's result.
+    /// Do not dial. There is a link with the peer, or the address is no longer wanted and only awaits an
+    /// attempt's result.
     Unneeded,
 }
 
@@ -104,7 +108,8 @@ impl DialIntent {
 /// The state of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The next attempt is due at `until`. If the other peer was full, a link that the mesh does not need waits for `full_until`.
+    /// The next attempt is due at `until`. If the other peer was full, a link that the mesh does not need
+    /// waits for `full_until`.
     Waiting { until: Instant, full_until: Option<Instant> },
     /// An attempt has no result yet.
     Dialing { dial: DialId, started: Instant },
@@ -148,12 +153,18 @@ impl AddressEntry {
         }
     }
 
+    /// Returns the peer that others have seen at this address, or else the one that it led to last.
+    fn expected_peer(&self) -> Option<PeerName> {
+        self.intent.peer.or(self.peer)
+    }
+
     /// Returns the peer that must be introduced before the next attempt.
     pub(crate) fn awaited_introduction(&self) -> Option<PeerName> {
         if self.intent.needs_introduction && !self.is_introduced { self.intent.peer } else { None }
     }
 
-    /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own address.
+    /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own
+    /// address.
     pub(crate) fn due(&self) -> Option<Instant> {
         let Phase::Waiting { until, full_until } = self.phase else { return None };
         let due = match self.intent.priority {
@@ -161,6 +172,7 @@ impl AddressEntry {
             DialPriority::Optional | DialPriority::Spare => full_until.unwrap_or(until),
             DialPriority::Unneeded => return None,
         };
+
         // The other peer may have traffic, so its introduction interrupts a rest.
         if self.is_introduced {
             return Some(due);
@@ -176,13 +188,15 @@ impl AddressEntry {
     }
 
     fn set_intent(&mut self, intent: DialIntent, now: Instant) {
-        // In a large mesh, a peer closes surplus links with the refusal `Limit`, although it may not be full. A change from
-        // `Spare` to `Optional` means that this peer now needs the link. So it skips the long delay after that refusal.
+        // In a large mesh, a peer closes surplus links with the refusal `Limit`, although it may not be full.
+        // A change from `Spare` to `Optional` means that this peer now needs the link. So it skips the long
+        // delay after that refusal.
         let is_needed_now =
             self.intent.priority == DialPriority::Spare && intent.priority == DialPriority::Optional;
         if is_needed_now && self.is_peer_full() && matches!(self.phase, Phase::Waiting { .. }) {
             self.phase = Phase::waiting(now + intent.delay);
         }
+
         if intent.rest != self.intent.rest {
             self.attempts = Attempts::default();
         }
@@ -194,7 +208,8 @@ impl AddressEntry {
         self.last_error.as_ref().is_some_and(|error| error.refused == Some(RefusalCode::Limit))
     }
 
-    /// Sets the time of the next attempt by the reason of a failure. The module's documentation lists the delays.
+    /// Sets the time of the next attempt by the reason of a failure. The module's documentation lists the
+    /// delays.
     fn fail(&mut self, reason: Reason, rng: &mut impl Rng, now: Instant) {
         use RefusalCode as Code;
         self.phase = match reason.refused {
@@ -242,29 +257,29 @@ impl AddressBook {
     /// Returns the peers at whose address the last attempt has failed.
     pub(crate) fn failed_peers(&self) -> BTreeSet<PeerName> {
         let failed = self.entries.values().filter(|entry| entry.last_error.is_some());
-        failed.filter_map(|entry| entry.intent.peer.or(entry.peer)).collect()
+        failed.filter_map(AddressEntry::expected_peer).collect()
     }
 
     /// Returns whether the last attempt at an address of `peer` has failed without a refusal.
     pub(crate) fn is_silent(&self, peer: PeerName) -> bool {
-        let mut entries =
-            self.entries.values().filter(|entry| entry.intent.peer.or(entry.peer) == Some(peer));
+        let mut entries = self.entries.values().filter(|entry| entry.expected_peer() == Some(peer));
         entries.any(|entry| entry.last_error.as_ref().is_some_and(|error| error.refused.is_none()))
     }
 
     /// Makes the addresses of `peer` due that wait after a failure.
     pub(crate) fn retry_now(&mut self, peer: PeerName, now: Instant) {
-        for entry in self.entries.values_mut().filter(|entry| entry.intent.peer.or(entry.peer) == Some(peer))
-        {
+        for entry in self.entries.values_mut().filter(|entry| entry.expected_peer() == Some(peer)) {
             if let Phase::Waiting { until, .. } = &mut entry.phase {
                 *until = now;
             }
         }
     }
 
-    /// Ends the rest of all addresses, because this peer's own way to the network has changed.
+    /// Ends the rest of all addresses, because this peer's own path to the network has changed.
     pub(crate) fn end_rests(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.attempts = Attempts::default());
+        for entry in self.entries.values_mut() {
+            entry.attempts = Attempts::default();
+        }
     }
 
     /// Returns whether the operator has named this address.
@@ -277,9 +292,10 @@ impl AddressBook {
         self.dials.len()
     }
 
-    /// Returns the times at which the attempts that are younger than `age` reach that age, the earliest first.
+    /// Returns the times at which the attempts that are younger than `age` reach that age, the earliest
+    /// first.
     pub(crate) fn unanswered_until(&self, age: Duration, now: Instant) -> Vec<Instant> {
-        let mut ends: Vec<Instant> = self.attempts().map(|(_, started)| started + age).collect();
+        let mut ends: Vec<Instant> = self.open_dials().map(|(_, started)| started + age).collect();
         ends.retain(|&end| end > now);
         ends.sort_unstable();
         ends
@@ -292,6 +308,7 @@ impl AddressBook {
             unwanted.intent.priority = DialPriority::Unneeded;
             unwanted.intent.is_target = false;
         }
+
         for (&addr, &intent) in intents {
             let entry = self.entries.entry(addr).or_insert_with(|| AddressEntry::new(intent, now));
             entry.set_intent(intent, now);
@@ -316,7 +333,11 @@ impl AddressBook {
         let entry = self.entries.get_mut(&addr)?;
         entry.phase = Phase::Dialing { dial, started: now };
         entry.is_introduced = false;
-        entry.attempts.note(entry.intent.needs_introduction, now);
+        if entry.intent.needs_introduction {
+            entry.attempts.note_introduction_step(now);
+        } else {
+            entry.attempts.note_dial(now);
+        }
         self.dials.insert(dial, addr);
         Some(dial)
     }
@@ -326,25 +347,27 @@ impl AddressBook {
         DialId(self.last_dial)
     }
 
-    /// Notes that an introduction of `peer` has begun or goes on. If it never ends, the next one begins after [`QUIET_TIME`].
+    /// Notes that an introduction of `peer` has begun or goes on. If it never ends, the next one begins after
+    /// [`QUIET_TIME`].
     pub(crate) fn on_introduction_step(&mut self, peer: PeerName, now: Instant) {
         for entry in self.entries.values_mut().filter(|entry| entry.awaited_introduction() == Some(peer)) {
             if let Phase::Waiting { until, .. } = entry.phase {
                 entry.phase = Phase::waiting(until.max(now + QUIET_TIME));
-                entry.attempts.note(true, now);
+                entry.attempts.note_introduction_step(now);
             }
         }
     }
 
-    /// Makes the addresses of `peer` due, because its introduction has ended. Any member can claim that, so it allows only one
-    /// attempt per address within [`QUIET_TIME`].
+    /// Makes the addresses of `peer` due, because its introduction has ended. Any member can claim that, so
+    /// it allows only one attempt per address within [`QUIET_TIME`].
     pub(crate) fn on_introduced(&mut self, peer: PeerName, now: Instant) {
         for entry in self.entries.values_mut().filter(|entry| entry.awaited_introduction() == Some(peer)) {
             if matches!(entry.phase, Phase::Waiting { .. })
                 && entry.last_introduced.is_none_or(|last| last + QUIET_TIME <= now)
             {
                 entry.phase = Phase::waiting(now);
-                (entry.is_introduced, entry.last_introduced) = (true, Some(now));
+                entry.is_introduced = true;
+                entry.last_introduced = Some(now);
             }
         }
     }
@@ -361,7 +384,9 @@ impl AddressBook {
         entry.peer = Some(peer);
         entry.attempts = Attempts::default();
         entry.last_error = None;
-        (entry.is_introduced, entry.last_introduced) = (false, None);
+        entry.is_introduced = false;
+        entry.last_introduced = None;
+
         // If the other peer has dialled at the same time, this peer's attempt still gets its own result.
         let awaits_result =
             matches!(entry.phase, Phase::Dialing { dial, .. } if self.dials.contains_key(&dial));
@@ -383,7 +408,8 @@ impl AddressBook {
         }
     }
 
-    /// Notes that the attempt failed or that the link was refused. Returns whether the reason differs from the last one.
+    /// Notes that the attempt failed or that the link was refused. Returns whether the reason differs from
+    /// the last one.
     pub(crate) fn on_failure(
         &mut self,
         addr: SocketAddr,
@@ -399,16 +425,19 @@ impl AddressBook {
 
     /// Returns the attempts that have timed out.
     pub(crate) fn overdue(&self, now: Instant) -> Vec<DialId> {
-        self.attempts().filter(|&(_, started)| started + DIAL_TIMEOUT <= now).map(|(dial, _)| dial).collect()
+        self.open_dials()
+            .filter(|&(_, started)| started + DIAL_TIMEOUT <= now)
+            .map(|(dial, _)| dial)
+            .collect()
     }
 
     /// Returns when the next attempt times out.
     pub(crate) fn next_overdue(&self) -> Option<Instant> {
-        self.attempts().map(|(_, started)| started + DIAL_TIMEOUT).min()
+        self.open_dials().map(|(_, started)| started + DIAL_TIMEOUT).min()
     }
 
     /// Returns each attempt that its address still waits for, with its start.
-    fn attempts(&self) -> impl Iterator<Item = (DialId, Instant)> {
+    fn open_dials(&self) -> impl Iterator<Item = (DialId, Instant)> {
         self.dials.iter().filter_map(|(&open, addr)| match self.entries.get(addr)?.phase {
             Phase::Dialing { dial, started } if dial == open => Some((dial, started)),
             Phase::Dialing { .. } | Phase::Waiting { .. } | Phase::OwnAddress => None,

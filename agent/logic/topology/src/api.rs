@@ -1,21 +1,20 @@
 //! The inputs and outputs of [`Topology`](crate::Topology).
 
 use std::collections::BTreeSet;
-use std::fmt;
+
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::peer::{
-    AdmissionMessage, Advertisement, EncryptionTerms, Features, Hello, IpamUnicast, MAX_PEERS, MeshHandshake,
-    Message, PodAddress, QueryUnicast, Refusal, RefusalCode, RosterCheck, SessionOffer, Signer, UniverseId,
-    WireVersion,
+    AdmissionMessage, Advertisement, EncryptionTerms, Features, Hello, IpamUnicast, MeshHandshake, Message,
+    PodAddress, QueryUnicast, Refusal, RosterCheck, SessionOffer, Signer, UniverseId, WireVersion,
 };
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
-use crate::Target;
+use crate::notice::Notice;
+use crate::target::Target;
 
 /// Identifies a link. The caller chooses it, and must not use a number twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -102,57 +101,8 @@ pub struct LinkUp {
     pub hello: Hello,
 }
 
-/// Why an attempt failed or a link ended.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reason {
-    /// The text for the operator.
-    pub text: String,
-    /// The other peer's code, if it refused the connection. [`RefusalCode::SecretWithdrawn`] can be from either peer.
-    pub refused: Option<RefusalCode>,
-    /// Whether the two peers have different cluster secrets.
-    pub other_secret: bool,
-    /// Whether the other peer gave up the handshake without an error.
-    pub abandoned: bool,
-    /// `None` unless the connection has ended without a message from the other peer.
-    pub loss: Option<ConnectionLoss>,
-}
-
-/// How a connection has ended without a message from the other peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConnectionLoss {
-    /// No packet has come back to a dial.
-    Unanswered,
-    /// An established connection has received nothing for too long.
-    Silent,
-    /// This peer has closed it without a refusal.
-    ClosedLocally,
-}
-
-impl From<String> for Reason {
-    fn from(text: String) -> Self {
-        Self { text, ..Self::default() }
-    }
-}
-
-impl From<&str> for Reason {
-    fn from(text: &str) -> Self {
-        Self::from(text.to_owned())
-    }
-}
-
-impl From<&Refusal> for Reason {
-    fn from(refusal: &Refusal) -> Self {
-        Self { text: refusal.text.clone(), refused: Some(refusal.code), ..Self::default() }
-    }
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-/// What is stored about a peer. If its agent is down, this keeps the path to its pods, and the address to dial.
+/// What is stored about a peer. If its agent is down, this keeps the path to its pods, and the address to
+/// dial.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names explain the fields")]
 pub struct SavedPeer {
@@ -201,7 +151,8 @@ pub enum Output {
     PersistTargets(Vec<Target>),
     /// Store these peers. Each replaces the stored one of the same name.
     PersistPeers(Vec<SavedPeer>),
-    /// These peers have been unreachable for so long that they are no longer dialled at their last known address.
+    /// These peers have been unreachable for so long that they are no longer dialled at their last known
+    /// address.
     PeersGivenUp(Vec<PeerName>),
     /// The advertisement, link, address, relays or reachability of these peers may have changed.
     PeersChanged(BTreeSet<PeerName>),
@@ -209,7 +160,8 @@ pub enum Output {
     KeyForgotten(PeerName),
     /// A link was added or removed.
     LinksChanged,
-    /// The neighbour on this link has a different state of the address allocator (`ipam`): send it this peer's state.
+    /// The neighbour on this link has a different state of the address allocator (`ipam`): send it this
+    /// peer's state.
     IpamDiffers { link: LinkId },
     /// A message for this peer's allocator has arrived.
     Space(IpamUnicast),
@@ -245,7 +197,8 @@ pub enum Watch {
     /// Test the link once.
     ProbeNow,
     /// Find out whether the other end answers outside of the link. Call
-    /// [`Topology::handle_port_test`](crate::Topology::handle_port_test) with the result, and when it changes.
+    /// [`Topology::handle_port_test`](crate::Topology::handle_port_test) with the result, and when it
+    /// changes.
     TestPort,
 }
 
@@ -268,75 +221,3 @@ pub struct Punch {
     /// The time to live, in hops.
     pub ttl: u8,
 }
-
-/// An event that concerns the operator, with its text for the log.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant explains its fields")]
-pub enum Notice {
-    /// The first link with a peer is up.
-    #[error("link with {peer}({nickname}) at {addr} is up")]
-    LinkUp { peer: PeerName, nickname: Nickname, addr: SocketAddr },
-    /// The last link with a peer is down.
-    #[error("link with {peer}({nickname}) at {addr} is down: {text}")]
-    LinkDown { peer: PeerName, nickname: Nickname, addr: SocketAddr, text: String },
-    #[error("refused the connection with {addr}: {}", .refusal.text)]
-    Refused { addr: SocketAddr, refusal: Refusal },
-    /// A target cannot be reached. Reported once for each new reason.
-    #[error("cannot reach {addr}: {text}; {}", next_attempt(*.retry))]
-    DialFailed { addr: SocketAddr, text: String, retry: Option<Duration> },
-    /// A TCP target cannot be reached. Reported once for each new reason.
-    #[error("cannot reach {target}: {text}")]
-    TcpDialFailed { target: Target, text: String },
-    /// A target's name cannot be resolved. Reported once for each new reason.
-    #[error("cannot look up {target}: {text}")]
-    Unresolved { target: Target, text: String },
-    /// Two keys claim the same name. The one that was known first keeps it.
-    #[error(
-        "peer {nickname} with key {claimed} claims the name {name}, which belongs to key {known}; stop one of \
-         the two, remove its data directory and start it again"
-    )]
-    NameCollision { name: PeerName, known: PeerKey, claimed: PeerKey, nickname: Nickname },
-    #[error(
-        "peer {name} has proved the key {proved}, but a Node lists {listed} for its name; {refused} is refused"
-    )]
-    NodeKey { name: PeerName, proved: PeerKey, listed: PeerKey, refused: PeerKey },
-    /// The text contains the other agent's address, and what to do.
-    #[error("this peer gives out no addresses while another agent has its identity: {0}")]
-    DuplicateIdentity(String),
-    #[error("no other agent has used this peer's identity for a minute; addresses are given out again")]
-    DuplicateIdentityGone,
-    #[error("peer {peer}({nickname}) has been unreachable for a while and is no longer listed")]
-    PeerDeparted { peer: PeerName, nickname: Nickname },
-}
-
-fn next_attempt(retry: Option<Duration>) -> String {
-    match retry {
-        Some(retry) => format!("next attempt in {:.1} s", retry.as_secs_f64()),
-        None => "there will be no other attempt".to_owned(),
-    }
-}
-
-/// Why a message, or a part of it, was ignored. The link stays open, and the valid part of the message is used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each variant explains its fields")]
-pub enum RejectedGossip {
-    #[error("message on a closed link")]
-    NoSuchLink,
-    #[error("peer {from} sent an advertisement of {about} that {what}")]
-    Malformed { from: PeerName, about: PeerName, what: &'static str },
-    #[error(
-        "peer {from} reports more peers than the {MAX_PEERS} that a mesh may have; the excess is ignored"
-    )]
-    Crowded { from: PeerName },
-    #[error("peer {from} announces too many pods per second; the excess is ignored")]
-    TooManyPods { from: PeerName },
-    #[error("peer {from} sent an announcement of pods that {about} has not signed")]
-    ForgedPods { from: PeerName, about: PeerName },
-    #[error("peer {from} sent {what} on an established link")]
-    Unexpected { from: PeerName, what: &'static str },
-}
-
-/// No link leads to this peer, not even through other peers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no link leads to peer {0}, not even through other peers")]
-pub struct Unroutable(pub PeerName);

@@ -6,8 +6,8 @@ use rand::Rng;
 
 /// The first delay. An agent restarts in about this time.
 pub(crate) const MIN_DELAY: Duration = Duration::from_millis(500);
-/// The longest delay. A repaired node is linked within half a minute. A thousand missing ones cost about thirty handshakes
-/// per second.
+/// The longest delay. A repaired node is linked within half a minute. A thousand missing ones cost about
+/// thirty handshakes per second.
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(30);
 const DELAYS: weave_proto::Backoff = weave_proto::Backoff::new(MIN_DELAY, MAX_DELAY);
 /// Each delay varies by up to this fraction. So peers that lost each other together do not all dial together.

@@ -21,13 +21,14 @@ impl ChangeReports {
         self.peers.extend(peers);
     }
 
-    /// Reports a peer's new advertisement with the next snapshot. So a member that sends them all the time does not keep the
-    /// router busy.
+    /// Reports a peer's new advertisement with the next snapshot. So a member that sends them all the time
+    /// does not keep the router busy.
     pub(crate) fn add_advertisement(&mut self, peer: PeerName) {
         self.waiting_for_snapshot.insert(peer);
     }
 
-    /// Reports a peer twice: now because its link has come or gone, and with the new routes, which say whether it is reachable.
+    /// Reports a peer twice: now because its link has come or gone, and with the new routes, which say
+    /// whether it is reachable.
     pub(crate) fn add_link_change(&mut self, peer: PeerName) {
         self.have_links_changed = true;
         self.peers.insert(peer);

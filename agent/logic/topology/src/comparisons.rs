@@ -1,7 +1,7 @@
 //! Decides in which rounds a quiet link may carry a summary.
 //!
-//! Neighbours compare summaries every ten seconds, to find changes that were lost. That is most useful just after a change. While
-//! nothing changes, summaries would be most of the traffic on a quiet link.
+//! Neighbours compare summaries every ten seconds, to find changes that were lost. That is most useful just
+//! after a change. While nothing changes, summaries would be most of the traffic on a quiet link.
 
 /// The number of rounds after a change in which all links take part.
 const ROUNDS_AFTER_CHANGE: u32 = 3;
@@ -18,9 +18,13 @@ pub struct ComparisonPace {
 impl ComparisonPace {
     /// Begins a round in which the state has this hash. Returns whether quiet links take part.
     pub const fn start_round(&mut self, summary: u64) -> bool {
-        self.unchanged_rounds =
-            if summary == self.summary { self.unchanged_rounds.wrapping_add(1) } else { 0 };
-        self.summary = summary;
+        if summary == self.summary {
+            self.unchanged_rounds = self.unchanged_rounds.wrapping_add(1);
+        } else {
+            self.summary = summary;
+            self.unchanged_rounds = 0;
+        }
+
         self.unchanged_rounds < ROUNDS_AFTER_CHANGE
             || self.unchanged_rounds.is_multiple_of(ROUNDS_PER_QUIET_ROUND)
     }

@@ -1,72 +1,65 @@
-//! Selects the addresses to dial.
+//! Decides when to dial which address, and which links to close.
 //!
-//! Addresses have three sources: the operator's targets, the addresses at which other peers see a peer, and the last known
-//! addresses of lost peers. After each change they become a list of [`DialIntent`]s. The [`AddressBook`] keeps the state of
-//! each address.
+//! Addresses have three sources: the operator's targets, the addresses at which other peers see a peer, and
+//! the last known addresses of lost peers. After each change the module `intents` turns them into
+//! [`DialIntent`]s. The [`AddressBook`] keeps the state of each address.
 //!
-//! * **One link per peer.** An address is not dialled while there is a link with the peer that it led to last. So a second
-//!   address of a neighbour is dialled once, found to be a duplicate, and not dialled again until the neighbour is lost.
+//! * **One link per peer.** An address is not dialled while there is a link with the peer that it led to
+//!   last. So a second address of a neighbour is dialled once, found to be a duplicate, and not dialled again
+//!   until the neighbour is lost.
 //! * **Two peers behind one NAT** are seen at one IP address. They dial each other's local address first.
-//! * **A peer behind NAT is introduced first** (`topology/introductions.rs`), and TCP is the last resort ([`TcpTargets`]).
-//! * **One side dials first.** Of two peers that learn of each other, the one with the smaller name dials at once. The other
-//!   one dials after [`SECOND_DIALER_DELAY`], in case the first one cannot.
-//! * **Few attempts at once.** Peers that start together dial a few others each, in random order. Most of the others dial
-//!   them in the meantime.
-//! * **Limits.** Links that keep the mesh connected are always dialled, others only below the connection limit:
-//!   [`link_limit`]. A peer at that limit is *full*. A large mesh has few links: [`sparse`].
+//! * **A peer behind NAT is introduced first** (`topology/introductions.rs`), and TCP is the last resort
+//!   ([`TcpTargets`]).
+//! * **One side dials first.** Of two peers that learn of each other, the one with the smaller name dials at
+//!   once. The other one dials after [`SECOND_DIALER_DELAY`], in case the first one cannot.
+//! * **Few attempts at once.** Peers that start together dial a few others each, in random order. Most of the
+//!   others dial them in the meantime.
+//! * **Limits.** Links that keep the mesh connected are always dialled, others only below the connection
+//!   limit: [`link_limit`]. A peer at that limit is *full*. A large mesh has few links: [`sparse`].
 
-use std::collections::{BTreeMap, BTreeSet};
+mod intents;
+
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
-use weave_proto::peer::{Features, RefusalCode, is_large_mesh};
+use weave_proto::peer::{RefusalCode, is_large_mesh};
 use weave_proto::{PeerName, RateLimit, TokenBucket};
 
+pub(crate) use self::intents::needs_introduction;
 use crate::address_book::{AddressBook, AddressEntry, DialIntent, DialPriority};
 use crate::backoff::Backoff;
-use crate::demand::{LONG_REST, SHORT_REST, UNKNOWN_REST, is_hidden};
 use crate::families::Families;
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
 use crate::rounds::{QUIET_TIME, Rounds};
 use crate::sparse::{self, Sparse};
-use crate::subnets::is_same_family;
 use crate::target_resolver::{LookupError, TargetResolver};
 use crate::tcp_targets::TcpTargets;
-use crate::{Config, DialId, Direction, Notice, Output, Reason, SavedPeer, Target, link_limit};
+use crate::{Config, DialId, Direction, Notice, Output, Reason, Target, link_limit};
 
-/// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many finish long
-/// before the first one times out.
+/// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many
+/// finish long before the first one times out.
 const MAX_DIALING: usize = 32;
-/// How long the peer with the larger name waits for the other one to dial. A connection takes milliseconds if the network
-/// allows it.
+/// How long the peer with the larger name waits for the other one to dial. A connection takes milliseconds if
+/// the network allows it.
 pub(crate) const SECOND_DIALER_DELAY: Duration = Duration::from_secs(2);
-/// The interval between the first attempts at several addresses of one peer. Usually the first address works.
-const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// After a peer was found to be full, optional dials wait this many times longer than after another failure: 5 s to
-/// 5 minutes. Otherwise peers below their limit would dial for ever where most others are full.
+/// After a peer was found to be full, optional dials wait this many times longer than after another failure:
+/// 5 s to 5 minutes. Otherwise peers below their limit would dial for ever where most others are full.
 const FULL_PEER_FACTOR: u32 = 10;
 /// Limits how many introductions begin, so that the limit on their steps lets all of them end.
 const INTRODUCTION_LIMIT: RateLimit = RateLimit { per_second: 2, burst: 32 };
-
-/// An address at which a peer may be reached.
-struct DiscoveredAddress {
-    peer: PeerName,
-    addr: SocketAddr,
-    /// The delay of the first attempt.
-    delay: Duration,
-}
 
 #[derive(Debug)]
 pub(crate) struct Connector {
     me: PeerName,
     pub(crate) resolver: TargetResolver,
     pub(crate) tcp: TcpTargets,
-    /// The targets that are dialled in a large mesh even if they are not in this peer's *sample*: the random subset to which
-    /// `sparse.rs` limits its dials.
+    /// The targets that are dialled in a large mesh even if they are not in this peer's *sample*: the random
+    /// subset to which `sparse.rs` limits its dials.
     exempt: BTreeSet<Target>,
     pub(crate) addresses: AddressBook,
     discovery: bool,
@@ -84,8 +77,8 @@ pub(crate) struct Connector {
     optional_backoff: Backoff,
     optional_after: Instant,
     are_intents_stale: bool,
-    /// Addresses that have failed for a new reason. They are reported when it is known whether the mesh needs the link,
-    /// because the time of the next attempt depends on that.
+    /// Addresses that have failed for a new reason. They are reported when it is known whether the mesh needs
+    /// the link, because the time of the next attempt depends on that.
     unreported: Vec<SocketAddr>,
     /// The peers whose introduction is to begin.
     pub(crate) introductions: BTreeSet<PeerName>,
@@ -132,8 +125,11 @@ impl Connector {
         connector
     }
 
+    /// Returns the operator's targets, those for UDP first.
     pub(crate) fn targets(&self) -> Vec<Target> {
-        self.resolver.targets().into_iter().chain(self.tcp.iter().map(|(target, _)| target.clone())).collect()
+        let mut targets = self.resolver.targets();
+        targets.extend(self.tcp.iter().map(|(target, _)| target.clone()));
+        targets
     }
 
     /// Makes the next [`Self::plan`] compute again which addresses to dial.
@@ -148,6 +144,7 @@ impl Connector {
         if replace {
             self.retain_targets(|target| wanted.contains(target));
         }
+
         for target in wanted {
             if target.is_tcp() {
                 self.tcp.add(target);
@@ -195,10 +192,14 @@ impl Connector {
         self.invalidate();
         self.sparse.on_link(now);
         if link.is_tcp() {
-            dial.into_iter().for_each(|dial| self.tcp.on_link(dial, link.peer(), rng, now));
+            if let Some(dial) = dial {
+                self.tcp.on_link(dial, link.peer(), rng, now);
+            }
             // UDP may have failed only because the other agent was down.
-            return self.addresses.retry_now(link.peer(), now);
+            self.addresses.retry_now(link.peer(), now);
+            return;
         }
+
         let dialled = dial.and_then(|dial| self.addresses.take_dial(dial)).unwrap_or(link.addr);
         self.addresses.on_link(dialled, link.peer(), now);
         self.addresses.on_link(link.addr, link.peer(), now);
@@ -219,7 +220,8 @@ impl Connector {
         self.addresses.on_link_lost(link, reason, rng, now);
     }
 
-    /// Notes that an attempt has failed. Returns a notice for a TCP target. Others come with the next [`Self::plan`].
+    /// Notes that an attempt has failed. Returns a notice for a TCP target. Others come with the next
+    /// [`Self::plan`].
     pub(crate) fn on_dial_failed(
         &mut self,
         dial: DialId,
@@ -235,7 +237,8 @@ impl Connector {
         None
     }
 
-    /// Notes that the peer at this address accepts no link, or does not answer. The next [`Self::plan`] reports it.
+    /// Notes that the peer at this address accepts no link, or does not answer. The next [`Self::plan`]
+    /// reports it.
     pub(crate) fn on_failure(&mut self, addr: SocketAddr, reason: Reason, rng: &mut impl Rng, now: Instant) {
         let is_new_reason = self.delay_next_attempt(addr, reason, rng, now);
         if is_new_reason {
@@ -243,7 +246,8 @@ impl Connector {
         }
     }
 
-    /// Delays the next attempt at an address after a refusal of either peer, or another failure. Returns whether the reason is new.
+    /// Delays the next attempt at an address after a refusal of either peer, or another failure. Returns
+    /// whether the reason is new.
     pub(crate) fn delay_next_attempt(
         &mut self,
         addr: SocketAddr,
@@ -255,10 +259,12 @@ impl Connector {
         if reason.refused == Some(RefusalCode::Limit) {
             self.optional_after = now + self.optional_backoff.next(rng) * FULL_PEER_FACTOR;
         }
-        let intent = self.addresses.entry(addr).map(|entry| entry.intent);
-        // Another address may have led to a link meanwhile.
-        let intent = intent.filter(|intent| intent.priority != DialPriority::Unneeded);
-        if let Some(DialIntent { peer: Some(peer), needs_introduction: true, .. }) = intent {
+
+        // The address is unneeded if another one has led to a link meanwhile.
+        if let Some(entry) = self.addresses.entry(addr)
+            && let DialIntent { peer: Some(peer), needs_introduction: true, priority, .. } = entry.intent
+            && priority != DialPriority::Unneeded
+        {
             self.rounds.on_failure(peer, now);
         }
         self.addresses.on_failure(addr, reason, rng, now)
@@ -266,25 +272,17 @@ impl Connector {
 
     /// Returns the addresses to dial and the names to resolve now.
     pub(crate) fn plan(&mut self, view: MeshView<'_>, rng: &mut impl Rng, now: Instant) -> Vec<Output> {
-        // A lost peer may have moved, so the name that led to it is resolved sooner. Without any link, all names are.
-        let is_alone = view.links.count() == 0;
-        let is_lost = |addr: &SocketAddr| {
-            let peer = self.addresses.peer_at(*addr);
-            peer.is_some_and(|peer| !view.links.has(peer) && view.peers.is_recently_lost(peer))
-        };
-        self.resolver.refresh_lost(|addresses| is_alone || addresses.iter().any(is_lost));
+        self.refresh_names_of_lost_peers(view);
         let mut outputs = self.resolver.on_timeout(rng, now);
         for dial in self.addresses.overdue(now) {
             self.on_dial_failed(dial, Reason::from("the attempt has timed out"), rng, now);
         }
+
         let are_intents_stale = std::mem::take(&mut self.are_intents_stale);
         if are_intents_stale {
-            self.sparse.update(view, self.resolver.addresses().count(), &self.addresses.failed_peers(), now);
-            self.families.retain(|peer| view.peers.is_reachable(peer));
-            self.addresses.set_intents(&self.dial_intents(view), now);
-            self.rounds.retain(|peer| !view.links.has_udp(peer) && view.peers.saved.get(peer).is_some());
-            self.tcp.update(view, &self.resolver, &self.addresses, now);
+            self.update_intents(view, now);
         }
+
         outputs.extend(self.tcp.dial_due(|| self.addresses.new_dial_id(), now));
         for addr in std::mem::take(&mut self.unreported) {
             outputs.extend(self.failure_notice(addr, now));
@@ -295,15 +293,38 @@ impl Connector {
         outputs
     }
 
-    /// Returns when to call [`Self::plan`] if no event comes first.
-    pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        [self.next_dial, self.resolver.next_timeout(), self.tcp.next_timeout(), self.addresses.next_overdue()]
-            .into_iter()
-            .flatten()
-            .min()
+    /// Resolves the names sooner that have led to lost peers, which may have moved. Without any link, that
+    /// applies to all names.
+    fn refresh_names_of_lost_peers(&mut self, view: MeshView<'_>) {
+        let is_alone = view.links.count() == 0;
+        self.resolver.refresh_lost(|addresses| {
+            let mut peers = addresses.iter().filter_map(|&addr| self.addresses.peer_at(addr));
+            is_alone || peers.any(|peer| !view.links.has(peer) && view.peers.is_recently_lost(peer))
+        });
     }
 
-    /// Describes the failure at an address. `None` if it is no target, or if no further link with its peer is needed.
+    /// Computes again which addresses and TCP targets are to be dialled.
+    fn update_intents(&mut self, view: MeshView<'_>, now: Instant) {
+        self.sparse.update(view, self.resolver.addresses().count(), &self.addresses.failed_peers(), now);
+        self.families.retain(|peer| view.peers.is_reachable(peer));
+        self.addresses.set_intents(&self.dial_intents(view), now);
+        self.rounds.retain(|peer| !view.links.has_udp(peer) && view.peers.saved.get(peer).is_some());
+        self.tcp.update(view, &self.resolver, &self.addresses, now);
+    }
+
+    /// Returns when to call [`Self::plan`] if no event comes first.
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        let timers = [
+            self.next_dial,
+            self.resolver.next_timeout(),
+            self.tcp.next_timeout(),
+            self.addresses.next_overdue(),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    /// Describes the failure at an address. `None` if it is no target, or if no further link with its peer is
+    /// needed.
     fn failure_notice(&self, addr: SocketAddr, now: Instant) -> Option<Output> {
         let entry = self.addresses.entry(addr)?;
         let is_needed = !matches!(entry.intent.priority, DialPriority::Spare | DialPriority::Unneeded);
@@ -317,10 +338,16 @@ impl Connector {
 
     /// Returns when an address may be dialled. `None` if it will not be.
     pub(crate) fn dial_time(&self, entry: &AddressEntry) -> Option<Instant> {
-        let due = entry.due()?;
-        let round = entry.awaited_introduction().and_then(|peer| self.rounds.earliest(peer));
-        let due = round.map_or(due, |round| round.max(due));
-        Some(if entry.intent.priority.is_limited() { due.max(self.optional_after) } else { due })
+        let mut due = entry.due()?;
+        if let Some(peer) = entry.awaited_introduction()
+            && let Some(round) = self.rounds.earliest(peer)
+        {
+            due = due.max(round);
+        }
+        if entry.intent.priority.is_limited() {
+            due = due.max(self.optional_after);
+        }
+        Some(due)
     }
 
     /// Returns the addresses that wait to be dialled, the most urgent first.
@@ -340,8 +367,8 @@ impl Connector {
         candidates
     }
 
-    /// Dials the addresses that are due, as far as the limits allow, and sets the timer for the others. `links` is the number
-    /// of this peer's links.
+    /// Dials the addresses that are due, as far as the limits allow, and sets the timer for the others.
+    /// `links` is the number of this peer's links.
     fn dial_due(&mut self, links: usize, now: Instant) -> Vec<Output> {
         let mut outputs = Vec::new();
         let mut free_links = link_limit::allowance(self.limit, links + self.addresses.dialing());
@@ -349,14 +376,17 @@ impl Connector {
         // For each young attempt without a result, the time at which it stops delaying others.
         let mut unanswered = self.addresses.unanswered_until(period, now);
         let mut timers = Vec::new();
+
         for Candidate { priority, addr, due, .. } in self.candidates() {
             let due = self.sparse.postpone(due, priority, links);
             let max_unanswered = sparse::max_unanswered(priority, links);
             let is_at_limit = priority.is_limited() && free_links == 0;
             if is_at_limit || max_unanswered == 0 || self.addresses.dialing() >= MAX_DIALING {
-                // This address waits for the end of an attempt or a link. That event leads here again, so set no timer.
+                // This address waits for the end of an attempt or a link. That event leads here again, so set
+                // no timer.
                 continue;
             }
+
             if due > now {
                 timers.push(due);
             } else if let Some(peer) = self.addresses.entry(addr).and_then(AddressEntry::awaited_introduction)
@@ -371,6 +401,7 @@ impl Connector {
                 outputs.push(Output::Dial { dial, addr });
             }
         }
+
         self.next_dial = timers.into_iter().min();
         outputs
     }
@@ -390,90 +421,6 @@ impl Connector {
         self.discovery && self.limit.is_none_or(|limit| peers <= limit.get())
     }
 
-    /// Computes which addresses may be dialled, and why.
-    fn dial_intents(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, DialIntent> {
-        let linked = view.links.addresses();
-        let mut intents: BTreeMap<_, _> =
-            linked.iter().map(|(&addr, &peer)| (addr, DialIntent::linked(peer))).collect();
-
-        let sampled = self.resolver.addresses().filter(|&addr| self.sparse.may_dial_target(addr));
-        let exempt = self.exempt.iter().flat_map(|target| self.resolver.addresses_of(target));
-        let hidden = self.hidden_peers(view);
-        for (addr, peer) in self.sparse.peers_at(sampled.chain(exempt), view) {
-            let hidden = hidden.get(&addr).copied();
-            let mut priority = self.dial_priority(addr, peer.or(hidden), &linked, view);
-            if priority == DialPriority::Spare && self.needs_hub_at(addr, view) {
-                priority = DialPriority::Optional;
-            }
-            intents.insert(addr, DialIntent { is_target: true, ..DialIntent::new(priority, hidden) });
-        }
-
-        for DiscoveredAddress { peer, addr, delay: address_delay } in self.discovered(view) {
-            let priority = self.dial_priority(addr, Some(peer), &linked, view);
-            // Other peers cannot know that this one has restarted, and its encrypted packets wait for the links.
-            let is_returning = view.links.count() == 0 && !self.sparse.is_large();
-            let dialer_delay =
-                if self.me > peer && !is_returning { SECOND_DIALER_DELAY } else { Duration::ZERO };
-            let delay = address_delay + self.sparse.first_delay(priority, dialer_delay);
-            // An address that is also a target keeps that intent, and only gets the peer.
-            let seen = view.snapshot.addresses(peer).unwrap_or_default();
-            let needs_introduction = view.snapshot.graph().is_reachable(peer)
-                && (needs_introduction(view, peer, addr) || self.families.unseen(peer, seen).contains(&addr));
-            if needs_introduction && self.waits_for_traffic(peer, view) {
-                continue;
-            }
-            let intent = DialIntent { delay, needs_introduction, ..DialIntent::new(priority, None) };
-            intents.entry(addr).or_insert(intent).peer.get_or_insert(peer);
-        }
-
-        let has_hub = view.links.in_use().any(|link| link.is_quiet && self.leads_to_target(link));
-        for (&addr, intent) in &mut intents {
-            intent.rest = self.rest(addr, intent, has_hub, view);
-        }
-        self.plan_second_family(&mut intents, view);
-        intents
-    }
-
-    /// Returns how much a link to `addr` is needed. `expected` is the peer to assume if none is known there.
-    fn dial_priority(
-        &self,
-        addr: SocketAddr,
-        expected: Option<PeerName>,
-        linked: &BTreeMap<SocketAddr, PeerName>,
-        view: MeshView<'_>,
-    ) -> DialPriority {
-        let peer = self.addresses.peer_at(addr).or(expected);
-        if linked.contains_key(&addr) || peer.is_some_and(|peer| view.links.has_udp(peer)) {
-            DialPriority::Unneeded
-        } else if peer.is_some_and(|peer| view.links.has(peer)) {
-            // A link by UDP would replace the one by TCP, so no limit applies.
-            DialPriority::Required
-        } else {
-            self.sparse.priority(peer, view)
-        }
-    }
-
-    /// Changes the intents for the targets in the family that no link with a hub uses (`families.rs`).
-    fn plan_second_family(&self, intents: &mut BTreeMap<SocketAddr, DialIntent>, view: MeshView<'_>) {
-        let hubs: Vec<_> =
-            view.links.in_use().filter(|link| !link.is_tcp() && self.leads_to_target(link)).collect();
-        if !hubs.iter().any(|hub| hub.is_quiet) {
-            return;
-        }
-        let linked = view.links.addresses();
-        for (&addr, intent) in intents.iter_mut().filter(|(_, intent)| intent.is_target) {
-            let peer = self.addresses.peer_at(addr).or(intent.peer);
-            let may_be_hub = peer.is_none_or(|peer| hubs.iter().any(|hub| hub.peer() == peer));
-            if may_be_hub && !hubs.iter().any(|hub| is_same_family(hub.addr, addr)) {
-                intent.is_second_family = true;
-                intent.rest = if self.lacks_busy_link(view) { None } else { Some(SHORT_REST) };
-                if self.families.last_checked.is_none() && !linked.contains_key(&addr) {
-                    intent.priority = DialPriority::Required;
-                }
-            }
-        }
-    }
-
     /// Returns whether pods have traffic with a peer behind an obstacle, and there is no link with it by UDP.
     pub(crate) fn lacks_busy_link(&self, view: MeshView<'_>) -> bool {
         self.sparse.busy.iter().any(|peer| !view.links.has_udp(peer))
@@ -488,107 +435,14 @@ impl Connector {
         }
     }
 
-    /// Returns whether a link leads to a target that the operator has singled out. In Kubernetes, each Node can be a target.
+    /// Returns whether a link leads to a target that the operator has singled out. In Kubernetes, each Node
+    /// can be a target.
     pub(crate) fn is_named_hub(&self, link: &Link) -> bool {
         self.leads_to_target(link) && (link.is_tcp() || !is_large_mesh(self.sparse.targets))
     }
 
-    /// Returns whether a target is a hub, with which this peer needs a link also in a large mesh. One that has enough
-    /// links is not asked again.
-    fn needs_hub_at(&self, addr: SocketAddr, view: MeshView<'_>) -> bool {
-        let has_refused = self.addresses.entry(addr).is_some_and(AddressEntry::is_peer_full);
-        let is_site = self.is_hidden && view.links.in_use().any(|link| link.is_quiet);
-        is_site && !is_large_mesh(self.sparse.targets) && !has_refused
-    }
-
-    /// Returns whether the introduction of a peer waits for traffic, because the mesh is large.
-    fn waits_for_traffic(&self, peer: PeerName, view: MeshView<'_>) -> bool {
-        let is_sparse_site =
-            |saved: &SavedPeer| is_hidden(saved.features) && self.sparse.applies_to(saved.features);
-        view.peers.saved.get(peer).is_some_and(is_sparse_site) && !self.sparse.is_in_demand(peer)
-    }
-
-    /// Returns how long an address rests after its first attempts. `None` if it must not rest.
-    fn rest(
-        &self,
-        addr: SocketAddr,
-        intent: &DialIntent,
-        has_hub: bool,
-        view: MeshView<'_>,
-    ) -> Option<Duration> {
-        let Some(peer) = intent.peer.or_else(|| self.addresses.peer_at(addr)) else {
-            let is_private = matches!(addr, SocketAddr::V4(addr) if addr.ip().is_private());
-            return if self.is_hidden && has_hub && is_private { Some(UNKNOWN_REST) } else { None };
-        };
-        let is_peer_hidden = is_hidden(view.peers.saved.get(peer)?.features);
-        let is_nearby = !(self.is_hidden || is_peer_hidden) || self.own_network.contains(&peer);
-        if is_nearby || self.sparse.is_in_demand(peer) {
-            return None;
-        }
-        if !view.snapshot.graph().is_reachable(peer) {
-            // A site that returns dials the hub. Without a hub, only the dials of both ends open their NATs.
-            return if has_hub && is_peer_hidden && !intent.is_target { Some(SHORT_REST) } else { None };
-        }
-        let is_private = is_peer_hidden && view.peers.local_address(peer) == Some(addr);
-        if intent.is_target && !is_private {
-            // A hub may relay the traffic of any peer.
-            return self.sparse.busy.is_empty().then_some(SHORT_REST);
-        }
-        Some(LONG_REST)
-    }
-
-    /// Returns the peers whose targets may never answer, by the address of such a target. In Kubernetes, the private address of each
-    /// Node is a target, also behind NAT. The UDP address of a peer that is reached by TCP is another case.
-    fn hidden_peers(&self, view: MeshView<'_>) -> BTreeMap<SocketAddr, PeerName> {
-        let is_reachable = |peer: &&SavedPeer| view.snapshot.graph().is_reachable(peer.name);
-        let private =
-            view.peers.saved.expected().filter(|peer| is_hidden(peer.features)).filter(is_reachable);
-        let mut hidden: BTreeMap<_, _> =
-            private.filter_map(|peer| Some((view.peers.local_address(peer.name)?, peer.name))).collect();
-        for (target, state) in self.tcp.iter() {
-            let twins = self.resolver.addresses_at_host_of(target).into_iter();
-            hidden.extend(twins.filter_map(|addr| Some((addr, state.peer?))));
-        }
-        hidden
-    }
-
-    /// Returns the possible addresses of peers without a link by UDP.
-    fn discovered(&self, view: MeshView<'_>) -> Vec<DiscoveredAddress> {
-        let mut found = Vec::new();
-        if !self.discovery {
-            return found;
-        }
-
-        let mut own = view.snapshot.read_addresses(self.me, view.peers);
-        own.extend(self.families.own.iter().flat_map(|addresses| addresses.both()));
-        for saved in view.peers.saved.expected().filter(|peer| self.wants_udp_link(peer, view)) {
-            let name = saved.name;
-            let seen = view.snapshot.addresses(name).unwrap_or_default();
-            let unseen = self.families.unseen(name, seen);
-            let is_behind_same_nat =
-                seen.iter().chain(&unseen).any(|addr| own.iter().any(|own| own.ip() == addr.ip()));
-            let local = if is_behind_same_nat { view.peers.local_address(name) } else { None };
-            for (&addr, position) in local.iter().chain(seen).chain(&unseen).zip(0..) {
-                found.push(DiscoveredAddress { peer: name, addr, delay: ADDRESS_INTERVAL * position });
-            }
-        }
-
-        for peer in view.peers.saved.lost().filter(|peer| self.wants_udp_link(peer, view)) {
-            for addr in view.peers.saved.search_addresses(peer) {
-                found.push(DiscoveredAddress { peer: peer.name, addr, delay: Duration::ZERO });
-            }
-        }
-        found
-    }
-
-    /// Returns whether `peer` has no link by UDP, and may be dialled for one.
-    fn wants_udp_link(&self, peer: &SavedPeer, view: MeshView<'_>) -> bool {
-        peer.name != self.me
-            && !view.links.has_udp(peer.name)
-            && (view.links.has(peer.name) || self.sparse.may_dial(peer.name, peer.features))
-    }
-
-    /// Returns the peers whose links to close, because there are too many. Spare links of a large mesh are closed first.
+    /// Returns the peers whose links to close, because there are too many. Spare links of a large mesh are
+    /// closed first.
     pub(crate) fn links_to_close(&self, view: MeshView<'_>, now: Instant) -> Vec<PeerName> {
         let spare = self.sparse.links_to_close(view, self.salt, now);
         match self.limit {
@@ -602,7 +456,8 @@ impl Connector {
 
     /// Returns whether [`Self::links_to_close`] may return a peer.
     pub(crate) fn is_above_limit(&self, links: usize) -> bool {
-        [self.limit, self.sparse.limit(0)].into_iter().flatten().any(|limit| links > limit.get())
+        self.limit.is_some_and(|limit| links > limit.get())
+            || self.sparse.limit(0).is_some_and(|limit| links > limit.get())
     }
 
     /// Returns whether to refuse an inbound link because of the number of links.
@@ -612,20 +467,8 @@ impl Connector {
         }
         let links = view.links.count();
         let is_at_limit = self.limit.is_some_and(|limit| links >= limit.get());
-        // Even a needed link is refused if the advertisement has no room for it, because the mesh would not know of it.
+        // Even a needed link is refused if the advertisement has no room for it, because the mesh would not
+        // know of it.
         links >= MAX_ADVERTISED_LINKS || (is_at_limit && !link_limit::is_needed(self.me, peer, view.snapshot))
     }
-}
-
-/// Returns whether packets to a reachable peer at `addr` must wait for an introduction (`topology/introductions.rs`). That is
-/// so if the peer has a firewall, or sends from another address. An introduction is harmless if
-/// the cause is no NAT, but a second address.
-pub(crate) fn needs_introduction(view: MeshView<'_>, peer: PeerName, addr: SocketAddr) -> bool {
-    // An introduction does not help with a peer that this one has dialled. If the link uses UDP, the NAT is open already. If it
-    // uses TCP, that peer knows no UDP address of this one for which it could open its NAT.
-    let is_dialled = view.links.to(peer).is_some_and(|link| link.direction == Direction::Outbound);
-    let is_translated = view.peers.local_address(peer).is_some_and(|local| local != addr);
-    let has_firewall =
-        view.peers.saved.get(peer).is_some_and(|saved| saved.features.has(Features::BEHIND_FIREWALL));
-    (has_firewall || (addr.is_ipv4() && is_translated)) && !is_dialled
 }

@@ -1,7 +1,7 @@
-//! Lets the dials across NAT and TCP follow the traffic of pods.
+//! Limits dials across NAT and TCP to the peers with which pods have traffic.
 //!
-//! Many such dials can never succeed, and each costs several kilobytes. So an address *rests* after a few attempts, unless its peer
-//! is *busy*: pods have recently sent packets to it.
+//! Many such dials can never succeed, and each costs several kilobytes. So an address *rests* (is not
+//! dialled) after a few attempts, unless its peer is *busy*: pods have recently sent packets to it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,7 +13,8 @@ use weave_proto::peer::Features;
 pub(crate) const BUSY_PERIOD: Duration = Duration::from_secs(120);
 /// The rest of a hub's address, and of a lost peer's.
 pub(crate) const SHORT_REST: Duration = Duration::from_secs(600);
-/// The rest of a private address at which a site has never found a peer, such as that of a Kubernetes Node that is switched off.
+/// The rest of a private address at which a site has never found a peer, such as that of a Kubernetes Node
+/// that is switched off.
 pub(crate) const UNKNOWN_REST: Duration = Duration::from_secs(300);
 /// The rest of all other addresses. Introductions of 32 peers then cost about 2 MB a day.
 pub(crate) const LONG_REST: Duration = Duration::from_secs(6 * 3600);
@@ -67,10 +68,16 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// Notes a dial, or a step of an introduction.
-    pub(crate) fn note(&mut self, needs_introduction: bool, now: Instant) {
-        if !needs_introduction || self.last.is_none_or(|last| last + INTRODUCTION_TIME <= now) {
-            (self.count, self.last) = (self.count.saturating_add(1), Some(now));
+    /// Counts a dial that needs no introduction.
+    pub(crate) const fn note_dial(&mut self, now: Instant) {
+        self.count = self.count.saturating_add(1);
+        self.last = Some(now);
+    }
+
+    /// Counts a step of an introduction, or the dial after it. Together they are one attempt.
+    pub(crate) fn note_introduction_step(&mut self, now: Instant) {
+        if self.last.is_none_or(|last| last + INTRODUCTION_TIME <= now) {
+            self.note_dial(now);
         }
     }
 

@@ -1,12 +1,13 @@
 //! Selects the advertisements and digests to send on each link.
 //!
 //! * **Publish.** A new version of this peer's advertisement is sent to all neighbours at once.
-//! * **Announce.** When another peer's new advertisement arrives, this peer sends its neighbours only the version, as *news*. A
-//!   peer requests the advertisement from the first neighbour that announces it, and so receives it once. Neighbours of the
-//!   advertisement's author or sender get no news, because those two inform them. So a full mesh needs no news at all.
-//! * **Compare.** On each new link, a peer sends a [`Digest`] of the versions that it has. The receiver sends its newer
-//!   advertisements and requests the older ones. So one exchange makes both peers equal. At intervals, a [`Summary`], which is a
-//!   hash of the digest, checks that they still are.
+//! * **Announce.** When another peer's new advertisement arrives, this peer sends its neighbours only the
+//!   version, as *news*. A peer requests the advertisement from the first neighbour that announces it, and so
+//!   receives it once. Neighbours of the advertisement's author or sender get no news, because those two
+//!   inform them. So a full mesh needs no news at all.
+//! * **Compare.** On each new link, a peer sends a [`Digest`] of the versions that it has. The receiver sends
+//!   its newer advertisements and requests the older ones. So one exchange makes both peers equal. At
+//!   intervals, a [`Summary`], which is a hash of the digest, checks that they still are.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +25,9 @@ use crate::{LinkId, Output};
 /// The interval between two rounds of digests. Links are reliable, so advertisements are rarely lost.
 pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Once in this many rounds, one neighbour gets a whole digest. A summary adds up hashes that are almost linear in the version,
-/// so the differences of two advertisements can cancel out. The hash cannot be improved, because it is part of the wire format.
+/// Once in this many rounds, one neighbour gets a whole digest. A summary adds up hashes that are almost
+/// linear in the version, so the differences of two advertisements can cancel out. The hash cannot be
+/// improved, because it is part of the wire format.
 const ROUNDS_PER_DIGEST: u32 = 60;
 
 /// The minimum interval between two announcements. While many peers join, one message announces many of them.
@@ -36,8 +38,8 @@ const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a requested advertisement may take. Then the next neighbour that announces it is asked, too.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns how many neighbours get a summary in each round. It grows with the logarithm of their number. So a difference is
-/// found within a few rounds in a mesh of any size.
+/// Returns how many neighbours get a summary in each round. It grows with the logarithm of their number. So a
+/// difference is found within a few rounds in a mesh of any size.
 pub(crate) const fn fan_out(neighbours: usize) -> usize {
     if neighbours == 0 { 0 } else { 1 + neighbours.ilog2() as usize / 2 }
 }
@@ -51,8 +53,8 @@ pub(crate) struct Difference {
     pub(crate) offered: Vec<PeerName>,
 }
 
-/// Compares a digest with the advertisements that this peer offers to others (`ours`). `find` also finds those that it no
-/// longer offers.
+/// Compares a digest with the advertisements that this peer offers to others (`ours`). `find` also finds
+/// those that it no longer offers.
 pub(crate) fn compare<'a>(
     theirs: &[VersionStamp],
     ours: impl Iterator<Item = &'a Advertisement>,
@@ -66,6 +68,7 @@ pub(crate) fn compare<'a>(
             Some(Ordering::Less) => difference.offered.push(stamp.name),
         }
     }
+
     let listed: BTreeSet<PeerName> = theirs.iter().map(|stamp| stamp.name).collect();
     difference.offered.extend(ours.map(|own| own.name).filter(|name| !listed.contains(name)));
     difference
@@ -97,12 +100,17 @@ struct Request {
 /// The advertisements and digests that wait to be sent.
 #[derive(Debug)]
 pub(crate) struct Gossip {
-    /// This field and the next four hold what to send on each link. `wanted` are the advertisements to request there.
+    /// The peers whose advertisements to send on each link.
     advertisements: BTreeMap<LinkId, BTreeSet<PeerName>>,
+    /// The peers whose versions to announce on each link.
     news: BTreeMap<LinkId, BTreeSet<PeerName>>,
+    /// The peers whose advertisements to request on each link.
     wanted: BTreeMap<LinkId, Vec<PeerName>>,
+    /// The links on which to send a digest.
     digests: BTreeSet<LinkId>,
+    /// The links on which to send a summary.
     summaries: BTreeSet<LinkId>,
+    /// The requests that have no response yet.
     requests: BTreeMap<PeerName, Request>,
     is_mesh_large: bool,
     next_news: Instant,
@@ -146,13 +154,15 @@ impl Gossip {
             }
             return;
         }
+
         self.wanted.entry(link).or_default().push(version.name);
         if self.requests.len() < MAX_REPORTED {
             self.requests.insert(version.name, Request { version, at: now, announcers: vec![link] });
         }
     }
 
-    /// Ends the request for an advertisement that has arrived. Returns the links whose neighbours have announced it.
+    /// Ends the request for an advertisement that has arrived. Returns the links whose neighbours have
+    /// announced it.
     pub(crate) fn end_request(&mut self, version: VersionStamp) -> Vec<LinkId> {
         match self.requests.remove(&version.name) {
             Some(request) if request.version == version => request.announcers,
@@ -179,8 +189,8 @@ impl Gossip {
         }
     }
 
-    /// Notes that the advertisement of `name` will not arrive on `link`. If it was requested there, requests it from the next
-    /// neighbour that has announced it.
+    /// Notes that the advertisement of `name` will not arrive on `link`. If it was requested there, requests
+    /// it from the next neighbour that has announced it.
     pub(crate) fn ask_next_announcer(&mut self, name: PeerName, link: LinkId) {
         let Some(Request { announcers, .. }) = self.requests.get_mut(&name) else { return };
         let was_asked = announcers.first() == Some(&link);
@@ -188,7 +198,9 @@ impl Gossip {
         match announcers.first() {
             Some(&next) if was_asked => self.wanted.entry(next).or_default().push(name),
             Some(_) => {}
-            None => drop(self.requests.remove(&name)),
+            None => {
+                self.requests.remove(&name);
+            }
         }
     }
 
@@ -205,7 +217,8 @@ impl Gossip {
         self.next_round
     }
 
-    /// Queues summaries for some of the links in use, and digests for all `pending` ones, whose other end has sent nothing yet.
+    /// Queues summaries for some of the links in use, and digests for all `pending` ones, whose other end has
+    /// sent nothing yet.
     pub(crate) fn start_round(
         &mut self,
         in_use: &[LinkId],
@@ -215,9 +228,13 @@ impl Gossip {
     ) {
         self.next_round = now + with_jitter(DIGEST_INTERVAL, rng);
         self.requests.retain(|_, request| now < request.at + REQUEST_TIMEOUT);
+
         self.summaries.extend(in_use.iter().copied().choose_multiple(rng, fan_out(in_use.len())));
         self.digests.extend(pending);
-        self.rounds += u32::from(!in_use.is_empty());
+
+        if !in_use.is_empty() {
+            self.rounds += 1;
+        }
         if self.rounds.is_multiple_of(ROUNDS_PER_DIGEST) {
             self.digests.extend(in_use.iter().choose(rng));
         }
@@ -240,13 +257,16 @@ impl Gossip {
         for (link, names) in std::mem::take(&mut self.wanted) {
             outputs.push(Output::Send { link, message: Message::AdvertisementRequest(names) });
         }
+
         if self.news_due().is_some_and(|at| at <= now) {
-            self.next_news = now + if self.is_mesh_large { LARGE_NEWS_INTERVAL } else { NEWS_INTERVAL };
+            let interval = if self.is_mesh_large { LARGE_NEWS_INTERVAL } else { NEWS_INTERVAL };
+            self.next_news = now + interval;
             for (link, names) in std::mem::take(&mut self.news) {
                 let versions = names.into_iter().filter_map(&find).map(Advertisement::stamp).collect();
                 outputs.push(Output::Send { link, message: Message::News(versions) });
             }
         }
+
         for link in std::mem::take(&mut self.digests) {
             outputs.push(Output::Send { link, message: Message::Digest(digest()) });
         }

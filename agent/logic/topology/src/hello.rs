@@ -1,11 +1,12 @@
 //! Checks whether two peers may have a link.
 //!
-//! A *hello* is the message with which each end of a new connection states its name, wire versions and address range.
-//! Both ends check the same two hellos, and each closes the connection on its own. So [`check_hellos`] is symmetric: both
-//! ends get the same result and the same text. There is one exception: if a peer knows the other's name with another key,
-//! only this peer can object.
+//! A *hello* is the message with which each end of a new connection states its name, wire versions and
+//! address range. Both ends check the same two hellos, and each closes the connection on its own. So
+//! [`check_hellos`] is symmetric: both ends get the same result and the same text. There is one exception: if
+//! a peer knows the other's name with another key, only this peer can object.
 //!
-//! The result is the first problem in this order: identity, wire version, release, address range, first split, number of founders.
+//! The result is the first problem in this order: identity, wire version, release, address range, first
+//! split, number of founders.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -24,8 +25,8 @@ pub(crate) struct HelloSide<'a> {
     pub(crate) key: PeerKey,
 }
 
-/// Returns the highest common wire version. `known` is the key that this peer knows the other's name with, if any. If the
-/// peers may not have a link, returns the refusal to close the connection with.
+/// Returns the highest common wire version. `known` is the key that this peer knows the other's name with, if
+/// any. If the peers may not have a link, returns the refusal to close the connection with.
 pub(crate) fn check_hellos(
     mine: HelloSide<'_>,
     theirs: HelloSide<'_>,
@@ -64,6 +65,7 @@ fn check_identity(mine: HelloSide<'_>, theirs: HelloSide<'_>, known: Option<Peer
     if mine.key == theirs.key {
         return Err(duplicate_identity_refusal(mine, theirs));
     }
+
     let problem = if mine.hello.name == theirs.hello.name {
         let (one, other) = in_order(mine, theirs);
         format!("two peers have the same name: {one} with key {} and {other} with key {}", one.key, other.key)
@@ -137,7 +139,10 @@ fn check_founders(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<(), Refusa
 
 /// Returns the values of both ends if both have one, and they differ.
 fn differing<T: PartialEq>(one: Option<T>, other: Option<T>) -> Option<(T, T)> {
-    one.zip(other).filter(|(first, second)| first != second)
+    match (one, other) {
+        (Some(first), Some(second)) if first != second => Some((first, second)),
+        _ => None,
+    }
 }
 
 /// Returns the two ends in an order that does not depend on the caller's end.

@@ -2,14 +2,15 @@
 //!
 //! An advertisement with this peer's key that is newer than this peer's own has one of three sources:
 //!
-//! * *An earlier start of this agent,* if its store was restored from a backup. This peer takes a larger UID, which replaces
-//!   that advertisement everywhere.
-//! * *An invention of another peer.* Impossibly large numbers are ignored ([`peers::outranks`]). The neighbours prefer the
-//!   advertisement that this peer sends them itself.
-//! * *Another running agent with the same identity.* It answers each new UID with a larger one. After [`MAX_CONFLICTS`]
-//!   within [`CONFLICT_WINDOW`], this peer stops and reports a duplicate identity. The *clone*, which is the agent that
-//!   came later, has only new links and stops first: [`MAX_CLONE_CONFLICTS`]. Usually a neighbour of the original refuses the
-//!   clone even sooner: [`IdentityConflicts::note_duplicate`].
+//! * *An earlier start of this agent,* if its store was restored from a backup. This peer takes a larger UID,
+//!   which replaces that advertisement everywhere.
+//! * *An invention of another peer.* Impossibly large numbers are ignored ([`peers::outranks`]). The
+//!   neighbours prefer the advertisement that this peer sends them itself.
+//! * *Another running agent with the same identity.* It answers each new UID with a larger one. After
+//!   [`MAX_CONFLICTS`] within [`CONFLICT_WINDOW`], this peer stops and reports a duplicate identity. The
+//!   *clone*, which is the agent that came later, has only new links and stops first:
+//!   [`MAX_CLONE_CONFLICTS`]. Usually a neighbour of the original refuses the clone even sooner:
+//!   [`IdentityConflicts::note_duplicate`].
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -19,10 +20,11 @@ use weave_proto::peer::Advertisement;
 
 use crate::peers;
 
-/// The number of conflicting advertisements that this peer answers. One answer replaces an old advertisement. More may be
-/// needed if the old advertisement also arrives over longer paths.
+/// The number of conflicting advertisements that this peer answers. One answer replaces an old advertisement.
+/// More may be needed if the old advertisement also arrives over longer paths.
 const MAX_CONFLICTS: usize = 8;
-/// Replaces [`MAX_CONFLICTS`] if all links are new, or a duplicate identity is reported. A clone must give up before the original.
+/// Replaces [`MAX_CONFLICTS`] if all links are new, or a duplicate identity is reported. A clone must give up
+/// before the original.
 const MAX_CLONE_CONFLICTS: usize = 4;
 /// The time in which [`MAX_CONFLICTS`] are counted, and after which a reported duplicate identity expires.
 const CONFLICT_WINDOW: Duration = Duration::from_secs(60);
@@ -41,13 +43,20 @@ pub(crate) enum ConflictAction {
 pub(crate) struct IdentityConflicts {
     /// When this peer has answered conflicting advertisements, the oldest first.
     answered: VecDeque<Instant>,
-    /// The text about another agent with this peer's identity, and when it expires.
-    duplicate: Option<(String, Instant)>,
+    duplicate: Option<Duplicate>,
+}
+
+/// Another running agent with this peer's identity.
+#[derive(Debug)]
+struct Duplicate {
+    /// Describes the agent for the operator.
+    text: String,
+    expires_at: Instant,
 }
 
 impl IdentityConflicts {
-    /// Decides what to do about an advertisement with this peer's key that another peer has sent. `is_settled` is false if all
-    /// links are new.
+    /// Decides what to do about an advertisement with this peer's key that another peer has sent.
+    /// `is_settled` is false if all links are new.
     pub(crate) fn judge(
         &mut self,
         received: &Advertisement,
@@ -58,6 +67,7 @@ impl IdentityConflicts {
         if !peers::outranks(received, own) {
             return ConflictAction::Ignore;
         }
+
         while self.answered.front().is_some_and(|&first| now >= first + CONFLICT_WINDOW) {
             self.answered.pop_front();
         }
@@ -66,6 +76,7 @@ impl IdentityConflicts {
         if self.answered.len() >= limit {
             return ConflictAction::GiveUp;
         }
+
         self.answered.push_back(now);
         ConflictAction::Publish(PeerUid(received.uid.0.saturating_add(1)))
     }
@@ -75,23 +86,23 @@ impl IdentityConflicts {
     /// A refused agent connects again within [`CONFLICT_WINDOW`], so this is repeated while both run.
     pub(crate) fn note_duplicate(&mut self, text: String, now: Instant) -> bool {
         let is_new = self.duplicate_holder(now).is_none();
-        self.duplicate = Some((text, now + CONFLICT_WINDOW));
+        self.duplicate = Some(Duplicate { text, expires_at: now + CONFLICT_WINDOW });
         is_new
     }
 
     /// Returns a text for the operator if another agent has this peer's identity.
     pub(crate) fn duplicate_holder(&self, now: Instant) -> Option<&str> {
-        let (text, until) = self.duplicate.as_ref()?;
-        if now < *until { Some(text) } else { None }
+        let duplicate = self.duplicate.as_ref()?;
+        if now < duplicate.expires_at { Some(&duplicate.text) } else { None }
     }
 
     pub(crate) fn duplicate_expires_at(&self) -> Option<Instant> {
-        self.duplicate.as_ref().map(|(_, until)| *until)
+        self.duplicate.as_ref().map(|duplicate| duplicate.expires_at)
     }
 
     /// Forgets the other agent if it has not been reported for [`CONFLICT_WINDOW`]. Returns whether it did.
     pub(crate) fn expire_duplicate(&mut self, now: Instant) -> bool {
-        self.duplicate.take_if(|(_, until)| *until <= now).is_some()
+        self.duplicate.take_if(|duplicate| duplicate.expires_at <= now).is_some()
     }
 }
 

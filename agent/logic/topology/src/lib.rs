@@ -1,8 +1,10 @@
-//! Tracks the peers of the mesh and their links, routes messages between peers, and selects the peers to dial.
+//! Tracks the peers of the mesh and their links, routes messages between peers, and selects the peers to
+//! dial.
 //!
 //! A link is a control connection between two peers. Each peer publishes its links in its
-//! [`Advertisement`](weave_proto::peer::Advertisement) and forwards the advertisements of others. From the advertisements,
-//! every peer builds the same graph. The graph gives the next hop to each peer without a direct link.
+//! [`Advertisement`](weave_proto::peer::Advertisement) and forwards the advertisements of others. From the
+//! advertisements, every peer builds the same graph. The graph gives the next hop to each peer without a
+//! direct link.
 //!
 //! ```text
 //!   hello.rs          may two peers link?             links.rs              which of two links of a pair stays
@@ -16,21 +18,25 @@
 //!   tcp_targets.rs    when to dial by TCP             rounds.rs             when to try again through NAT
 //!   change_reports.rs what the router must look at    identity_conflicts.rs other agents with this peer's key
 //!   demand.rs         dials that wait for traffic     comparisons.rs        summaries on quiet links
+//!   views.rs          what the router reads           families.rs           peers with IPv4 and IPv6
 //! ```
 //!
-//! [`Topology`] joins them. It is a state machine without clock, sockets or threads. Pass each event to a `handle_*` method,
-//! and perform the outputs of [`Topology::poll_output`]. Three properties hold for any order of events:
+//! [`Topology`] joins them. It is a state machine without clock, sockets or threads. Pass each event to a
+//! `handle_*` method, and perform the outputs of [`Topology::poll_output`]. Three properties hold for any
+//! order of events:
 //!
-//! * **Advertisements converge.** An advertisement is replaced only by one of the same key with a larger (uid, version). The
-//!   UID grows with each start of an agent, and the version with each change. So advertisements may be reordered and repeated.
-//!   Neighbours find lost ones by comparing *digests*: lists of the versions that they have.
-//! * **Both ends decide alike.** Whether two peers may link, and which of two links stays, follows only from what both know.
-//! * **There is no busy loop.** Each address has its own backoff, and the own advertisement changes at a limited rate. After a
-//!   timeout was handled, the next one is later.
+//! * **Advertisements converge.** An advertisement is replaced only by one of the same key with a larger
+//!   (uid, version). The UID grows with each start of an agent, and the version with each change. So
+//!   advertisements may be reordered and repeated. Neighbours find lost ones by comparing *digests*: lists of
+//!   the versions that they have.
+//! * **Both ends decide alike.** Whether two peers may link, and which of two links stays, follows only from
+//!   what both know.
+//! * **There is no busy loop.** Each address has its own backoff, and the own advertisement changes at a
+//!   limited rate. After a timeout was handled, the next one is later.
 //!
-//! Peers dial the operator's targets, the addresses that other peers report (unless discovery is off), and the last known
-//! addresses of lost peers. `link_limit.rs` keeps the mesh connected if each peer may have only a few links. In a large mesh,
-//! `sparse.rs` gives each peer only a few.
+//! Peers dial the operator's targets, the addresses that other peers report (unless discovery is off), and
+//! the last known addresses of lost peers. `link_limit.rs` keeps the mesh connected if each peer may have
+//! only a few links. In a large mesh, `sparse.rs` gives each peer only a few.
 
 mod address_book;
 mod api;
@@ -39,6 +45,7 @@ mod change_reports;
 mod comparisons;
 mod connector;
 mod demand;
+mod error;
 mod families;
 mod gossip;
 mod hello;
@@ -48,8 +55,10 @@ mod link_lists;
 mod links;
 mod mesh_snapshot;
 mod name_circle;
+mod notice;
 mod own_advertisement;
 mod peers;
+mod reason;
 mod rejections;
 mod return_links;
 mod rounds;
@@ -64,13 +73,17 @@ mod tcp_targets;
 #[cfg(test)]
 mod testing;
 mod topology;
+mod views;
 
 pub use api::{
-    Config, ConnectionLoss, DialId, Direction, LinkId, LinkUp, LocalInfo, Notice, Output, PeerView,
-    PortState, Punch, Reason, RejectedGossip, SavedPeer, Unroutable, Watch,
+    Config, DialId, Direction, LinkId, LinkUp, LocalInfo, Output, PeerView, PortState, Punch, SavedPeer,
+    Watch,
 };
 pub use comparisons::ComparisonPace;
+pub use error::{AdvertisementDefect, RejectedGossip, UnexpectedMessage, Unroutable};
 pub use link_lists::LinkLists;
+pub use notice::Notice;
+pub use reason::{ConnectionLoss, Reason};
 pub use target::{Target, TargetError};
 pub use target_resolver::LookupError;
 pub use topology::{AdmittedKeys, Topology};

@@ -1,19 +1,20 @@
 //! Keeps the mesh connected if each peer may have only a few links.
 //!
-//! Without rules, a limit can split the mesh for good: if all peers of two halves are *full* (at their limit), no link can
-//! join the halves. So four rules apply:
+//! Without rules, a limit can split the mesh for good: if all peers of two halves are *full* (at their
+//! limit), no link can join the halves. So four rules apply:
 //!
-//! 1. **Links in the circle are always allowed.** All reachable peers, sorted by name, form a circle. A peer has a link with the
-//!    peer before it and the peer after it, whatever its limit is. These links alone connect the mesh. Names are hashes of
-//!    keys, so every peer computes the same circle.
-//! 2. **The other links are random.** Below its limit, a peer dials others in random order. A circle alone has long paths, and
-//!    two failures split it. Random links make the paths short: their length grows with the logarithm of the number of peers.
-//! 3. **Unreachable peers are always allowed.** A peer dials them, and accepts their links, even above the limit. So a new
-//!    peer can join through a full one, and two parts of a mesh can join again.
-//! 4. **Closing links never splits the mesh.** A peer above its limit closes a quarter of the surplus at a time. It closes a
-//!    link only if both ends have their two links in the circle, and the link is not one of these. The circle stays whole, so
-//!    many peers can close links at the same time. If a link in the circle is impossible, for example because of a firewall,
-//!    both peers keep their other links.
+//! 1. **Links in the circle are always allowed.** All reachable peers, sorted by name, form a circle. A peer
+//!    has a link with the peer before it and the peer after it, whatever its limit is. These links alone
+//!    connect the mesh. Names are hashes of keys, so every peer computes the same circle.
+//! 2. **The other links are random.** Below its limit, a peer dials others in random order. A circle alone
+//!    has long paths, and two failures split it. Random links make the paths short: their length grows with
+//!    the logarithm of the number of peers.
+//! 3. **Unreachable peers are always allowed.** A peer dials them, and accepts their links, even above the
+//!    limit. So a new peer can join through a full one, and two parts of a mesh can join again.
+//! 4. **Closing links never splits the mesh.** A peer above its limit closes a quarter of the surplus at a
+//!    time. It closes a link only if both ends have their two links in the circle, and the link is not one of
+//!    these. The circle stays whole, so many peers can close links at the same time. If a link in the circle
+//!    is impossible, for example because of a firewall, both peers keep their other links.
 //!
 //! So the limit is soft. If the mesh is split all the same, rule 3 joins it again.
 
@@ -28,14 +29,16 @@ use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::{Nickname, PeerName};
 
 use crate::backoff::with_jitter;
-use crate::links::Link;
 use crate::mesh_snapshot::{MeshSnapshot, MeshView};
 
-/// The minimum age of a link that is closed because of the limit. In this time, a new peer learns of the others and links
-/// with its neighbours in the circle.
+/// The minimum age of a link that is closed because of the limit. In this time, a new peer learns of the
+/// others and links with its neighbours in the circle.
 pub(crate) const MIN_LINK_AGE: Duration = Duration::from_secs(10);
 /// The interval between two rounds of closing links. In this time, all peers learn of the closed links.
 const SHED_INTERVAL: Duration = Duration::from_secs(5);
+
+/// One round closes only this fraction of the surplus links, because the other ends close links too.
+const SHED_DIVISOR: usize = 4;
 
 /// Says when to close surplus links. It runs only while this peer is above its limit.
 #[derive(Debug, Default)]
@@ -75,8 +78,8 @@ pub(crate) fn has_circle_links(peer: PeerName, snapshot: &MeshSnapshot) -> bool 
     snapshot.circle().neighbours(peer).into_iter().all(|neighbour| snapshot.graph().has_link(peer, neighbour))
 }
 
-/// Returns the peers whose links to close now: rule 4. Peers with many links come first. `tie_breaker` orders peers with
-/// equally many, and returns `None` for a peer whose link must stay.
+/// Returns the peers whose links to close now: rule 4. Peers with many links come first. `tie_breaker` orders
+/// peers with equally many, and returns `None` for a peer whose link must stay.
 pub(crate) fn links_to_close(
     me: PeerName,
     limit: NonZeroUsize,
@@ -85,19 +88,24 @@ pub(crate) fn links_to_close(
     now: Instant,
 ) -> Vec<PeerName> {
     let surplus = links.count().saturating_sub(limit.get());
-    let has_circle_links = |peer| has_circle_links(peer, snapshot);
-    if surplus == 0 || !has_circle_links(me) {
+    if surplus == 0 || !has_circle_links(me, snapshot) {
         return Vec::new();
     }
-    let may_close = |link: &&Link| {
-        now >= link.since + MIN_LINK_AGE
-            && tie_breaker(link.peer()).is_some()
-            && has_circle_links(link.peer())
-            && !snapshot.circle().are_neighbours(me, link.peer())
-    };
-    let mut candidates: Vec<PeerName> = links.in_use().filter(may_close).map(Link::peer).collect();
+
+    let mut candidates = Vec::new();
+    for link in links.in_use() {
+        let peer = link.peer();
+        let may_close = now >= link.since + MIN_LINK_AGE
+            && tie_breaker(peer).is_some()
+            && has_circle_links(peer, snapshot)
+            && !snapshot.circle().are_neighbours(me, peer);
+        if may_close {
+            candidates.push(peer);
+        }
+    }
+
     candidates.sort_by_key(|&peer| (Reverse(snapshot.graph().degree(peer)), tie_breaker(peer)));
-    candidates.truncate(surplus.div_ceil(4));
+    candidates.truncate(surplus.div_ceil(SHED_DIVISOR));
     candidates
 }
 

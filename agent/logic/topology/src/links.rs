@@ -1,19 +1,22 @@
 //! The links of this peer, and the choice between several links with the same peer.
 //!
-//! Two peers have several connections if they dial each other at the same time, or if one has two addresses. Both ends keep
-//! the same one without any message: the one with the smallest [`Rank`]. UDP comes before TCP, and then
-//! the dialer's name and its nonce for this connection decide. Both ends know all three, so the order of events does not matter.
+//! Two peers have several connections if they dial each other at the same time, or if one has two addresses.
+//! Both ends keep the same one without any message: the one with the smallest [`Rank`]. UDP comes before TCP,
+//! and then the dialer's name and its nonce for this connection decide. Both ends know all three, so the
+//! order of events does not matter.
 //!
-//! **Duplicates stay open for [`DUPLICATE_LIFETIME`],** because the other end may still send on them. If the better link ends
-//! in this time, the duplicate takes over. Otherwise it is closed. That is no failure, so its address is not dialled again.
+//! **Duplicates stay open for [`DUPLICATE_LIFETIME`],** because the other end may still send on them. If the
+//! better link ends in this time, the duplicate takes over. Otherwise it is closed. That is no failure, so
+//! its address is not dialled again.
 //!
-//! **A link counts once both ends accept it.** Each end checks the other's hello on its own. One end may accept it and
-//! the other refuse, for example because of its connection limit. So a link is *pending* until the first message
-//! arrives. Each end sends its advertisement and a digest as soon as it accepts the link. Pending links carry nothing else,
-//! and are in no advertisement.
+//! **A link counts once both ends accept it.** Each end checks the other's hello on its own. One end may
+//! accept it and the other refuse, for example because of its connection limit. So a link is *pending* until
+//! the first message arrives. Each end sends its advertisement and a digest as soon as it accepts the link.
+//! Pending links carry nothing else, and are in no advertisement.
 //!
-//! **All links with a peer lead to one running agent.** A connection of another agent with the same identity waits outside of
-//! this table until those links have ended. The hello's `instance`, a random number per start, tells the two agents apart.
+//! **All links with a peer lead to one running agent.** A connection of another agent with the same identity
+//! waits outside of this table until those links have ended. The hello's `instance`, a random number per
+//! start, tells the two agents apart.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -26,15 +29,17 @@ use crate::hello::HelloSide;
 use crate::subnets::is_same_subnet;
 use crate::{Direction, LinkId, LinkUp, PortState};
 
-/// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. It leads to no host.
+/// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. It
+/// leads to no host.
 const TCP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(255, 255, 255, 254)), 0);
 /// How long a duplicate link stays open. This is longer than any useful round trip time.
 pub(crate) const DUPLICATE_LIFETIME: Duration = Duration::from_secs(1);
-/// The same next to a quiet link, which may have died unnoticed. Its probe fails within this time, unless it uses TCP.
+/// The same next to a quiet link, which may have died unnoticed. Its probe fails within this time, unless it
+/// uses TCP.
 const QUIET_DUPLICATE_LIFETIME: Duration = Duration::from_secs(5);
 
-/// A link of this age shows that this agent is not a *clone*: an agent with a copy of another running agent's identity. A clone
-/// is noticed within a second of its first link.
+/// A link of this age shows that this agent is not a *clone*: an agent with a copy of another running agent's
+/// identity. A clone is noticed within a second of its first link.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// Orders the links of a pair. The smallest one stays.
@@ -119,7 +124,16 @@ impl Link {
 
     /// Returns whether the link uses UDP, and its ends are in different subnets.
     pub(crate) fn leaves_subnet(&self) -> bool {
-        self.udp_addr().zip(self.local).is_some_and(|(addr, local)| !is_same_subnet(addr, local))
+        !self.is_tcp() && self.local.is_some_and(|local| !is_same_subnet(self.addr, local))
+    }
+
+    /// Returns this link as the advertisement lists it.
+    fn advertised(&self) -> AdvertisedLink {
+        AdvertisedLink {
+            peer: self.peer(),
+            addr: self.udp_addr().unwrap_or(TCP_ADDRESS),
+            outbound: self.direction == Direction::Outbound && !self.is_tcp(),
+        }
     }
 
     pub(crate) const fn is_confirmed(&self) -> bool {
@@ -135,10 +149,14 @@ pub(crate) struct Links {
 }
 
 impl Links {
+    /// Returns all links with a peer, the best one first.
+    fn all_with(&self, peer: PeerName) -> &[Link] {
+        self.by_peer.get(&peer).map_or(&[], Vec::as_slice)
+    }
+
     /// Returns the links with the hello's peer that lead to another agent than the hello's sender.
     pub(crate) fn of_other_instance(&self, hello: &Hello) -> impl Iterator<Item = &Link> {
-        let links = self.by_peer.get(&hello.name).into_iter().flatten();
-        links.filter(|link| link.hello.instance != hello.instance)
+        self.all_with(hello.name).iter().filter(|link| link.hello.instance != hello.instance)
     }
 
     /// Returns whether a link has been in use for [`SETTLED_AFTER`].
@@ -154,11 +172,13 @@ impl Links {
         choose_primary(links, now);
     }
 
-    /// Notes that a message has arrived on a link. Returns whether it is the first one. Then the link may replace others.
+    /// Notes that a message has arrived on a link. Returns whether it is the first one. Then the link may
+    /// replace others.
     pub(crate) fn confirm(&mut self, id: LinkId, now: Instant) -> bool {
-        let links = self.peer_by_link.get(&id).and_then(|peer| self.by_peer.get_mut(peer));
-        let Some(links) = links else { return false };
+        let Some(peer) = self.peer_by_link.get(&id) else { return false };
+        let Some(links) = self.by_peer.get_mut(peer) else { return false };
         let Some(link) = links.iter_mut().find(|link| link.id == id && !link.confirmed) else { return false };
+
         link.confirmed = true;
         choose_primary(links, now);
         true
@@ -232,15 +252,8 @@ impl Links {
         self.by_peer.get(&peer)?.first().filter(|link| link.confirmed)
     }
 
-    /// Sets whether the link in use with a peer is quiet.
-    pub(crate) fn set_quiet(&mut self, peer: PeerName, is_quiet: bool) {
-        if let Some(link) = self.by_peer.get_mut(&peer).and_then(|links| links.first_mut()) {
-            link.is_quiet = is_quiet;
-        }
-    }
-
-    pub(crate) fn set_vxlan_source(&mut self, peer: PeerName, id: LinkId, addr: IpAddr) {
-        if let Some(link) = self.by_peer.get_mut(&peer).into_iter().flatten().find(|link| link.id == id) {
+    pub(crate) fn set_vxlan_source(&mut self, id: LinkId, addr: IpAddr) {
+        if let Some(link) = self.by_id_mut(id) {
             link.vxlan_source = Some(addr);
         }
     }
@@ -267,7 +280,7 @@ impl Links {
 
     /// Returns whether there is a link by UDP with a peer, in any state.
     pub(crate) fn has_udp(&self, peer: PeerName) -> bool {
-        self.by_peer.get(&peer).into_iter().flatten().any(|link| !link.is_tcp())
+        self.all_with(peer).iter().any(|link| !link.is_tcp())
     }
 
     /// Returns the key that a peer has proved on its links, in any state.
@@ -287,12 +300,7 @@ impl Links {
 
     /// Returns the links in use as this peer's advertisement lists them.
     pub(crate) fn advertised(&self) -> Vec<AdvertisedLink> {
-        let advertised = |link: &Link| AdvertisedLink {
-            peer: link.peer(),
-            addr: link.udp_addr().unwrap_or(TCP_ADDRESS),
-            outbound: link.direction == Direction::Outbound && !link.is_tcp(),
-        };
-        self.in_use().map(advertised).collect()
+        self.in_use().map(Link::advertised).collect()
     }
 }
 
@@ -301,9 +309,14 @@ fn choose_primary(links: &mut [Link], now: Instant) {
     links.sort_by_key(|link| (!link.confirmed, link.rank, link.id));
     let is_quiet = links.first().is_some_and(|link| link.is_quiet);
     let lifetime = if is_quiet { QUIET_DUPLICATE_LIFETIME } else { DUPLICATE_LIFETIME };
-    for (at, link) in links.iter_mut().enumerate() {
-        let is_duplicate = at > 0 && link.confirmed;
-        link.close_at = if is_duplicate { Some(link.close_at.unwrap_or(now + lifetime)) } else { None };
+
+    for (position, link) in links.iter_mut().enumerate() {
+        let is_duplicate = position > 0 && link.confirmed;
+        if is_duplicate {
+            link.close_at.get_or_insert(now + lifetime);
+        } else {
+            link.close_at = None;
+        }
     }
 }
 

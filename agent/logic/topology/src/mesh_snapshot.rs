@@ -1,7 +1,8 @@
 //! The graph of the mesh, with the routes and addresses that follow from it, as of one moment.
 //!
-//! Every new advertisement changes the graph a little. The snapshot is updated at once after a quiet time, and otherwise at most
-//! every [`MIN_INTERVAL`], or [`LARGE_MIN_INTERVAL`]. Only links that both ends report count, because a peer may invent others.
+//! Every new advertisement changes the graph a little. The snapshot is updated at once after a quiet time,
+//! and otherwise at most every [`MIN_INTERVAL`], or [`LARGE_MIN_INTERVAL`]. Only links that both ends report
+//! count, because a peer may invent others.
 
 mod seen_addresses;
 
@@ -19,9 +20,11 @@ use crate::routes::{Graph, RouteChanges};
 
 /// The minimum interval between two updates in a small mesh.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The minimum interval in a large mesh. It is longer, because each update selects the peers to dial from all known ones.
+/// The minimum interval in a large mesh. It is longer, because each update selects the peers to dial from all
+/// known ones.
 const LARGE_MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval is at least this time for each link in all advertisements. So updates take only a fraction of the agent's time.
+/// The interval is at least this time for each link in all advertisements. So updates take only a fraction of
+/// the agent's time.
 const INTERVAL_PER_LINK: Duration = Duration::from_micros(2);
 /// The number of links that are read in one step, which takes about a millisecond.
 const LINKS_PER_STEP: usize = 5_000;
@@ -38,7 +41,8 @@ pub(crate) struct MeshSnapshot {
     update: Option<Update>,
 }
 
-/// An update in progress. A member may invent a thousand peers with a thousand links each, so other work is done between its steps.
+/// An update in progress. A member may invent a thousand peers with a thousand links each, so other work is
+/// done between its steps.
 #[derive(Debug)]
 struct Update {
     begun: Instant,
@@ -66,7 +70,8 @@ impl MeshSnapshot {
         &self.circle
     }
 
-    /// Returns the addresses at which others saw another peer at the last update, the best first. `None` if there are none.
+    /// Returns the addresses at which others saw another peer at the last update, the best first. `None` if
+    /// there are none.
     pub(crate) fn addresses(&self, peer: PeerName) -> Option<&[SocketAddr]> {
         self.addresses.get(peer)
     }
@@ -98,8 +103,8 @@ impl MeshSnapshot {
         self.update.is_some() || (self.outdated && self.next_update.is_none_or(|next| next <= now))
     }
 
-    /// Does the next step of an update. After the last one, returns the peers whose links, route, relays or addresses may have
-    /// changed.
+    /// Does the next step of an update. After the last one, returns the peers whose links, route, relays or
+    /// addresses may have changed.
     pub(crate) fn advance(
         &mut self,
         me: PeerName,
@@ -114,6 +119,7 @@ impl MeshSnapshot {
         {
             read += self.read_links(me, peer, peers, &mut update);
         }
+
         if !update.unread.is_empty() {
             self.update = Some(update);
             return None;
@@ -126,25 +132,30 @@ impl MeshSnapshot {
     fn begin(&mut self, me: PeerName, links: &Links, peers: &mut Peers, now: Instant) -> Update {
         self.outdated = false;
         let mut changed = BTreeSet::new();
-        for other in self.graph.set_links(me, &links.neighbours().collect::<Vec<_>>(), |_| true) {
+        let neighbours: Vec<PeerName> = links.neighbours().collect();
+        for other in self.graph.set_links(me, &neighbours, |_| true) {
             // `other` has become a possible relay to its neighbours, or is none any more.
-            changed.extend(self.graph.neighbours(other).chain([other]));
+            changed.extend(self.graph.neighbours(other));
+            changed.insert(other);
         }
         Update { begun: now, unread: peers.take_relinked(), changed }
     }
 
-    /// Computes the routes and addresses that follow from the new graph. Returns the peers that may have changed.
+    /// Computes the routes and addresses that follow from the new graph. Returns the peers that may have
+    /// changed.
     fn finish(&mut self, me: PeerName, peers: &Peers, mut changed: BTreeSet<PeerName>) -> BTreeSet<PeerName> {
         if !changed.is_empty() {
             let RouteChanges { reachability, rerouted } = self.graph.update_routes(me);
             if !reachability.is_empty() {
                 self.circle = NameCircle::new(self.graph.reachable_peers(), me);
             }
-            // Only reachable peers count as witnesses. So the addresses of their neighbours may change with their reachability.
+            // Only reachable peers count as witnesses. So the addresses of their neighbours may change with
+            // their reachability.
             self.addresses.invalidate(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
             self.addresses.invalidate(changed.iter().copied());
             changed.extend(reachability.into_iter().chain(rerouted));
         }
+
         changed.extend(self.addresses.refresh(me, &self.graph, peers));
         changed.remove(&me);
         changed
@@ -153,16 +164,19 @@ impl MeshSnapshot {
     /// Applies a peer's advertisement to the graph. Returns the number of links that this has read.
     fn read_links(&mut self, me: PeerName, peer: PeerName, peers: &Peers, update: &mut Update) -> usize {
         let links = peers.advertisement(peer).map_or(&[][..], |theirs| &theirs.links);
-        let mut reported: Vec<PeerName> = links.iter().map(|link| link.peer).filter(|&it| it != me).collect();
+        let mut reported: Vec<PeerName> =
+            links.iter().map(|link| link.peer).filter(|&other| other != me).collect();
         // For the link between `me` and `peer`, this peer's own links decide, not the advertisement.
         if self.graph.has_link(me, peer) {
             reported.insert(reported.partition_point(|&other| other < me), me);
         }
-        let confirms =
-            |other: &PeerName| peers.advertisement(*other).is_some_and(|it| link_to(it, peer).is_some());
-        let relinked = self.graph.set_links(peer, &reported, confirms);
+
+        let relinked = self.graph.set_links(peer, &reported, |&other| {
+            peers.advertisement(other).is_some_and(|theirs| link_to(theirs, peer).is_some())
+        });
         let read = 1 + reported.len() + relinked.len();
-        update.changed.extend(relinked.into_iter().chain([peer]));
+        update.changed.extend(relinked);
+        update.changed.insert(peer);
         self.addresses.invalidate(self.graph.neighbours(peer));
         read
     }
@@ -171,8 +185,8 @@ impl MeshSnapshot {
         // Links that the other end does not confirm take as much time as others.
         let links: usize = peers.all().map(|advertisement| advertisement.links.len()).sum();
         let reported = u32::try_from(links).unwrap_or(u32::MAX);
-        let least = if self.is_mesh_large { LARGE_MIN_INTERVAL } else { MIN_INTERVAL };
-        self.next_update = Some(now + least.max(INTERVAL_PER_LINK.saturating_mul(reported)));
+        let min_interval = if self.is_mesh_large { LARGE_MIN_INTERVAL } else { MIN_INTERVAL };
+        self.next_update = Some(now + min_interval.max(INTERVAL_PER_LINK.saturating_mul(reported)));
     }
 }
 

@@ -1,6 +1,7 @@
 //! The circle of names: all reachable peers in an order that each peer computes alike.
 //!
-//! Links between neighbours in the circle keep the mesh connected if peers have few links ([`crate::link_limit`]).
+//! Links between neighbours in the circle keep the mesh connected if peers have few links
+//! ([`crate::link_limit`]).
 
 use weave_proto::PeerName;
 
@@ -22,13 +23,17 @@ impl NameCircle {
         self.names.len()
     }
 
-    /// Returns the peers before and after `of`, which need not be in the circle yet. They may be the same one, or missing.
-    pub(crate) fn neighbours(&self, of: PeerName) -> Vec<PeerName> {
-        let (smaller, rest) = self.names.split_at(self.names.partition_point(|&name| name < of));
-        let larger = rest.strip_prefix(&[of]).unwrap_or(rest);
+    /// Returns the peers before and after `peer`, which need not be in the circle yet. They may be the same
+    /// one, or missing.
+    pub(crate) fn neighbours(&self, peer: PeerName) -> Vec<PeerName> {
+        let (smaller, rest) = self.names.split_at(self.names.partition_point(|&name| name < peer));
+        let larger = rest.strip_prefix(&[peer]).unwrap_or(rest);
         let before = smaller.last().or_else(|| larger.last());
         let after = larger.first().or_else(|| smaller.first());
-        let mut neighbours: Vec<PeerName> = before.into_iter().chain(after).copied().collect();
+
+        let mut neighbours: Vec<PeerName> = Vec::new();
+        neighbours.extend(before);
+        neighbours.extend(after);
         neighbours.dedup();
         neighbours
     }

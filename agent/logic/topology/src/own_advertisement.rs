@@ -1,12 +1,13 @@
 //! This peer's advertisement, and when a new version of it is published.
 //!
-//! Advertisements are ordered by their *UID*, which grows with each start of the agent, and then by their version.
+//! Advertisements are ordered by their *UID*, which grows with each start of the agent, and then by their
+//! version.
 //!
-//! Each version is sent to all neighbours. If a full mesh of n peers starts at once, each peer gets n links within
-//! a second. Without a limit, the peers would send n versions of n advertisements over n² links. So the first change is published
-//! at once, and the next after a delay that grows with the number of links. A new number of free addresses waits longer.
-//! In a large mesh, each version costs every peer a message and a signature. So new links wait for [`NEW_LINKS_INTERVAL`] there,
-//! or for [`SPARE_LINKS_INTERVAL`].
+//! Each version is sent to all neighbours. If a full mesh of n peers starts at once, each peer gets n links
+//! within a second. Without a limit, the peers would send n versions of n advertisements over n² links. So
+//! the first change is published at once, and the next after a delay that grows with the number of links. A
+//! new number of free addresses waits longer. In a large mesh, each version costs every peer a message and a
+//! signature. So new links wait for [`NEW_LINKS_INTERVAL`] there, or for [`SPARE_LINKS_INTERVAL`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,14 +24,16 @@ use crate::{Config, LocalInfo};
 
 /// The minimum interval between two versions, without links.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The additional interval per link. With 200 links, this makes one version of about 8 KiB per second, to 200 neighbours.
+/// The additional interval per link. With 200 links, this makes one version of about 8 KiB per second, to 200
+/// neighbours.
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
-/// The minimum interval between two versions in a large mesh, if the second only adds links to those of the first.
+/// The minimum interval between two versions in a large mesh, if the second only adds links to those of the
+/// first.
 const NEW_LINKS_INTERVAL: Duration = Duration::from_secs(2);
 /// Replaces [`NEW_LINKS_INTERVAL`] if the new links lead only to peers that are reachable through others.
 const SPARE_LINKS_INTERVAL: Duration = Duration::from_secs(15);
-/// The minimum interval between two versions that differ only in the number of free addresses. Peers that need space compare
-/// numbers that differ by thousands, so an old number is good enough.
+/// The minimum interval between two versions that differ only in the number of free addresses. Peers that
+/// need space compare numbers that differ by thousands, so an old number is good enough.
 const FREE_COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -120,8 +123,9 @@ impl OwnAdvertisement {
         self.sign();
     }
 
-    /// Notes the address from which this peer has dialled a new link, before any NAT. That alone makes no new version: the
-    /// address is published with the next change, which normally is this link. An IPv4 address is preferred, because NAT hides it.
+    /// Notes the address from which this peer has dialled a new link, before any NAT. That alone makes no new
+    /// version: the address is published with the next change, which normally is this link. An IPv4 address
+    /// is preferred, because NAT hides it.
     pub(crate) const fn on_dialled_from(&mut self, local: Option<SocketAddr>) {
         if !matches!((self.local, local), (Some(SocketAddr::V4(_)), Some(SocketAddr::V6(_)))) {
             self.local = local;
@@ -162,6 +166,7 @@ impl OwnAdvertisement {
         links.truncate(MAX_ADVERTISED_LINKS);
         self.due = None;
         self.is_outdated = false;
+
         let Some(interval) = self.interval(&links) else { return false };
         if let Some(published) = self.published
             && now < published + interval
@@ -169,35 +174,46 @@ impl OwnAdvertisement {
             self.due = Some(published + interval);
             return false;
         }
+
         self.advertisement.overlay = self.info.overlay;
         self.advertisement.free = self.info.free;
         self.advertisement.features = self.features;
         self.advertisement.links = links;
         self.advertisement.version.0 += 1;
         self.sign();
+
         self.published = Some(now);
         self.has_new_peer = false;
         true
     }
 
-    /// Returns how long after the last version one with this content may follow. `None` if nothing has changed.
+    /// Returns how long after the last version one with this content may follow. `None` if nothing has
+    /// changed.
     fn interval(&self, links: &[AdvertisedLink]) -> Option<Duration> {
         let old = &self.advertisement;
         let info = &self.info;
         let shortest = MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links.len()).unwrap_or(u32::MAX);
-        // Other peers need the node's address for their routes, and must soon know whether this peer can donate at all.
-        if info.overlay != old.overlay || (info.free == 0) != (old.free == 0) || self.features != old.features
-        {
+
+        // Other peers need the node's address for their routes, and must soon know whether this peer can
+        // donate at all.
+        let is_urgent = info.overlay != old.overlay
+            || (info.free == 0) != (old.free == 0)
+            || self.features != old.features;
+        if is_urgent {
+            return Some(shortest);
+        }
+        if links == old.links {
+            return if info.free == old.free { None } else { Some(FREE_COUNT_INTERVAL) };
+        }
+
+        let only_adds =
+            !old.links.is_empty() && old.links.iter().all(|link| links.binary_search(link).is_ok());
+        if !self.is_mesh_large || !only_adds {
             Some(shortest)
-        } else if links != old.links {
-            let only_adds =
-                !old.links.is_empty() && old.links.iter().all(|it| links.binary_search(it).is_ok());
-            let longer = if self.has_new_peer { NEW_LINKS_INTERVAL } else { SPARE_LINKS_INTERVAL };
-            Some(if self.is_mesh_large && only_adds { longer } else { shortest })
-        } else if info.free != old.free {
-            Some(FREE_COUNT_INTERVAL)
+        } else if self.has_new_peer {
+            Some(NEW_LINKS_INTERVAL)
         } else {
-            None
+            Some(SPARE_LINKS_INTERVAL)
         }
     }
 }

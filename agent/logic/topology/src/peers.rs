@@ -8,16 +8,19 @@
 //!        +-- UNSEEN_LIFETIME --> (dropped)
 //! ```
 //!
-//! Most unreachable peers come back, so they are listed for a while. Then the peer *departs*. It is no longer listed or sent
-//! to others, but its advertisement is kept, for two reasons:
+//! Most unreachable peers come back, so they are listed for a while. Then the peer *departs*. It is no longer
+//! listed or sent to others, but its advertisement is kept, for two reasons:
 //!
-//! * If it were dropped, a neighbour that still has it would send it again. So a dead peer would never disappear.
+//! * If it were dropped, a neighbour that still has it would send it again. So a dead peer would never
+//!   disappear.
 //! * If a network partition ends, a peer that has not changed in the meantime sends no new advertisement.
 //!
-//! A neighbour may invent peers. So the number of peers that it reports is limited ([`MAX_REPORTED_PER_NEIGHBOUR`],
-//! [`MAX_REPORTED`]), and advertisements of peers that have never been reachable are dropped soon.
+//! A neighbour may invent peers. So the number of peers that it reports is limited
+//! ([`MAX_REPORTED_PER_NEIGHBOUR`], [`MAX_REPORTED`]), and advertisements of peers that have never been
+//! reachable are dropped soon.
 //!
-//! Advertisements of one peer are ordered by their *stamp*: first the UID, which grows with each start, then the version.
+//! Advertisements of one peer are ordered by their *stamp*: first the UID, which grows with each start, then
+//! the version.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::SocketAddr;
@@ -27,31 +30,39 @@ use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
 use weave_proto::peer::{AdvertisedLink, Advertisement, MAX_PEERS};
 use weave_proto::{PeerKey, PeerName, PeerUid};
 
-use crate::SavedPeer;
 use crate::saved_peers::SavedPeers;
+use crate::{AdvertisementDefect, PeerView, SavedPeer};
 
 /// How long an unreachable peer is listed. An agent restarts in a few seconds, a node in about a minute.
 pub(crate) const UNREACHABLE_GRACE: Duration = Duration::from_secs(60);
-/// How long the advertisement of a departed peer is kept. All reachable peers notice the loss within seconds, so none sends the
-/// advertisement any more.
+/// How long the advertisement of a departed peer is kept. All reachable peers notice the loss within seconds,
+/// so none sends the advertisement any more.
 pub(crate) const DEPARTED_TTL: Duration = Duration::from_secs(3600);
-/// How long an *unseen* peer is kept: one that has never been reachable. The advertisements of a route arrive within a second.
+/// How long an *unseen* peer is kept: one that has never been reachable. The advertisements of a route arrive
+/// within a second.
 pub(crate) const UNSEEN_LIFETIME: Duration = Duration::from_secs(10);
-/// How long an unseen peer is offered to neighbours. This is much shorter than its lifetime. Otherwise peers that have dropped
-/// a removed peer would get it again from those that got it later, and it would never disappear.
+/// How long an unseen peer is offered to neighbours. This is much shorter than its lifetime. Otherwise peers
+/// that have dropped a removed peer would get it again from those that got it later, and it would never
+/// disappear.
 const UNSEEN_OFFERED: Duration = Duration::from_secs(1);
 
-/// The maximum number of peers that one neighbour may report. A new peer with one link learns of the whole mesh through it,
-/// and of the peers that were just replaced. An advertisement with many links counts several times: [`weight`].
+/// The maximum number of peers that one neighbour may report. A new peer with one link learns of the whole
+/// mesh through it, and of the peers that were just replaced. An advertisement with many links counts several
+/// times: [`weight`].
 pub(crate) const MAX_REPORTED_PER_NEIGHBOUR: usize = MAX_PEERS + MAX_PEERS / 4;
-/// The maximum number of peers that all neighbours may report: a whole mesh, and all that one neighbour invents.
+/// The maximum number of peers that all neighbours may report: a whole mesh, and all that one neighbour
+/// invents.
 pub(crate) const MAX_REPORTED: usize = 2 * MAX_REPORTED_PER_NEIGHBOUR;
 
-/// An advertisement may be at most this many starts newer than the known one. A peer that starts every second needs a century for
-/// that, so a larger UID is an invention. Otherwise an invented UID could be so large that the real peer cannot exceed it.
+/// So many links in an advertisement count as one more peer against these limits.
+const LINKS_PER_WEIGHT: usize = MAX_ADVERTISED_LINKS / 5;
+
+/// An advertisement may be at most this many starts newer than the known one. A peer that starts every second
+/// needs a century for that, so a larger UID is an invention. Otherwise an invented UID could be so large
+/// that the real peer cannot exceed it.
 const MAX_STARTS_MISSED: u64 = 1 << 32;
-/// By how many versions a forwarded advertisement may be ahead of the last one that its peer has sent directly. A peer makes at
-/// most twenty versions per second, and each arrives in less than a second.
+/// By how many versions a forwarded advertisement may be ahead of the last one that its peer has sent
+/// directly. A peer makes at most twenty versions per second, and each arrives in less than a second.
 const MAX_VERSIONS_UNDER_WAY: u64 = 20;
 
 /// What was done with an advertisement.
@@ -68,8 +79,8 @@ pub(crate) enum MergeOutcome {
     Crowded,
 }
 
-/// Compares a `received` advertisement with the `known` one of the same name. If only newer ones are taken, the newest stays,
-/// whatever their order is.
+/// Compares a `received` advertisement with the `known` one of the same name. If only newer ones are taken,
+/// the newest stays, whatever their order is.
 fn compare(known: Option<&Advertisement>, received: &Advertisement, from: PeerName) -> MergeOutcome {
     let Some(known) = known else { return MergeOutcome::Newer };
     let replaces_invention = from == received.name && is_invented(known, received);
@@ -89,29 +100,30 @@ pub(crate) fn outranks(received: &Advertisement, known: &Advertisement) -> bool 
     received.stamp() > known.stamp() && received.uid.0.saturating_sub(known.uid.0) <= MAX_STARTS_MISSED
 }
 
-/// Returns whether a `reported` advertisement is newer than any that the peer can have published. `own` is the last one that the
-/// peer has sent itself.
+/// Returns whether a `reported` advertisement is newer than any that the peer can have published. `own` is
+/// the last one that the peer has sent itself.
 pub(crate) fn is_invented(reported: &Advertisement, own: &Advertisement) -> bool {
     let max_version = own.version.0.saturating_add(MAX_VERSIONS_UNDER_WAY);
     reported.uid > own.uid || (reported.uid == own.uid && reported.version.0 > max_version)
 }
 
 /// Returns what is wrong with the links of an advertisement. `None` if they are valid.
-pub(crate) fn defect_of_links(advertisement: &Advertisement) -> Option<&'static str> {
+pub(crate) fn defect_of_links(advertisement: &Advertisement) -> Option<AdvertisementDefect> {
     if advertisement.links.len() > MAX_ADVERTISED_LINKS {
-        Some("lists too many links")
+        Some(AdvertisementDefect::TooManyLinks)
     } else if !advertisement.links.is_sorted_by(|one, next| one.peer < next.peer) {
-        Some("lists links out of order or twice")
+        Some(AdvertisementDefect::UnsortedLinks)
     } else if advertisement.links.iter().any(|link| link.peer == advertisement.name) {
-        Some("lists a link with itself")
+        Some(AdvertisementDefect::LinkToItself)
     } else {
         None
     }
 }
 
-/// Returns how many peers an advertisement counts for: six if it has the most links. So the limits also bound the memory for links.
+/// Returns how many peers an advertisement counts for: six if it has the most links. So the limits also bound
+/// the memory for links.
 const fn weight(advertisement: &Advertisement) -> usize {
-    1 + advertisement.links.len() / (MAX_ADVERTISED_LINKS / 5)
+    1 + advertisement.links.len() / LINKS_PER_WEIGHT
 }
 
 /// Returns the advertisement's link with `peer`. Its links must be sorted: see [`defect_of_links`].
@@ -179,9 +191,11 @@ impl Entry {
 pub(crate) struct Peers {
     entries: BTreeMap<PeerName, Box<Entry>>,
     pub(crate) saved: SavedPeers,
-    /// The summed [`weight`] of the peers that each neighbour has reported. `None` if it must be counted again.
+    /// The summed [`weight`] of the peers that each neighbour has reported. `None` if it must be counted
+    /// again.
     reported_weights: Option<BTreeMap<PeerName, usize>>,
-    /// The *relinked* peers: those whose advertisement has other links, is new or is gone, since the last [`Self::take_relinked`].
+    /// The *relinked* peers: those whose advertisement has other links, is new or is gone, since the last
+    /// [`Self::take_relinked`].
     relinked: BTreeSet<PeerName>,
     /// Lost peers that are no longer dialled, or were dropped to make room.
     given_up: Vec<PeerName>,
@@ -195,8 +209,8 @@ impl Peers {
         Self { next_expiry: saved.next_expiry(), saved, ..Self::default() }
     }
 
-    /// Takes an advertisement if it is newer than the known one. `from` is the neighbour that has sent it. A peer's own
-    /// advertisement replaces inventions of others.
+    /// Takes an advertisement if it is newer than the known one. `from` is the neighbour that has sent it. A
+    /// peer's own advertisement replaces inventions of others.
     pub(crate) fn merge(&mut self, received: Advertisement, from: PeerName, now: Instant) -> MergeOutcome {
         let name = received.name;
         let known = self.advertisement(name);
@@ -204,16 +218,20 @@ impl Peers {
         if outcome != MergeOutcome::Newer {
             return outcome;
         }
+
+        let is_known = known.is_some();
         let has_other_links = known.is_none_or(|known| known.links != received.links);
         let old_weight = known.map_or(0, weight);
         let new_weight = weight(&received);
+
         // A peer that has ever sent its advertisement itself is no invention, so it counts against no limit.
         let reporter = self.entries.get(&name).map_or(from, |entry| entry.reporter);
         let needs_room = from != name && reporter != name && new_weight > old_weight;
         if needs_room && !self.make_room(reporter, new_weight - old_weight) {
             return MergeOutcome::Crowded;
         }
-        if old_weight != 0 && old_weight != new_weight {
+
+        if is_known && old_weight != new_weight {
             self.reported_weights = None;
         }
         if has_other_links {
@@ -240,7 +258,8 @@ impl Peers {
                 entry
             }
         };
-        self.next_expiry = self.next_expiry.into_iter().chain(entry.expires_at()).min();
+        self.next_expiry = earlier(self.next_expiry, entry.expires_at());
+
         if is_first_hand && entry.reporter != name {
             entry.reporter = name;
             self.reported_weights = None;
@@ -250,18 +269,11 @@ impl Peers {
         }
     }
 
-    /// Adds the weight `more` to what the neighbour `from` has reported. Returns false if that exceeds a limit. If all neighbours
-    /// together report too many, first drops the peers that have been unreachable for the longest time.
+    /// Adds the weight `more` to what the neighbour `from` has reported. Returns false if that exceeds a
+    /// limit. If all neighbours together report too many, first drops the peers that have been unreachable
+    /// for the longest time.
     fn make_room(&mut self, from: PeerName, more: usize) -> bool {
-        let entries = &self.entries;
-        let reported = || entries.iter().filter(|(name, entry)| entry.reporter != **name);
-        let counts = self.reported_weights.get_or_insert_with(|| {
-            let mut counts = BTreeMap::new();
-            for (_, entry) in reported() {
-                *counts.entry(entry.reporter).or_default() += weight(&entry.advertisement);
-            }
-            counts
-        });
+        let counts = self.reported_weights.get_or_insert_with(|| count_reported_weights(&self.entries));
         if counts.get(&from).is_some_and(|&count| count + more > MAX_REPORTED_PER_NEIGHBOUR) {
             return false;
         }
@@ -269,13 +281,22 @@ impl Peers {
             *counts.entry(from).or_default() += more;
             return true;
         }
-        let unreachable = reported().filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name)));
-        let Some((_, name)) = unreachable.min() else { return false };
+
+        let Some(name) = self.longest_unreachable() else { return false };
         self.entries.remove(&name);
         self.relinked.insert(name);
         self.given_up.push(name);
         self.reported_weights = None;
         self.make_room(from, more)
+    }
+
+    /// Returns the peer that has been unreachable for the longest time, among those that only others have
+    /// reported.
+    fn longest_unreachable(&self) -> Option<PeerName> {
+        let reported = self.entries.iter().filter(|(name, entry)| entry.reporter != **name);
+        let (_, name) =
+            reported.filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name))).min()?;
+        Some(name)
     }
 
     /// Returns the peers whose links the graph must read again.
@@ -298,11 +319,11 @@ impl Peers {
         self.entries.values().map(|entry| &entry.advertisement)
     }
 
-    /// Returns the advertisements of the peers that have not departed.
-    /// Each comes with whether its peer is reachable.
-    pub(crate) fn active(&self) -> impl Iterator<Item = (&Advertisement, bool)> {
+    /// Returns the peers that have not departed.
+    pub(crate) fn active(&self) -> impl Iterator<Item = PeerView<'_>> {
         self.entries.values().filter_map(|entry| {
-            Some((entry.active_advertisement()?, entry.reachability == Reachability::Reachable))
+            let advertisement = entry.active_advertisement()?;
+            Some(PeerView { advertisement, reachable: entry.reachability == Reachability::Reachable })
         })
     }
 
@@ -338,15 +359,17 @@ impl Peers {
             entry.reachability = Reachability::Unreachable { since: now };
         }
         self.saved.set_reachable(name, is_reachable, now);
-        self.next_expiry = self.next_expiry.into_iter().chain(entry.expires_at()).min();
+        self.next_expiry = earlier(self.next_expiry, entry.expires_at());
     }
 
-    /// Drops old advertisements, and gives up long-lost peers. Returns the advertisements of the peers that have departed now.
+    /// Drops old advertisements, and gives up long-lost peers. Returns the advertisements of the peers that
+    /// have departed now.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<Advertisement> {
         if self.next_expiry.is_none_or(|at| now < at) {
             return Vec::new();
         }
         self.given_up.extend(self.saved.expire(now));
+
         let mut departed = Vec::new();
         let before = self.entries.len();
         self.entries.retain(|&name, entry| {
@@ -361,6 +384,7 @@ impl Peers {
             self.relinked.insert(name);
             false
         });
+
         if self.entries.len() < before {
             self.reported_weights = None;
         }
@@ -384,7 +408,8 @@ impl Peers {
         std::mem::take(&mut self.given_up)
     }
 
-    /// Notes the number of a peer's announcement of pods. Returns whether it is later than all before, and from the present start.
+    /// Notes the number of a peer's announcement of pods. Returns whether it is later than all before, and
+    /// from the present start.
     pub(crate) fn note_announcement(&mut self, name: PeerName, number: (PeerUid, u64)) -> bool {
         let Some(entry) = self.entries.get_mut(&name) else { return false };
         let (uid, _) = number;
@@ -399,6 +424,25 @@ impl Peers {
         self.relinked.insert(name);
         self.reported_weights = None;
         self.saved.forget(name);
+    }
+}
+
+/// Returns the summed [`weight`] of the other peers that each neighbour has reported.
+fn count_reported_weights(entries: &BTreeMap<PeerName, Box<Entry>>) -> BTreeMap<PeerName, usize> {
+    let mut weights = BTreeMap::new();
+    for (&name, entry) in entries {
+        if entry.reporter != name {
+            *weights.entry(entry.reporter).or_default() += weight(&entry.advertisement);
+        }
+    }
+    weights
+}
+
+/// Returns the earlier of two timers, each of which may be unset.
+fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        _ => one.or(other),
     }
 }
 

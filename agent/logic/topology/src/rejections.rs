@@ -8,7 +8,8 @@ use weave_proto::{Nickname, PeerName};
 
 use crate::Reason;
 
-/// How long a failed connection is shown. A refused peer dials every 30 s, so it is shown for as long as it dials.
+/// How long a failed connection is shown. A refused peer dials every 30 s, so it is shown for as long as it
+/// dials.
 pub(crate) const DISPLAY_TIME: Duration = Duration::from_secs(90);
 /// The maximum number of addresses that are shown, so that strangers cannot fill the memory.
 const MAX_SHOWN: usize = 64;
@@ -39,6 +40,7 @@ impl Rejections {
         if self.by_ip.len() >= MAX_SHOWN && !self.by_ip.contains_key(&addr.ip()) {
             return false;
         }
+
         let is_new = self.by_ip.get(&addr.ip()).is_none_or(|last| last.reason.text != reason.text);
         self.by_ip.insert(addr.ip(), Rejection { addr, caller, reason, until: now + DISPLAY_TIME });
         is_new

@@ -1,7 +1,7 @@
 //! Remembers the link of each request for addresses, so that the answer returns the same way.
 //!
-//! A new peer can reach the others before its advertisement reaches them. They have no route back to it yet, so the answer to its
-//! first request would be lost.
+//! A new peer can reach the others before its advertisement reaches them. They have no route back to it yet,
+//! so the answer to its first request would be lost.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,8 @@ use weave_proto::peer::{IpamUnicast, Message, SpaceMessage};
 
 use crate::LinkId;
 
-/// The maximum number of unanswered requests that are remembered. The answers to older ones follow the normal routes.
+/// The maximum number of unanswered requests that are remembered. The answers to older ones follow the normal
+/// routes.
 const MAX_REQUESTS: usize = 256;
 
 /// The unanswered requests, the oldest first.

@@ -1,13 +1,14 @@
 //! Decides when introductions are repeated: all together, in *rounds* with a quiet time between them.
 //!
-//! A Linux router that accepts unasked packets reserves a port for each sender, until that sender has been silent for 30 s. If the
-//! node behind it sends to that sender meanwhile, it gets another port. Its later flows inherit that port, which no peer knows.
-//! That lasts until all these flows have been silent for 30 s at the same time. So two rules apply to a peer behind NAT:
+//! A Linux router that accepts unasked packets reserves a port for each sender, until that sender has been
+//! silent for 30 s. If the node behind it sends to that sender meanwhile, it gets another port. Its later
+//! flows inherit that port, which no peer knows. That lasts until all these flows have been silent for 30 s
+//! at the same time. So two rules apply to a peer behind NAT:
 //!
-//! * After its link has fallen silent, its introduction waits for the next round. The last packets of the link may have
-//!   reserved a port.
-//! * After a failed attempt, it waits for the next round, too. A peer that is asked shortly before its own round begins that
-//!   round at once. So the rounds of all peers come to coincide.
+//! * After its link has fallen silent, its introduction waits for the next round. The last packets of the
+//!   link may have reserved a port.
+//! * After a failed attempt, it waits for the next round, too. A peer that is asked shortly before its own
+//!   round begins that round at once. So the rounds of all peers come to coincide.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,14 +17,16 @@ use weave_proto::PeerName;
 
 /// The time after which a router forgets a flow without an answer, plus a margin.
 pub(crate) const QUIET_TIME: Duration = Duration::from_secs(32);
-/// The time from the last failure to the next round. The other peer may notice a fault some seconds later than this one.
+/// The time from the last failure to the next round. The other peer may notice a fault some seconds later
+/// than this one.
 pub(crate) const ROUND_INTERVAL: Duration = Duration::from_secs(40);
 /// The longest time from a failure to the next round, for example while another link fails again and again.
 const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
-    /// The peers whose introductions wait for the next round. The first introduction of any other peer begins at once.
+    /// The peers whose introductions wait for the next round. The first introduction of any other peer begins
+    /// at once.
     waiting: BTreeSet<PeerName>,
     last_failure: Option<Instant>,
     next_round: Option<Instant>,

@@ -1,12 +1,12 @@
 //! The graph of links, and the next hop to each reachable peer.
 //!
-//! A link counts only if *both* ends report it. A dead peer still lists its last links, but its former neighbours do not. For
-//! its own links, a peer does not wait for the other end's advertisement.
+//! A link counts only if *both* ends report it. A dead peer still lists its last links, but its former
+//! neighbours do not. For its own links, a peer does not wait for the other end's advertisement.
 //!
-//! A new advertisement changes only the links of its peer. The routes are computed by a breadth-first search. Peers with the
-//! same graph compute the same distances, so each hop brings a message one step nearer. While their graphs differ, a message
-//! may run in a loop until its hop limit is reached ([`IpamUnicast`](weave_proto::peer::IpamUnicast)). Senders repeat lost
-//! messages.
+//! A new advertisement changes only the links of its peer. The routes are computed by a breadth-first search.
+//! Peers with the same graph compute the same distances, so each hop brings a message one step nearer. While
+//! their graphs differ, a message may run in a loop until its hop limit is reached
+//! ([`IpamUnicast`](weave_proto::peer::IpamUnicast)). Senders repeat lost messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::Peekable;
@@ -73,8 +73,9 @@ impl Graph {
         self.links_of(peer).len()
     }
 
-    /// Returns up to [`MAX_RELAYS`] peers that have links with `me` and with `peer`, preferred ones first. Equal ones are
-    /// ordered by a hash of all three names, so that different pairs of peers use different relays.
+    /// Returns up to [`MAX_RELAYS`] peers that have links with `me` and with `peer`, preferred ones first.
+    /// Equal ones are ordered by a hash of all three names, so that different pairs of peers use different
+    /// relays.
     pub(crate) fn relays(
         &self,
         me: PeerName,
@@ -82,18 +83,18 @@ impl Graph {
         is_preferred: impl Fn(PeerName) -> bool,
     ) -> Vec<PeerName> {
         let mut mine = SortedNames::new(self.neighbours(me));
-        let rank = |relay| {
-            (!is_preferred(relay), fnv1a([me, relay, peer].into_iter().flat_map(|name| name.mac())), relay)
-        };
-        let mut relays: Vec<_> =
-            self.neighbours(peer).filter(|&relay| mine.contains(relay)).map(rank).collect();
-        relays.sort_unstable();
-        relays.iter().take(MAX_RELAYS).map(|&(.., relay)| relay).collect()
+        let mut relays: Vec<PeerName> = self.neighbours(peer).filter(|&relay| mine.contains(relay)).collect();
+        relays.sort_by_cached_key(|&relay| {
+            let hash = fnv1a([me, relay, peer].into_iter().flat_map(|name| name.mac()));
+            (!is_preferred(relay), hash, relay)
+        });
+        relays.truncate(MAX_RELAYS);
+        relays
     }
 
-    /// Updates the links of `peer` from `reported`, the sorted neighbours that it lists. Removes the links that are not listed.
-    /// Adds a listed link only if the other end `confirms` it.
-    /// Returns the other ends of the links that were added or removed.
+    /// Updates the links of `peer` from `reported`, the sorted neighbours that it lists. Removes the links
+    /// that are not listed. Adds a listed link only if the other end `confirms` it. Returns the other ends of
+    /// the links that were added or removed.
     pub(crate) fn set_links(
         &mut self,
         peer: PeerName,
@@ -127,25 +128,30 @@ impl Graph {
     /// Removes a link from the list of the node `from`, or adds it if it is missing.
     fn toggle_link(&mut self, from: usize, to: usize) {
         match self.search(&self.nodes[from].links, self.nodes[to].name) {
-            Ok(index) => drop(self.nodes[from].links.remove(index)),
+            Ok(index) => {
+                self.nodes[from].links.remove(index);
+            }
             Err(index) => self.nodes[from].links.insert(index, to),
         }
     }
 
     /// Returns the route from `me` to each node, by its position.
     fn breadth_first(&self, me: PeerName) -> Vec<Option<NextHop>> {
-        let own = self.positions.get(&me).copied();
         let mut hops: Vec<Option<NextHop>> = vec![None; self.nodes.len()];
-        let mut queue: VecDeque<usize> = own.into_iter().collect();
+        let Some(&own) = self.positions.get(&me) else { return hops };
+
+        let mut queue = VecDeque::from([own]);
         while let Some(at) = queue.pop_front() {
             for &next in &self.nodes[at].links {
-                if hops[next].is_none() && Some(next) != own {
-                    hops[next] = Some(match hops[at] {
-                        Some(NextHop { via, distance }) => NextHop { via, distance: distance + 1 },
-                        None => NextHop { via: self.nodes[next].name, distance: 1 },
-                    });
-                    queue.push_back(next);
+                if next == own || hops[next].is_some() {
+                    continue;
                 }
+                let hop = match hops[at] {
+                    Some(NextHop { via, distance }) => NextHop { via, distance: distance + 1 },
+                    None => NextHop { via: self.nodes[next].name, distance: 1 },
+                };
+                hops[next] = Some(hop);
+                queue.push_back(next);
             }
         }
         hops
@@ -156,11 +162,13 @@ impl Graph {
         let hops = self.breadth_first(me);
         let mut changes = RouteChanges::default();
         for (at, (node, hop)) in self.nodes.iter_mut().zip(hops).enumerate() {
-            match (std::mem::replace(&mut node.hop, hop), hop) {
+            match (node.hop, hop) {
                 (Some(old), Some(new)) if old.via != new.via => changes.rerouted.push(node.name),
                 (Some(_), None) | (None, Some(_)) => changes.reachability.push(node.name),
                 _ => {}
             }
+            node.hop = hop;
+
             if node.links.is_empty() && self.positions.get(&node.name) == Some(&at) {
                 self.positions.remove(&node.name);
                 self.vacant.push(at);
@@ -201,7 +209,8 @@ impl<I: Iterator<Item = PeerName>> SortedNames<I> {
         Self(names.peekable())
     }
 
-    /// Returns whether the list contains `name`. Consumes the list up to `name`, so the next call must ask for a larger one.
+    /// Returns whether the list contains `name`. Consumes the list up to `name`, so the next call must ask
+    /// for a larger one.
     pub(crate) fn contains(&mut self, name: PeerName) -> bool {
         while self.0.next_if(|&next| next < name).is_some() {}
         self.0.next_if_eq(&name).is_some()

@@ -1,6 +1,8 @@
-//! What is stored about other peers. The data plane needs their addresses even when their advertisements are gone.
+//! What is stored about other peers. The data plane needs their addresses even when their advertisements are
+//! gone.
 //!
-//! An unreachable peer is *searched for*: it is dialled at its last known address. After `SEARCH_TIMEOUT`, it is *given up*.
+//! An unreachable peer is *searched for*: it is dialled at its last known address. After `SEARCH_TIMEOUT`, it
+//! is *given up*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,8 +16,9 @@ use crate::SavedPeer;
 /// How long a lost peer is dialled at its last known address.
 pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The minimum interval between two writes of the known peers, because a mesh that starts changes them often. A new path to
-/// a peer's pods does not wait for it. If a crash lost a path in use, the next start would interrupt the traffic.
+/// The minimum interval between two writes of the known peers, because a mesh that starts changes them often.
+/// A new path to a peer's pods does not wait for it. If a crash lost a path in use, the next start would
+/// interrupt the traffic.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether to dial a peer at its last known address.
@@ -41,7 +44,8 @@ pub(crate) struct SavedPeers {
     /// An address that leads to a peer's pods is among the changes.
     path_unsaved: bool,
     last_write: Option<Instant>,
-    /// Where the tunnels have last seen peers that have moved. Anyone on the path can cause such an address, so it is only dialled.
+    /// Where the tunnels have last seen peers that have moved. Anyone on the path can cause such an address,
+    /// so it is only dialled.
     tunnel_addresses: BTreeMap<PeerName, IpAddr>,
 }
 
@@ -93,15 +97,18 @@ impl SavedPeers {
             key: advertisement.key,
             nickname: advertisement.nickname.clone(),
             features: advertisement.features,
-            // An agent that has just started may not know its address yet. Its pods are still behind the old one.
+            // An agent that has just started may not know its address yet. Its pods are still behind the old
+            // one.
             overlay: advertisement.overlay.or_else(|| old.and_then(|old| old.peer.overlay)),
             underlay: old.and_then(|old| old.peer.underlay),
         };
         if old.is_some_and(|old| old.peer == peer) {
             return;
         }
+
         let has_moved = old.is_none_or(|old| old.peer.overlay != peer.overlay);
         self.path_unsaved |= has_moved && peer.overlay.is_some() && peer.underlay.is_some();
+
         let search = old.map_or(SearchState::Until(now + SEARCH_TIMEOUT), |old| old.search);
         self.unsaved.insert(peer.name);
         self.peers.insert(peer.name, Entry { peer, search });
@@ -118,7 +125,8 @@ impl SavedPeers {
         }
     }
 
-    /// Sets a peer's underlay address to the first at which others have `seen` it. Keeps the present one if it is among those.
+    /// Sets a peer's underlay address to the first at which others have `seen` it. Keeps the present one if
+    /// it is among those.
     pub(crate) fn choose_address(&mut self, name: PeerName, seen: &[SocketAddr]) {
         let present = self.get(name).and_then(|peer| peer.underlay);
         let is_confirmed = present.is_some_and(|present| seen.contains(&present));
@@ -172,7 +180,7 @@ impl SavedPeers {
     /// Returns the changed peers if it is time to store them.
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<Vec<SavedPeer>> {
         let is_due = self.has_unsaved() && self.next_write().is_none_or(|at| at <= now);
-        if !is_due && !self.has_unsaved_path() {
+        if !is_due && !self.path_unsaved {
             return None;
         }
         self.last_write = Some(now);
@@ -181,12 +189,6 @@ impl SavedPeers {
 
     fn has_unsaved(&self) -> bool {
         !self.unsaved.is_empty()
-    }
-
-    /// Returns whether an address that leads to a peer's pods is not stored yet. If the agent died now, the next start would
-    /// interrupt the traffic to them.
-    const fn has_unsaved_path(&self) -> bool {
-        self.path_unsaved
     }
 
     fn take_unsaved(&mut self) -> Vec<SavedPeer> {

@@ -1,20 +1,26 @@
-//! Gives each peer of a large mesh only a few links. In a small mesh, this module only limits the unanswered dials.
+//! Gives each peer of a large mesh only a few links. In a small mesh, this module only limits the unanswered
+//! dials.
 //!
-//! Peers with [`Features::SPARSE`] need no link with each other: VXLAN carries their pods' packets, and other peers forward their
-//! messages. Such a peer counts the others with that feature, including lost ones that are not given up. It also counts its
-//! targets. If either number makes the mesh [large](is_large_mesh), it has only these links:
+//! Peers with [`Features::SPARSE`] need no link with each other: VXLAN carries their pods' packets, and other
+//! peers forward their messages. Such a peer counts the others with that feature, including lost ones that
+//! are not given up. It also counts its targets. If either number makes the mesh [large](is_large_mesh), it
+//! has only these links:
 //!
-//! * two with the peers before and after it in the *circle* of sorted names, which keep the mesh connected ([`link_limit`]);
-//! * the *needed* ones, up to the connection limit: with peers without the feature, and with peers that VXLAN does not reach.
-//!   If one of the latter cannot be dialled, this peer links with that peer's neighbours, to use them as relays;
-//! * *spare* ones, which make the routes short. It dials random peers until it has [`MIN_LINKS`], and accepts those that others
-//!   dial. Above [`MAX_SPARE_LINKS`], it closes some.
+//! * two with the peers before and after it in the *circle* of sorted names, which keep the mesh connected
+//!   ([`link_limit`]);
+//! * the *needed* ones, up to the connection limit: with peers without the feature, and with peers that VXLAN
+//!   does not reach. If one of the latter cannot be dialled, this peer links with that peer's neighbours, to
+//!   use them as relays;
+//! * *spare* ones, which make the routes short. It dials random peers until it has [`MIN_LINKS`], and accepts
+//!   those that others dial. Above [`MAX_SPARE_LINKS`], it closes some.
 //!
-//! Across a NAT, a link is needed while pods have traffic, and only such a link gets an introduction. `topology/quiet.rs` closes it
-//! afterwards. None of these rules applies to an agent of 0.2.0 if it or this peer has [`Features::KEEPS_LINKS`].
+//! Across a NAT, a link is needed while pods have traffic, and only such a link gets an introduction.
+//! `topology/quiet.rs` closes it afterwards. None of these rules applies to an agent of 0.2.0 if it or this
+//! peer has [`Features::KEEPS_LINKS`].
 //!
-//! Each peer dials only its own random *sample* of the peers, and of the targets. So a peer that is lost or starts is dialled by
-//! about [`SAMPLE_SIZE`] others, however many there are. An attempt at an unreachable peer is a *search*.
+//! Each peer dials only its own random *sample* of the peers, and of the targets. So a peer that is lost or
+//! starts is dialled by about [`SAMPLE_SIZE`] others, however many there are. An attempt at an unreachable
+//! peer is a *search*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,12 +36,14 @@ use crate::link_limit::{self, address_tie_breaker, tie_breaker};
 use crate::mesh_snapshot::MeshView;
 use crate::routes::MAX_RELAYS;
 
-/// The maximum number of attempts that have no result and are younger than [`UNANSWERED_PERIOD`]. Further attempts wait.
+/// The maximum number of attempts that have no result and are younger than [`UNANSWERED_PERIOD`]. Further
+/// attempts wait.
 ///
-/// If many peers start together and each dialled all others at once, nearly every pair would get two links. With the limit,
-/// one peer of a pair is usually first, and the other no longer needs to dial.
+/// If many peers start together and each dialled all others at once, nearly every pair would get two links.
+/// With the limit, one peer of a pair is usually first, and the other no longer needs to dial.
 pub(crate) const MAX_UNANSWERED_DIALS: usize = 4;
-/// The time after which an attempt no longer delays others. So missing peers hardly delay the search for present ones.
+/// The time after which an attempt no longer delays others. So missing peers hardly delay the search for
+/// present ones.
 pub(crate) const UNANSWERED_PERIOD: Duration = Duration::from_millis(250);
 /// The average size of a sample. A peer dials as many others as in the largest small mesh.
 pub(crate) const SAMPLE_SIZE: usize = MAX_OTHERS_IN_SMALL_MESH;
@@ -43,21 +51,25 @@ pub(crate) const SAMPLE_SIZE: usize = MAX_OTHERS_IN_SMALL_MESH;
 pub(crate) const MIN_LINKS: usize = 4;
 /// The number of links that a peer keeps besides the needed ones.
 const MAX_SPARE_LINKS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
-/// A peer with fewer links searches for unreachable peers at once. Its two links in the circle complete [`MIN_LINKS`].
+/// A peer with fewer links searches for unreachable peers at once. Its two links in the circle complete
+/// [`MIN_LINKS`].
 pub(crate) const ENTRY_LINKS: usize = 2;
-/// The interval between two searches. A peer that starts would otherwise link with its whole sample, before it learns that
-/// these peers are reachable through others.
+/// The interval between two searches. A peer that starts would otherwise link with its whole sample, before
+/// it learns that these peers are reachable through others.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long searches pause after a new link or a new peer, through which the others may become reachable. On a busy node, that
-/// takes seconds, and more links would make it busier.
+/// How long searches pause after a new link or a new peer, through which the others may become reachable. On
+/// a busy node, that takes seconds, and more links would make it busier.
 const SEARCH_PAUSE: Duration = Duration::from_secs(5);
 /// The longest time without a search while new peers keep coming.
 const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(30);
-/// The delay of a link with a reachable peer. In this time, a restarted agent replies to probes, and a new peer gets its addresses.
+/// The delay of a link with a reachable peer. In this time, a restarted agent replies to probes, and a new
+/// peer gets its addresses.
 const DIAL_DELAY: Duration = Duration::from_secs(1);
-/// How long dials wait after the number of reachable peers has grown by an eighth (see `Sparse::postpone`). Each new peer may
-/// change this peer's neighbours in the circle, and each link changes two advertisements.
+/// How long dials wait after the number of reachable peers has grown by an eighth (see `Sparse::postpone`).
+/// Each new peer may change this peer's neighbours in the circle, and each link changes two advertisements.
 const GROWTH_PAUSE: Duration = Duration::from_secs(5);
+/// A [`GROWTH_PAUSE`] begins when the number of reachable peers has grown by one part in so many.
+const GROWTH_DIVISOR: usize = 8;
 /// How long a peer keeps its sample while it reaches less than half of the mesh.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -111,7 +123,8 @@ impl Sparse {
         }
     }
 
-    /// Counts the mesh, and chooses the sample and the relays. `failed` are the peers whose last attempt has failed.
+    /// Counts the mesh, and chooses the sample and the relays. `failed` are the peers whose last attempt has
+    /// failed.
     pub(crate) fn update(
         &mut self,
         view: MeshView<'_>,
@@ -126,14 +139,16 @@ impl Sparse {
         if !self.is_large() {
             return;
         }
+
         let reached = snapshot.circle().len();
-        // All peers of the sample may be down or cut off. So a peer that reaches little of the mesh takes another sample from
-        // time to time.
+        // All peers of the sample may be down or cut off. So a peer that reaches little of the mesh takes
+        // another sample from time to time.
         let reaches_half = 2 * reached >= self.sparse_peers.max(targets);
         if !reaches_half && self.sampled_at + SAMPLE_LIFETIME <= now {
             self.salt = tie_breaker(self.salt, self.me);
             self.sampled_at = now;
         }
+
         self.circle = snapshot.circle().neighbours(self.me);
         self.pause_after_growth(reached, now);
         self.choose_relays(view, failed);
@@ -141,12 +156,12 @@ impl Sparse {
 
     /// Begins a [`GROWTH_PAUSE`] if the number of `reached` peers has grown by an eighth.
     fn pause_after_growth(&mut self, reached: usize, now: Instant) {
-        // Growth is measured from the lowest number only some time after a pause. Otherwise peers that come and go would begin
-        // one pause after the other.
+        // Growth is measured from the lowest number only some time after a pause. Otherwise peers that come
+        // and go would begin one pause after the other.
         if self.growth_pause_end + GROWTH_PAUSE <= now {
             self.reached_at_pause = self.reached_at_pause.min(reached);
         }
-        if reached > self.reached_at_pause + self.reached_at_pause / 8 {
+        if reached > self.reached_at_pause + self.reached_at_pause / GROWTH_DIVISOR {
             self.reached_at_pause = reached;
             self.growth_pause_end = now + GROWTH_PAUSE;
         }
@@ -157,9 +172,11 @@ impl Sparse {
         for &peer in self.needed.intersection(failed) {
             if snapshot.graph().is_reachable(peer) && !links.has(peer) {
                 let mut relays: Vec<_> =
-                    snapshot.graph().neighbours(peer).filter(|&it| it != self.me).collect();
+                    snapshot.graph().neighbours(peer).filter(|&relay| relay != self.me).collect();
                 // Neighbours of this peer come first, and peers that cannot be dialled last.
-                relays.sort_by_key(|&it| (!links.has(it), failed.contains(&it), tie_breaker(self.salt, it)));
+                relays.sort_by_key(|&relay| {
+                    (!links.has(relay), failed.contains(&relay), tie_breaker(self.salt, relay))
+                });
                 self.relays.extend(relays.iter().take(MAX_RELAYS));
             }
         }
@@ -184,10 +201,13 @@ impl Sparse {
         }
     }
 
-    /// Returns the time of an attempt that is `due`, after the pauses that apply to it. `links` counts this peer's links.
+    /// Returns the time of an attempt that is `due`, after the pauses that apply to it. `links` counts this
+    /// peer's links.
     pub(crate) fn postpone(&self, due: Instant, priority: DialPriority, links: usize) -> Instant {
+        if !self.is_large() {
+            return due;
+        }
         match priority {
-            _ if !self.is_large() => due,
             DialPriority::Search if links < ENTRY_LINKS => due,
             DialPriority::Search => due.max(self.next_search).max(self.growth_pause_end),
             DialPriority::Required | DialPriority::Spare => due.max(self.growth_pause_end),
@@ -195,10 +215,13 @@ impl Sparse {
         }
     }
 
-    /// Returns the delay of the first attempt at a peer. `wait` is how long this peer waits for the other one to dial first.
+    /// Returns the delay of the first attempt at a peer. `wait` is how long this peer waits for the other one
+    /// to dial first.
     pub(crate) fn first_delay(&self, priority: DialPriority, wait: Duration) -> Duration {
+        if !self.is_large() {
+            return wait;
+        }
         match priority {
-            _ if !self.is_large() => wait,
             DialPriority::Search => wait,
             DialPriority::Required | DialPriority::Unneeded => wait + DIAL_DELAY,
             // The other peer may not want this link, so it may never dial.
@@ -206,8 +229,8 @@ impl Sparse {
         }
     }
 
-    /// Returns how long an attempt without a result delays others. An attempt at a peer that starts a moment later succeeds, so
-    /// fast attempts would make many links.
+    /// Returns how long an attempt without a result delays others. An attempt at a peer that starts a moment
+    /// later succeeds, so fast attempts would make many links.
     pub(crate) const fn unanswered_period(&self) -> Duration {
         if self.is_large() { SEARCH_INTERVAL } else { UNANSWERED_PERIOD }
     }
@@ -245,8 +268,8 @@ impl Sparse {
         !self.is_large() || is_sampled(address_tie_breaker(self.salt, addr), self.targets)
     }
 
-    /// Returns the addresses of the `targets`, each with the reachable peer that is known there. A large mesh needs no link with
-    /// such a target. In a small mesh, all targets are dialled, so no peer is returned.
+    /// Returns the addresses of the `targets`, each with the reachable peer that is known there. A large mesh
+    /// needs no link with such a target. In a small mesh, all targets are dialled, so no peer is returned.
     pub(crate) fn peers_at(
         &self,
         targets: impl Iterator<Item = SocketAddr>,
@@ -287,14 +310,15 @@ impl Sparse {
 
     /// Returns the peers whose spare links to close, because there are too many. `salt` orders equal ones.
     pub(crate) fn links_to_close(&self, view: MeshView<'_>, salt: u64, now: Instant) -> Vec<PeerName> {
-        // A neighbour that lacks its links in the circle is hard to reach. Others may have dialled this peer as their relay to it.
+        // A neighbour that lacks its links in the circle is hard to reach. Others may have dialled this peer
+        // as their relay to it.
         if !view.links.neighbours().all(|peer| link_limit::has_circle_links(peer, view.snapshot)) {
             return Vec::new();
         }
 
         let needed = view.links.neighbours().filter(|&peer| !self.has_spare_link(peer, view)).count();
         let Some(limit) = self.limit(needed) else { return Vec::new() };
-        let order = |peer| self.has_spare_link(peer, view).then(|| tie_breaker(salt, peer));
+        let order = |peer| if self.has_spare_link(peer, view) { Some(tie_breaker(salt, peer)) } else { None };
         link_limit::links_to_close(self.me, limit, view, order, now)
     }
 
@@ -309,7 +333,8 @@ impl Sparse {
     }
 }
 
-/// Returns the limit of unanswered attempts: at this number, a dial of this priority waits. `links` counts this peer's links.
+/// Returns the limit of unanswered attempts: at this number, a dial of this priority waits. `links` counts
+/// this peer's links.
 pub(crate) const fn max_unanswered(priority: DialPriority, links: usize) -> usize {
     match priority {
         DialPriority::Spare => MIN_LINKS.saturating_sub(links),
@@ -320,7 +345,9 @@ pub(crate) const fn max_unanswered(priority: DialPriority, links: usize) -> usiz
     }
 }
 
-/// Returns whether an item is in the sample. `random` is scaled to `0..items`, and the first `SAMPLE_SIZE` positions are in it.
+/// Returns whether an item is in the sample. `random` is scaled to `0..items`, and the first `SAMPLE_SIZE`
+/// positions are in it.
 fn is_sampled(random: u64, items: usize) -> bool {
-    (u128::from(random) * items as u128) >> u64::BITS < SAMPLE_SIZE as u128
+    let position = (u128::from(random) * items as u128) >> u64::BITS;
+    position < SAMPLE_SIZE as u128
 }

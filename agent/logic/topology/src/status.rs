@@ -1,194 +1,46 @@
-//! Views of the state, for other modules and for `weave status`.
+//! Describes the connections and the peers for `weave status`.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
 use weave_proto::local::status::{ConnectionState, ConnectionStatus, PeerLinkStatus, PeerStatus};
-use weave_proto::peer::{AdvertisedLink, Advertisement, Features, Hello};
 use weave_proto::{Nickname, PeerName};
 
 use crate::address_book::{AddressEntry, DialPriority, Phase};
 use crate::links::Link;
 use crate::rejections::Rejection;
 use crate::routes::SortedNames;
+use crate::target_resolver::FailedLookup;
 use crate::tcp_targets::TcpTarget;
-use crate::{ConnectionLoss, Direction, LinkId, PeerView, SavedPeer, Target, Topology};
+use crate::{ConnectionLoss, Direction, PeerView, Target, Topology};
 
 impl Topology {
-    /// Returns all peers of the mesh and this one, sorted by name. Peers that have been unreachable for a minute are left out.
-    pub fn peers(&self) -> impl Iterator<Item = PeerView<'_>> {
-        let others = self.peers.active().map(|(advertisement, is_reachable)| PeerView {
-            advertisement,
-            reachable: is_reachable || self.links.to(advertisement.name).is_some(),
-        });
-        let (before, after): (Vec<_>, Vec<_>) = others.partition(|view| view.advertisement.name < self.me());
-        before.into_iter().chain([self.view_of(self.own.advertisement())]).chain(after)
-    }
-
-    fn view_of<'a>(&self, advertisement: &'a Advertisement) -> PeerView<'a> {
-        PeerView { advertisement, reachable: self.is_reachable(advertisement.name) }
-    }
-
-    /// Returns this peer's advertisement.
-    pub const fn own_advertisement(&self) -> &Advertisement {
-        self.own.advertisement()
-    }
-
-    /// Returns a peer of the mesh, or this one.
-    pub fn peer(&self, name: PeerName) -> Option<PeerView<'_>> {
-        if name == self.me() {
-            return Some(self.view_of(self.own.advertisement()));
-        }
-        Some(self.view_of(self.peers.active_advertisement(name)?))
-    }
-
-    /// Returns what is stored about other peers, whether they are reachable or not.
-    pub fn known_peers(&self) -> impl Iterator<Item = &SavedPeer> {
-        self.peers.saved.iter()
-    }
-
-    /// Returns what is stored about a peer.
-    pub fn known_peer(&self, name: PeerName) -> Option<&SavedPeer> {
-        self.peers.saved.get(name)
-    }
-
-    /// Returns whether links lead to a peer, directly or through other peers.
-    pub fn is_reachable(&self, peer: PeerName) -> bool {
-        peer == self.me() || self.links.to(peer).is_some() || self.peers.is_reachable(peer)
-    }
-
-    /// Returns the link in use with a neighbour, and the neighbour's address.
-    pub fn link_to(&self, peer: PeerName) -> Option<(LinkId, SocketAddr)> {
-        self.links.to(peer).map(|link| (link.id, link.addr))
-    }
-
-    /// Returns the number of peers with a link, including links that the other end has not accepted yet.
-    pub fn linked_peers(&self) -> usize {
-        self.links.count()
-    }
-
-    /// Returns the peer at the other end of a link.
-    pub fn peer_of(&self, link: LinkId) -> Option<PeerName> {
-        self.links.by_id(link).map(Link::peer)
-    }
-
-    /// Returns the neighbour through which messages to a peer are sent. This is the peer itself if it is a neighbour.
-    pub fn next_hop(&self, peer: PeerName) -> Option<PeerName> {
-        self.link_towards(peer).map(Link::peer)
-    }
-
-    /// Returns the neighbours that may relay packets to a peer: those with a link to it, hubs first, or else the next hop.
-    pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
-        let mut relays = self.snapshot.graph().relays(self.me(), peer, |relay| self.is_hub(relay));
-        if relays.is_empty() {
-            relays.extend(self.snapshot.graph().next_hop(peer).map(|hop| hop.via).filter(|&via| via != peer));
-        }
-        relays
-    }
-
-    /// Returns whether the mesh is too large for links between all peers.
-    pub const fn is_large(&self) -> bool {
-        self.connector.sparse.is_large()
-    }
-
-    /// Returns the number of the targets' addresses in a large mesh, and 0 in a small one.
-    pub const fn expected_peers(&self) -> usize {
-        if self.is_large() { self.connector.sparse.targets } else { 0 }
-    }
-
-    /// Returns whether the mesh is large, and the peer needs no link with this one while VXLAN works.
-    pub fn is_sparse(&self, peer: &SavedPeer) -> bool {
-        self.connector.sparse.applies_to(peer.features)
-    }
-
-    /// Returns whether a peer is *distant*: the mesh is large, and the peer has no link with this one, because it needs none
-    /// while VXLAN works.
-    pub fn is_distant(&self, peer: &SavedPeer) -> bool {
-        self.is_sparse(peer) && self.links.to(peer.name).is_none()
-    }
-
-    /// Returns the peers of the last [`Self::set_needed_links`].
-    pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
-        &self.connector.sparse.needed
-    }
-
-    /// Returns the neighbours, and the links in use with them.
-    pub fn links(&self) -> impl Iterator<Item = (PeerName, LinkId)> {
-        self.links.in_use().map(|link| (link.peer(), link.id))
-    }
-
-    /// Returns the operator's targets.
-    pub fn targets(&self) -> Vec<Target> {
-        self.connector.targets()
-    }
-
-    /// Returns the addresses of the TCP targets. For a name, that is the UDP address of its peer with the target's port.
-    pub fn tcp_targets(&self) -> BTreeSet<SocketAddr> {
-        let address = |(target, state): (&Target, &TcpTarget)| {
-            let port = target.port()?;
-            let of_peer = || Some(SocketAddr::new(self.known_peer(state.peer?)?.underlay?.ip(), port));
-            target.literal(port).or_else(of_peer)
-        };
-        self.connector.tcp.iter().filter_map(address).collect()
-    }
-
-    /// Returns the address at which this node reaches another peer. `None` if it may lead to other machines, too: it belongs to a
-    /// NAT, or is a private address of another site.
-    pub fn untranslated_address(&self, peer: PeerName) -> Option<IpAddr> {
-        let saved = self.known_peer(peer)?;
-        if !saved.features.has(Features::BEHIND_NAT) {
-            return Some(saved.underlay?.ip());
-        }
-        let linked = self.links.to(peer)?.udp_addr()?;
-        if Some(linked) == self.peers.local_address(peer) { Some(linked.ip()) } else { None }
-    }
-
-    /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must not give out
-    /// addresses.
-    pub fn duplicate_identity(&self, now: Instant) -> Option<&str> {
-        self.conflicts.duplicate_holder(now)
-    }
-
-    /// Returns the hello for new connections, without the nonce.
-    pub const fn hello(&self) -> &Hello {
-        &self.hello
-    }
-
     /// Returns the links, the attempts to connect, and the refused inbound connections.
     pub fn connections(&self, now: Instant) -> Vec<ConnectionStatus> {
         let mut connections: Vec<ConnectionStatus> = self.links.in_use().map(established).collect();
-        connections.extend(self.links.pending().map(|link| ConnectionStatus {
-            state: ConnectionState::Pending,
-            info: "waiting for the other peer to accept".to_owned(),
-            ..established(link)
-        }));
-        let entries = self.connector.addresses.entries();
-        connections.extend(entries.filter_map(|(addr, entry)| self.attempt(addr, entry, now)));
-        connections.extend(self.connector.resolver.errors().map(|(target, error, next)| {
-            let info = format!("cannot look up {target}: {error}");
-            let state = if next.is_some() { ConnectionState::Retrying } else { ConnectionState::Connecting };
-            ConnectionStatus {
-                peer: self.connector.tcp.peer_at_host_of(target),
-                retry_in_seconds: next.map(|next| seconds_until(next, now)),
-                ..connection(unresolved(target), state, info)
-            }
-        }));
-        connections.extend(
-            self.connector.tcp.iter().filter_map(|(target, state)| self.tcp_attempt(target, state, now)),
-        );
+        connections.extend(self.links.pending().map(pending));
+        for (addr, entry) in self.connector.addresses.entries() {
+            connections.extend(self.attempt(addr, entry, now));
+        }
+        for lookup in self.connector.resolver.errors() {
+            connections.push(self.failed_lookup(&lookup, now));
+        }
+        for (target, state) in self.connector.tcp.iter() {
+            connections.extend(self.tcp_attempt(target, state, now));
+        }
         connections.extend(self.rejections.iter().map(refused));
         connections
     }
 
     /// Returns the error of the last lookup of a target's name. `None` if it succeeded.
     pub fn lookup_error(&self, target: &Target) -> Option<&str> {
-        self.connector.resolver.errors().find(|(other, ..)| *other == target).map(|(_, error, _)| error)
+        let failed = self.connector.resolver.errors().find(|lookup| lookup.target == target)?;
+        Some(failed.error)
     }
 
-    /// Returns all peers of the mesh, this one first, the others sorted by name. Their links are missing: [`LinkLists`] adds
-    /// them.
+    /// Returns all peers of the mesh, this one first, the others sorted by name. Their links are missing:
+    /// [`LinkLists`] adds them.
     ///
     /// [`LinkLists`]: crate::LinkLists
     pub fn peers_status(&self) -> Vec<PeerStatus> {
@@ -211,30 +63,47 @@ impl Topology {
 
     /// Returns the links in a peer's advertisement.
     pub fn links_of(&self, peer: PeerName) -> Vec<PeerLinkStatus> {
+        let Some(PeerView { advertisement, .. }) = self.peer(peer) else { return Vec::new() };
+
         // A search for each link would take too long if a member reports a million.
         let mut established = SortedNames::new(self.snapshot.graph().neighbours(peer));
-        let status = |link: &AdvertisedLink| PeerLinkStatus {
-            peer: link.peer,
-            nickname: None,
-            address: link.addr,
-            outbound: link.outbound,
-            established: established.contains(link.peer),
-        };
-        self.peer(peer).into_iter().flat_map(|view| &view.advertisement.links).map(status).collect()
+        let mut links = Vec::with_capacity(advertisement.links.len());
+        for link in &advertisement.links {
+            links.push(PeerLinkStatus {
+                peer: link.peer,
+                nickname: None,
+                address: link.addr,
+                outbound: link.outbound,
+                established: established.contains(link.peer),
+            });
+        }
+        links
+    }
+
+    /// Returns the status of a target whose name cannot be resolved.
+    fn failed_lookup(&self, lookup: &FailedLookup<'_>, now: Instant) -> ConnectionStatus {
+        let FailedLookup { target, error, retry_at } = *lookup;
+        let state = if retry_at.is_some() { ConnectionState::Retrying } else { ConnectionState::Connecting };
+        ConnectionStatus {
+            peer: self.connector.tcp.peer_at_host_of(target),
+            retry_in_seconds: retry_at.map(|at| seconds_until(at, now)),
+            ..connection(unresolved(target), state, format!("cannot look up {target}: {error}"))
+        }
     }
 
     /// Returns the status of an address without a link. `None` if it is of no interest.
     fn attempt(&self, addr: SocketAddr, entry: &AddressEntry, now: Instant) -> Option<ConnectionStatus> {
-        let error = entry.last_error.as_ref().map(|reason| reason.text.clone());
+        let last_error = entry.last_error.as_ref();
         let priority = entry.intent.priority;
-        // These failures are no problem: a spare link only shortens routes, and a peer at its limit is reached through others.
+        // These failures are no problem: a spare link only shortens routes, and a peer at its limit is
+        // reached through others.
         let is_dispensable =
             priority == DialPriority::Spare || (priority == DialPriority::Optional && entry.is_peer_full());
-        let is_silent =
-            entry.last_error.as_ref().is_none_or(|error| error.refused.is_none() && !error.other_secret);
+        let is_silent = last_error.is_none_or(|error| error.refused.is_none() && !error.other_secret);
         if entry.intent.is_second_family && is_silent {
             return None;
         }
+
         let state = match entry.phase {
             Phase::OwnAddress => ConnectionState::Failed,
             Phase::Dialing { .. } | Phase::Waiting { .. } if priority == DialPriority::Unneeded => {
@@ -242,30 +111,33 @@ impl Topology {
             }
             Phase::Dialing { .. } => ConnectionState::Connecting,
             Phase::Waiting { .. } if is_dispensable => return None,
-            Phase::Waiting { .. } if error.is_none() && !entry.intent.is_target => return None,
+            Phase::Waiting { .. } if last_error.is_none() && !entry.intent.is_target => return None,
             Phase::Waiting { .. } => ConnectionState::Retrying,
         };
+
+        let info = last_error.map(|error| error.text.clone()).unwrap_or_default();
         let peer = entry.peer.or(entry.intent.peer);
         Some(ConnectionStatus {
             peer,
             nickname: self.advertised_nickname(peer),
             retry_in_seconds: self.connector.dial_time(entry).map(|due| seconds_until(due, now)),
-            other_secret: entry.last_error.as_ref().is_some_and(|error| error.other_secret),
-            unanswered: entry
-                .last_error
-                .as_ref()
-                .is_some_and(|error| error.loss == Some(ConnectionLoss::Unanswered)),
-            ..connection(addr, state, error.unwrap_or_default())
+            other_secret: last_error.is_some_and(|error| error.other_secret),
+            unanswered: last_error.is_some_and(|error| error.loss == Some(ConnectionLoss::Unanswered)),
+            ..connection(addr, state, info)
         })
     }
 
-    /// Returns the status of a TCP target. `None` unless it is being dialled, or will be dialled again after a failure.
+    /// Returns the status of a TCP target. `None` unless it is being dialled, or will be dialled again after
+    /// a failure.
     fn tcp_attempt(&self, target: &Target, tcp: &TcpTarget, now: Instant) -> Option<ConnectionStatus> {
-        let state = match (tcp.dial, tcp.due(), &tcp.last_error) {
-            (Some(_), ..) => ConnectionState::Connecting,
-            (None, Some(_), Some(_)) => ConnectionState::Retrying,
-            (None, ..) => return None,
+        let state = if tcp.dial.is_some() {
+            ConnectionState::Connecting
+        } else if tcp.due().is_some() && tcp.last_error.is_some() {
+            ConnectionState::Retrying
+        } else {
+            return None;
         };
+
         let info = tcp.last_error.as_ref().map(|error| format!("{target}: {error}")).unwrap_or_default();
         Some(ConnectionStatus {
             tcp: true,
@@ -273,7 +145,7 @@ impl Topology {
             nickname: self.advertised_nickname(tcp.peer),
             retry_in_seconds: tcp.due().map(|due| seconds_until(due, now)),
             other_secret: tcp.last_error.as_ref().is_some_and(|error| error.other_secret),
-            ..connection(target.literal(0).unwrap_or_else(|| unresolved(target)), state, info)
+            ..connection(target.socket_addr().unwrap_or_else(|| unresolved(target)), state, info)
         })
     }
 
@@ -294,6 +166,14 @@ fn established(link: &Link) -> ConnectionStatus {
         peer: Some(link.peer()),
         nickname: Some(link.hello.nickname.clone()),
         ..connection(link.addr, ConnectionState::Established, String::new())
+    }
+}
+
+fn pending(link: &Link) -> ConnectionStatus {
+    ConnectionStatus {
+        state: ConnectionState::Pending,
+        info: "waiting for the other peer to accept".to_owned(),
+        ..established(link)
     }
 }
 

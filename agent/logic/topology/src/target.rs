@@ -9,11 +9,15 @@ use serde::{Deserialize, Serialize};
 /// The longest name that DNS can hold (RFC 1035 section 2.3.4).
 const MAX_NAME: usize = 253;
 
+/// The longest label of a name (RFC 1035 section 2.3.4).
+const MAX_LABEL: usize = 63;
+
 /// The beginning of a target that is dialled by TCP.
 const TCP_SCHEME: &str = "tcp://";
 
-/// The address or name of a peer, written as `host`, `host:port` or `[IPv6]:port`. Names are resolved again at intervals.
-/// A *TCP target*, written as `tcp://host:port`, is dialled only if UDP does not reach its peer.
+/// The address or name of a peer, written as `host`, `host:port` or `[IPv6]:port`. Names are resolved again
+/// at intervals. A *TCP target*, written as `tcp://host:port`, is dialled only if UDP does not reach its
+/// peer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Target {
@@ -47,10 +51,20 @@ pub enum TargetError {
 impl Target {
     /// Returns the address, with `port` if the target has none. Returns `None` if the target is a name.
     pub fn literal(&self, port: u16) -> Option<SocketAddr> {
-        match &self.host {
-            Host::Ip(ip) => Some(SocketAddr::new(*ip, self.port.unwrap_or(port))),
+        Some(SocketAddr::new(self.ip()?, self.port.unwrap_or(port)))
+    }
+
+    /// Returns the IP address. `None` if the target is a name.
+    pub const fn ip(&self) -> Option<IpAddr> {
+        match self.host {
+            Host::Ip(ip) => Some(ip),
             Host::Name(_) => None,
         }
+    }
+
+    /// Returns the IP address and the port. `None` if the target is a name, or has no port.
+    pub(crate) fn socket_addr(&self) -> Option<SocketAddr> {
+        Some(SocketAddr::new(self.ip()?, self.port?))
     }
 
     /// Returns the name to resolve. `None` if the target is an address.
@@ -98,6 +112,7 @@ impl Target {
         if let Ok(ip) = text.parse::<Ipv6Addr>() {
             return ip_target(text, IpAddr::V6(ip), None);
         }
+
         if let Some(bracketed) = text.strip_prefix('[') {
             let (ip, rest) = bracketed.split_once(']').ok_or_else(|| TargetError::Host(text.to_owned()))?;
             let ip: Ipv6Addr = ip.parse().map_err(|_| TargetError::Host(text.to_owned()))?;
@@ -108,6 +123,7 @@ impl Target {
             };
             return ip_target(text, IpAddr::V6(ip), port);
         }
+
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) => (host, Some(parse_port(text, port)?)),
             None => (text, None),
@@ -146,7 +162,10 @@ fn ip_target(text: &str, ip: IpAddr, port: Option<u16>) -> Result<Target, Target
 }
 
 fn parse_port(text: &str, port: &str) -> Result<u16, TargetError> {
-    port.parse().ok().filter(|&port| port != 0).ok_or_else(|| TargetError::Port(text.to_owned()))
+    match port.parse() {
+        Ok(0) | Err(_) => Err(TargetError::Port(text.to_owned())),
+        Ok(port) => Ok(port),
+    }
 }
 
 /// Returns whether `host` can be a DNS name. A text of digits and dots is a mistyped address.
@@ -158,7 +177,7 @@ fn is_name(host: &str) -> bool {
 
 /// Returns whether `label` may stand between the dots of a host name.
 fn is_label(label: &str) -> bool {
-    (1..=63).contains(&label.len())
+    (1..=MAX_LABEL).contains(&label.len())
         && !label.starts_with('-')
         && !label.ends_with('-')
         && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
@@ -166,7 +185,10 @@ fn is_label(label: &str) -> bool {
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", if self.is_tcp { TCP_SCHEME } else { "" }, self.authority())
+        if self.is_tcp {
+            f.write_str(TCP_SCHEME)?;
+        }
+        f.write_str(&self.authority())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Resolves the names of the targets.
 //!
-//! Each name is resolved again at intervals, so a node that moves is found. If its peer was lost, this happens sooner:
-//! [`LOST_REFRESH_INTERVAL`]. If a lookup fails, the last known addresses stay.
+//! Each name is resolved again at intervals, so a node that moves is found. If its peer was lost, this
+//! happens sooner: [`LOST_REFRESH_INTERVAL`]. If a lookup fails, the last known addresses stay.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,11 +14,14 @@ use crate::{Notice, Output, Target};
 
 /// The interval between two lookups of a name. A moved node is found within about a minute.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval while a peer at one of the addresses is lost. If all nodes get new addresses, only names lead to them.
+/// The interval while a peer at one of the addresses is lost. If all nodes get new addresses, only names lead
+/// to them.
 pub(crate) const LOST_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// The time after which a lookup counts as failed. A system resolver needs up to 20 s: two servers, two tries, 5 s each.
+/// The time after which a lookup counts as failed. A system resolver needs up to 20 s: two servers, two
+/// tries, 5 s each.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum number of addresses per name. A headless Service may have hundreds, but a few peers report all others.
+/// The maximum number of addresses per name. A headless Service may have hundreds, but a few peers report all
+/// others.
 const MAX_ADDRESSES: usize = 8;
 
 /// Why the host name of a target was not resolved.
@@ -55,11 +58,20 @@ struct Lookup {
     last_error: Option<String>,
 }
 
+/// A target whose last lookup has failed.
+pub(crate) struct FailedLookup<'a> {
+    pub(crate) target: &'a Target,
+    pub(crate) error: &'a str,
+    /// The time of the next lookup. `None` while one is running.
+    pub(crate) retry_at: Option<Instant>,
+}
+
 #[derive(Debug)]
 pub(crate) struct TargetResolver {
     /// The targets that are names.
     names: BTreeMap<Target, Lookup>,
-    /// The targets that are addresses. In Kubernetes there is one per Node. They are kept apart, so that timers skip them.
+    /// The targets that are addresses. In Kubernetes there is one per Node. They are kept apart, so that
+    /// timers skip them.
     literals: BTreeMap<Target, SocketAddr>,
     /// The port of targets without one.
     port: u16,
@@ -103,8 +115,10 @@ impl TargetResolver {
     }
 
     pub(crate) fn addresses_of(&self, target: &Target) -> Vec<SocketAddr> {
-        let resolved = self.names.get(target).into_iter().flat_map(|lookup| &lookup.addresses);
-        resolved.chain(self.literals.get(target)).copied().collect()
+        if let Some(&addr) = self.literals.get(target) {
+            return vec![addr];
+        }
+        self.names.get(target).map(|lookup| lookup.addresses.clone()).unwrap_or_default()
     }
 
     /// Returns the addresses of the targets that have the same host as `other`.
@@ -116,15 +130,15 @@ impl TargetResolver {
             .collect()
     }
 
-    /// Returns the targets whose last lookup failed, with the error. The time is that of the next lookup, or `None` while
-    /// a lookup is running.
-    pub(crate) fn errors(&self) -> impl Iterator<Item = (&Target, &str, Option<Instant>)> {
+    /// Returns the targets whose last lookup has failed.
+    pub(crate) fn errors(&self) -> impl Iterator<Item = FailedLookup<'_>> {
         self.names.iter().filter_map(|(target, lookup)| {
-            let next = match lookup.phase {
+            let error = lookup.last_error.as_deref()?;
+            let retry_at = match lookup.phase {
                 Phase::Waiting(at) => Some(at),
                 Phase::Resolving(_) => None,
             };
-            lookup.last_error.as_deref().map(|error| (target, error, next))
+            Some(FailedLookup { target, error, retry_at })
         })
     }
 
@@ -138,6 +152,7 @@ impl TargetResolver {
     ) -> Option<Output> {
         let lookup = self.names.get_mut(target)?;
         lookup.last_result = Some(now);
+
         let mut addresses = match found {
             Ok(addresses) if !addresses.is_empty() => addresses,
             Ok(_) => return lookup.fail(target, &LookupError::NoAddress, rng, now),
@@ -146,6 +161,7 @@ impl TargetResolver {
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES);
+
         lookup.addresses = addresses;
         lookup.phase = Phase::Waiting(now + with_jitter(REFRESH_INTERVAL, rng));
         lookup.backoff.reset();

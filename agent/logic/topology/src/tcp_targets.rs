@@ -1,10 +1,11 @@
 //! Decides when to dial the TCP targets: only while UDP does not reach their peers.
 //!
-//! A link by UDP replaces one by TCP (`links.rs`), and the connector goes on dialling UDP. So a peer returns to UDP by itself.
+//! A link by UDP replaces one by TCP (`links.rs`), and the connector goes on dialling UDP. So a peer returns
+//! to UDP by itself.
 //!
-//! A TCP target is not resolved here, because only a proxy may be able to. The *twin* of a TCP target is a UDP target with the
-//! same host. A join token has both. The two are taken to lead to the same peer, so a node whose UDP works never opens a TCP
-//! connection to find out who listens there.
+//! A TCP target is not resolved here, because only a proxy may be able to. The *twin* of a TCP target is a
+//! UDP target with the same host. A join token has both. The two are taken to lead to the same peer, so a
+//! node whose UDP works never opens a TCP connection to find out who listens there.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,9 +22,11 @@ use crate::mesh_snapshot::MeshView;
 use crate::target_resolver::TargetResolver;
 use crate::{DialId, Notice, Output, Reason, Target};
 
-/// How long UDP is tried alone. A link by UDP takes milliseconds, and an attempt without an answer fails within this time.
+/// How long UDP is tried alone. A link by UDP takes milliseconds, and an attempt without an answer fails
+/// within this time.
 pub(crate) const FALLBACK_DELAY: Duration = Duration::from_secs(3);
-/// For how long after the end of a link by TCP no backoff applies. The other agent may be restarting, and cannot dial back.
+/// For how long after the end of a link by TCP no backoff applies. The other agent may be restarting, and
+/// cannot dial back.
 const RESTART_PERIOD: Duration = Duration::from_secs(1);
 /// Time between two attempts within [`RESTART_PERIOD`].
 const RESTART_INTERVAL: Duration = Duration::from_millis(80);
@@ -69,7 +72,9 @@ impl TcpTargets {
     /// Adds a target, or forgets its failures.
     pub(crate) fn add(&mut self, target: Target) {
         let state = self.0.entry(target).or_default();
-        (state.retry_at, state.backoff, state.last_error) = (None, Backoff::default(), None);
+        state.retry_at = None;
+        state.backoff = Backoff::default();
+        state.last_error = None;
     }
 
     /// Lets the targets that are needed now be dialled without the [`FALLBACK_DELAY`].
@@ -96,48 +101,49 @@ impl TcpTargets {
         udp: &AddressBook,
         now: Instant,
     ) {
-        let is_reachable =
-            |peer: &PeerName| view.links.has(*peer) || view.snapshot.graph().is_reachable(*peer);
-        let peer_at = |addr: &SocketAddr| {
-            let saved = || view.peers.saved.expected().find(|peer| peer.underlay == Some(*addr));
-            udp.peer_at(*addr).or_else(|| Some(saved()?.name))
-        };
         for (target, state) in &mut self.0 {
             let twins = resolver.addresses_at_host_of(target);
-            if !state.peer.as_ref().is_some_and(is_reachable) {
-                state.peer = twins.iter().filter_map(peer_at).find(is_reachable).or(state.peer);
+            if !state.peer.is_some_and(|peer| is_reachable(peer, view))
+                && let Some(peer) = reachable_peer_at(&twins, udp, view)
+            {
+                state.peer = Some(peer);
             }
-            let is_own_address = state.is_own_address()
-                || twins
-                    .iter()
-                    .filter_map(|&addr| udp.entry(addr))
-                    .any(|twin| twin.phase == Phase::OwnAddress);
-            // A large mesh needs no link with a reachable peer, unless UDP has failed.
-            let is_served = |peer| view.links.has(peer) || (is_reachable(&peer) && !udp.is_silent(peer));
-            let is_needed = !is_own_address && !state.peer.is_some_and(is_served);
-            state.needed_since = if is_needed { Some(state.needed_since.unwrap_or(now)) } else { None };
+
+            let mut twin_entries = twins.iter().filter_map(|&addr| udp.entry(addr));
+            let is_own_address =
+                state.is_own_address() || twin_entries.any(|twin| twin.phase == Phase::OwnAddress);
+            if !is_own_address && state.peer.is_none_or(|peer| needs_tcp_link(peer, udp, view)) {
+                state.needed_since.get_or_insert(now);
+            } else {
+                state.needed_since = None;
+            }
         }
     }
 
     /// Starts the attempts that are due.
     pub(crate) fn dial_due(&mut self, mut new_id: impl FnMut() -> DialId, now: Instant) -> Vec<Output> {
-        let due = self.0.iter_mut().filter(|(_, state)| state.due().is_some_and(|due| due <= now));
-        due.map(|(target, state)| Output::DialTcp {
-            dial: *state.dial.insert(new_id()),
-            target: target.clone(),
-        })
-        .collect()
+        let mut outputs = Vec::new();
+        for (target, state) in &mut self.0 {
+            if state.due().is_some_and(|due| due <= now) {
+                let dial = new_id();
+                state.dial = Some(dial);
+                outputs.push(Output::DialTcp { dial, target: target.clone() });
+            }
+        }
+        outputs
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.0.values().filter_map(TcpTarget::due).min()
     }
 
-    /// Notes that an attempt has led to a link. The backoff grows here too, because the other peer may still refuse the link.
+    /// Notes that an attempt has led to a link. The backoff grows here too, because the other peer may still
+    /// refuse the link.
     pub(crate) fn on_link(&mut self, dial: DialId, peer: PeerName, rng: &mut impl Rng, now: Instant) {
         if let Some((_, state)) = self.end_attempt(dial) {
             state.retry_at = Some(now + state.backoff.next(rng));
-            (state.peer, state.last_error) = (Some(peer), None);
+            state.peer = Some(peer);
+            state.last_error = None;
         }
     }
 
@@ -153,8 +159,10 @@ impl TcpTargets {
         let is_restarting = state.restarting_until.is_some_and(|until| now < until);
         let delay = if is_restarting { with_jitter(RESTART_INTERVAL, rng) } else { state.backoff.next(rng) };
         state.retry_at = Some(now + delay);
+
         let notice = Notice::TcpDialFailed { target: target.clone(), text: reason.text.clone() };
-        let is_new = state.last_error.replace(reason.clone()) != Some(reason);
+        let is_new = state.last_error.as_ref() != Some(&reason);
+        state.last_error = Some(reason);
         if is_new && !state.is_own_address() { Some(Output::Notify(notice)) } else { None }
     }
 
@@ -182,4 +190,28 @@ impl TcpTargets {
         state.dial = None;
         Some((target, state))
     }
+}
+
+fn is_reachable(peer: PeerName, view: MeshView<'_>) -> bool {
+    view.links.has(peer) || view.snapshot.graph().is_reachable(peer)
+}
+
+/// Returns the first reachable peer that is known at one of these UDP addresses.
+fn reachable_peer_at(addresses: &[SocketAddr], udp: &AddressBook, view: MeshView<'_>) -> Option<PeerName> {
+    addresses.iter().filter_map(|&addr| peer_at(addr, udp, view)).find(|&peer| is_reachable(peer, view))
+}
+
+/// Returns the peer that an address has led to, or else the one that is stored with this address.
+fn peer_at(addr: SocketAddr, udp: &AddressBook, view: MeshView<'_>) -> Option<PeerName> {
+    if let Some(peer) = udp.peer_at(addr) {
+        return Some(peer);
+    }
+    let saved = view.peers.saved.expected().find(|peer| peer.underlay == Some(addr))?;
+    Some(saved.name)
+}
+
+/// Returns whether to dial a peer by TCP. A large mesh needs no link with a reachable peer, unless UDP has
+/// failed.
+fn needs_tcp_link(peer: PeerName, udp: &AddressBook, view: MeshView<'_>) -> bool {
+    !view.links.has(peer) && (!is_reachable(peer, view) || udp.is_silent(peer))
 }

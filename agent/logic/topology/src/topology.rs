@@ -1,8 +1,10 @@
-//! The crate's entry point, which the router calls: passes events to the modules, and collects their outputs in one queue.
+//! The crate's entry point, which the router calls: passes events to the modules, and collects their outputs
+//! in one queue.
 //!
-//! A handler first applies its event. Then `finish_update` does what follows from it: it publishes this peer's advertisement,
-//! updates the routes, dials, gossips and stores peers.
+//! A handler first applies its event. Then `finish_update` does what follows from it: it publishes this
+//! peer's advertisement, updates the routes, dials, gossips and stores peers.
 
+mod advertisements;
 mod contenders;
 mod introductions;
 mod keys;
@@ -14,14 +16,15 @@ mod pods;
 mod quiet;
 mod reachability;
 mod signatures;
+mod unicast;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use weave_proto::peer::{Advertisement, Hello, Message, Refusal, RefusalCode, Unicast};
+use weave_proto::peer::{Advertisement, Hello, Message, Refusal, RefusalCode};
 use weave_proto::{PeerKey, PeerName};
 
 pub use self::members::AdmittedKeys;
@@ -39,8 +42,7 @@ use crate::return_links::ReturnLinks;
 use crate::sparse::ENTRY_LINKS;
 use crate::target_resolver::LookupError;
 use crate::{
-    ComparisonPace, Config, DialId, LinkId, LinkUp, LocalInfo, Notice, Output, Reason, RejectedGossip,
-    Target, Unroutable,
+    ComparisonPace, Config, DialId, LinkId, LinkUp, LocalInfo, Notice, Output, Reason, RejectedGossip, Target,
 };
 
 /// The mesh as one peer sees it.
@@ -155,23 +157,15 @@ impl Topology {
         if timers.into_iter().flatten().any(|at| at <= now) {
             self.connector.invalidate();
         }
+
         for link in self.links.take_expired(now) {
             let text = format!("there is another link between {} and {}", self.me(), link.peer());
             self.close(&link, Refusal { code: RefusalCode::Duplicate, text });
         }
         if self.gossip.next_round() <= now {
-            self.connector.sparse.busy.expire(now);
-            if self.connector.lacks_busy_link(self.view()) {
-                self.connector.families.expire_check(now);
-            }
-            self.close_idle_links(now);
-            let summary = self.summary(now);
-            let with_quiet = self.comparisons.start_round(summary.advertisements ^ summary.ipam);
-            let in_use = self.links_to_compare(with_quiet);
-            let pending = self.links.pending().map(|link| link.id);
-            self.gossip.start_round(&in_use, pending, &mut self.rng, now);
-            self.probe_contested_links();
+            self.start_round(now);
         }
+
         for Advertisement { name: peer, nickname, .. } in self.peers.expire(now) {
             self.outputs.push_back(Output::Notify(Notice::PeerDeparted { peer, nickname }));
             self.reports.add_peers([peer]);
@@ -180,12 +174,30 @@ impl Topology {
         if self.conflicts.expire_duplicate(now) {
             self.outputs.push_back(Output::Notify(Notice::DuplicateIdentityGone));
         }
+
         self.close_surplus(now);
         self.finish_update(now);
     }
 
-    /// Handles a connection on which both peers have sent a hello. It becomes a link, or is closed with a reason. If
-    /// another agent with the same identity has a link, this is decided later.
+    /// Does the periodic work: expires idle state, compares summaries with neighbours, and repeats probes.
+    fn start_round(&mut self, now: Instant) {
+        self.connector.sparse.busy.expire(now);
+        if self.connector.lacks_busy_link(self.view()) {
+            self.connector.families.expire_check(now);
+        }
+        self.close_idle_links(now);
+
+        let summary = self.summary(now);
+        let with_quiet = self.comparisons.start_round(summary.advertisements ^ summary.ipam);
+        let in_use = self.links_to_compare(with_quiet);
+        let pending = self.links.pending().map(|link| link.id);
+        self.gossip.start_round(&in_use, pending, &mut self.rng, now);
+
+        self.probe_contested_links();
+    }
+
+    /// Handles a connection on which both peers have sent a hello. It becomes a link, or is closed with a
+    /// reason. If another agent with the same identity has a link, this is decided later.
     pub fn handle_link_up(&mut self, up: LinkUp, now: Instant) {
         self.on_connection(up, now);
         self.finish_update(now);
@@ -205,8 +217,9 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Handles the new address from which a peer's encrypted packets come. It is dialled if the peer is or becomes unreachable.
-    pub fn handle_roamed(&mut self, peer: PeerName, address: std::net::IpAddr, now: Instant) {
+    /// Handles the new address from which a peer's encrypted packets come. It is dialled if the peer is or
+    /// becomes unreachable.
+    pub fn handle_roamed(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
         self.peers.saved.set_tunnel_address(peer, address);
         self.connector.invalidate();
         self.finish_update(now);
@@ -214,7 +227,8 @@ impl Topology {
 
     /// Handles the failure of an attempt to connect.
     pub fn handle_dial_failed(&mut self, dial: DialId, reason: Reason, now: Instant) {
-        // A refusal before the hellos may come from a revoked node, which must not stop this one from giving out addresses.
+        // A refusal before the hellos may come from a revoked node, which must not stop this one from giving
+        // out addresses.
         if !self.members.is_locked() {
             self.note_identity_refusal(&reason, now);
         }
@@ -224,7 +238,8 @@ impl Topology {
 
     /// Notes an inbound connection that failed before the hellos, for example because of a wrong secret.
     pub fn handle_inbound_refused(&mut self, addr: SocketAddr, reason: Reason, now: Instant) {
-        // After an outage, an earlier attempt of a neighbour can time out when a later one has succeeded already.
+        // After an outage, an earlier attempt of a neighbour can time out when a later one has succeeded
+        // already.
         let is_same_caller =
             |link: &Link| link.addr == addr || (link.is_tcp() && link.addr.ip() == addr.ip());
         if reason.other_secret || !self.links.in_use().any(is_same_caller) {
@@ -268,68 +283,9 @@ impl Topology {
         result
     }
 
-    fn on_message(&mut self, link: LinkId, message: Message, now: Instant) -> Result<(), RejectedGossip> {
-        let from = self.links.by_id(link).map(Link::peer).ok_or(RejectedGossip::NoSuchLink)?;
-        let is_first_link = self.links.to(from).is_none();
-        let is_first_message = self.links.confirm(link, now);
-        if is_first_message {
-            self.on_link_confirmed(link, is_first_link);
-            self.examine_link(link, now);
-        }
-        let unexpected = |what| Err(RejectedGossip::Unexpected { from, what });
-        match message {
-            Message::Topology(received) => return self.on_advertisements(link, from, received, now),
-            Message::Digest(digest) => self.on_digest(link, &digest, now),
-            Message::Summary(summary) => self.on_summary(link, summary, now),
-            Message::News(stamps) => self.on_news(link, &stamps, now),
-            Message::AdvertisementRequest(names) => {
-                names.into_iter().for_each(|name| self.gossip.queue_advertisement(link, name));
-            }
-            Message::Directed(unicast) => {
-                self.return_links.on_received(link, &unicast);
-                let received = self.receive_unicast(unicast, Message::Directed);
-                self.outputs.extend(received.map(Output::Space));
-            }
-            Message::Routed(unicast) => {
-                if let Some(received) = self.receive_unicast(unicast, Message::Routed) {
-                    self.on_routed(link, received.src, &received.body, now);
-                }
-            }
-            Message::Query(unicast) => {
-                let received = self.receive_unicast(unicast, Message::Query);
-                self.outputs.extend(received.map(Output::Query));
-            }
-            Message::PodAddresses(announcement) => return self.on_announcement(from, announcement, now),
-            Message::Terms(terms) => self.outputs.push_back(Output::Terms { from, terms }),
-            Message::VxlanSource(source) => {
-                self.links.set_vxlan_source(from, link, source.addr);
-                self.report_vxlan_source(from);
-            }
-            Message::Ipv6Range(range) => self.outputs.push_back(Output::Ipv6Range { from, range }),
-            Message::Offer(offer) => self.outputs.push_back(Output::Offer { link, from, offer }),
-            Message::Hello(_) => return unexpected("a second hello"),
-            Message::Refusal(_) => return unexpected("a refusal"),
-            Message::Ipam(_) | Message::Donations(_) => {
-                return unexpected("the allocator's state to the topology");
-            }
-            Message::Directory(_) | Message::Labels(_) | Message::Settings(_) => {
-                return unexpected("the directory to the topology");
-            }
-            Message::Members(_) => return unexpected("the member list to the topology"),
-            Message::Admission(_)
-            | Message::Handshake(_)
-            | Message::Introduction(_)
-            | Message::Reachability(_)
-            | Message::RosterCheck(_) => {
-                return unexpected("a message for unlinked peers");
-            }
-        }
-        Ok(())
-    }
-
     /// Sets what this peer publishes about itself.
     pub fn set_local_info(&mut self, info: LocalInfo, now: Instant) {
-        if (info.universe, info.founders) != (self.hello.universe, self.hello.founders) {
+        if info.universe != self.hello.universe || info.founders != self.hello.founders {
             self.hello.universe = info.universe;
             self.hello.founders = info.founders;
             self.outputs.push_back(Output::Hello(self.hello.clone()));
@@ -360,15 +316,16 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Dials the TCP targets now, next to UDP, because the last run needed them. A link by UDP still replaces theirs.
+    /// Dials the TCP targets now, next to UDP, because the last run needed them. A link by UDP still replaces
+    /// theirs.
     pub fn resume_tcp(&mut self, now: Instant) {
         self.connector.tcp.skip_delay(now);
         self.connector.invalidate();
         self.finish_update(now);
     }
 
-    /// Makes the next [`Self::connect`] dial these targets also in a large mesh, if they are few. It is for targets that only
-    /// this peer gets.
+    /// Makes the next [`Self::connect`] dial these targets also in a large mesh, if they are few. It is for
+    /// targets that only this peer gets.
     pub fn insist(&mut self, targets: &[Target]) {
         self.connector.insist(targets);
     }
@@ -382,34 +339,18 @@ impl Topology {
 
     /// Drops all information about peers that were given up and are no longer needed.
     pub fn forget_peers(&mut self, peers: &[PeerName]) {
-        peers.iter().for_each(|&peer| self.peers.forget(peer));
+        for &peer in peers {
+            self.peers.forget(peer);
+        }
     }
 
-    /// Closes the links with a peer that was removed from the mesh, and drops all information about it. The peer receives
-    /// `text`.
+    /// Closes the links with a peer that was removed from the mesh, and drops all information about it. The
+    /// peer receives `text`.
     pub fn remove_peer(&mut self, peer: PeerName, text: &str, now: Instant) {
         self.close_all(peer, &Refusal { code: RefusalCode::Removed, text: text.to_owned() }, now);
         self.peers.forget(peer);
         self.reports.add_peers([peer]);
         self.finish_update(now);
-    }
-
-    /// Sends a message to another peer, through others if necessary. `wrap` is its variant of [`Message`].
-    ///
-    /// # Errors
-    /// Returns an error if the peer is unreachable.
-    pub fn send_unicast<Body>(
-        &mut self,
-        unicast: Unicast<Body>,
-        wrap: fn(Unicast<Body>) -> Message,
-    ) -> Result<(), Unroutable> {
-        let dst = unicast.dst;
-        let message = wrap(unicast);
-        // The answer to a request for addresses returns to the neighbour from which the request came.
-        let neighbour = self.return_links.take(&message).and_then(|link| self.peer_of(link));
-        let link = self.link_towards(neighbour.unwrap_or(dst)).ok_or(Unroutable(dst))?.id;
-        self.outputs.push_back(Output::Send { link, message });
-        Ok(())
     }
 
     /// Returns the link with a peer, or else with the next hop to it.
@@ -437,10 +378,12 @@ impl Topology {
     /// Brings all modules up to date after an event, and queues their outputs.
     fn finish_update(&mut self, now: Instant) {
         self.admit_contenders(now);
+
         let was_large = self.is_large();
         self.own.set_mesh_large(was_large);
         self.gossip.set_mesh_large(was_large);
         self.snapshot.set_mesh_large(was_large);
+
         self.update_own_advertisement(now);
         self.update_snapshot(now);
         let view = MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot };
@@ -451,9 +394,12 @@ impl Topology {
             self.update_quiet_links();
             self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
         }
+
         self.shed_timer.update(self.connector.is_above_limit(self.links.count()), &mut self.rng, now);
         self.send_gossip(now);
-        self.outputs.extend(self.peers.saved.take_due(now).map(Output::PersistPeers));
+        if let Some(peers) = self.peers.saved.take_due(now) {
+            self.outputs.push_back(Output::PersistPeers(peers));
+        }
         self.report_changes();
     }
 
@@ -471,7 +417,8 @@ impl Topology {
         }
     }
 
-    /// Does the next step of the snapshot's update if it is due. After the last step, applies the new snapshot.
+    /// Does the next step of the snapshot's update if it is due. After the last step, applies the new
+    /// snapshot.
     fn update_snapshot(&mut self, now: Instant) {
         if self.peers.has_relinked() {
             self.snapshot.invalidate();
@@ -479,11 +426,13 @@ impl Topology {
         if !self.snapshot.is_due(now) {
             return;
         }
+
         let reached = self.snapshot.circle().len();
         let Some(mut changed) = self.snapshot.advance(self.hello.name, &self.links, &mut self.peers, now)
         else {
             return;
         };
+
         changed.append(&mut self.reports.take_waiting_for_snapshot());
         for &peer in &changed {
             self.peers.set_reachable(peer, self.snapshot.graph().is_reachable(peer), now);
@@ -497,6 +446,7 @@ impl Topology {
                 self.peers.saved.choose_address(peer, addresses);
             }
         }
+
         self.reports.add_peers(changed);
         self.connector.invalidate();
         self.update_own_obstacles();
@@ -507,9 +457,9 @@ impl Topology {
         }
     }
 
-    /// Returns whether a neighbour has at most `ENTRY_LINKS` links, and the own advertisement lacks the link with it. The mesh
-    /// may need that link to reach the neighbour. `on_link_confirmed` misses this case after a restart of the neighbour, which
-    /// still counts as reachable then.
+    /// Returns whether a neighbour has at most `ENTRY_LINKS` links, and the own advertisement lacks the link
+    /// with it. The mesh may need that link to reach the neighbour. `on_link_confirmed` misses this case
+    /// after a restart of the neighbour, which still counts as reachable then.
     fn depends_on_unpublished_link(&self, peer: PeerName) -> bool {
         self.links.to(peer).is_some()
             && self.own.delays_link_to(peer)

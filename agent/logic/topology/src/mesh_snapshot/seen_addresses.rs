@@ -1,6 +1,7 @@
 //! The addresses at which other peers see each peer.
 //!
-//! A peer's *witnesses* are its reachable neighbours. Their advertisements say at which addresses they see it.
+//! A peer's *witnesses* are its reachable neighbours. Their advertisements say at which addresses they see
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,9 +11,11 @@ use weave_proto::PeerName;
 use crate::peers::{Peers, link_to};
 use crate::routes::Graph;
 
-/// The maximum number of addresses to try per peer. Nodes have few interfaces, but a broken NAT may report many addresses.
+/// The maximum number of addresses to try per peer. Nodes have few interfaces, but a broken NAT may report
+/// many addresses.
 const MAX_ADDRESSES: usize = 3;
-/// The maximum number of neighbours whose advertisements are searched for a peer's addresses. Most of them report the same ones.
+/// The maximum number of neighbours whose advertisements are searched for a peer's addresses. Most of them
+/// report the same ones.
 const MAX_WITNESSES: usize = 16;
 
 #[derive(Debug, Default)]
@@ -48,16 +51,33 @@ impl SeenAddresses {
     }
 }
 
-/// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has dialled come
-/// first, because they have worked at least once.
+/// The address at which one witness sees a peer. Addresses that the witness has dialled sort first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Sighting {
+    is_inbound: bool,
+    addr: SocketAddr,
+}
+
+/// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has
+/// dialled come first, because they have worked at least once.
 pub(super) fn read_witnesses(peer: PeerName, graph: &Graph, peers: &Peers) -> Vec<SocketAddr> {
-    let witnesses = graph.neighbours(peer).filter(|&witness| graph.is_reachable(witness));
-    let links = witnesses.filter_map(|witness| link_to(peers.advertisement(witness)?, peer));
-    let udp = links.filter_map(|link| Some((!link.outbound, link.udp_addr()?)));
-    let mut seen: Vec<(bool, SocketAddr)> = udp.take(MAX_WITNESSES).collect();
-    seen.sort_unstable();
-    let mut addresses: Vec<SocketAddr> = Vec::new();
-    for (_, addr) in seen {
+    let mut sightings = Vec::new();
+    for witness in graph.neighbours(peer) {
+        if sightings.len() == MAX_WITNESSES {
+            break;
+        }
+        if graph.is_reachable(witness)
+            && let Some(advertisement) = peers.advertisement(witness)
+            && let Some(link) = link_to(advertisement, peer)
+            && let Some(addr) = link.udp_addr()
+        {
+            sightings.push(Sighting { is_inbound: !link.outbound, addr });
+        }
+    }
+    sightings.sort_unstable();
+
+    let mut addresses = Vec::new();
+    for Sighting { addr, .. } in sightings {
         if addresses.len() < MAX_ADDRESSES && !addresses.contains(&addr) {
             addresses.push(addr);
         }

@@ -83,7 +83,7 @@ fn invalid_advertisements_are_found() {
             AdvertisedLink { peer: PeerName::from_bits([2, 0, 1, a, b, c]), ..link.clone() }
         })
         .collect();
-    assert_eq!(defect_of_links(&long), Some("lists too many links"));
+    assert_eq!(defect_of_links(&long), Some(AdvertisementDefect::TooManyLinks));
 }
 
 #[test]

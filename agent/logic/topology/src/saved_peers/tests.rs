@@ -28,14 +28,14 @@ fn only_a_new_path_to_pods_must_be_saved_at_once() {
     let mut saved = SavedPeers::default();
     saved.update(&advertisement(1, 1, 1, &[]), now());
     saved.set_address(name(1), addr(1));
-    assert!(saved.has_unsaved() && !saved.has_unsaved_path(), "there is no overlay address yet");
+    assert!(saved.has_unsaved() && !saved.path_unsaved, "there is no overlay address yet");
     saved.take_unsaved();
     saved.update(&Advertisement { overlay: OVERLAY, ..advertisement(1, 1, 2, &[]) }, now());
-    assert!(saved.has_unsaved_path());
+    assert!(saved.path_unsaved);
     saved.take_unsaved();
-    assert!(!saved.has_unsaved_path());
+    assert!(!saved.path_unsaved);
     saved.set_address(name(1), addr(2));
-    assert!(saved.has_unsaved_path(), "the peer has moved");
+    assert!(saved.path_unsaved, "the peer has moved");
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Distinguishes a restarted agent from a clone: an agent with a copy of a running agent's store.
 //!
-//! Both connect with the key of a linked peer and another *instance*, a random number per start. The UID, which grows with
-//! each start, proves nothing: a clone's may be larger, and that of a restored store smaller. So this peer tests whether the
-//! existing link is alive. The new connection waits for the result, and is a *contender* in that time:
+//! Both connect with the key of a linked peer and another *instance*, a random number per start. The UID,
+//! which grows with each start, proves nothing: a clone's may be larger, and that of a restored store
+//! smaller. So this peer tests whether the existing link is alive. The new connection waits for the result,
+//! and is a *contender* in that time:
 //!
 //! | the existing link | the contender |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | replies to a probe | is refused, and gives out no addresses |
 //! | ends, at most 2 s after the probe if its agent is gone | becomes a link |
 //!
-//! The probe is a request for this peer's own advertisement. Every release replies to it. Other messages do not count as a reply,
-//! because an agent may have sent them before it ended.
+//! The probe is a request for this peer's own advertisement. Every release replies to it. Other messages do
+//! not count as a reply, because an agent may have sent them before it ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -25,8 +26,9 @@ use crate::hello::{HelloSide, duplicate_identity_refusal, with_original};
 use crate::links::{Link, Links};
 use crate::{LinkId, LinkUp, Output, Reason};
 
-/// The maximum number of messages that are kept per contender. Before its link is accepted, an agent sends an advertisement, a
-/// digest, an offer, its VXLAN source address and possibly a probe. Later messages are repetitions.
+/// The maximum number of messages that are kept per contender. Before its link is accepted, an agent sends an
+/// advertisement, a digest, an offer, its VXLAN source address and possibly a probe. Later messages are
+/// repetitions.
 const MAX_KEPT_MESSAGES: usize = 5;
 
 /// A connection that waits while another agent with the same identity has a link.
@@ -66,26 +68,32 @@ impl Contenders {
 
     /// Returns the links that contenders wait for.
     fn contested_links(&self, links: &Links) -> BTreeSet<LinkId> {
-        self.0.values().flat_map(|it| links.of_other_instance(&it.up.hello)).map(|link| link.id).collect()
+        let contested = self.0.values().flat_map(|contender| links.of_other_instance(&contender.up.hello));
+        contested.map(|link| link.id).collect()
     }
 
     /// Removes the connections of other agents with the identity of the `original`.
     fn take_clones_of(&mut self, original: &Link) -> Vec<LinkUp> {
-        let is_clone =
-            |hello: &Hello| hello.name == original.peer() && hello.instance != original.hello.instance;
-        self.0.extract_if(.., |_, it| is_clone(&it.up.hello)).map(|(_, clone)| clone.up).collect()
+        self.remove_where(|hello| hello.name == original.peer() && hello.instance != original.hello.instance)
     }
 
     /// Removes the contenders for a peer's identity, and returns their connections.
     pub(super) fn remove_all(&mut self, peer: PeerName) -> Vec<LinkUp> {
-        self.0.extract_if(.., |_, it| it.up.hello.name == peer).map(|(_, contender)| contender.up).collect()
+        self.remove_where(|hello| hello.name == peer)
+    }
+
+    fn remove_where(&mut self, matches: impl Fn(&Hello) -> bool) -> Vec<LinkUp> {
+        let removed = self.0.extract_if(.., |_, contender| matches(&contender.up.hello));
+        removed.map(|(_, contender)| contender.up).collect()
     }
 
     /// Removes a contender that no longer waits for a link.
     fn take_free(&mut self, links: &Links) -> Option<Contender> {
-        let is_free = |it: &&Contender| links.of_other_instance(&it.up.hello).next().is_none();
-        let link = self.0.values().find(is_free)?.up.link;
-        self.remove(link)
+        let free = self
+            .0
+            .values()
+            .find(|contender| links.of_other_instance(&contender.up.hello).next().is_none())?;
+        self.remove(free.up.link)
     }
 }
 
@@ -98,10 +106,10 @@ impl Topology {
 
     /// Sends a probe on each link that a contender waits for.
     pub(super) fn probe_contested_links(&mut self) {
-        let links = self.contenders.contested_links(&self.links);
-        let probe =
-            |link| Output::Send { link, message: Message::AdvertisementRequest(vec![self.hello.name]) };
-        self.outputs.extend(links.into_iter().map(probe));
+        for link in self.contenders.contested_links(&self.links) {
+            let message = Message::AdvertisementRequest(vec![self.hello.name]);
+            self.outputs.push_back(Output::Send { link, message });
+        }
     }
 
     /// Handles the reply to a probe: refuses the contenders for this link's identity.

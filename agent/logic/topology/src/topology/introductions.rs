@@ -1,9 +1,10 @@
 //! Opens the NATs of two peers for each other before they dial (hole punching, RFC 5128; docs/adr/0028).
 //!
-//! A NAT lets in a packet only after one has left to its sender. A packet that comes too early also does harm: a Linux router
-//! that accepts it reserves the port, and gives the node behind it another one. So the two peers take turns. Each sends empty
-//! datagrams, *punches*, with a time to live (TTL) that grows from turn to turn. They open the sender's own NATs before they reach
-//! those of the other peer. A message through the mesh passes the turn:
+//! A NAT lets in a packet only after one has left to its sender. A packet that comes too early also does
+//! harm: a Linux router that accepts it reserves the port, and gives the node behind it another one. So the
+//! two peers take turns. Each sends empty datagrams, *punches*, with a time to live (TTL) that grows from
+//! turn to turn. They open the sender's own NATs before they reach those of the other peer. A message through
+//! the mesh passes the turn:
 //!
 //! ```text
 //!   A: punch, TTL 2 ── step 0 ──> B: punch, TTL 2
@@ -12,14 +13,14 @@
 //!   A: dial ───────── step 12 ──> B: dial
 //! ```
 //!
-//! The message has only the number of the step, so neither peer keeps any state of the exchange. Punches go only to the
-//! addresses at which the peer's neighbours see it, or that it has from its hub (`families.rs`). A firewall is opened like a NAT.
-//! `rounds.rs` says when an introduction is repeated.
+//! The message has only the number of the step, so neither peer keeps any state of the exchange. Punches go
+//! only to the addresses at which the peer's neighbours see it, or that it has from its hub (`families.rs`).
+//! A firewall is opened like a NAT. `rounds.rs` says when an introduction is repeated.
 
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use weave_proto::peer::{Features, Introduction, Reachability, RoutedBody};
+use weave_proto::peer::{DualAddress, Features, Introduction, Reachability, RoutedBody};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{PeerName, RateLimit, TokenBucket};
 
@@ -33,10 +34,12 @@ use crate::{Direction, Output, Punch};
 const FIRST_TTL: u8 = 2;
 /// The NAT of an internet provider can be several routers away.
 const LAST_TTL: u8 = 7;
+/// The two peers take turns, so each TTL is used in two steps.
+const STEPS_PER_TTL: u8 = 2;
 /// The step in which the first peer dials. The other one dials in the next step, which is the last.
-const DIAL_STEP: u8 = 2 * (LAST_TTL - FIRST_TTL + 1);
-/// Limits the steps of all introductions, whoever has asked for them. The burst is enough if both ends begin for all pairs of a
-/// small mesh at once.
+const DIAL_STEP: u8 = STEPS_PER_TTL * (LAST_TTL - FIRST_TTL + 1);
+/// Limits the steps of all introductions, whoever has asked for them. The burst is enough if both ends begin
+/// for all pairs of a small mesh at once.
 const STEP_LIMIT: RateLimit = RateLimit { per_second: 20, burst: 512 };
 
 /// Makes the punches of introductions, at a limited rate.
@@ -59,7 +62,7 @@ impl HolePuncher {
 
     /// Returns the punches of a step: for the link, and for the method `sleeve`.
     const fn punches(&self, step: u8, to: SocketAddr) -> [Punch; 2] {
-        let ttl = FIRST_TTL + step / 2;
+        let ttl = FIRST_TTL + step / STEPS_PER_TTL;
         [Punch { from_port: self.port, to, ttl }, sleeve_punch(to, ttl)]
     }
 }
@@ -81,16 +84,18 @@ impl Topology {
     }
 
     fn take_step(&mut self, peer: PeerName, step: u8, now: Instant) {
-        // Without an address, this peer cannot open its NAT. It begins an introduction itself once it has one.
+        // Without an address, this peer cannot open its NAT. It begins an introduction itself once it has
+        // one.
         let Some(addresses) = self.snapshot.addresses(peer) else { return };
         if self.links.has_udp(peer) || !self.hole_puncher.accept_step(step, now) {
             return;
         }
+
         if step < DIAL_STEP {
-            // A public peer has nothing to open, and its punches could reach a nested NAT before the other peer's do.
-            let has_router = self.has_router_in_any_family();
-            let unseen = self.connector.families.unseen(peer, addresses);
-            if has_router {
+            // A public peer has nothing to open, and its punches could reach a nested NAT before the other
+            // peer's do.
+            if self.has_router_in_any_family() {
+                let unseen = self.connector.families.unseen(peer, addresses);
                 for &addr in addresses.iter().chain(&unseen) {
                     self.outputs.extend(self.hole_puncher.punches(step, addr).map(Output::Punch));
                 }
@@ -100,8 +105,9 @@ impl Topology {
             self.connector.addresses.on_introduced(peer, now);
             self.connector.invalidate();
         }
+
         // Each peer takes one of the first two steps.
-        if step < 2
+        if step < STEPS_PER_TTL
             && let Some(own) = self.connector.families.own
         {
             self.send_routed(peer, RoutedBody::Reachability(Reachability::SenderAt(own)));
@@ -112,17 +118,17 @@ impl Topology {
         }
     }
 
+    /// Returns whether this peer is behind NAT or a firewall, in the family of its links or in the other one.
     fn has_router_in_any_family(&self) -> bool {
-        is_behind_router(self.own.features())
-            || self
-                .connector
-                .families
-                .own
-                .is_some_and(|seen| self.own.local() != Some(SocketAddr::V4(seen.0)))
+        if is_behind_router(self.own.features()) {
+            return true;
+        }
+        let Some(DualAddress(seen_ipv4, _)) = self.connector.families.own else { return false };
+        self.own.local() != Some(SocketAddr::V4(seen_ipv4))
     }
 
-    /// Opens this peer's NAT for the records of a peer that it has dialled. The other peer may send the first one, and at the
-    /// first link, this peer does not know yet whether it is behind NAT.
+    /// Opens this peer's NAT for the records of a peer that it has dialled. The other peer may send the first
+    /// one, and at the first link, this peer does not know yet whether it is behind NAT.
     pub(super) fn punch_for_sleeve(&mut self, link: &Link) {
         if let Some(addr) = link.udp_addr().filter(SocketAddr::is_ipv4)
             && link.hello.features.has(Features::SLEEVE)
@@ -132,10 +138,12 @@ impl Topology {
         }
     }
 
-    /// Returns whether records for a peer without a link must not go to its address, because no introduction has opened its NAT.
+    /// Returns whether records for a peer without a link must not go to its address, because no introduction
+    /// has opened its NAT.
     pub fn awaits_introduction(&self, peer: PeerName) -> bool {
         let Some(saved) = self.peers.saved.get(peer) else { return false };
-        // If a link is not wanted, no introduction comes. In a large mesh, only traffic across a NAT asks for a link.
+        // If a link is not wanted, no introduction comes. In a large mesh, only traffic across a NAT asks for
+        // a link.
         let is_wanted = if self.is_sparse(saved) {
             self.obstacle(peer).is_some()
         } else {
@@ -145,7 +153,8 @@ impl Topology {
     }
 }
 
-/// Returns the punch for the method `sleeve` to the peer at `addr`. It works only if the peer's NAT keeps ports.
+/// Returns the punch for the method `sleeve` to the peer at `addr`. It works only if the peer's NAT keeps
+/// ports.
 const fn sleeve_punch(addr: SocketAddr, ttl: u8) -> Punch {
     Punch { from_port: SLEEVE_PORT, to: SocketAddr::new(addr.ip(), SLEEVE_PORT), ttl }
 }

@@ -1,16 +1,18 @@
 //! Binds each name to one whole key.
 //!
-//! A name has only 46 bits of its key's hash, so a member can search for a second key with the name of another peer. Such a key
-//! is a *rival*. This peer refuses the links and advertisements of rivals. The first of these sources that knows the name decides:
+//! A name has only 46 bits of its key's hash, so a member can search for a second key with the name of
+//! another peer. Such a key is a *rival*. This peer refuses the links and advertisements of rivals. The first
+//! of these sources that knows the name decides:
 //!
-//! 1. The key that the peer has *proved* to this one, on a link or by signing its advertisement. It is stored with the peer.
+//! 1. The key that the peer has *proved* to this one, on a link or by signing its advertisement. It is stored
+//!    with the peer.
 //! 2. The key that a Kubernetes Node lists. If Nodes list two keys with one name, both are refused.
 //! 3. The key with which the peer has signed a part of the ring.
 //!
 //! If no source knows the name, the first key that is proved keeps it.
 //!
-//! A stolen Node can list a rival, so a Node does not replace a proved key. The exception is the first list of Nodes after the
-//! start: it replaces keys that were proved only while the agent waited for it.
+//! A stolen Node can list a rival, so a Node does not replace a proved key. The exception is the first list
+//! of Nodes after the start: it replaces keys that were proved only while the agent waited for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -69,7 +71,8 @@ impl Keys {
         if let Some(listed) = self.of_nodes.get(&name) {
             return listed.iter().copied().find(|key| *key != claimed);
         }
-        // A second key may have signed while the peer was absent. Refusing both would lock the genuine peer out for good.
+        // A second key may have signed while the peer was absent. Refusing both would lock the genuine peer
+        // out for good.
         let signed = self.of_ring.get(&name)?;
         if signed.contains(&claimed) { None } else { signed.first().copied() }
     }
@@ -81,19 +84,27 @@ impl Keys {
 }
 
 impl Topology {
-    /// Sets the keys that the Kubernetes Nodes list. Returns the peers that are forgotten, because they have proved a rival.
+    /// Sets the keys that the Kubernetes Nodes list. Returns the peers that are forgotten, because they have
+    /// proved a rival.
     pub fn set_node_keys(&mut self, keys: &BTreeSet<PeerKey>, now: Instant) -> Vec<PeerName> {
         self.keys.of_nodes = self.keys.by_name(keys);
         let stored = self.keys.stored.take();
+
         let mut forgotten = Vec::new();
         for &listed in keys {
             let name = self.keys.name_of(&listed);
-            let Some(proved) = self.proved_key(name).filter(|proved| *proved != listed) else { continue };
-            let is_replaced = name != self.me() && stored.as_ref().is_some_and(|it| !it.contains(&name));
+            let Some(proved) = self.proved_key(name) else { continue };
+            if proved == listed {
+                continue;
+            }
+
+            let is_replaced =
+                name != self.me() && stored.as_ref().is_some_and(|names| !names.contains(&name));
             let refused = if is_replaced { proved } else { listed };
             if self.keys.note_rival(name, refused) {
                 self.outputs.push_back(Output::Notify(Notice::NodeKey { name, proved, listed, refused }));
             }
+
             if is_replaced {
                 let text = format!("a Node lists the key {listed} for the name {name}, not {proved}");
                 self.close_all(name, &Refusal { code: RefusalCode::NameCollision, text }, now);
@@ -103,6 +114,7 @@ impl Topology {
                 forgotten.push(name);
             }
         }
+
         self.finish_update(now);
         forgotten
     }
@@ -165,9 +177,15 @@ impl Topology {
         }
     }
 
-    /// Returns the key that a peer has proved. Its advertisement, its stored entry and its links never have different keys.
+    /// Returns the key that a peer has proved. Its advertisement, its stored entry and its links never have
+    /// different keys.
     fn proved_key(&self, name: PeerName) -> Option<PeerKey> {
-        let advertised = self.advertisement(name).map(|advertisement| advertisement.key);
-        advertised.or_else(|| Some(self.peers.saved.get(name)?.key)).or_else(|| self.links.key_of(name))
+        if let Some(advertisement) = self.advertisement(name) {
+            Some(advertisement.key)
+        } else if let Some(saved) = self.peers.saved.get(name) {
+            Some(saved.key)
+        } else {
+            self.links.key_of(name)
+        }
     }
 }

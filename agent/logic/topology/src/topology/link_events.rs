@@ -1,7 +1,8 @@
 //! Handles connections that become links, and links that end.
 //!
-//! A new link is *pending* until the first message on it *confirms* that the other peer accepts it too. Only confirmed links are
-//! used and advertised. The handlers only note what must follow, and `finish_update` does it once per event.
+//! A new link is *pending* until the first message on it *confirms* that the other peer accepts it too. Only
+//! confirmed links are used and advertised. The handlers only note what must follow, and `finish_update` does
+//! it once per event.
 
 use std::time::Instant;
 
@@ -14,30 +15,36 @@ use crate::links::Link;
 use crate::{Direction, LinkId, LinkUp, Notice, Output, Reason, link_limit};
 
 impl Topology {
-    /// Makes a link of a connection, refuses it, or makes it wait as a [contender](super::contenders) while another
-    /// agent with the same identity has a link.
+    /// Makes a link of a connection, refuses it, or makes it wait as a [contender](super::contenders) while
+    /// another agent with the same identity has a link.
     pub(super) fn on_connection(&mut self, up: LinkUp, now: Instant) {
         if let Err(refusal) = self.check_link(&up) {
             if self.is_rival(up.hello.name, up.key) {
                 self.keys.note_rival(up.hello.name, up.key);
             }
-            return self.refuse_link(&up, refusal, now);
+            self.refuse_link(&up, refusal, now);
+            return;
         }
         if !self.members.admits(up.hello.name, &up.key) {
-            return self.members.hold(up);
+            self.members.hold(up);
+            return;
         }
+
         // The peer may have dialled because it has lost the link that this end still has.
         self.probe_link_with(up.hello.name);
+
         // Two agents cannot share an address and a port, so the earlier one has ended.
         let has_restarted = self.links.of_other_instance(&up.hello).any(|link| link.addr == up.addr);
         if has_restarted {
-            // The advertisement keeps the link meanwhile, so that the mesh does not lose the peer for one round trip.
+            // The advertisement keeps the link meanwhile, so that the mesh does not lose the peer for one
+            // round trip.
             for old in self.links.remove_all(up.hello.name) {
                 let text = format!("peer {} has started again", old.peer());
                 self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
                 self.reports.add_peers([old.peer()]);
             }
         }
+
         if self.links.of_other_instance(&up.hello).next().is_some() {
             self.add_contender(up);
         } else {
@@ -64,6 +71,7 @@ impl Topology {
         }
         let mut link = Link::new(self.me(), up, now);
         link.is_replacement = is_replacement;
+
         self.punch_for_sleeve(&link);
         self.connector.on_link(dial, &link, &mut self.rng, now);
         self.gossip.queue_advertisement(link.id, self.me());
@@ -71,8 +79,8 @@ impl Topology {
         self.links.add(link, now);
     }
 
-    /// Handles the first message on a link, which shows that the other peer accepts it. `is_first_link` is false if another link
-    /// with this peer was in use.
+    /// Handles the first message on a link, which shows that the other peer accepts it. `is_first_link` is
+    /// false if another link with this peer was in use.
     pub(super) fn on_link_confirmed(&mut self, link: LinkId, is_first_link: bool) {
         let Some(link) = self.links.by_id(link) else { return };
         self.connector.on_link_confirmed();
@@ -83,6 +91,7 @@ impl Topology {
         if let Some(addr) = link.udp_addr() {
             self.peers.saved.set_address(link.peer(), addr);
         }
+
         if is_first_link {
             let peer = link.peer();
             let nickname = link.hello.nickname.clone();
@@ -93,8 +102,9 @@ impl Topology {
     }
 
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
-        // Two agents have one key if a node's disk was cloned, and one of them must stop giving out addresses. The clone came
-        // later, so it is taken to be the one that dials and has no link yet. Its report names the other's address.
+        // Two agents have one key if a node's disk was cloned, and one of them must stop giving out
+        // addresses. The clone came later, so it is taken to be the one that dials and has no link yet. Its
+        // report names the other's address.
         let has_own_key = up.key == self.key() && refusal.code == RefusalCode::NameCollision;
         if has_own_key && up.direction == Direction::Outbound && self.links.in_use().next().is_none() {
             self.report_duplicate_identity(with_original(refusal.clone(), up.addr).text, now);
@@ -108,17 +118,22 @@ impl Topology {
         let reason = Reason::from(refusal);
         if let (Direction::Outbound, Some(dial)) = (up.direction, up.dial) {
             self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
-        } else {
-            // Dialling the refused peer would fail too.
-            self.connector.delay_next_attempt(up.addr, reason.clone(), &mut self.rng, now);
-            let caller = Some((up.hello.name, up.hello.nickname.clone()));
-            // A connection with itself shows as a failed dial already. A full peer is normal, so it is listed but not logged.
-            let is_new = refusal.code != RefusalCode::SelfConnection
-                && self.rejections.note(up.addr, caller, reason, now);
-            if is_new && refusal.code != RefusalCode::Limit {
-                let refusal = refusal.clone();
-                self.outputs.push_back(Output::Notify(Notice::Refused { addr: up.addr, refusal }));
-            }
+            return;
+        }
+
+        // Dialling the refused peer would fail too.
+        self.connector.delay_next_attempt(up.addr, reason.clone(), &mut self.rng, now);
+        // A connection with itself shows as a failed dial already.
+        if refusal.code == RefusalCode::SelfConnection {
+            return;
+        }
+
+        let caller = Some((up.hello.name, up.hello.nickname.clone()));
+        let is_new = self.rejections.note(up.addr, caller, reason, now);
+        // A full peer is normal, so it is listed but not logged.
+        if is_new && refusal.code != RefusalCode::Limit {
+            let refusal = refusal.clone();
+            self.outputs.push_back(Output::Notify(Notice::Refused { addr: up.addr, refusal }));
         }
     }
 
@@ -134,13 +149,15 @@ impl Topology {
         }
     }
 
-    /// Handles a link that was removed from the table. One that the other end never accepted counts as a failed attempt.
+    /// Handles a link that was removed from the table. One that the other end never accepted counts as a
+    /// failed attempt.
     pub(super) fn on_link_ended(&mut self, link: &Link, reason: &Reason, now: Instant) {
         if !self.links.has(link.peer()) && self.peers.saved.get(link.peer()).is_none() {
             self.outputs.push_back(Output::KeyForgotten(link.peer()));
         }
         self.connector.tcp.on_link_ended(link, reason, now);
         self.connector.invalidate();
+
         if !link.is_confirmed() {
             self.connector.on_failure(link.addr, reason.clone(), &mut self.rng, now);
             if link.is_replacement {
@@ -149,6 +166,7 @@ impl Topology {
             }
             return;
         }
+
         if self.links.to(link.peer()).is_none() {
             self.connector.on_link_lost(link, reason, &mut self.rng, now);
             // After a refusal, the routers have still worked.
@@ -164,8 +182,8 @@ impl Topology {
         self.on_links_changed(link.peer());
     }
 
-    /// Schedules what follows when the link with `peer` has come or gone: a new advertisement, new routes, and reports to the
-    /// router.
+    /// Schedules what follows when the link with `peer` has come or gone: a new advertisement, new routes,
+    /// and reports to the router.
     fn on_links_changed(&mut self, peer: PeerName) {
         self.own.on_links_changed();
         self.reports.add_link_change(peer);
@@ -173,8 +191,8 @@ impl Topology {
         self.report_vxlan_source(peer);
     }
 
-    /// Reports the VXLAN source address of the link in use. The source depends on the destination, and the peer sends to its
-    /// address of that link.
+    /// Reports the VXLAN source address of the link in use. The source depends on the destination, and the
+    /// peer sends to its address of that link.
     pub(super) fn report_vxlan_source(&mut self, from: PeerName) {
         if let Some(addr) = self.links.to(from).and_then(|link| link.vxlan_source) {
             self.outputs.push_back(Output::VxlanSource { from, addr });

@@ -1,7 +1,8 @@
 //! Keeps unlisted keys out of a locked mesh.
 //!
-//! The connection of an unlisted key is *held*: it is no link, and nothing is sent on it. It becomes a link if a new list
-//! admits the key. Otherwise the caller refuses it. Advertisements and forwarded messages of unlisted keys are dropped.
+//! The connection of an unlisted key is *held*: it is no link, and nothing is sent on it. It becomes a link
+//! if a new list admits the key. Otherwise the caller refuses it. Advertisements and forwarded messages of
+//! unlisted keys are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,11 +52,17 @@ impl Members {
     }
 
     pub(super) fn admits(&self, name: PeerName, key: &PeerKey) -> bool {
-        self.list().map_or_else(|| !self.is_locked(), |list| list.admits(name, key))
+        match self.list() {
+            Some(list) => list.admits(name, key),
+            None => !self.is_locked(),
+        }
     }
 
     pub(super) fn admits_name(&self, name: PeerName) -> bool {
-        self.list().map_or_else(|| !self.is_locked(), |list| list.member(name).is_some())
+        match self.list() {
+            Some(list) => list.member(name).is_some(),
+            None => !self.is_locked(),
+        }
     }
 
     fn list(&self) -> Option<&MemberList> {
@@ -99,19 +106,31 @@ impl Topology {
             return Vec::new();
         }
         self.members.admitted = admitted;
-        let advertised = self.peers.all().map(|peer| (peer.name, peer.key));
-        let saved = self.peers.saved.iter().map(|peer| (peer.name, peer.key));
-        let linked = self.links.in_use().chain(self.links.pending()).map(|link| (link.peer(), link.key));
-        let all = advertised.chain(saved).chain(linked);
-        let unlisted: BTreeSet<_> =
-            all.filter(|(name, key)| !self.members.admits(*name, key)).map(|(name, _)| name).collect();
+
+        let unlisted = self.unlisted_peers();
         for &peer in &unlisted {
             self.cut_off(peer, now);
         }
+
         self.release_held(now);
         self.request_early_advertisements();
         self.finish_update(now);
         unlisted.into_iter().collect()
+    }
+
+    /// Returns the peers with an advertisement, a stored entry or a link whose key is not admitted.
+    fn unlisted_peers(&self) -> BTreeSet<PeerName> {
+        let advertised = self.peers.all().map(|peer| (peer.name, peer.key));
+        let saved = self.peers.saved.iter().map(|peer| (peer.name, peer.key));
+        let linked = self.links.in_use().chain(self.links.pending()).map(|link| (link.peer(), link.key));
+
+        let mut unlisted = BTreeSet::new();
+        for (name, key) in advertised.chain(saved).chain(linked) {
+            if !self.members.admits(name, &key) {
+                unlisted.insert(name);
+            }
+        }
+        unlisted
     }
 
     /// Closes a held connection.
@@ -121,7 +140,8 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Sends a message on a link, or when a waiting connection becomes one. Drops it if the connection has ended.
+    /// Sends a message on a link, or when a waiting connection becomes one. Drops it if the connection has
+    /// ended.
     pub fn send_when_admitted(&mut self, link: LinkId, message: Message) {
         if self.peer_of(link).is_some() {
             self.outputs.push_back(Output::Send { link, message });
@@ -137,25 +157,31 @@ impl Topology {
         self.outputs.push_back(Output::Close { link: up.link, refusal });
     }
 
+    /// Closes all connections of a peer that is no longer admitted, and forgets it.
     fn cut_off(&mut self, peer: PeerName, now: Instant) {
         let is_revoked = self.members.list().is_some_and(|list| list.is_revoked(peer));
         let refusal = Refusal::from(if is_revoked { Denial::Revoked } else { Denial::NotMember });
+
         for link in self.links.remove_all(peer) {
             self.close(&link, refusal.clone());
-            self.on_link_ended(&link, &Reason::from(&self.for_own_operator(&link.hello, &refusal)), now);
+            let reason = Reason::from(&self.for_own_operator(&link.hello, &refusal));
+            self.on_link_ended(&link, &reason, now);
         }
         for up in self.contenders.remove_all(peer) {
             self.refuse_unlisted(&up, refusal.clone(), now);
         }
+
         self.peers.forget(peer);
         self.connector.invalidate();
         self.reports.add_peers([peer]);
         self.outputs.push_back(Output::KeyForgotten(peer));
     }
 
-    /// Returns a refusal as this node's status shows it. The text that is sent addresses the operator of the other node.
+    /// Returns a refusal as this node's status shows it. The text that is sent addresses the operator of the
+    /// other node.
     fn for_own_operator(&self, hello: &Hello, refusal: &Refusal) -> Refusal {
-        // A revoked node that learns of its removal from the ring returns under a new name, which no list has.
+        // A revoked node that learns of its removal from the ring returns under a new name, which no list
+        // has.
         let succeeds_revoked = *refusal == Refusal::from(Denial::Revoked);
         let state = match self.members.list() {
             Some(list) if list.is_revoked(hello.name) || succeeds_revoked => "was revoked",
@@ -172,6 +198,7 @@ impl Topology {
                 self.members.held.insert(link, held);
                 continue;
             }
+
             self.on_connection(held.up, now);
             for message in held.unsent.into_values() {
                 self.send_when_admitted(link, message);

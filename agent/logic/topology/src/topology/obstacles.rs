@@ -1,9 +1,12 @@
-//! Finds out which peers are behind NAT or a firewall or use TCP, and what is therefore between this peer and another.
+//! Finds out which peers are behind NAT or a firewall or use TCP, and what is therefore between this peer and
+//! another.
 //!
-//! A peer is behind NAT if a neighbour sees it at another address than the one that it uses for their link. Only the peer itself
-//! can tell that from a second address of its own. So it publishes the result as a feature in its advertisement.
+//! A peer is behind NAT if a neighbour sees it at another address than the one that it uses for their link.
+//! Only the peer itself can tell that from a second address of its own. So it publishes the result as a
+//! feature in its advertisement.
 //!
-//! A firewall lets in only answers, as a NAT does. So it is the same obstacle. `reachability.rs` has the test for it.
+//! A firewall lets in only answers, as a NAT does. So it is the same obstacle. `reachability.rs` has the test
+//! for it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,9 +23,38 @@ use crate::sparse::MIN_LINKS;
 use crate::subnets::{is_global, is_same_family, is_same_subnet};
 use crate::{Direction, PortState};
 
+/// Whether a NAT translates this peer's address on a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Translation {
+    Absent,
+    Present,
+    /// The link uses TCP, or one of the two addresses is not known.
+    Unknown,
+}
+
 impl Topology {
     /// Updates the features of this peer that follow from its links.
     pub(super) fn update_own_obstacles(&mut self) {
+        let features = self.observed_features();
+        if features != self.own.features() {
+            self.own.set_features(features);
+            self.connector.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
+            self.connector.is_hidden = is_hidden(features);
+            self.connector.addresses.end_rests();
+            self.connector.invalidate();
+            self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
+        }
+
+        let own_network = if is_hidden(features) { self.find_own_network() } else { BTreeSet::new() };
+        self.reports.add_peers(own_network.symmetric_difference(&self.connector.own_network).copied());
+        if own_network != self.connector.own_network {
+            self.connector.invalidate();
+        }
+        self.connector.own_network = own_network;
+    }
+
+    /// Returns the configured features, with those that the links show.
+    fn observed_features(&self) -> Features {
         let mut features = self.hello.features;
         if self.links.in_use().any(|link| self.is_translated(link)) {
             features = features.with(Features::BEHIND_NAT);
@@ -36,38 +68,27 @@ impl Topology {
         if is_hidden(features) && self.must_link_with_old_agents() {
             features = features.with(Features::KEEPS_LINKS);
         }
-        if features != self.own.features() {
-            self.own.set_features(features);
-            self.connector.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
-            self.connector.is_hidden = is_hidden(features);
-            self.connector.addresses.end_rests();
-            self.connector.invalidate();
-            self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
-        }
-        let own_network = if is_hidden(features) { self.find_own_network() } else { BTreeSet::new() };
-        self.reports.add_peers(own_network.symmetric_difference(&self.connector.own_network).copied());
-        if own_network != self.connector.own_network {
-            self.connector.invalidate();
-        }
-        self.connector.own_network = own_network;
+        features
     }
 
-    /// Returns whether the mesh has agents of 0.2.0 that need a link with this site. Without one, their pods wait until VXLAN has
-    /// failed. A peer with several neighbours in its own network is no site, but a node in a cloud.
+    /// Returns whether the mesh has agents of 0.2.0 that need a link with this site. Without one, their pods
+    /// wait until VXLAN has failed. A peer with several neighbours in its own network is no site, but a node
+    /// in a cloud.
     fn must_link_with_old_agents(&self) -> bool {
-        let nearby = self.links.in_use().filter(|link| self.is_seen_at_own_address(link) == Some(true));
+        let nearby = self.links.in_use().filter(|link| self.translation(link) == Translation::Absent);
         nearby.count() < MIN_LINKS
             && self.peers.saved.expected().any(|peer| !peer.features.has(Features::QUIET))
             && self.connector.dials_all(self.peers.saved.expected().count())
     }
 
-    /// Returns the peers to which a chain of links without an obstacle leads. In a cloud, a link with one outside machine puts a
-    /// node behind NAT, but no NAT is between that node and the others.
+    /// Returns the peers to which a chain of links without an obstacle leads. In a cloud, a link with one
+    /// outside machine puts a node behind NAT, but no NAT is between that node and the others.
     fn find_own_network(&self) -> BTreeSet<PeerName> {
-        let nearby = self.links.in_use().filter(|link| self.is_seen_at_own_address(link) == Some(true));
+        let nearby = self.links.in_use().filter(|link| self.translation(link) == Translation::Absent);
         let mut unread: Vec<_> =
             nearby.map(Link::peer).filter(|&peer| self.obstacle(peer).is_none()).collect();
         let mut found: BTreeSet<_> = unread.iter().copied().collect();
+
         while let Some(peer) = unread.pop() {
             for next in self.snapshot.graph().neighbours(peer) {
                 if !found.contains(&next) && self.is_open_to(peer, next) && self.is_open_to(next, peer) {
@@ -79,21 +100,22 @@ impl Topology {
         found
     }
 
-    /// Returns whether the advertisements show no NAT and no firewall in front of `peer`, as its neighbour `witness` sees it.
+    /// Returns whether the advertisements show no NAT and no firewall in front of `peer`, as its neighbour
+    /// `witness` sees it.
     fn is_open_to(&self, peer: PeerName, witness: PeerName) -> bool {
-        let seen_by = |one, other| link_to(self.peers.advertisement(one)?, other)?.udp_addr();
-        let Some(seen) = seen_by(witness, peer) else { return false };
-        let is_nearby = seen_by(peer, witness).is_some_and(|other| is_same_subnet(seen, other));
+        let Some(seen) = self.address_seen_by(witness, peer) else { return false };
+        let is_nearby = self.address_seen_by(peer, witness).is_some_and(|other| is_same_subnet(seen, other));
         self.peers.local_address(peer).is_none_or(|local| local == seen || !is_same_family(local, seen))
             && (is_nearby || !self.has_feature(peer, Features::BEHIND_FIREWALL))
     }
 
-    /// Returns whether a firewall without NAT is in front of this end of a link. A stateless filter between the subnets of a cluster
-    /// fails the tests of both ends. So two failures count only if another link has shown this peer to be a site.
+    /// Returns whether a firewall without NAT is in front of this end of a link. A stateless filter between
+    /// the subnets of a cluster fails the tests of both ends. So two failures count only if another link has
+    /// shown this peer to be a site.
     fn is_filtered(&self, link: &Link) -> bool {
         link.is_own_port_closed
             && (link.peer_port == Some(PortState::Open) || is_behind_router(self.own.features()))
-            && self.is_seen_at_own_address(link) == Some(true)
+            && self.translation(link) == Translation::Absent
     }
 
     /// Returns whether a NAT or a firewall is in front of a peer, as seen from this one.
@@ -101,6 +123,7 @@ impl Topology {
         let Some(saved) = self.peers.saved.get(peer).filter(|saved| is_behind_router(saved.features)) else {
             return false;
         };
+
         let may_be_closed = match self.links.to(peer) {
             Some(link) => link.leaves_subnet() && link.peer_port != Some(PortState::Open),
             None => !self.connector.own_network.contains(&peer),
@@ -115,31 +138,50 @@ impl Topology {
             || (may_be_closed && saved.features.has(Features::BEHIND_FIREWALL))
     }
 
-    /// Returns whether the link with a peer crosses the internet, even if nothing is in its way. The nodes of one cluster can have
-    /// public addresses, too. So this is false between two Nodes of Kubernetes, and without encryption. A large mesh has few links anyway.
+    /// Returns whether the link with a peer crosses the internet, even if nothing is in its way. The nodes of
+    /// one cluster can have public addresses, too. So this is false between two Nodes of Kubernetes, and
+    /// without encryption. A large mesh has few links anyway.
     pub fn is_in_other_network(&self, peer: PeerName) -> bool {
-        let either_has = |feature| [self.me(), peer].iter().any(|&end| self.has_feature(end, feature));
-        let is_public =
-            |link: &Link| link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
-        !self.is_large()
-            && self.links.to(peer).is_some_and(is_public)
-            && either_has(Features::ENCRYPT)
-            && (either_has(Features::MEMBERS) || either_has(Features::OUTSIDE))
+        if self.is_large() {
+            return false;
+        }
+        let Some(link) = self.links.to(peer) else { return false };
+
+        let is_public = link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
+        is_public
+            && self.either_has_feature(peer, Features::ENCRYPT)
+            && (self.either_has_feature(peer, Features::MEMBERS)
+                || self.either_has_feature(peer, Features::OUTSIDE))
     }
 
     fn is_translated(&self, link: &Link) -> bool {
-        self.is_seen_at_own_address(link) == Some(false)
+        self.translation(link) == Translation::Present
     }
 
-    /// Returns whether the neighbour on a link sees this peer at its own address. `None` if that is unknown, or the link uses TCP.
-    fn is_seen_at_own_address(&self, link: &Link) -> Option<bool> {
-        let seen = link_to(self.peers.advertisement(link.peer())?, self.me())?.udp_addr()?;
+    /// Compares this peer's own address on a link with the one at which the neighbour sees it.
+    fn translation(&self, link: &Link) -> Translation {
         if link.is_tcp() {
-            return None;
+            return Translation::Unknown;
         }
-        let local = link.local?;
+        let Some(seen) = self.address_seen_by(link.peer(), self.me()) else { return Translation::Unknown };
+        let Some(local) = link.local else { return Translation::Unknown };
+
         // The scope of an IPv6 address is not on the wire.
-        Some((seen.ip(), seen.port()) == (local.ip(), local.port()))
+        if seen.ip() == local.ip() && seen.port() == local.port() {
+            Translation::Absent
+        } else {
+            Translation::Present
+        }
+    }
+
+    /// Returns the UDP address that the advertisement of `witness` has for `peer`.
+    fn address_seen_by(&self, witness: PeerName, peer: PeerName) -> Option<SocketAddr> {
+        link_to(self.peers.advertisement(witness)?, peer)?.udp_addr()
+    }
+
+    /// Returns whether this peer or the other one has a feature.
+    fn either_has_feature(&self, peer: PeerName, feature: Features) -> bool {
+        self.has_feature(self.me(), feature) || self.has_feature(peer, feature)
     }
 
     /// Returns whether a peer, or this one, has a feature.
@@ -150,13 +192,14 @@ impl Topology {
         self.peers.saved.get(peer).is_some_and(|saved| saved.features.has(feature))
     }
 
-    /// Returns what is between this peer and another. `None` if they use UDP, and can dial each other's own address.
+    /// Returns what is between this peer and another. `None` if they use UDP, and can dial each other's own
+    /// address.
     pub fn obstacle(&self, peer: PeerName) -> Option<Obstacle> {
         let is_own_end_hidden = match self.links.to(peer) {
             Some(link) if link.is_tcp() => return Some(Obstacle::Tcp),
             Some(link) => self.is_translated(link) || self.is_filtered(link),
             None if self.connector.own_network.contains(&peer) => false,
-            None if [self.me(), peer].iter().any(|&end| self.has_feature(end, Features::USES_TCP)) => {
+            None if self.either_has_feature(peer, Features::USES_TCP) => {
                 return Some(Obstacle::NoUdp);
             }
             None => is_behind_router(self.own.features()),
@@ -168,11 +211,11 @@ impl Topology {
         }
     }
 
-    /// Returns whether the link with a peer leads to one of the operator's targets. A NAT at that address forwards the agent's
-    /// ports, as that of a virtual machine in a cloud does.
+    /// Returns whether the link with a peer leads to one of the operator's targets. A NAT at that address
+    /// forwards the agent's ports, as that of a virtual machine in a cloud does.
     fn has_dialled_as_target(&self, peer: PeerName) -> bool {
-        let link = self.links.to(peer).filter(|link| link.direction == Direction::Outbound);
-        link.is_some_and(|link| self.connector.leads_to_target(link))
+        let Some(link) = self.links.to(peer) else { return false };
+        link.direction == Direction::Outbound && self.connector.leads_to_target(link)
     }
 
     /// Returns the NAT that a peer, or this one, is behind.
@@ -180,6 +223,7 @@ impl Topology {
         if !self.has_feature(peer, Features::BEHIND_NAT) {
             return None;
         }
+
         let local = self.advertisement(peer)?.signature?.local;
         let mut seen = self.snapshot.read_addresses(peer, &self.peers);
         seen.extend(self.links.to(peer).and_then(Link::udp_addr));
@@ -188,6 +232,7 @@ impl Topology {
         if seen.iter().any(SocketAddr::is_ipv4) {
             seen.retain(SocketAddr::is_ipv4);
         }
+
         let address = *seen.first()?;
         // A router that keeps ports gives another one to a flow whose port is taken.
         let kind = if seen.iter().any(|other| local.is_none_or(|local| local.port() == other.port())) {

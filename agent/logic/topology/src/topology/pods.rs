@@ -1,14 +1,15 @@
 //! Announces new pods to all peers of the mesh, and forwards the announcements of others.
 //!
-//! An announcement names its receivers. Each peer on the way divides them among its links, so every receiver gets one copy and
-//! nobody needs to remember what it has forwarded:
+//! An announcement names its receivers. Each peer on the way divides them among its links, so every receiver
+//! gets one copy and nobody needs to remember what it has forwarded:
 //!
 //! ```text
 //!   a ──[b c d e]──> b ──[c]────> c
 //!                    └──[d e]──> d ──[e]──> e
 //! ```
 //!
-//! There is no acknowledgement and no repetition, because the Kubernetes API server reports the same addresses later.
+//! There is no acknowledgement and no repetition, because the Kubernetes API server reports the same
+//! addresses later.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,8 +21,8 @@ use weave_proto::{PeerName, RateLimit, TokenBucket};
 use super::Topology;
 use crate::{LinkId, Output, RejectedGossip};
 
-/// Limits the pods and messages from one neighbour. Otherwise, a member could make all others forward as much as it can send.
-/// Kubernetes creates about a hundred pods per second in large clusters.
+/// Limits the pods and messages from one neighbour. Otherwise, a member could make all others forward as much
+/// as it can send. Kubernetes creates about a hundred pods per second in large clusters.
 pub(super) const NEIGHBOUR_LIMIT: RateLimit = RateLimit { per_second: 256, burst: 256 };
 
 /// Limits the pods and messages from all neighbours together.
@@ -87,23 +88,28 @@ impl Topology {
         if !self.announcements.accept(from, &announcement, now) {
             return Err(RejectedGossip::TooManyPods { from });
         }
-        // A neighbour sends its announcements on its own link. While that link is new, a copy may still come from another peer.
+
+        // A neighbour sends its announcements on its own link. While that link is new, a copy may still come
+        // from another peer.
         if src == self.me() || (src != from && self.links.to(src).is_some()) {
             tracing::debug!(%from, %src, "dropping an announcement that came by a detour");
             return Ok(());
         }
+
         let me = self.me();
         if announcement.dst.contains(&me) {
             if self.is_forged_announcement(&announcement) {
                 return Err(RejectedGossip::ForgedPods { from, about: src });
             }
-            // A forwarded announcement may be a replay. It counts only if its peer is known, and no later one was accepted.
+            // A forwarded announcement may be a replay. It counts only if its peer is known, and no later one
+            // was accepted.
             let is_new = self.peers.note_announcement(src, announcement.signature.number);
             if is_new || src == from {
                 self.outputs.push_back(Output::PodAddresses { src, pods: announcement.pods.clone() });
             }
             announcement.dst.retain(|&peer| peer != me);
         }
+
         if let Some(hops_left) = announcement.hops_left.checked_sub(1) {
             self.send_announcement(&PodAnnouncement { hops_left, ..announcement });
         }

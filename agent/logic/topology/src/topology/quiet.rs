@@ -1,10 +1,11 @@
 //! Makes links between sites *quiet*, and closes those that a large mesh no longer needs (docs/adr/0031).
 //!
-//! The failure of an idle quiet link shows only after half a minute. But each message tests its link. A peer that loses one link
-//! sends its new advertisement on all others, and its neighbours announce that to the lost peer. So the first failure that is
-//! noticed reveals the others within seconds.
+//! The failure of an idle quiet link shows only after half a minute. But each message tests its link. A peer
+//! that loses one link sends its new advertisement on all others, and its neighbours announce that to the
+//! lost peer. So the first failure that is noticed reveals the others within seconds.
 //!
-//! A *hub* is a neighbour that sites can dial: one of the operator's targets, or a peer without NAT, firewall and TCP.
+//! A *hub* is a neighbour that sites can dial: one of the operator's targets, or a peer without NAT, firewall
+//! and TCP.
 
 use std::time::Instant;
 
@@ -18,19 +19,22 @@ use crate::sparse::MIN_LINKS;
 use crate::{LinkId, Output, Watch, link_limit};
 
 impl Topology {
-    /// Returns whether an obstacle or the internet is between this peer and another, and both can keep an idle link.
+    /// Returns whether an obstacle or the internet is between this peer and another, and both can keep an
+    /// idle link.
     pub fn is_quiet(&self, peer: PeerName) -> bool {
-        [self.me(), peer].iter().all(|&end| self.has_feature(end, Features::QUIET))
+        self.has_feature(self.me(), Features::QUIET)
+            && self.has_feature(peer, Features::QUIET)
             && (self.obstacle(peer).is_some() || self.is_in_other_network(peer))
     }
 
-    /// Returns the links in use that may carry a summary in this round ([`ComparisonPace`](crate::ComparisonPace)).
+    /// Returns the links in use that may carry a summary in this round
+    /// ([`ComparisonPace`](crate::ComparisonPace)).
     pub fn links_to_compare(&self, with_quiet: bool) -> Vec<LinkId> {
         self.links.in_use().filter(|link| with_quiet || !link.is_quiet).map(|link| link.id).collect()
     }
 
-    /// Returns until when this peer may have been cut off without noticing it: the start of its oldest link. New links can replace
-    /// quiet ones before their failure shows. `None` if no link is quiet.
+    /// Returns until when this peer may have been cut off without noticing it: the start of its oldest link.
+    /// New links can replace quiet ones before their failure shows. `None` if no link is quiet.
     pub const fn maybe_cut_off_until(&self) -> Option<Instant> {
         self.maybe_cut_off_until
     }
@@ -39,7 +43,9 @@ impl Topology {
     pub fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) -> bool {
         let mut has_new = false;
         for &peer in peers {
-            has_new |= self.obstacle(peer).is_some() && self.connector.sparse.busy.insert(peer, now);
+            if self.obstacle(peer).is_some() {
+                has_new |= self.connector.sparse.busy.insert(peer, now);
+            }
         }
         if has_new {
             self.connector.invalidate();
@@ -48,25 +54,33 @@ impl Topology {
         has_new
     }
 
-    /// Returns the quiet links to probe if packets to a peer are being lost: those with the peer and with its relays.
+    /// Returns the quiet links to probe if packets to a peer are being lost: those with the peer and with its
+    /// relays.
     pub fn suspect_links(&self, peer: PeerName) -> Vec<LinkId> {
         let links = self.relays(peer).into_iter().chain([peer]).filter_map(|end| self.links.to(end));
         links.filter(|link| link.is_quiet).map(|link| link.id).collect()
     }
 
+    /// Tests the link with a peer at once, if it is quiet.
     pub(super) fn probe_link_with(&mut self, peer: PeerName) {
-        let link = self.links.to(peer).filter(|link| link.is_quiet);
-        self.outputs.extend(link.map(|link| Output::Watch(link.id, Watch::ProbeNow)));
+        if let Some(link) = self.links.to(peer)
+            && link.is_quiet
+        {
+            self.outputs.push_back(Output::Watch(link.id, Watch::ProbeNow));
+        }
     }
 
+    /// Changes how the links are watched that have become quiet, or are no longer quiet.
     pub(super) fn update_quiet_links(&mut self) {
-        let changed = self.links.in_use().filter(|link| link.is_quiet != self.is_quiet(link.peer()));
-        let changed: Vec<_> = changed.map(|link| (link.peer(), link.id, !link.is_quiet)).collect();
-        for (peer, link, is_quiet) in changed {
-            self.links.set_quiet(peer, is_quiet);
-            self.outputs
-                .push_back(Output::Watch(link, if is_quiet { Watch::Quietly } else { Watch::Closely }));
+        let outdated = self.links.in_use().filter(|link| link.is_quiet != self.is_quiet(link.peer()));
+        let outdated: Vec<LinkId> = outdated.map(|link| link.id).collect();
+        for id in outdated {
+            let Some(link) = self.links.by_id_mut(id) else { continue };
+            link.is_quiet = !link.is_quiet;
+            let watch = if link.is_quiet { Watch::Quietly } else { Watch::Closely };
+            self.outputs.push_back(Output::Watch(id, watch));
         }
+
         let has_quiet = self.links.in_use().any(|link| link.is_quiet);
         self.maybe_cut_off_until =
             if has_quiet { self.links.in_use().map(|link| link.since).min() } else { None };
@@ -86,6 +100,7 @@ impl Topology {
         if !self.connector.is_hidden || !self.is_large() {
             return;
         }
+
         let old = self.links.in_use().filter(|link| link.is_quiet && link.since + BUSY_PERIOD <= now);
         let old: Vec<_> = old.map(Link::peer).collect();
         let mut hubs: Vec<_> = self.links.neighbours().filter(|&peer| self.is_hub(peer)).collect();
@@ -105,6 +120,7 @@ impl Topology {
         let (Some(link), Some(saved)) = (self.links.to(peer), self.peers.saved.get(peer)) else {
             return false;
         };
+
         let has_hub = graph.neighbours(peer).any(|other| self.is_public(other) || hubs.contains(&other));
         if !has_hub || hubs.is_empty() || self.connector.is_named_hub(link) {
             return false;
@@ -112,7 +128,9 @@ impl Topology {
         if hubs.contains(&peer) {
             return hubs.len() > MIN_LINKS && sparse.is_spare(peer, saved.features);
         }
-        // A hub in a cloud is behind NAT too, and does not know that it is a target. So the end with fewer links decides.
+
+        // A hub in a cloud is behind NAT too, and does not know that it is a target. So the end with fewer
+        // links decides.
         sparse.applies_to(saved.features)
             && !sparse.is_in_demand(peer)
             && graph.degree(self.me()) <= graph.degree(peer)

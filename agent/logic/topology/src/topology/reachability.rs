@@ -1,7 +1,9 @@
-//! Reports to neighbours what they cannot see themselves: a firewall in front of them, and their addresses in both families.
+//! Reports to neighbours what they cannot see themselves: a firewall in front of them, and their addresses in
+//! both families.
 //!
-//! A firewall without NAT changes no address. So each end of a link between two subnets makes a *port test*: it asks the other
-//! end's port for an answer, from a port that no firewall has seen before. `obstacles.rs` draws the conclusions.
+//! A firewall without NAT changes no address. So each end of a link between two subnets makes a *port test*:
+//! it asks the other end's port for an answer, from a port that no firewall has seen before. `obstacles.rs`
+//! draws the conclusions.
 
 use std::time::Instant;
 
@@ -16,7 +18,10 @@ impl Topology {
     pub fn handle_port_test(&mut self, id: LinkId, state: PortState, now: Instant) {
         let Some(link) = self.links.by_id_mut(id) else { return };
         let peer = link.peer();
-        let has_changed = link.peer_port.replace(state).unwrap_or(PortState::Open) != state;
+        // The other end assumes an open port until it gets a report.
+        let has_changed = link.peer_port.unwrap_or(PortState::Open) != state;
+        link.peer_port = Some(state);
+
         if has_changed && self.links.to(peer).is_some_and(|in_use| in_use.id == id) {
             let message = match state {
                 PortState::Open => Reachability::PortOpen,
@@ -28,7 +33,8 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Starts the port test of a new link. If the peer has links of both families now, sends it both addresses.
+    /// Starts the port test of a new link. If the peer has links of both families now, sends it both
+    /// addresses.
     pub(super) fn examine_link(&mut self, id: LinkId, now: Instant) {
         let Some(link) = self.links.by_id(id) else { return };
         let peer = link.peer();
@@ -43,7 +49,8 @@ impl Topology {
         }
     }
 
-    /// Handles a message that has arrived on the link `id`. A statement about this peer counts only if that neighbour has made it.
+    /// Handles a message that has arrived on the link `id`. A statement about this peer counts only if that
+    /// neighbour has made it.
     pub(super) fn on_reachability(
         &mut self,
         id: LinkId,

@@ -7,8 +7,8 @@ use weave_proto::peer::{Advertisement, AnnouncementSignature, PodAddress, PodAnn
 use super::Topology;
 
 impl Topology {
-    /// Returns whether `from` forwards another peer's advertisement of which a later, signed version is known. The received one
-    /// has no effect, so its signature needs no check.
+    /// Returns whether `from` forwards another peer's advertisement of which a later, signed version is
+    /// known. The received one has no effect, so its signature needs no check.
     pub(super) fn is_outdated_copy(&self, received: &Advertisement, from: PeerName) -> bool {
         let Some(known) = self.peers.advertisement(received.name) else { return false };
         let is_proven = known.signature.is_some() && known.key == received.key;
@@ -32,8 +32,8 @@ impl Topology {
         AnnouncementSignature { number, value: self.own.signer().sign(&pods_text(pods, number)).into() }
     }
 
-    /// Returns whether an announcement has a signature that its peer has not made. Without the peer's advertisement, which has
-    /// its key, this cannot be known.
+    /// Returns whether an announcement has a signature that its peer has not made. Without the peer's
+    /// advertisement, which has its key, this cannot be known.
     pub(super) fn is_forged_announcement(&self, announcement: &PodAnnouncement) -> bool {
         let PodAnnouncement { src, signature, pods, .. } = announcement;
         let Some(advertisement) = self.peers.advertisement(*src) else { return false };

@@ -1,0 +1,235 @@
+//! Handles the gossip of neighbours: advertisements, news, digests and summaries.
+//!
+//! A received advertisement is checked, stored if it is newer, and announced to the neighbours that may lack
+//! it. Its *stamp* says which is newer: first the UID, which grows with each start of an agent, then the
+//! version. *News*, *digests* and *summaries* carry only stamps or their hash, so that a neighbour can find
+//! out what it lacks (`gossip.rs`).
+//!
+//! An *announcer* is a neighbour that has sent news of an advertisement. This peer requests the advertisement
+//! from the first announcer. If that one sends nothing usable, it asks the next.
+
+use std::time::Instant;
+
+use weave_proto::PeerName;
+use weave_proto::peer::{Advertisement, Digest, Message, RefusalCode, Summary, VersionStamp};
+
+use super::Topology;
+use crate::hello::CLONE_REMEDY;
+use crate::identity_conflicts::ConflictAction;
+use crate::links::Link;
+use crate::peers::{MAX_REPORTED, MergeOutcome, defect_of_links, is_invented};
+use crate::routes::SortedNames;
+use crate::{AdvertisementDefect, LinkId, Notice, Output, Reason, RejectedGossip, gossip};
+
+impl Topology {
+    pub(super) fn on_advertisements(
+        &mut self,
+        link: LinkId,
+        from: PeerName,
+        advertisements: Vec<Advertisement>,
+        now: Instant,
+    ) -> Result<(), RejectedGossip> {
+        let mut result = Ok(());
+        for received in advertisements {
+            let about = received.name;
+            if self.is_outdated_copy(&received, from) {
+                // A later version is known already. If this was the answer to a request, the wanted version
+                // is still missing.
+                self.gossip.ask_next_announcer(about, link);
+            } else if let Some(defect) = self.defect(&received) {
+                result = Err(RejectedGossip::Malformed { from, about, defect });
+            } else if received.signature.is_none() && about != from {
+                // Nothing proves who has made this advertisement.
+                self.gossip.ask_next_announcer(about, link);
+            } else if about == self.me() {
+                // If a second connection claims a neighbour's identity, this peer tests the neighbour by
+                // asking it for this advertisement (`contenders.rs`). The answer shows that the first agent
+                // still runs, so the second is a clone.
+                self.refuse_contenders(link, now);
+                self.on_own_advertisement(&received, now);
+            } else if let Err(crowded) = self.on_advertisement(link, from, received, now) {
+                result = Err(crowded);
+            }
+        }
+        result
+    }
+
+    /// Returns what is wrong with an advertisement. `None` if it is valid.
+    fn defect(&self, received: &Advertisement) -> Option<AdvertisementDefect> {
+        if let Some(defect) = defect_of_links(received) {
+            Some(defect)
+        } else if self.keys.name_of(&received.key) != received.name {
+            Some(AdvertisementDefect::WrongName)
+        } else if self.is_forged(received) {
+            Some(AdvertisementDefect::WrongSignature)
+        } else {
+            None
+        }
+    }
+
+    /// Handles an advertisement of another peer. Returns an error if `from` reports too many peers.
+    fn on_advertisement(
+        &mut self,
+        link: LinkId,
+        from: PeerName,
+        received: Advertisement,
+        now: Instant,
+    ) -> Result<(), RejectedGossip> {
+        let name = received.name;
+        let key = received.key;
+        if !self.members.admits(name, &key) {
+            self.members.note_early_advertisement(name, link);
+            return Ok(());
+        }
+        if let Some(known_key) = self.other_key(name, key) {
+            self.report_rival(name, known_key, key, received.nickname);
+            return Ok(());
+        }
+
+        let known = self.peers.advertisement(name);
+        if name != from
+            && let Some(direct) = self.links.to(name)
+            && known.is_some_and(|known| is_invented(&received, known))
+        {
+            // This is far ahead of what the neighbour `name` has sent itself. Peers that store it would
+            // ignore the real advertisements as older. So it goes to `name`, which then publishes its own
+            // with a still larger UID. All peers take that one as the newest.
+            let message = Message::Topology(vec![received]);
+            self.outputs.push_back(Output::Send { link: direct.id, message });
+            return Ok(());
+        }
+
+        let is_new_neighbour = known.is_none() && name == from;
+        let stamp = received.stamp();
+        match self.peers.merge(received, from, now) {
+            MergeOutcome::Newer => {}
+            MergeOutcome::Same | MergeOutcome::Stale | MergeOutcome::Collision(_) => return Ok(()),
+            MergeOutcome::Crowded => return Err(RejectedGossip::Crowded { from }),
+        }
+
+        // Other peers are reported with the next snapshot, but a new neighbour should not wait for it.
+        if is_new_neighbour {
+            self.reports.add_peers([name]);
+        }
+        self.reports.add_advertisement(name);
+        if let Some(addr) = self.links.to(name).and_then(Link::udp_addr) {
+            self.peers.saved.set_address(name, addr);
+        }
+
+        let announcers = self.gossip.end_request(stamp);
+        for other in self.uninformed_links(&[name, from]) {
+            if other != link && !announcers.contains(&other) {
+                self.gossip.queue_news(other, name);
+            }
+        }
+        self.snapshot.invalidate();
+        Ok(())
+    }
+
+    /// Returns the links with neighbours that do not get a message from any of the `senders`. Each sender
+    /// sends it to all its neighbours.
+    pub fn uninformed_links(&self, senders: &[PeerName]) -> Vec<LinkId> {
+        let mut links: Vec<&Link> =
+            self.links.in_use().filter(|link| !senders.contains(&link.peer())).collect();
+        for advertisement in senders.iter().filter_map(|&sender| self.peers.advertisement(sender)) {
+            // Both lists are sorted by name, so they are compared in one pass.
+            let mut informed = SortedNames::new(advertisement.links.iter().map(|link| link.peer));
+            links.retain(|link| !informed.contains(link.peer()));
+        }
+        links.into_iter().map(|link| link.id).collect()
+    }
+
+    /// Handles an advertisement with this peer's name that another peer has sent.
+    fn on_own_advertisement(&mut self, received: &Advertisement, now: Instant) {
+        if received.key != self.key() {
+            self.report_rival(self.me(), self.key(), received.key, received.nickname.clone());
+            return;
+        }
+
+        match self.conflicts.judge(received, self.own.advertisement(), self.links.is_settled(now), now) {
+            ConflictAction::Ignore => {}
+            ConflictAction::Publish(uid) => {
+                self.own.raise_uid(uid);
+                if self.hello.uid != uid {
+                    self.hello.uid = uid;
+                    self.outputs.push_back(Output::Hello(self.hello.clone()));
+                }
+                self.publish_own_advertisement();
+            }
+            ConflictAction::GiveUp => {
+                let host = &received.nickname;
+                let me = self.me();
+                let text = format!(
+                    "another running agent, on {host}, has this peer's identity {me}; {CLONE_REMEDY}"
+                );
+                self.report_duplicate_identity(text, now);
+            }
+        }
+    }
+
+    /// Notes that another agent runs with this peer's identity.
+    pub(super) fn report_duplicate_identity(&mut self, text: String, now: Instant) {
+        if self.conflicts.note_duplicate(text.clone(), now) {
+            self.outputs.push_back(Output::Notify(Notice::DuplicateIdentity(text)));
+        }
+    }
+
+    /// Learns from a refusal that another agent runs with this peer's identity.
+    pub(super) fn note_identity_refusal(&mut self, reason: &Reason, now: Instant) {
+        if reason.refused == Some(RefusalCode::NameCollision) {
+            self.report_duplicate_identity(reason.text.clone(), now);
+        }
+    }
+
+    /// Requests the announced advertisements that this peer lacks.
+    pub(super) fn on_news(&mut self, link: LinkId, stamps: &[VersionStamp], now: Instant) {
+        for &stamp in stamps.iter().take(MAX_REPORTED) {
+            if self.advertisement(stamp.name).is_none_or(|known| known.stamp() < stamp) {
+                self.gossip.on_news(link, stamp, now);
+            }
+        }
+    }
+
+    pub(super) fn summary(&self, now: Instant) -> Summary {
+        let offered = self.peers.offered(now).chain([self.own.advertisement()]);
+        gossip::summary(&gossip::digest(offered, self.ipam_digest))
+    }
+
+    pub(super) fn on_summary(&mut self, link: LinkId, theirs: Summary, now: Instant) {
+        let ours = self.summary(now);
+        if theirs != ours {
+            self.comparisons.on_difference();
+        }
+        if theirs.advertisements != ours.advertisements {
+            self.gossip.queue_digest(link);
+        }
+        if theirs.ipam != ours.ipam {
+            self.outputs.push_back(Output::IpamDiffers { link });
+        }
+    }
+
+    pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest, now: Instant) {
+        let offered = self.peers.offered(now).chain([self.own.advertisement()]);
+        let mut difference =
+            gossip::compare(&digest.advertisements, offered, |name| self.advertisement(name));
+        difference.wanted.truncate(MAX_REPORTED);
+        if !difference.wanted.is_empty() {
+            self.outputs
+                .push_back(Output::Send { link, message: Message::AdvertisementRequest(difference.wanted) });
+        }
+        for name in difference.offered {
+            self.gossip.queue_advertisement(link, name);
+        }
+
+        if digest.ipam != self.ipam_digest {
+            self.outputs.push_back(Output::IpamDiffers { link });
+        }
+    }
+
+    pub(super) fn publish_own_advertisement(&mut self) {
+        for link in self.links.in_use() {
+            self.gossip.queue_advertisement(link.id, self.hello.name);
+        }
+        self.snapshot.invalidate();
+    }
+}
