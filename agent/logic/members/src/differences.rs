@@ -10,12 +10,17 @@ use crate::merge::Values;
 pub(crate) const POLICIES: &str = "policies";
 pub(crate) const LOCKED: &str = "locked";
 
+/// The hexadecimal digits of the policies' hash that logs and warnings show.
+const SHORT_HASH_LEN: usize = 8;
+
 /// Returns the settings of a list, with its policies and its lock as two more keys.
 pub(crate) fn values(list: &MemberList) -> Values {
     let mut values = list.settings.value.clone();
     values.insert(LOCKED.to_owned(), list.locked.value.to_string());
-    values
-        .extend(list.policies.value.map(|hash| (POLICIES.to_owned(), bytes_to_hex(&hash.0)[..8].to_owned())));
+    if let Some(hash) = list.policies.value {
+        let short_hash = bytes_to_hex(&hash.0)[..SHORT_HASH_LEN].to_owned();
+        values.insert(POLICIES.to_owned(), short_hash);
+    }
     values
 }
 
@@ -43,23 +48,32 @@ pub(crate) fn log(before: &MemberList, after: &MemberList) {
     for key in differing_keys(&old, &new) {
         tracing::info!(%key, new = %value(&new, key), old = %value(&old, key), "changed the mesh");
     }
-    for open in after.invitations.iter().filter(|open| before.invitations.iter().all(|it| it.key != open.key))
-    {
-        tracing::info!(id = %open.id(), uses = open.uses, expires_at = open.expires_at, "opened an invitation");
+
+    for open in &after.invitations {
+        if before.invitations.iter().all(|known| known.key != open.key) {
+            tracing::info!(id = %open.id(), uses = open.uses, expires_at = open.expires_at, "opened an invitation");
+        }
     }
-    for member in after.members.iter().filter(|member| before.member(member.name).is_none()) {
-        tracing::info!(peer = %member.name, nickname = %member.nickname, "admitted a member");
+    for member in &after.members {
+        if before.member(member.name).is_none() {
+            tracing::info!(peer = %member.name, nickname = %member.nickname, "admitted a member");
+        }
     }
-    for ended in after.ended.iter().filter(|ended| before.ended.iter().all(|it| it.id != ended.id)) {
-        tracing::info!(id = %ended.id, reason = ?ended.reason, "ended an invitation");
+
+    for ended in &after.ended {
+        if before.ended.iter().all(|known| known.id != ended.id) {
+            tracing::info!(id = %ended.id, reason = ?ended.reason, "ended an invitation");
+        }
     }
-    for member in
-        before.members.iter().filter(|it| after.member(it.name).is_none() && !after.is_revoked(it.name))
-    {
-        tracing::info!(peer = %member.name, nickname = %member.nickname, "dropped a member");
+    for member in &before.members {
+        if after.member(member.name).is_none() && !after.is_revoked(member.name) {
+            tracing::info!(peer = %member.name, nickname = %member.nickname, "dropped a member");
+        }
     }
-    for peer in after.revoked.iter().filter(|peer| !before.is_revoked(peer.name)) {
-        let nickname = peer.nickname.as_ref().map(tracing::field::display);
-        tracing::info!(peer = %peer.name, nickname, "revoked a node");
+    for peer in &after.revoked {
+        if !before.is_revoked(peer.name) {
+            let nickname = peer.nickname.as_ref().map(tracing::field::display);
+            tracing::info!(peer = %peer.name, nickname, "revoked a node");
+        }
     }
 }

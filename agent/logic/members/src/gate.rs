@@ -4,7 +4,8 @@
 //! * `applicants` forwards the requests of unlisted keys, and refuses their connections after a few seconds.
 //! * `admin_node` signs the operator's changes, which count once they are stored, and decides the requests.
 //!
-//! A handler only notes its event. [`Gate::update`] then does what follows from it, and stores each list before it offers it.
+//! A handler only notes its event. [`Gate::update`] then does what follows from it, and stores each list
+//! before it offers it.
 
 mod admin_node;
 mod api;
@@ -40,7 +41,15 @@ struct Connection {
     applicant: Option<applicants::Applicant>,
 }
 
-/// The membership of one agent. After each event, call [`Self::update`], and perform the outputs of [`Self::poll_output`].
+/// This member's request to leave, which is repeated until the agent stops.
+#[derive(Debug)]
+struct LeaveRequest {
+    request: MemberRequest,
+    next_send: Instant,
+}
+
+/// The membership of one agent. After each event, call [`Self::update`], and perform the outputs of
+/// [`Self::poll_output`].
 #[derive(Debug)]
 pub struct Gate {
     me: LocalPeer,
@@ -52,10 +61,10 @@ pub struct Gate {
     exchange: exchange::Exchange,
     admin: admin_node::AdminState,
     own_request: Option<MemberRequest>,
-    /// The request to leave, and when to send it next.
-    leaving: Option<(MemberRequest, Instant)>,
+    leaving: Option<LeaveRequest>,
     /// The last peer that has not admitted this one, and its reason.
     refused_by: Option<(PeerName, Refusal)>,
+    /// Until when a started agent waits for the lists of a neighbour. `None` once that is over.
     comparing_until: Option<Instant>,
     view: MembersView,
     needs_update: bool,
@@ -68,7 +77,11 @@ impl Gate {
     pub fn new(config: MembersConfig, me: LocalPeer, seed: u64, now: Instant) -> Self {
         let config = if config.is_enabled { config } else { MembersConfig::default() };
         let lists = Lists::new(Arc::clone(&me.signer), config.saved);
-        let has_others = lists.current().is_none_or(|list| list.members.iter().any(|it| it.key != me.key));
+        let has_others =
+            lists.current().is_none_or(|list| list.members.iter().any(|member| member.key != me.key));
+        let comparing_until =
+            if lists.is_locked() && has_others { Some(now + COMPARISON_TIMEOUT) } else { None };
+
         let mut gate = Self {
             is_enabled: config.is_enabled,
             has_unstored_lists: false,
@@ -79,7 +92,7 @@ impl Gate {
             own_request: config.request,
             leaving: None,
             refused_by: None,
-            comparing_until: (lists.is_locked() && has_others).then_some(now + COMPARISON_TIMEOUT),
+            comparing_until,
             view: MembersView::default(),
             needs_update: true,
             next_update: None,
@@ -112,12 +125,14 @@ impl Gate {
         if !self.is_enabled {
             return;
         }
+
         let name = hello.name;
         let reads_lists = hello.features.has(Features::MEMBERS);
         let applicant =
             if self.lists.admits(name, &key) { None } else { Some(applicants::Applicant::new(now)) };
         let transfer = exchange::Transfer::new();
         self.connections.insert(id, Connection { name, key, reads_lists, transfer, applicant });
+
         if let Some(request) = &self.own_request
             && reads_lists
             && !self.is_admitted()
@@ -131,9 +146,10 @@ impl Gate {
     pub fn handle_closed(&mut self, id: ConnectionId, refusal: Option<Refusal>) {
         let Some(connection) = self.connections.remove(&id) else { return };
         self.needs_update = true;
-        // A member does not take the word of a stranger.
-        let is_credible = connection.applicant.is_none() || !self.is_admitted();
+
         let Some(refusal) = refusal else { return };
+        // A member ignores the refusal of an unlisted key.
+        let is_credible = connection.applicant.is_none() || !self.is_admitted();
         if !is_credible {
             return;
         }
@@ -172,7 +188,7 @@ impl Gate {
 
     /// Asks the admin node to drop this member, and repeats that until the agent stops.
     pub fn leave(&mut self, request: MemberRequest, now: Instant) {
-        self.leaving = Some((request, now));
+        self.leaving = Some(LeaveRequest { request, next_send: now });
         self.needs_update = true;
     }
 
@@ -181,21 +197,16 @@ impl Gate {
         self.refused_by.take_if(|(peer, _)| mesh.has_link(*peer));
         self.needs_update |= self.next_update.is_some_and(|at| at <= now);
         self.needs_update |= self.refusal(mesh) != self.view.refusal.as_ref();
+
         while take(&mut self.needs_update) {
             if self.comparing_until.is_some_and(|end| end <= now || self.has_lists_of_a_neighbour()) {
                 self.comparing_until = None;
             }
             self.next_update = self.comparing_until;
+
             self.act_as_admin(mesh, now);
             if take(&mut self.has_unstored_lists) {
-                self.outputs.push_back(GateOutput::StoreLists(self.lists.stored().clone()));
-                self.refused_by = None;
-                self.index_lists();
-                if let Some((before, after)) = self.view.list.as_ref().zip(self.lists.current())
-                    && (self.view.is_admin || self.is_admin())
-                {
-                    differences::log(before, after);
-                }
+                self.store_lists();
             }
             self.publish_view(mesh);
             self.review_applicants(now);
@@ -206,29 +217,68 @@ impl Gate {
         !self.outputs.is_empty()
     }
 
+    /// Sends this member's request to leave, if that is due.
+    fn repeat_leave(&mut self, now: Instant) {
+        let Some(mut leaving) = self.leaving.take() else { return };
+        let Some(admin_node) = self.admin_node() else { return };
+
+        if leaving.next_send <= now {
+            leaving.next_send = now + applicants::REQUEST_INTERVAL;
+            self.route(admin_node, AdmissionMessage::Request(leaving.request.clone()));
+        }
+        self.update_at(leaving.next_send);
+        self.leaving = Some(leaving);
+    }
+
+    /// Outputs the changed lists for the store, and prepares them for the neighbours. The admin node also
+    /// logs the changes.
+    fn store_lists(&mut self) {
+        self.outputs.push_back(GateOutput::StoreLists(self.lists.stored().clone()));
+        self.refused_by = None;
+        self.index_lists();
+
+        if let Some(before) = &self.view.list
+            && let Some(after) = self.lists.current()
+            && (self.view.is_admin || self.is_admin())
+        {
+            differences::log(before, after);
+        }
+    }
+
+    /// Updates the view, and outputs it if it has changed.
     fn publish_view(&mut self, mesh: &dyn MeshState) {
-        let named = self.policies.as_ref().filter(|(hash, _)| Some(*hash) == self.named_policies());
-        let neighbours = self.connections.values().filter(|it| it.applicant.is_none());
+        let policies = match &self.policies {
+            Some((hash, bundle)) if self.named_policies() == Some(*hash) => Some(Arc::clone(bundle)),
+            Some(_) | None => None,
+        };
+        let with_other_admin = self.neighbours().filter(|neighbour| neighbour.transfer.has_rejected());
         let journal = &self.lists.stored().journal;
         let view = MembersView {
             admin_key: self.lists.admin_key(),
             list: self.lists.current().cloned(),
-            policies: named.map(|(_, bundle)| Arc::clone(bundle)),
+            policies,
             is_comparing: self.comparing_until.is_some(),
             is_admin: self.is_admin(),
             refusal: self.refusal(mesh).cloned(),
-            other_admin: neighbours.filter(|it| it.transfer.has_rejected()).map(|it| it.name).collect(),
+            other_admin: with_other_admin.map(|neighbour| neighbour.name).collect(),
             losses: self.lists.current().map(|list| journal.describe(list)).unwrap_or_default(),
             is_restored: journal.is_restored,
             decisions: self.admin.decisions,
         };
+
         if view != self.view {
             self.outputs.push_back(GateOutput::View(view.clone()));
         }
         self.view = view;
     }
 
-    /// Returns the last refusal. The admin node talks only to members, so a route to it disproves any refusal.
+    /// Returns the connections whose keys are admitted.
+    fn neighbours(&self) -> impl Iterator<Item = &Connection> {
+        self.connections.values().filter(|connection| connection.applicant.is_none())
+    }
+
+    /// Returns the last refusal. The admin node talks only to members, so a route to it disproves any
+    /// refusal.
     fn refusal(&self, mesh: &dyn MeshState) -> Option<&Refusal> {
         let (_, refusal) = self.refused_by.as_ref()?;
         if self.reaches_admin_node(mesh) {

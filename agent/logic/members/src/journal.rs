@@ -1,7 +1,9 @@
-//! Remembers which settings the operator has named on this node, and which changes are lost. None of it leaves the node.
+//! Remembers which settings the operator has named on this node, and which changes are lost. None of it
+//! leaves the node.
 //!
-//! A list has one stamp for all settings. So when the admin node signs the merge of a fork, it takes the other side's settings,
-//! and repeats its own *edits* on them. Each value that the merge drops is a *loss*, which the status names.
+//! A list has one stamp for all settings. So when the admin node signs the merge of a fork, it takes the
+//! other side's settings, and repeats its own *edits* on them. Each value that the merge drops is a *loss*,
+//! which the status names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +23,7 @@ struct Edit {
     new: String,
 }
 
+/// A value that a merge or a new admin key has replaced.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Loss {
     key: String,
@@ -47,31 +50,42 @@ pub struct Journal {
 impl Journal {
     /// Decides the settings of a draft that merges these lists, and notes what the merge drops.
     pub(crate) fn merge(&mut self, lists: &[&MemberList], draft: &mut Draft<'_>) {
-        for (key, sides) in
-            [(POLICIES, heads(lists, |it| &it.policies)), (LOCKED, heads(lists, |it| &it.locked))]
-        {
-            let merged = values(draft.list());
-            for side in sides.into_iter().map(values).filter(|side| side.get(key) != merged.get(key)) {
-                self.add_loss(key, &side, None);
-            }
-        }
+        let merged = values(draft.list());
+        self.note_dropped_values(POLICIES, &heads(lists, |list| &list.policies), &merged);
+        self.note_dropped_values(LOCKED, &heads(lists, |list| &list.locked), &merged);
+
         let sides = heads(lists, |list| &list.settings);
         if sides.windows(2).any(|pair| pair[0].settings != pair[1].settings) {
             self.merge_settings(sides, draft);
         }
     }
 
+    /// Notes a loss for each side of a fork whose value of `key` is not the merged one.
+    fn note_dropped_values(&mut self, key: &str, sides: &[&MemberList], merged: &Values) {
+        for side in sides {
+            let side_values = values(side);
+            if side_values.get(key) != merged.get(key) {
+                self.add_loss(key, &side_values, None);
+            }
+        }
+    }
+
+    /// Takes the settings of the other sides of a fork, and repeats this node's edits on them.
     fn merge_settings(&mut self, mut sides: Vec<&MemberList>, draft: &mut Draft<'_>) {
         let others = Vec::from_iter(sides.iter().copied().filter(|side| side.settings.stamp != self.last));
         if others.len() == sides.len() {
+            // No side has this node's last edit.
             self.edits.clear();
         } else if !others.is_empty() && others.iter().all(|side| side.seen.contains(self.base)) {
+            // The edits are all that this node's side adds.
             sides = others;
         }
         self.edits.retain(|_, edit| sides.iter().any(|side| !side.seen.contains(edit.stamp)));
+
         let mut merged = safest_settings(&sides);
         merged.extend(self.edits.iter().map(|(key, edit)| (key.clone(), edit.new.clone())));
         merged.retain(|_, value| !value.is_empty());
+
         for side in sides.iter().map(|side| &side.settings.value) {
             for key in differing_keys(side, &merged) {
                 if self.edits.get(key).is_none_or(|edit| edit.old != value(side, key)) {
@@ -79,20 +93,24 @@ impl Journal {
                 }
             }
         }
+
         self.last = draft.replace_settings(merged);
         self.base = if let [other] = sides[..] { other.settings.stamp } else { self.last };
     }
 
-    /// Notes a change that has turned the settings `before` into those of `list`. It ends the losses of the keys that it names.
+    /// Notes a change that has turned the settings `before` into those of `list`. It ends the losses of the
+    /// keys that it names.
     pub(crate) fn note_change(&mut self, change: &Change, before: &Stamped<Values>, list: &MemberList) {
         if let Change::Policies(_) = change {
             self.losses.retain(|loss| loss.key != POLICIES);
         }
+
         let Change::Set(named) = change else { return };
         if before.stamp != self.last {
             self.base = before.stamp;
             self.edits.clear();
         }
+
         self.last = list.settings.stamp;
         self.losses.retain(|loss| !named.contains_key(&loss.key));
         for (key, new) in named {
@@ -101,9 +119,11 @@ impl Journal {
         }
     }
 
-    /// Notes what the list of a new admin key undoes. Once values were set with the new key, only protections count.
+    /// Notes what the list of a new admin key undoes. Once values were set with the new key, only protections
+    /// count.
     pub(crate) fn note_new_key(&mut self, former: &MemberList, list: &MemberList) {
         self.returned.extend(former.revoked.iter().map(|peer| peer.name));
+
         let old = values(former);
         let new = values(list);
         for key in differing_keys(&old, &new) {
@@ -143,12 +163,17 @@ impl Journal {
 
     /// Returns a text for each loss.
     pub(crate) fn describe(&self, list: &MemberList) -> Vec<String> {
-        let returned = self.returned.iter().filter_map(|peer| list.member(*peer));
-        let returned = returned.map(|it| format!("{} was revoked and is a member again", it.nickname));
-        let losses = self.losses.iter().map(|loss| match loss.key.as_str() {
-            POLICIES => format!("the policies {} were replaced", loss.value),
-            key => format!("{key}={} became {key}={}", loss.value, value(&values(list), key)),
-        });
-        returned.chain(losses).collect()
+        let mut texts = Vec::new();
+        for member in self.returned.iter().filter_map(|peer| list.member(*peer)) {
+            texts.push(format!("{} was revoked and is a member again", member.nickname));
+        }
+        for Loss { key, value: lost, .. } in &self.losses {
+            if key == POLICIES {
+                texts.push(format!("the policies {lost} were replaced"));
+            } else {
+                texts.push(format!("{key}={lost} became {key}={}", value(&values(list), key)));
+            }
+        }
+        texts
     }
 }

@@ -9,12 +9,14 @@ use weave_proto::peer::Signer;
 use weave_proto::peer::members::{Change, ChangeOutcome, MemberList, PolicyBundle, PolicyHash, SignedList};
 use weave_proto::{PeerKey, PeerName};
 
-use crate::changes::{Admin, Draft, check_admin_node};
+use crate::admin::{Admin, check_admin_node};
+use crate::changes::Draft;
 use crate::error::{ChangeError, ListError};
 use crate::journal::Journal;
 use crate::merge::{covers, merge};
 
-/// The most signed lists that an agent keeps. Each further one needs another admin node that wrote in isolation.
+/// The most signed lists that an agent keeps. Each further one needs another admin node that wrote in
+/// isolation.
 pub const MAX_LISTS: usize = 16;
 
 /// The part of [`Lists`] that is on the disk.
@@ -22,7 +24,8 @@ pub const MAX_LISTS: usize = 16;
 pub struct StoredLists {
     /// The trusted admin key. `None` if the mesh was never locked.
     pub admin_key: Option<PeerKey>,
-    /// Lists with one admin key, of which none covers another. After [`Lists::trust`], that can still be the former key.
+    /// Lists with one admin key, of which none covers another. After [`Lists::trust`], that can still be the
+    /// former key.
     pub lists: Vec<SignedList>,
     /// What only this node knows. 0.3.0 ignores it.
     #[serde(default)]
@@ -67,23 +70,31 @@ impl Lists {
         self.merged.as_ref()
     }
 
-    /// Returns whether only members are admitted. That includes a node that trusts an admin key and has no list yet.
+    /// Returns whether only members are admitted. That includes a node that trusts an admin key and has no
+    /// list yet.
     pub fn is_locked(&self) -> bool {
-        self.current().map_or_else(|| self.admin_key().is_some(), |list| list.locked.value)
+        match self.current() {
+            Some(list) => list.locked.value,
+            None => self.admin_key().is_some(),
+        }
     }
 
     /// Returns whether the peer may take part in the mesh.
     pub fn admits(&self, name: PeerName, key: &PeerKey) -> bool {
-        self.current().map_or_else(|| self.admin_key().is_none(), |list| list.admits(name, key))
+        match self.current() {
+            Some(list) => list.admits(name, key),
+            None => self.admin_key().is_none(),
+        }
     }
 
-    /// Accepts only lists of this admin key from now on. The present lists apply until the first of them arrives.
-    /// Returns true if the key is new.
+    /// Accepts only lists of this admin key from now on. The present lists apply until the first of them
+    /// arrives. Returns true if the key is new.
     pub fn trust(&mut self, admin_key: PeerKey) -> bool {
         self.stored.admin_key.replace(admin_key) != Some(admin_key)
     }
 
-    /// Adds a list from a peer. Returns true if it has something new. Without a trusted admin key, the list's key becomes that.
+    /// Adds a list from a peer. Returns true if it has something new. Without a trusted admin key, the list's
+    /// key becomes that.
     ///
     /// # Errors
     /// Returns an error if the trusted key has not signed the list, or a limit is exceeded.
@@ -96,11 +107,13 @@ impl Lists {
         if self.signed().contains(&signed) {
             return Ok(false);
         }
+
         let signer = self.verifier.name_of(&key);
         let signature = signed.signature.with_key(key);
         if !list.is_valid() || !self.verifier.verify(signer, &member_list_text(list), &signature) {
             return Err(ListError::Invalid);
         }
+
         // The lists of a former key are never merged, because a thief may have signed them.
         let same_key = self.signed().iter().filter(|known| known.list.admin_key == key);
         if same_key.clone().any(|known| covers(&known.list, list)) {
@@ -110,6 +123,7 @@ impl Lists {
         if lists.len() >= MAX_LISTS {
             return Err(ListError::TooMany);
         }
+
         if let Some(former) = self.merged.as_ref().filter(|former| former.admin_key != key) {
             self.stored.journal.note_new_key(former, list);
         }
@@ -144,7 +158,8 @@ impl Lists {
         self.sign(admin, &change, now, |_| {})
     }
 
-    /// Like [`Self::change`], but a value that stays gets a new stamp, too. It must win over a list that this node lacks.
+    /// Like [`Self::change`], but a value that stays gets a new stamp, too. It must win over a list that this
+    /// node lacks.
     pub(crate) fn command(
         &mut self,
         admin: &Admin,
@@ -154,6 +169,20 @@ impl Lists {
         self.sign(admin, change, now, |draft| draft.restamp(change))
     }
 
+    /// Returns the list to which a change is applied.
+    fn base_for(&self, change: &Change, admin: &Admin) -> Result<MemberList, ChangeError> {
+        let current = self.merged.as_deref();
+        let awaits_list = self.admin_key() != current.map(|list| list.admin_key);
+        match current {
+            Some(list) if !awaits_list || *change == Change::NewKey => Ok(list.clone()),
+            _ if awaits_list => Err(ChangeError::NoList),
+            None if matches!(change, Change::Lock { .. }) => Ok(admin.empty_list()),
+            Some(_) | None => Err(ChangeError::NotLocked),
+        }
+    }
+
+    /// Applies a change and then `amend` to the merged lists. If the result is new, signs it and replaces all
+    /// lists with it.
     fn sign(
         &mut self,
         admin: &Admin,
@@ -161,21 +190,16 @@ impl Lists {
         now: u64,
         amend: impl FnOnce(&mut Draft<'_>),
     ) -> Result<ChangeOutcome, ChangeError> {
-        let current = self.merged.as_deref();
-        let awaits_list = self.admin_key() != current.map(|list| list.admin_key);
-        let list = match current {
-            Some(list) if !awaits_list || *change == Change::NewKey => list.clone(),
-            _ if awaits_list => return Err(ChangeError::NoList),
-            None if matches!(change, Change::Lock { .. }) => admin.empty_list(),
-            Some(_) | None => return Err(ChangeError::NotLocked),
-        };
-        let mut draft = Draft::new(list, admin, now);
+        let mut draft = Draft::new(self.base_for(change, admin)?, admin, now);
         let mut journal = self.stored.journal.clone();
-        journal.merge(&Vec::from_iter(self.signed().iter().map(|signed| &signed.list)), &mut draft);
+        let lists: Vec<&MemberList> = self.signed().iter().map(|signed| &signed.list).collect();
+        journal.merge(&lists, &mut draft);
+
         let before = draft.list().settings.clone();
         draft.apply(change.clone())?;
         amend(&mut draft);
-        let only_list = if self.signed().len() == 1 { current } else { None };
+
+        let only_list = if self.signed().len() == 1 { self.merged.as_deref() } else { None };
         let (list, outcome) = draft.finish(only_list)?;
         if outcome.is_new {
             journal.note_change(change, &before, &list);

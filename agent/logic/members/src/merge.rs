@@ -1,51 +1,28 @@
 //! Merges lists that were written without knowledge of each other.
 //!
-//! The entries of a list are an observed-remove set without tombstones: a list that has seen the stamp of an entry, and lacks
-//! the entry, has removed it.
+//! The entries of a list are an observed-remove set without tombstones: a list that has seen the stamp of an
+//! entry, and lacks the entry, has removed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_proto::peer::members::{
-    EndedInvitation, Invitation, Member, MemberList, RevokedPeer, SeenStamps, SignedList, Stamp, Stamped,
-};
+use weave_proto::peer::members::{MemberList, SeenStamps, SignedList, Stamp, Stamped};
 
 /// The values of `weave set`, by key.
 pub(crate) type Values = BTreeMap<String, String>;
 
-/// The settings that hold if any side of a fork has them. Only the admin node knows which side has changed them.
+/// The settings that hold if any side of a fork has them. Only the admin node knows which side has changed
+/// them.
 pub(crate) const PROTECTIONS: [(&str, &str); 3] =
     [("encrypt", "true"), ("no-gateway", "true"), ("trusted-subnets", "off")];
 
-/// An entry of a list. If it changes, it keeps its stamp and becomes greater.
-trait Entry: Clone + Ord + 'static {
-    fn stamp(&self) -> Stamp;
-
-    /// Returns the entries of this type.
-    fn of(list: &MemberList) -> &[Self];
-}
-
-macro_rules! entries {
-    ($($field:ident: $entry:ty),+) => {
-        $(impl Entry for $entry {
-            fn stamp(&self) -> Stamp {
-                self.stamp
-            }
-
-            fn of(list: &MemberList) -> &[Self] {
-                &list.$field
-            }
-        })+
-    };
-}
-
-entries!(members: Member, invitations: Invitation, ended: EndedInvitation, revoked: RevokedPeer);
-
-/// Returns the list on which an agent acts. It does not depend on the order of the lists, and covers each of them.
+/// Returns the list on which an agent acts. It does not depend on the order of the lists, and covers each of
+/// them.
 pub(crate) fn merge(signed: &[SignedList]) -> Option<MemberList> {
     let lists: Vec<_> = signed.iter().map(|signed| &signed.list).collect();
     if let [only] = lists[..] {
         return Some(only.clone());
     }
+
     let mut merged = union(&lists)?;
     resolve_conflicts(&mut merged);
     merged.settings.value = safest_settings(&heads(&lists, |list| &list.settings));
@@ -57,9 +34,15 @@ pub(crate) fn heads<'a, T>(
     lists: &[&'a MemberList],
     field: fn(&MemberList) -> &Stamped<T>,
 ) -> Vec<&'a MemberList> {
-    let is_replaced =
-        |stamp: Stamp| lists.iter().any(|other| field(other).stamp > stamp && other.seen.contains(stamp));
-    lists.iter().copied().filter(|list| !is_replaced(field(list).stamp)).collect()
+    let mut heads = Vec::new();
+    for &list in lists {
+        let stamp = field(list).stamp;
+        let is_replaced = lists.iter().any(|other| field(other).stamp > stamp && other.seen.contains(stamp));
+        if !is_replaced {
+            heads.push(list);
+        }
+    }
+    heads
 }
 
 /// Returns the settings with the highest stamp, and the protections of all lists.
@@ -75,22 +58,24 @@ pub(crate) fn safest_settings(lists: &[&MemberList]) -> Values {
 
 /// Returns true if `other` would neither add to `list` nor remove from it.
 ///
-/// The seen stamps alone cannot decide this: the floor of `list` can include a revocation that only `other` has.
+/// The seen stamps alone cannot decide this: the floor of `list` can include a revocation that only `other`
+/// has.
 pub(crate) fn covers(list: &MemberList, other: &MemberList) -> bool {
     union(&[list, other]) == union(&[list])
 }
 
-/// Returns the list with the changes of all lists. Its entries are in the order of their stamps. `None` without a list.
+/// Returns the list with the changes of all lists. Its entries are in the order of their stamps. `None`
+/// without a list.
 fn union(lists: &[&MemberList]) -> Option<MemberList> {
     Some(MemberList {
         admin_key: lists.first()?.admin_key,
         seen: seen_by_any(lists),
         admin_node: lists.iter().map(|list| list.admin_node).max()?,
         locked: lists.iter().map(|list| list.locked).max()?,
-        members: surviving_entries(lists),
-        invitations: surviving_entries(lists),
-        ended: surviving_entries(lists),
-        revoked: surviving_entries(lists),
+        members: surviving_entries(lists, |list| &list.members, |entry| entry.stamp),
+        invitations: surviving_entries(lists, |list| &list.invitations, |entry| entry.stamp),
+        ended: surviving_entries(lists, |list| &list.ended, |entry| entry.stamp),
+        revoked: surviving_entries(lists, |list| &list.revoked, |entry| entry.stamp),
         settings: lists.iter().map(|list| &list.settings).max()?.clone(),
         policies: lists.iter().map(|list| list.policies).max()?,
     })
@@ -107,27 +92,34 @@ fn seen_by_any(lists: &[&MemberList]) -> SeenStamps {
     seen
 }
 
-/// Returns the newest form of each entry that no list has removed.
-fn surviving_entries<E: Entry>(lists: &[&MemberList]) -> Vec<E> {
+/// Returns the newest form of each of the `entries` that no list has removed. If an entry changes, it keeps
+/// its stamp and becomes greater.
+fn surviving_entries<E: Clone + Ord>(
+    lists: &[&MemberList],
+    entries: fn(&MemberList) -> &[E],
+    stamp_of: fn(&E) -> Stamp,
+) -> Vec<E> {
     let mut newest: BTreeMap<Stamp, &E> = BTreeMap::new();
-    for entry in lists.iter().flat_map(|list| E::of(list)) {
-        let known = newest.entry(entry.stamp()).or_insert(entry);
+    for entry in lists.iter().flat_map(|list| entries(list)) {
+        let known = newest.entry(stamp_of(entry)).or_insert(entry);
         *known = entry.max(*known);
     }
+
     for list in lists {
-        let present: BTreeSet<_> = E::of(list).iter().map(E::stamp).collect();
+        let present: BTreeSet<Stamp> = entries(list).iter().map(stamp_of).collect();
         newest.retain(|stamp, _| present.contains(stamp) || !list.seen.contains(*stamp));
     }
     newest.into_values().cloned().collect()
 }
 
-/// Decides between entries that two admin nodes wrote about the same peer or invitation. A revocation wins over an admission.
-/// Otherwise the older entry stays.
+/// Decides between entries that two admin nodes wrote about the same peer or invitation. A revocation wins
+/// over an admission. Otherwise the older entry stays.
 fn resolve_conflicts(list: &mut MemberList) {
     let mut revoked = BTreeSet::new();
     let mut ended = BTreeSet::new();
     list.revoked.retain(|peer| revoked.insert(peer.name));
     list.ended.retain(|invitation| ended.insert(invitation.id));
+
     list.members.retain(|member| {
         !revoked.contains(&member.name) && member.predecessor.is_none_or(|name| !revoked.contains(&name))
     });

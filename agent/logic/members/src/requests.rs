@@ -14,7 +14,8 @@ pub enum RequestState {
     Pending,
 }
 
-/// Returns the signed request. `signer` has the invitation's key for a join, and otherwise the member's listed key.
+/// Returns the signed request. `signer` has the invitation's key for a join, and otherwise the member's
+/// listed key.
 pub fn sign_request(action: MemberAction, signer: &dyn Signer) -> MemberRequest {
     MemberRequest { signature: signer.sign(&member_request_text(&action)), action }
 }
@@ -38,6 +39,7 @@ pub fn check_request(
     if !verifier.verify(signer, &member_request_text(action), signature) {
         return Err(Denial::BadSignature);
     }
+
     let name = verifier.name_of(&request.key());
     let is_admitted = list.admits(name, &request.key());
     match action {
@@ -49,6 +51,7 @@ pub fn check_request(
         MemberAction::Succeed { .. } if list.admits(signer, &signature.key) => {}
         MemberAction::Succeed { .. } => return Err(denial_for(list, signer)),
     }
+
     if list.members.iter().any(|member| member.name == name || member.predecessor == Some(name)) {
         return Err(Denial::NameTaken);
     }

@@ -1,4 +1,5 @@
-//! Does the work of the admin node: signs the operator's changes at once, and decides the requests of nodes in batches.
+//! Does the work of the admin node: signs the operator's changes at once, and decides the requests of nodes
+//! in batches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,28 +11,44 @@ use weave_proto::peer::{AdmissionMessage, RefusalCode, Signer};
 use weave_proto::{PeerKey, PeerName, RateLimit, TokenBucket};
 
 use super::{Gate, MembersCommand, MeshState, Proposal};
-use crate::changes::Admin;
+use crate::admin::Admin;
 use crate::error::ChangeError;
 use crate::lists::{Lists, policy_hash};
 use crate::requests::{RequestState, check_request};
 
-/// Limits the lists that the admin node publishes by itself, because every node verifies and stores each of them.
+/// Limits the lists that the admin node publishes by itself, because every node verifies and stores each of
+/// them.
 const BATCH_LIMIT: RateLimit = RateLimit { per_second: 1, burst: 2 };
-/// The most requests in a batch. Each takes a few milliseconds in the largest mesh. Members repeat the others.
+/// The most requests in a batch. Each takes a few milliseconds in the largest mesh. Members repeat the
+/// others.
 const MAX_BATCH: usize = 64;
 /// The longest time between two searches for expired invitations. The wall clock can jump.
 const MAX_EXPIRY_INTERVAL_SECS: u64 = 60;
-/// How often a long list of revoked peers is searched for those whose addresses are freed. Freeing takes about 6 s.
+/// How often a long list of revoked peers is searched for those whose addresses are freed. Freeing takes
+/// about 6 s.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The time of day at one moment.
+#[derive(Debug)]
+struct WallClock {
+    unix_seconds: u64,
+    read_at: Instant,
+}
+
+/// A request that waits for the next batch.
+#[derive(Debug)]
+struct QueuedRequest {
+    /// The member that has forwarded it last.
+    from: PeerName,
+    request: MemberRequest,
+}
 
 #[derive(Debug)]
 pub(super) struct AdminState {
     identity: Option<Admin>,
     seed: u64,
-    /// The seconds since 1970 at some moment.
-    wall_clock: (u64, Instant),
-    /// The waiting request for each key, and the member that has forwarded it last.
-    requests: BTreeMap<PeerKey, (PeerName, MemberRequest)>,
+    wall_clock: WallClock,
+    requests: BTreeMap<PeerKey, QueuedRequest>,
     batches: TokenBucket,
     next_prune: Instant,
     /// While a proposal is being stored, no other change may use its stamps.
@@ -45,7 +62,7 @@ impl AdminState {
         Self {
             identity: None,
             seed,
-            wall_clock: (0, now),
+            wall_clock: WallClock { unix_seconds: 0, read_at: now },
             requests: BTreeMap::new(),
             batches,
             next_prune: now,
@@ -55,15 +72,14 @@ impl AdminState {
     }
 
     fn unix_seconds(&self, now: Instant) -> u64 {
-        let (seconds, at) = self.wall_clock;
-        seconds + now.saturating_duration_since(at).as_secs()
+        self.wall_clock.unix_seconds + now.saturating_duration_since(self.wall_clock.read_at).as_secs()
     }
 }
 
 impl Gate {
     /// Sets the time of day, which runs on with `now` until the next call.
     pub const fn set_wall_clock(&mut self, unix_seconds: u64, now: Instant) {
-        self.admin.wall_clock = (unix_seconds, now);
+        self.admin.wall_clock = WallClock { unix_seconds, read_at: now };
     }
 
     /// Sets the admin key that this node has.
@@ -96,7 +112,9 @@ impl Gate {
         let is_decision = matches!(change, Change::Request(_)) || self.lists.signed().len() > 1;
         let outcome = self.lists.change(admin, change, self.admin.unix_seconds(now))?;
         if outcome.is_new {
-            self.admin.decisions += u64::from(is_decision);
+            if is_decision {
+                self.admin.decisions += 1;
+            }
             self.note_changed_lists();
         }
         Ok(outcome)
@@ -113,15 +131,18 @@ impl Gate {
         if self.admin.has_proposal {
             return Err(ChangeError::Busy);
         }
+
         // A revoked node gets no new list, so its own list still admits it.
-        let is_refused = self.view.refusal.as_ref().is_some_and(|it| it.code == RefusalCode::NotMember);
+        let is_refused =
+            self.view.refusal.as_ref().is_some_and(|refusal| refusal.code == RefusalCode::NotMember);
         if is_refused && *change == Change::TakeOver {
             return Err(ChangeError::Denied(Denial::NotMember));
         }
         Ok(admin)
     }
 
-    /// Returns the state after a command. `signer` replaces this node's admin key. Other changes wait for [`Self::conclude`].
+    /// Returns the state after a command. `signer` replaces this node's admin key. Other changes wait for
+    /// [`Self::conclude`].
     ///
     /// # Errors
     /// As [`Self::change`], or if the policies are invalid.
@@ -131,12 +152,15 @@ impl Gate {
         signer: Option<Arc<dyn Signer>>,
         now: Instant,
     ) -> Result<Proposal, ChangeError> {
+        if !self.is_enabled {
+            return Err(ChangeError::NotLocked);
+        }
+
         let admin = self.admin_with(signer).or_else(|| self.admin.identity.clone());
         let mut lists = self.lists.clone();
         let mut policies = None;
         let mut change = None;
         match command {
-            _ if !self.is_enabled => return Err(ChangeError::NotLocked),
             MembersCommand::Change(named) => change = Some(named),
             MembersCommand::Policies(bundle) if !bundle.is_valid() => {
                 return Err(ChangeError::InvalidPolicies);
@@ -145,16 +169,17 @@ impl Gate {
                 change = Some(Change::Policies(Some(policy_hash(&bundle))));
                 policies = Some(Arc::new(bundle));
             }
-            MembersCommand::Trust(key) => _ = lists.trust(key),
+            MembersCommand::Trust(key) => {
+                lists.trust(key);
+            }
             MembersCommand::Accept => lists.journal_mut().accept(),
         }
+
         if let Some(change) = change {
-            lists.command(
-                self.check_author(admin.as_ref(), &change)?,
-                &change,
-                self.admin.unix_seconds(now),
-            )?;
+            let author = self.check_author(admin.as_ref(), &change)?;
+            lists.command(author, &change, self.admin.unix_seconds(now))?;
         }
+
         self.admin.has_proposal = true;
         Ok(Proposal { lists: lists.stored().clone(), policies, admin })
     }
@@ -165,6 +190,7 @@ impl Gate {
             // After a failed write, this also makes the status report the disk.
             self.note_changed_lists();
         }
+
         let Some(Proposal { lists, policies, admin }) = stored else { return };
         self.admin.identity = admin;
         let earlier = std::mem::replace(&mut self.lists, Lists::new(Arc::clone(&self.me.signer), lists));
@@ -190,12 +216,15 @@ impl Gate {
             return;
         }
 
-        // The invitation may be used or cancelled by now, and the new node would pass for a member that has returned.
+        // The invitation may be used or cancelled by now, and the new node would pass for a member that has
+        // returned.
         if self.view.is_restored && matches!(request.action, MemberAction::Join { .. }) {
             return;
         }
         match check_request(list, &request, &*self.me.signer) {
-            Ok(RequestState::Pending) => drop(self.admin.requests.insert(request.key(), (from, request))),
+            Ok(RequestState::Pending) => {
+                self.admin.requests.insert(request.key(), QueuedRequest { from, request });
+            }
             Err(denial) if self.comparing_until.is_none() => {
                 self.route(from, AdmissionMessage::Denied { key: request.key(), denial });
             }
@@ -208,6 +237,7 @@ impl Gate {
         if self.comparing_until.is_some() || self.admin.identity.is_none() || self.admin.has_proposal {
             return;
         }
+
         // If the admin node itself has restarted with a new key, no other node can admit that key.
         if let Some(request) = &self.own_request
             && !self.is_admitted()
@@ -219,6 +249,7 @@ impl Gate {
         if !self.is_admin() {
             return;
         }
+
         self.prune_revoked(mesh, now);
         let seconds = self.admin.unix_seconds(now);
         if !self.admin.requests.is_empty() || self.lists.needs_refresh(seconds) {
@@ -227,13 +258,17 @@ impl Gate {
                 Err(wait) => self.update_at(now + wait),
             }
         }
-        let invitations = self.lists.current().into_iter().flat_map(|list| &list.invitations);
-        if let Some(left) = invitations.map(|open| open.expires_at.saturating_sub(seconds)).min() {
+
+        if let Some(list) = self.lists.current()
+            && let Some(expiry) = list.invitations.iter().map(|open| open.expires_at).min()
+        {
+            let left = expiry.saturating_sub(seconds);
             self.update_at(now + Duration::from_secs(left.clamp(1, MAX_EXPIRY_INTERVAL_SECS)));
         }
     }
 
-    /// Forgets old revoked peers that own no addresses, so that the list does not grow with the age of the mesh.
+    /// Forgets old revoked peers that own no addresses, so that the list does not grow with the age of the
+    /// mesh.
     fn prune_revoked(&mut self, mesh: &dyn MeshState, now: Instant) {
         if self.lists.current().is_none_or(|list| list.revoked.len() <= MAX_HISTORY) {
             return;
@@ -248,7 +283,7 @@ impl Gate {
     }
 
     fn decide_batch(&mut self, mesh: &dyn MeshState, now: Instant) {
-        for (from, request) in std::mem::take(&mut self.admin.requests).into_values() {
+        for QueuedRequest { from, request } in std::mem::take(&mut self.admin.requests).into_values() {
             // Otherwise one member could become many owners, one key after the other.
             let is_premature = matches!(request.action, MemberAction::Succeed { .. })
                 && mesh.owners().contains(&self.me.signer.name_of(&request.signature.key));
@@ -256,6 +291,7 @@ impl Gate {
                 self.decide(from, request, now);
             }
         }
+
         if self.lists.needs_refresh(self.admin.unix_seconds(now))
             && let Err(error) = self.change(Change::Refresh, now)
         {

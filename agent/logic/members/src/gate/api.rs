@@ -7,7 +7,7 @@ use weave_proto::peer::members::{Change, MemberList, MemberRequest, PolicyBundle
 use weave_proto::peer::{AdmissionMessage, MembersMessage, Refusal, Signer};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
-use crate::changes::Admin;
+use crate::admin::Admin;
 use crate::lists::StoredLists;
 
 /// The stored state, and the keys of this node.
@@ -21,7 +21,8 @@ pub struct MembersConfig {
     pub policies: Option<Arc<PolicyBundle>>,
     /// The admin key, if this node has it.
     pub admin: Option<Arc<dyn Signer>>,
-    /// The request to join, or to succeed a former key. It is sent on each connection while the list lacks this node.
+    /// The request to join, or to succeed a former key. It is sent on each connection while the list lacks
+    /// this node.
     pub request: Option<MemberRequest>,
 }
 

@@ -1,9 +1,9 @@
 //! Exchanges lists and policy bundles with the neighbours.
 //!
-//! An agent sends each admitted neighbour its *inventory*: the IDs of its lists and of its bundle. It requests unknown content
-//! from one neighbour, and from the next one if no answer comes. So content arrives once, however many links a node has.
-//! A list travels as its difference from one that the receiver has. An unlisted key gets no list. It may offer one, unless it is
-//! revoked.
+//! An agent sends each admitted neighbour its *inventory*: the IDs of its lists and of its bundle. It
+//! requests unknown content from one neighbour, and from the next one if no answer comes. So content arrives
+//! once, however many links a node has. A list travels as its difference from one that the receiver has. An
+//! unlisted key gets no list. It may offer one, unless it is revoked.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,11 +14,12 @@ use weave_proto::peer::member_exchange::{ContentId, Inventory, MAX_OFFERED_LISTS
 use weave_proto::peer::members::{PolicyBundle, PolicyHash};
 use weave_proto::{Backoff, PeerKey, RateLimit, TokenBucket};
 
-use super::{ConnectionId, Gate, GateOutput};
+use super::{Connection, ConnectionId, Gate, GateOutput};
 use crate::error::ListError;
 use crate::lists::{MAX_LISTS, policy_hash};
 
-/// The delays before further neighbours are asked for the same content. They grow, because a slow line may be the cause.
+/// The delays before further neighbours are asked for the same content. They grow, because a slow line may be
+/// the cause.
 const REQUEST_DELAYS: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 /// Limits the answers to one neighbour, because each can take a few milliseconds.
 const ANSWER_LIMIT: RateLimit = RateLimit { per_second: 10, burst: 32 };
@@ -38,14 +39,22 @@ pub(super) struct Exchange {
     /// The admin key by which lists were found to be known, or were rejected.
     judged_by: Option<PeerKey>,
     /// When the next neighbour may be asked for content that is already requested.
-    requests: BTreeMap<ContentId, (Instant, Backoff)>,
+    requests: BTreeMap<ContentId, RequestTimer>,
     /// The last answer with a list. Most neighbours need the same one.
     last_answer: Option<MembersMessage>,
 }
 
+/// Spaces the requests for one list or bundle.
+#[derive(Debug)]
+struct RequestTimer {
+    next: Instant,
+    delays: Backoff,
+}
+
 impl Exchange {
-    fn bytes(&self, id: Option<ContentId>) -> Option<&[u8]> {
-        self.encoded.iter().find(|(other, _)| Some(*other) == id).map(|(_, bytes)| bytes.as_slice())
+    fn bytes(&self, id: ContentId) -> Option<&[u8]> {
+        let (_, bytes) = self.encoded.iter().find(|(other, _)| *other == id)?;
+        Some(bytes)
     }
 
     fn note_known(&mut self, id: ContentId) {
@@ -54,24 +63,30 @@ impl Exchange {
         self.known.truncate(MAX_KNOWN);
     }
 
+    /// Returns the list `wanted` as its difference from `base`, or whole if this agent lacks that base.
     fn answer(&mut self, wanted: ContentId, base: Option<ContentId>) -> Option<MembersMessage> {
-        let base = if self.bytes(base).is_some() { base } else { None };
-        let is_cached = matches!(&self.last_answer, Some(MembersMessage::List { id, base: last, .. }) if (*id, *last) == (wanted, base));
-        if !is_cached {
-            let difference =
-                list_difference(self.bytes(base).unwrap_or_default(), self.bytes(Some(wanted))?).ok()?;
-            self.last_answer = Some(MembersMessage::List { id: wanted, base, difference });
+        let base_bytes = base.and_then(|base| self.bytes(base));
+        let base = if base_bytes.is_some() { base } else { None };
+        if let Some(MembersMessage::List { id, base: last_base, .. }) = &self.last_answer
+            && *id == wanted
+            && *last_base == base
+        {
+            return self.last_answer.clone();
         }
+
+        let difference = list_difference(base_bytes.unwrap_or_default(), self.bytes(wanted)?).ok()?;
+        self.last_answer = Some(MembersMessage::List { id: wanted, base, difference });
         self.last_answer.clone()
     }
 
-    /// Notes a request for this content. If another neighbour's answer may still come, returns the time to try again instead.
+    /// Notes a request for this content. If another neighbour's answer may still come, returns the time to
+    /// try again instead.
     fn begin_request(&mut self, id: ContentId, now: Instant) -> Result<(), Instant> {
-        let (next, delays) = self.requests.entry(id).or_insert((now, REQUEST_DELAYS));
-        if now < *next {
-            return Err(*next);
+        let timer = self.requests.entry(id).or_insert(RequestTimer { next: now, delays: REQUEST_DELAYS });
+        if now < timer.next {
+            return Err(timer.next);
         }
-        *next = now + delays.next_delay();
+        timer.next = now + timer.delays.next_delay();
         Ok(())
     }
 }
@@ -109,6 +124,19 @@ impl Transfer {
         self.awaits_list
     }
 
+    /// Returns the list to request next. `None` while an answer is awaited.
+    fn next_list(&self, exchange: &Exchange) -> Option<ContentId> {
+        if self.awaits_list {
+            return None;
+        }
+        self.missing_lists(exchange).find(|list| !self.requested.contains(list))
+    }
+
+    /// Returns whether the neighbour offers this bundle, and has not been asked for it.
+    fn can_request_policies(&self, wanted: ContentId) -> bool {
+        self.offered.policies == Some(wanted) && !self.requested.contains(&wanted)
+    }
+
     fn missing_lists(&self, exchange: &Exchange) -> impl Iterator<Item = ContentId> {
         self.offered
             .lists
@@ -122,7 +150,8 @@ impl Gate {
     /// Sends the inventory on a connection again, in case a message was lost.
     pub fn repeat_inventory(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            self.needs_update |= std::mem::take(&mut connection.transfer.last_sent) != Inventory::default();
+            let last_sent = std::mem::take(&mut connection.transfer.last_sent);
+            self.needs_update |= last_sent != Inventory::default();
         }
     }
 
@@ -137,6 +166,7 @@ impl Gate {
                 connection.transfer.requested.clear();
             }
         }
+
         for signed in self.lists.signed() {
             let id = ContentId::from(signed);
             exchange.note_known(id);
@@ -149,10 +179,11 @@ impl Gate {
         exchange.encoded.truncate(self.lists.signed().len() + MAX_BASES);
     }
 
+    /// Returns whether a neighbour offers lists, and this agent has all of them.
     pub(super) fn has_lists_of_a_neighbour(&self) -> bool {
-        let mut transfers =
-            self.connections.values().filter(|it| it.applicant.is_none()).map(|it| &it.transfer);
-        transfers.any(|it| !it.offered.lists.is_empty() && it.missing_lists(&self.exchange).next().is_none())
+        self.neighbours().any(|Connection { transfer, .. }| {
+            !transfer.offered.lists.is_empty() && transfer.missing_lists(&self.exchange).next().is_none()
+        })
     }
 
     pub(super) fn send_inventories(&mut self) {
@@ -176,6 +207,7 @@ impl Gate {
         if connection.applicant.is_some() && transfer.has_rejected() {
             return;
         }
+
         transfer.rejected.retain(|list| inventory.lists.contains(list));
         transfer.requested.clear();
         transfer.awaits_list = false;
@@ -185,41 +217,45 @@ impl Gate {
     /// Requests the lists and the bundle that neighbours offer, and that this agent lacks.
     pub(super) fn request_missing(&mut self, now: Instant) {
         let policies = self.missing_policies().as_ref().map(ContentId::from);
-        let own = self.lists.signed().last().map(ContentId::from);
+        let own_list = self.lists.signed().last().map(ContentId::from);
         let mut missing = BTreeSet::from_iter(policies);
         let mut retries = Vec::new();
+
         for (&id, connection) in &mut self.connections {
             let transfer = &mut connection.transfer;
             let is_admitted = connection.applicant.is_none();
             missing.extend(transfer.missing_lists(&self.exchange));
-            let mut requests = Vec::new();
-            let next_list =
-                transfer.missing_lists(&self.exchange).find(|list| !transfer.requested.contains(list));
-            if let Some(wanted) = next_list
-                && !transfer.awaits_list
-            {
-                let base = if is_admitted { own } else { None };
-                requests.push((wanted, MembersMessage::ListRequest { wanted, base }));
-            }
-            if let Some(wanted) = policies
-                && is_admitted
-                && transfer.offered.policies == policies
-                && !transfer.requested.contains(&wanted)
-            {
-                requests.push((wanted, MembersMessage::PoliciesRequest));
-            }
-            for (wanted, request) in requests {
-                if let Err(retry) = self.exchange.begin_request(wanted, now) {
-                    retries.push(retry);
-                    continue;
+            let next_list = transfer.next_list(&self.exchange);
+            let next_policies =
+                policies.filter(|&wanted| is_admitted && transfer.can_request_policies(wanted));
+
+            if let Some(wanted) = next_list {
+                match self.exchange.begin_request(wanted, now) {
+                    Ok(()) => {
+                        transfer.requested.insert(wanted);
+                        transfer.awaits_list = true;
+                        let base = if is_admitted { own_list } else { None };
+                        self.outputs
+                            .push_back(GateOutput::Send(id, MembersMessage::ListRequest { wanted, base }));
+                    }
+                    Err(retry) => retries.push(retry),
                 }
-                transfer.requested.insert(wanted);
-                transfer.awaits_list |= request != MembersMessage::PoliciesRequest;
-                self.outputs.push_back(GateOutput::Send(id, request));
+            }
+            if let Some(wanted) = next_policies {
+                match self.exchange.begin_request(wanted, now) {
+                    Ok(()) => {
+                        transfer.requested.insert(wanted);
+                        self.outputs.push_back(GateOutput::Send(id, MembersMessage::PoliciesRequest));
+                    }
+                    Err(retry) => retries.push(retry),
+                }
             }
         }
+
         self.exchange.requests.retain(|id, _| missing.contains(id));
-        retries.into_iter().for_each(|at| self.update_at(at));
+        for at in retries {
+            self.update_at(at);
+        }
     }
 
     fn missing_policies(&self) -> Option<PolicyHash> {
@@ -240,9 +276,10 @@ impl Gate {
         base: Option<ContentId>,
         now: Instant,
     ) {
-        if self.take_answer(id, now) {
-            self.outputs
-                .extend(self.exchange.answer(wanted, base).map(|answer| GateOutput::Send(id, answer)));
+        if self.take_answer(id, now)
+            && let Some(answer) = self.exchange.answer(wanted, base)
+        {
+            self.outputs.push_back(GateOutput::Send(id, answer));
         }
     }
 
@@ -264,25 +301,31 @@ impl Gate {
     ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let transfer = &mut connection.transfer;
-        // An answer also counts if a newer inventory has overtaken it. Otherwise steady changes would starve a slow line.
+        // An answer also counts if a newer inventory has overtaken it. Otherwise steady changes would starve
+        // a slow line.
         let is_expected = std::mem::take(&mut transfer.awaits_list) || transfer.requested.contains(&list);
         if !is_expected || self.exchange.known.contains(&list) || transfer.rejected.contains(&list) {
             return;
         }
-        let base_bytes = self.exchange.bytes(base);
+
+        let base_bytes = base.and_then(|base| self.exchange.bytes(base));
         if base.is_some() && base_bytes.is_none() {
             // The base was dropped while the answer was under way. The next request names another one.
             transfer.requested.remove(&list);
             return;
         }
-        let signed = decode_list(base_bytes.unwrap_or_default(), difference).ok();
-        // A former admin node may still have the key. A revocation by a replaced key does not count, because a thief may have made it.
+
+        // A former admin node may still have the key. A revocation by a replaced key does not count, because
+        // a thief may have made it.
         let trusted = self.lists.current().filter(|own| Some(own.admin_key) == self.lists.admin_key());
         let is_revoked =
             connection.applicant.is_some() && trusted.is_some_and(|own| own.is_revoked(connection.name));
-        let signed =
-            signed.filter(|signed| !is_revoked && ContentId::from(signed) == list).ok_or(ListError::Invalid);
-        match signed.and_then(|signed| self.lists.receive(signed)) {
+        let received = match decode_list(base_bytes.unwrap_or_default(), difference) {
+            Ok(signed) if !is_revoked && ContentId::from(&signed) == list => self.lists.receive(signed),
+            Ok(_) | Err(_) => Err(ListError::Invalid),
+        };
+
+        match received {
             Ok(true) => self.note_changed_lists(),
             Ok(false) => self.exchange.note_known(list),
             Err(error) => {
