@@ -107,7 +107,8 @@ pub enum Output {
     Publish(Box<NodeSnapshot>),
     /// Send a probe. Pass the reply to [`Router::handle_probe_reply`](crate::Router::handle_probe_reply).
     Probe(Probe),
-    /// Pass a neighbour's session offer to the data plane, which derives a session from it and from the link's TLS secret.
+    /// Pass a neighbour's session offer to the data plane, which derives a session from it and from the
+    /// link's TLS secret.
     Offer { link: LinkId, peer: PeerName, offer: SessionOffer },
     /// Inform the data plane of all peers without a link. It can negotiate keys with them through the mesh.
     UnlinkedPeers(Vec<UnlinkedPeer>),
@@ -117,14 +118,15 @@ pub enum Output {
     Handshake { from: PeerName, message: MeshHandshake },
     /// Other nodes have these new pods. The API server may not know their addresses yet.
     PodAddresses(Vec<PodAddress>),
-    /// Replace a peer's names and groups in the [`Directory`](weave_proto::peer::directory::Directory). `None` removes them.
+    /// Replace a peer's names and groups in the [`Directory`](weave_proto::peer::directory::Directory).
+    /// `None` removes them.
     Listed(PeerName, Option<ListedPeer>),
     /// The result of [`Router::remote_identities`](crate::Router::remote_identities) may have changed.
     LabelsChanged,
     /// The member list, its policies, or the standing of this node have changed.
     Members(MembersView),
-    /// Work on a query of another agent, and pass the result to [`Router::answer`](crate::Router::answer). The text is a
-    /// [`Query`](weave_proto::peer::Query) in JSON.
+    /// Work on a query of another agent, and pass the result to [`Router::answer`](crate::Router::answer).
+    /// The text is a [`Query`](weave_proto::peer::Query) in JSON.
     Query { from: PeerName, id: QueryId, text: String },
     /// The other agent no longer waits for the answer: stop the work.
     QueryEnded { from: PeerName, id: QueryId },
@@ -149,7 +151,8 @@ pub enum Notice {
     Overlay(weave_paths::PathChange, Option<Nickname>),
 }
 
-/// Identifies a query of one agent. It is a random number, so that only the peer and the relays between can forge an answer.
+/// Identifies a query of one agent. It is a random number, so that only the peer and the relays between can
+/// forge an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueryId(pub u64);
 

@@ -27,7 +27,8 @@ pub struct NodeSnapshot {
     pub tcp_listeners: BTreeSet<SocketAddr>,
     /// The routes to the other peers.
     pub table: Arc<ForwardingTable>,
-    /// The ports of this node's pods that have an address of this peer. A change of only this list is not published.
+    /// The ports of this node's pods that have an address of this peer. A change of only this list is not
+    /// published.
     pub pods: Vec<PodPort>,
 }
 
@@ -37,8 +38,8 @@ impl NodeSnapshot {
         let mut table = Arc::clone(&self.table);
         let Some(ipv6) = self.ipv6 else { return table };
         for route in &mut Arc::make_mut(&mut table).routes {
-            let twins = route.ranges.iter().filter_map(|&range| ipv6.part(range));
-            route.ranges = route.ranges.iter().copied().chain(twins).collect();
+            let ipv6_ranges = route.ranges.iter().filter_map(|&range| ipv6.part(range));
+            route.ranges = route.ranges.iter().copied().chain(ipv6_ranges).collect();
         }
         table
     }
@@ -53,11 +54,13 @@ pub struct UnlinkedPeer {
     pub key: PeerKey,
     /// Its last known address, where the data plane may reach it directly.
     pub underlay: Option<IpAddr>,
-    /// Whether records must not go to `underlay`. They would disturb the opening of the peer's NAT, which leads to a link.
+    /// Whether records must not go to `underlay`. They would disturb the opening of the peer's NAT, which
+    /// leads to a link.
     pub awaits_introduction: bool,
     /// The neighbours that can relay to it.
     pub relays: Vec<PeerName>,
-    /// The peer's UID, which changes when its agent restarts. `None` unless the peer is *distant*: it needs no link with this
-    /// one, because the mesh is large. A distant peer does not ask for keys unless it has traffic.
+    /// The peer's UID, which changes when its agent restarts. `None` unless the peer is *distant*: it needs
+    /// no link with this one, because the mesh is large. A distant peer does not ask for keys unless it has
+    /// traffic.
     pub distant_uid: Option<PeerUid>,
 }

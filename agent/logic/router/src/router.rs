@@ -1,17 +1,22 @@
-//! The router: passes events to the topology, the allocator (`ipam`) and the overlay, and joins their outputs in one queue.
+//! The router: passes events to the topology, the allocator (`ipam`) and the overlay, and joins their outputs
+//! in one queue.
 //!
-//! The agent's event loop calls it. Most handlers pass their event to one of these three *modules*, and call `run_until_idle`,
-//! which turns outputs of one module into events of another. Work that takes time for each peer waits until `poll_output`. That
-//! method *publishes* the changes: it passes them to the overlay, and outputs the state that the kernel must have.
+//! The agent's event loop calls it. Most handlers pass their event to one of these three *modules*, and call
+//! `run_until_idle`, which turns outputs of one module into events of another. Work that takes time for each
+//! peer waits until `poll_output`. That method *publishes* the changes: it passes them to the overlay, and
+//! outputs the state that the kernel must have.
 
 mod directories;
 mod directory;
+mod features;
 mod ipam_gossip;
+mod ipam_outputs;
 mod ipv6;
 mod keys;
 mod labels;
 mod lockout;
 mod members;
+mod messages;
 mod outside;
 mod own_addresses;
 mod publish;
@@ -19,24 +24,26 @@ mod queries;
 mod reachable;
 mod rejections;
 mod removals;
+mod replicated;
 mod settings;
 mod status;
+mod timers;
+mod topology_outputs;
 mod unpublished;
 mod unstored;
+mod warnings;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use weave_ipam::{Answer, Ipam, Mode, ReachablePeer, Request, RequestError, RequestId};
+use weave_ipam::{Ipam, Mode, ReachablePeer, Request, RequestError, RequestId};
 use weave_members::{ConnectionId, Gate};
-use weave_paths::{Method, Overlay, Path, ProbeReply, TransportEvent};
+use weave_paths::{Method, Overlay, ProbeReply, TransportEvent};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::directory::Entries;
-use weave_proto::peer::{
-    Digest, DirectoryMessage, Features, IpamUnicast, Message, PodAddress, Refusal, RefusalCode, RoutedBody,
-    SpaceMessage, Summary,
-};
+use weave_proto::peer::{Message, PodAddress, Refusal, RefusalCode, RoutedBody};
 use weave_proto::{Cidr, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LookupError, PortState, Reason, Target, Topology};
 
@@ -53,13 +60,14 @@ use self::rejections::RejectionCounters;
 use self::removals::Removals;
 use self::unpublished::Unpublished;
 use self::unstored::Unstored;
-use crate::api::{Config, Notice, Output, StoreOp};
+use crate::api::{Config, Output, StoreOp};
 
 /// The id of the router's own request for the node's address. Callers use ids from 1.
 const EXPOSE_REQUEST: RequestId = RequestId(0);
 
-/// Topology, allocator and overlay joined. After every call with a time, take outputs from [`Self::poll_output`] until there
-/// are none. Call [`Self::handle_timeout`] at the time that [`Self::poll_timeout`] returns.
+/// Topology, allocator and overlay joined. After every call with a time, take outputs from
+/// [`Self::poll_output`] until there are none. Call [`Self::handle_timeout`] at the time that
+/// [`Self::poll_timeout`] returns.
 pub struct Router {
     me: PeerName,
     /// The range that the peers share.
@@ -99,20 +107,22 @@ impl Router {
     /// Returns an error if the stored state contradicts the configuration.
     pub fn new(mut config: Config, seed: u64, now: Instant) -> Result<Self, weave_ipam::RestoreError> {
         let me = config.topology.name;
-        config.topology.features = features(&config);
+        config.topology.features = features::advertised(&config);
         let known = config.topology.known.iter().map(|peer| peer.name).collect();
-        let resumes_tcp = has_needed_tcp(&config);
+        let resumes_tcp = features::has_needed_tcp(&config);
         let overlay = weave_paths::Config {
             own_features: config.topology.features,
             encryption: config.encryption,
             saved_paths: config.paths,
         };
+
         let range = config.ipam.range;
         let seeds = match &config.ipam.mode {
             Mode::Seed(seeds) => seeds.clone(),
             Mode::Consensus { .. } | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => BTreeSet::new(),
         };
         let ipam = Ipam::new(config.ipam, config.restored, seed, now)?;
+
         let mut router = Self {
             gate: Gate::new(config.members, members::local_peer(&config.topology), seed, now),
             directories: Directories::new(me, &config.topology.signer, now),
@@ -139,6 +149,7 @@ impl Router {
             refused: RejectionCounters::default(),
             terminations: 0,
         };
+
         if resumes_tcp {
             router.topology.resume_tcp(now);
         }
@@ -164,6 +175,7 @@ impl Router {
                 self.overlay_for_event(now).handle_agent_stopping(peer, now);
             }
         }
+
         let refusal = reason.refused.map(|code| Refusal { code, text: reason.text.clone() });
         self.gate.handle_closed(ConnectionId(link.0), refusal);
         self.topology.handle_link_down(link, reason, now);
@@ -200,57 +212,6 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    pub fn handle_message(&mut self, link: LinkId, message: Message, now: Instant) {
-        match (message, self.topology.peer_of(link)) {
-            (Message::Members(message), _) => self.gate.handle_message(ConnectionId(link.0), message, now),
-            (Message::Ipam(state), Some(from)) => self.on_ipam_state(from, *state, now),
-            (Message::Donations(donations), Some(from)) => self.on_donations(from, &donations, now),
-            (Message::Directory(message), Some(from)) => {
-                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                let result = self.directories.names.handle_message(mesh, link, message, now);
-                self.count_rejected(from, result);
-            }
-            (Message::Labels(message), Some(from)) => {
-                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                if matches!(message, DirectoryMessage::Listing(_)) {
-                    self.unpublished.note_listings();
-                }
-                let result = self.directories.labels.handle_message(mesh, link, message, now);
-                self.count_rejected(from, result);
-            }
-            (Message::Settings(message), Some(from)) => {
-                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                if matches!(message, DirectoryMessage::Listing(_)) {
-                    self.unpublished.note_listings();
-                }
-                let result = self.directories.settings.handle_message(mesh, link, message, now);
-                self.count_rejected(from, result);
-            }
-            // The link has ended, or is not accepted yet.
-            (
-                Message::Ipam(_)
-                | Message::Donations(_)
-                | Message::Directory(_)
-                | Message::Labels(_)
-                | Message::Settings(_),
-                None,
-            ) => {}
-            (message, from) => {
-                if let Message::Digest(Digest { ipam, .. }) | Message::Summary(Summary { ipam, .. }) = message
-                    && let Some(from) = from
-                {
-                    self.ipam.handle_digest(ipam, now);
-                    if ipam == self.ipam.digest() {
-                        self.ring_rivals.on_same_ring(from);
-                    }
-                }
-                let result = self.topology.handle_message(link, message, now);
-                self.count_rejected(from.unwrap_or(self.me), result);
-            }
-        }
-        self.run_until_idle(now);
-    }
-
     /// Handles a transport that is up or down.
     pub fn handle_transport(&mut self, event: TransportEvent, now: Instant) {
         self.overlay_for_event(now).handle_transport(event, now);
@@ -262,7 +223,8 @@ impl Router {
 
     /// Handles the source address of the VXLAN packets that a peer without a link sends to this node.
     pub fn handle_vxlan_source(&mut self, peer: PeerName, addr: IpAddr, now: Instant) {
-        // A handshake through the mesh can end after a link has come up. Its source may be for another address of this node.
+        // A handshake through the mesh can end after a link has come up. Its source may be for another
+        // address of this node.
         if self.topology.link_to(peer).is_none() {
             self.overlay_for_event(now).handle_vxlan_source(peer, addr, now);
         }
@@ -319,8 +281,8 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Announces new pods of this node to all peers. Skips those that the peers would ignore: with an invalid name, or an
-    /// address that this peer does not own.
+    /// Announces new pods of this node to all peers. Skips those that the peers would ignore: with an invalid
+    /// name, or an address that this peer does not own.
     pub fn announce_pods(&mut self, mut pods: Vec<PodAddress>, now: Instant) {
         pods.retain(|pod| pod.has_valid_names() && self.is_owner(self.me, pod));
         self.topology.announce_pods(&pods);
@@ -338,7 +300,8 @@ impl Router {
             self.address_requests.insert(id);
             if self.topology.duplicate_identity(now).is_some() {
                 self.refuse_address_requests(now);
-                return self.run_until_idle(now);
+                self.run_until_idle(now);
+                return;
             }
         }
         self.ipam.handle_request(id, request, now);
@@ -368,33 +331,15 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Handles all timers that have expired.
-    pub fn handle_timeout(&mut self, now: Instant) {
-        // Probes are sent many times per second, and do not concern the other modules.
-        self.overlay_for_event(now).handle_timeout(now);
-        let is_other_timer_due = self.next_timeout_besides_probes().is_some_and(|(at, _)| at <= now);
-        if !is_other_timer_due {
-            return;
-        }
-        if self.own_addresses.next_request().is_some_and(|at| at <= now) {
-            self.request_own_address(now);
-            self.unpublished.note_other();
-        }
-        self.topology.handle_timeout(now);
-        self.ipam.handle_timeout(now);
-        self.queries.handle_timeout(now);
-        self.check_unconfirmed_peers(now);
-        self.run_until_idle(now);
-    }
-
-    /// Returns the next output. The allocator's peers and the published state are updated here, once for many events,
-    /// because that takes time for each peer.
+    /// Returns the next output. The allocator's peers and the published state are updated here, once for many
+    /// events, because that takes time for each peer.
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
             if let Some(output) = self.unstored.next_output(&mut self.outputs, self.me) {
                 return Some(output);
             }
-            // The queue is empty. If an event has happened, the next steps turn its changes into further outputs.
+            // The queue is empty. If an event has happened, the next steps turn its changes into further
+            // outputs.
             let Some(now) = self.unpublished.last_event() else {
                 return self.unstored.take_due(self.topology.is_large(), self.unpublished.last_publication());
             };
@@ -404,39 +349,6 @@ impl Router {
                 self.update_ipam_peers(now);
             }
         }
-    }
-
-    /// Returns the time of the next [`Self::handle_timeout`], and its purpose.
-    pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let probes = self.overlay.poll_timeout().map(|at| (at, "probe the paths to a peer"));
-        let peers =
-            self.unpublished.due(self.topology.is_large()).map(|at| (at, "publish changes of other peers"));
-        let store = self.unstored.deadline().map(|at| (at, "store changes of other peers"));
-        [probes, peers, store, self.next_timeout_besides_probes()]
-            .into_iter()
-            .flatten()
-            .min_by_key(|&(at, _)| at)
-    }
-
-    /// Returns the next timer of all modules except the overlay.
-    fn next_timeout_besides_probes(&self) -> Option<(Instant, &'static str)> {
-        let expose = self.own_addresses.next_request().map(|at| (at, "request the node's own address"));
-        let gossip = self.next_ipam_send().map(|at| (at, "send the allocator's state"));
-        let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
-        let roster =
-            self.outside.next_check().map(|at| (at, "ask whether the cluster has saved new addresses"));
-        let timers = [
-            self.topology.poll_timeout(),
-            self.ipam.poll_timeout(),
-            expose,
-            gossip,
-            queries,
-            self.directories.poll_timeout(),
-            roster,
-            self.gate.poll_timeout().map(|at| (at, "exchange member lists, or decide about a new node")),
-            self.lockout.next_check().map(|at| (at, "look for peers with a withdrawn secret")),
-        ];
-        timers.into_iter().flatten().min_by_key(|&(at, _)| at)
     }
 
     /// Forgets what was to be exchanged on a link that has ended.
@@ -465,7 +377,8 @@ impl Router {
         self.ipam.handle_request(EXPOSE_REQUEST, request, now);
     }
 
-    /// Refuses all open requests that give addresses away if another agent has this identity, because it owns the same ranges.
+    /// Refuses all open requests that give addresses away if another agent has this identity, because it owns
+    /// the same ranges.
     fn refuse_address_requests(&mut self, now: Instant) {
         let Some(other) = self.topology.duplicate_identity(now) else { return };
         for request in std::mem::take(&mut self.address_requests) {
@@ -475,9 +388,15 @@ impl Router {
         }
     }
 
+    /// Counts a message if the result says that it was rejected.
+    fn count_rejected<E: Display>(&mut self, from: PeerName, result: Result<(), E>) {
+        if let Err(error) = result {
+            self.note_rejected(from, &error);
+        }
+    }
+
     /// Counts a rejected message by its reason. The link stays up.
-    fn count_rejected<E: ToString>(&mut self, from: PeerName, result: Result<(), E>) {
-        let Err(error) = result else { return };
+    fn note_rejected(&mut self, from: PeerName, error: &dyn Display) {
         let reason = error.to_string();
         tracing::debug!(peer = %from, reason, "message rejected");
         self.refused.count(from, reason);
@@ -486,8 +405,8 @@ impl Router {
     /// Handles the outputs of all modules, which may be events for other modules, until there are none.
     fn run_until_idle(&mut self, now: Instant) {
         loop {
-            // The topology first. It may contain a message that the allocator has just sent, which must come after the
-            // `Persist` it depends on and before the allocator's next output.
+            // The topology first. It may contain a message that the allocator has just sent, which must come
+            // after the `Persist` it depends on and before the allocator's next output.
             if let Some(output) = self.topology.poll_output() {
                 self.on_topology(output, now);
             } else if let Some(output) = self.ipam.poll_output() {
@@ -498,6 +417,7 @@ impl Router {
                 break;
             }
         }
+
         self.send_ipam_changes(now);
         self.list_ipv6_range();
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
@@ -515,10 +435,10 @@ impl Router {
         let has_forgotten_peers = self.apply_removals(now);
         let has_new_info = self.update_local_info(now);
         let has_asked = self.check_unsaved_addresses(now);
-        let has_returned = self
-            .topology
-            .maybe_cut_off_until()
-            .is_some_and(|until| self.ipam.handle_possible_absence(until, now));
+        let has_returned = match self.topology.maybe_cut_off_until() {
+            Some(until) => self.ipam.handle_possible_absence(until, now),
+            None => false,
+        };
         has_forgotten_peers || has_new_info || has_asked || has_returned
     }
 
@@ -535,15 +455,21 @@ impl Router {
     fn update_ipam_peers(&mut self, now: Instant) {
         let mut has_changed = false;
         for name in self.reachable.take_outdated() {
-            let peer = self.topology.peer(name).filter(|peer| peer.reachable && name != self.me);
-            let reachable = peer.map(|peer| ReachablePeer { free: peer.advertisement.free });
+            let reachable = match self.topology.peer(name) {
+                Some(peer) if peer.reachable && name != self.me => {
+                    Some(ReachablePeer { free: peer.advertisement.free })
+                }
+                Some(_) | None => None,
+            };
             has_changed |= self.reachable.update(name, reachable);
+
             self.unpublished.note_peer(name);
             self.update_outside_peer(name);
             self.review_lockout(name);
             let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
             self.directories.update_peer(mesh, name, now);
         }
+
         let has_new_outside = self.pass_outside_peers(now);
         if has_changed {
             self.ipam.set_expected_peers(self.topology.expected_peers());
@@ -554,8 +480,8 @@ impl Router {
         }
     }
 
-    /// Forgets the peers that were removed for good. A reachable one is kept until it has learned of its removal and leaves.
-    /// Returns whether a peer was forgotten.
+    /// Forgets the peers that were removed for good. A reachable one is kept until it has learned of its
+    /// removal and leaves. Returns whether a peer was forgotten.
     fn apply_removals(&mut self, now: Instant) -> bool {
         let new = self.removals.take_new(self.ipam.digest(), || {
             let mut removed = self.ipam.removed_peers();
@@ -566,6 +492,7 @@ impl Router {
         if new.is_empty() {
             return false;
         }
+
         for &peer in &new {
             self.topology.remove_peer(peer, "this peer was removed from the mesh for good", now);
         }
@@ -574,196 +501,7 @@ impl Router {
         true
     }
 
-    fn on_topology(&mut self, output: weave_topology::Output, now: Instant) {
-        use weave_topology::Output as Event;
-        match output {
-            Event::Hello(hello) => self.outputs.push_back(Output::Hello(hello)),
-            Event::Send { link, message } => self.send_for_topology(link, message),
-            Event::Dial { dial, addr } => self.outputs.push_back(Output::Dial { dial, addr }),
-            Event::DialTcp { dial, target } => self.outputs.push_back(Output::DialTcp { dial, target }),
-            Event::Punch(punch) => self.outputs.push_back(Output::Punch(punch)),
-            Event::Watch(link, watch) => self.outputs.push_back(Output::Watch(link, watch)),
-            Event::Resolve(target) => self.outputs.push_back(Output::Resolve(target)),
-            Event::Close { link, refusal } => {
-                self.forget_link(link, now);
-                self.outputs.push_back(Output::Close { link, refusal });
-            }
-            Event::PersistTargets(targets) => {
-                self.persist(StoreOp::Targets(targets));
-                self.unpublished.note_other();
-            }
-            Event::PersistPeers(mut peers) => {
-                // A neighbour that does not know of a removal yet may still send the removed peer's advertisement.
-                peers.retain(|peer| !self.removals.is_forgotten(peer.name));
-                self.persist(StoreOp::Peers(peers));
-            }
-            Event::PeersGivenUp(peers) => self.on_peers_given_up(peers),
-            Event::PeersChanged(peers) => {
-                self.reachable.invalidate(peers);
-                self.removals.invalidate();
-            }
-            Event::KeyForgotten(peer) => self.on_key_forgotten(peer),
-            Event::LinksChanged => self.unpublished.note_other(),
-            Event::IpamDiffers { link } => self.on_ipam_differs(link, now),
-            // Another agent with this identity may give away the same addresses. The sender asks another peer.
-            Event::Space(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
-                if self.topology.duplicate_identity(now).is_some() => {}
-            Event::Space(message) => self.on_space_message(message.src, message.body, now),
-            Event::Handshake { from, message } => self.on_handshake(from, message, now),
-            Event::RosterCheck { from, check } => self.on_roster_check(from, check, now),
-            Event::Admission { from, message } => self.gate.handle_admission(from, message),
-            Event::Query(message) => self.queries.handle_message(message.src, message.body, now),
-            Event::Offer { link, from, offer } => {
-                self.outputs.push_back(Output::Offer { link, peer: from, offer });
-            }
-            Event::Terms { from, terms } => {
-                self.overlay.handle_terms(from, terms, now);
-                self.unpublished.note_other();
-            }
-            Event::VxlanSource { from, addr } => {
-                self.overlay.handle_vxlan_source(from, addr, now);
-                self.unpublished.note_other();
-            }
-            Event::Ipv6Range { from, range } => self.on_ipv6_range(from, range),
-            Event::PodAddresses { src, pods } => self.on_pod_addresses(src, pods),
-            Event::Notify(notice) => {
-                if matches!(notice, weave_topology::Notice::DuplicateIdentity(_)) {
-                    self.refuse_address_requests(now);
-                }
-                self.outputs.push_back(Output::Notify(Notice::Topology(notice)));
-            }
-        }
-    }
-
-    fn send_for_topology(&mut self, link: LinkId, message: Message) {
-        // Member lists are compared together with the advertisements, so they wake no idle link.
-        if matches!(message, Message::Summary(_)) {
-            self.gate.repeat_inventory(ConnectionId(link.0));
-        }
-        self.outputs.push_back(Output::Send { link, message });
-    }
-
-    fn on_pod_addresses(&mut self, src: PeerName, mut pods: Vec<PodAddress>) {
-        // A member must not claim the addresses of other nodes' pods.
-        pods.retain(|pod| self.is_owner(src, pod));
-        if !pods.is_empty() {
-            self.outputs.push_back(Output::PodAddresses(pods));
-        }
-    }
-
-    fn on_space_message(&mut self, from: PeerName, message: SpaceMessage, now: Instant) {
-        if let SpaceMessage::SpaceGranted { state, .. } = &message
-            && let refused @ Err(_) = self.check_signers(&keys::signers(state), now)
-        {
-            return self.count_rejected(from, refused);
-        }
-        let result = self.ipam.handle_directed(from, message, now);
-        self.count_rejected(from, result);
-    }
-
-    /// Forgets peers that have been unreachable for so long that the topology no longer dials them.
-    fn on_peers_given_up(&mut self, mut peers: Vec<PeerName>) {
-        // Keep the paths to owners of addresses, because their pods may still run.
-        let ranges = self.ipam.ranges();
-        peers.retain(|peer| !ranges.contains_key(peer));
-        self.topology.forget_peers(&peers);
-        if !peers.is_empty() {
-            self.reachable.invalidate(peers.iter().copied());
-            self.persist(StoreOp::ForgetPeers(peers));
-        }
-    }
-
-    fn on_ipam(&mut self, output: weave_ipam::Output, now: Instant) {
-        use weave_ipam::Output as Event;
-        match output {
-            Event::Persist(ops) => {
-                self.outputs.push_back(Output::Persist(ops.into_iter().map(StoreOp::Ipam).collect()));
-            }
-            Event::Gossip { received_from, .. } => self.ipam_gossip.mark_changed(received_from),
-            Event::GossipTo { peer, .. } => self.ipam_gossip.mark_behind(peer),
-            Event::Directed { to, body } => {
-                // Without a route the message is lost, and the allocator asks another peer later.
-                let message = IpamUnicast { src: self.me, dst: to, hops_left: IpamUnicast::MAX_HOPS, body };
-                let _ = self.topology.send_unicast(message, Message::Directed);
-            }
-            Event::Reply { request: EXPOSE_REQUEST, result } => {
-                match result {
-                    Ok(Answer::Allocated { allocation, .. }) => {
-                        self.own_addresses.on_assigned(allocation.address)
-                    }
-                    Ok(_) | Err(_) => self.own_addresses.on_refused(now),
-                }
-                self.unpublished.note_other();
-            }
-            Event::Reply { request, result } => {
-                self.address_requests.remove(&request);
-                if result.as_ref().is_ok_and(changes_node_addresses) {
-                    self.unpublished.note_other();
-                }
-                self.outputs.push_back(Output::Reply { request, result });
-            }
-            Event::RangesChanged => {
-                self.unpublished.note_ranges();
-                // Labels count only for the addresses of the peer that lists them.
-                if !self.directories.labels.listings().is_empty() {
-                    self.outputs.push_back(Output::LabelsChanged);
-                }
-            }
-            Event::Lost(allocations) => {
-                if allocations.iter().any(|lost| lost.key == AttachmentKey::expose()) {
-                    self.own_addresses.on_lost(now);
-                }
-                self.outputs.push_back(Output::Lost(allocations));
-            }
-            Event::FreeHint(free) => self.own_addresses.set_free(free),
-            Event::Notify(notice) => {
-                if matches!(notice, weave_ipam::Notice::OwnRanges(_)) {
-                    self.unpublished.note_urgent();
-                }
-                self.outputs.push_back(Output::Notify(Notice::Ipam(notice)));
-            }
-        }
-    }
-
     fn persist(&mut self, op: StoreOp) {
         self.outputs.push_back(Output::Persist(vec![op]));
-    }
-}
-
-/// Returns whether the last run seems to have dialled TCP, which carries only the method `quic`.
-fn has_needed_tcp(config: &Config) -> bool {
-    let by_quic = config.paths.iter().filter(|saved| saved.path == Some(Path::direct(Method::Quic)));
-    let peers: BTreeSet<_> = by_quic.map(|saved| saved.peer).collect();
-    // A hub has such paths, too, but to peers that use TCP themselves.
-    config
-        .topology
-        .known
-        .iter()
-        .any(|peer| peers.contains(&peer.name) && !peer.features.has(Features::USES_TCP))
-}
-
-/// Returns the features of the data plane, and those that follow from the configuration.
-fn features(config: &Config) -> Features {
-    let mut features = config.topology.features.with(Features::REQUIRED);
-    if config.members.is_enabled {
-        features = features.with(Features::MEMBERS);
-    }
-    let works_without_link = if config.encryption.required {
-        features = features.with(Features::ENCRYPT);
-        // With trusted subnets, two peers must agree whether to encrypt. Only a link carries that message.
-        features.has(Features::SLEEVE) && config.encryption.trusted.is_empty()
-    } else {
-        features.has(Features::FASTDP)
-    };
-    // A sparse peer has only a few links in a large mesh.
-    let is_sparse = works_without_link && config.topology.discovery && config.topology.conn_limit.is_some();
-    if is_sparse { features.with(Features::SPARSE) } else { features }
-}
-
-fn changes_node_addresses(answer: &Answer) -> bool {
-    match answer {
-        Answer::Allocated { allocation, .. } => allocation.key.is_reserved(),
-        Answer::Freed(allocations) => allocations.iter().any(|allocation| allocation.key.is_reserved()),
-        Answer::Found(_) | Answer::Removed { .. } => false,
     }
 }

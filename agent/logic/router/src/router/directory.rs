@@ -1,14 +1,14 @@
-//! Replicates a directory: one signed listing per peer. One directory has the DNS names and multicast groups, a second one
-//! has the labels of containers, and a third one the settings that peers compare.
+//! Replicates a directory: one signed listing per peer. One directory has the DNS names and multicast groups,
+//! a second one has the labels of containers, and a third one the settings that peers compare.
 //!
 //! * **Publish.** A peer sends its new listing to all neighbours.
-//! * **Announce.** Each of those sends only the listing's version to its other neighbours, as *news*. A peer that lacks this
-//!   version requests the listing from the first neighbour that announces it.
-//! * **Compare.** A new link gets all versions. At intervals, one neighbour gets a *summary*: a hash of all versions. If its
-//!   own hash differs, it replies with its versions.
+//! * **Announce.** Each of those sends only the listing's version to its other neighbours, as *news*. A peer
+//!   that lacks this version requests the listing from the first neighbour that announces it.
+//! * **Compare.** A new link gets all versions. At intervals, one neighbour gets a *summary*: a hash of all
+//!   versions. If its own hash differs, it replies with its versions.
 //!
-//! The *owner* of a listing is the peer that signed it. A listing stays as long as the topology knows its owner, because pods
-//! run on while their agent is down. An empty directory sends none of these messages.
+//! The *owner* of a listing is the peer that signed it. A listing stays as long as the topology knows its
+//! owner, because pods run on while their agent is down. An empty directory sends none of these messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,80 +16,30 @@ use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_proto::codec::listing_text;
-use weave_proto::peer::directory::{Content, Directory, Entries, ListedPeer, Listing};
-use weave_proto::peer::labels::NodeLabels;
-use weave_proto::peer::settings::ListedSettings;
-use weave_proto::peer::{DirectoryMessage, GossipVersion, MAX_PEERS, Message, Signer, VersionStamp};
+use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
+use weave_proto::peer::{DirectoryMessage, GossipVersion, MAX_PEERS, Signer, VersionStamp};
 use weave_topology::{ComparisonPace, LinkId, Topology};
 
+use super::replicated::{ListingError, Replicated};
 use crate::Output;
 
-/// The minimum interval between two listings that a peer sends. All containers that start in this time share the next one.
+/// The minimum interval between two listings that a peer sends. All containers that start in this time share
+/// the next one.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between two announcements in a large mesh. So one message announces the listings of many nodes.
+/// The minimum interval between two announcements in a large mesh. So one message announces the listings of
+/// many nodes.
 const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between two summaries. Links are reliable, so listings are rarely lost.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
-/// After every so many summaries, the neighbour also gets all versions, because different versions can have the same summary.
+/// After every so many summaries, the neighbour also gets all versions, because different versions can have
+/// the same summary.
 const SUMMARIES_PER_LIST: u32 = 60;
+/// The summary of a directory without listings.
+const EMPTY_SUMMARY: u64 = 0;
 /// The most entries of all other peers: two per pod of the largest Kubernetes cluster.
 const MAX_ENTRIES: usize = 300_000;
 /// The most announced listings that are awaited: those of a whole mesh, and as many that a neighbour invents.
 const MAX_WANTED: usize = 2 * MAX_PEERS;
-
-/// How the router replicates the listings with this content.
-pub(super) trait Replicated: Content {
-    const WRONG_SIGNATURE: &str;
-    const RIVAL_KEY: &str;
-    const TOO_MANY: &str;
-
-    fn message(message: DirectoryMessage<Self>) -> Message;
-
-    /// Returns the output that reports a new or a dropped listing. `None` if only the router reads the directory.
-    fn output(peer: PeerName, listed: Option<ListedPeer<Self>>) -> Option<Output>;
-}
-
-impl Replicated for Entries {
-    const WRONG_SIGNATURE: &str = "a listing of names and groups has a wrong signature";
-    const RIVAL_KEY: &str = "a listing of names and groups is signed with another key than its peer's";
-    const TOO_MANY: &str = "the mesh has too many names and multicast groups";
-
-    fn message(message: DirectoryMessage) -> Message {
-        Message::Directory(message)
-    }
-
-    fn output(peer: PeerName, listed: Option<ListedPeer>) -> Option<Output> {
-        Some(Output::Listed(peer, listed))
-    }
-}
-
-impl Replicated for NodeLabels {
-    const WRONG_SIGNATURE: &str = "a listing of labels has a wrong signature";
-    const RIVAL_KEY: &str = "a listing of labels is signed with another key than its peer's";
-    const TOO_MANY: &str = "the mesh has too many labels of containers";
-
-    fn message(message: DirectoryMessage<Self>) -> Message {
-        Message::Labels(message)
-    }
-
-    fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Option<Output> {
-        Some(Output::LabelsChanged)
-    }
-}
-
-impl Replicated for ListedSettings {
-    const WRONG_SIGNATURE: &str = "a listing of settings has a wrong signature";
-    const RIVAL_KEY: &str = "a listing of settings is signed with another key than its peer's";
-    const TOO_MANY: &str = "the mesh has too many listings of settings";
-
-    fn message(message: DirectoryMessage<Self>) -> Message {
-        Message::Settings(message)
-    }
-
-    fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Option<Output> {
-        None
-    }
-}
 
 /// The parts of the router that a directory uses.
 pub(super) struct Mesh<'a> {
@@ -185,9 +135,11 @@ impl<C: Replicated> DirectoryState<C> {
 
     /// Returns when to call [`Self::sync`].
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let summary = self.is_used().then_some(self.next_summary);
+        let summary = if self.is_used() { Some(self.next_summary) } else { None };
         let news = if self.news.is_empty() { None } else { Some(self.next_news) };
-        [summary, news, self.is_own_unsent.then_some(self.next_send)].into_iter().flatten().min()
+        let own = if self.is_own_unsent { Some(self.next_send) } else { None };
+        let timers = [summary, news, own];
+        timers.into_iter().flatten().min()
     }
 
     fn is_used(&self) -> bool {
@@ -203,7 +155,7 @@ impl<C: Replicated> DirectoryState<C> {
     }
 
     fn summary(&self) -> u64 {
-        self.versions().map(|version| version.hash()).fold(0, u64::wrapping_add)
+        self.versions().map(|version| version.hash()).fold(EMPTY_SUMMARY, u64::wrapping_add)
     }
 
     fn lacks(&self, version: VersionStamp) -> bool {
@@ -231,12 +183,13 @@ impl<C: Replicated> DirectoryState<C> {
         let Some(entries) = &self.own_entries else { return };
         let last = self.listings.get(&self.me).map(|peer| &peer.listing);
         let is_current = match last {
-            Some(last) => (last.uid, &last.entries) == (uid, entries),
+            Some(last) => last.uid == uid && last.entries == *entries,
             None => *entries == C::default() && !self.has_earlier_listing,
         };
         if is_current {
             return;
         }
+
         let version = GossipVersion(last.map_or(1, |last| last.version.0 + 1));
         let signature =
             self.signer.sign(&listing_text(VersionStamp { name: self.me, uid, version }, entries));
@@ -254,16 +207,21 @@ impl<C: Replicated> DirectoryState<C> {
                 }
             }
         }
+
         if self.next_summary <= now {
             self.sign_listing(mesh);
             self.send_summary(mesh);
             self.next_summary = now + SUMMARY_INTERVAL;
         }
+
         if self.is_own_unsent && self.next_send <= now {
             self.is_own_unsent = false;
             self.next_send = now + PUBLISH_INTERVAL;
-            mesh.links().into_iter().for_each(|link| self.send_listing(mesh, link, self.me));
+            for link in mesh.links() {
+                self.send_listing(mesh, link, self.me);
+            }
         }
+
         if !self.news.is_empty() && self.next_news <= now {
             self.next_news = if mesh.topology.is_large() { now + LARGE_NEWS_INTERVAL } else { now };
             for (link, versions) in std::mem::take(&mut self.news) {
@@ -272,7 +230,8 @@ impl<C: Replicated> DirectoryState<C> {
         }
     }
 
-    /// Sends a summary, each time on the next link. Clears `wanted`, because the reply announces missing listings again.
+    /// Sends a summary, each time on the next link. Clears `wanted`, because the reply announces missing
+    /// listings again.
     fn send_summary(&mut self, mesh: &mut Mesh<'_>) {
         if !self.is_used() {
             return;
@@ -281,11 +240,13 @@ impl<C: Replicated> DirectoryState<C> {
             self.pace.on_difference();
         }
         self.wanted.clear();
+
         let with_quiet = self.pace.start_round(self.summary());
         let links = BTreeSet::from_iter(mesh.topology.links_to_compare(with_quiet));
         let later = links.iter().find(|&&link| Some(link) > self.last_compared);
         let Some(&link) = later.or_else(|| links.first()) else { return };
         self.last_compared = Some(link);
+
         mesh.send::<C>(link, DirectoryMessage::Summary(self.summary()));
         self.sent_summaries += 1;
         if self.sent_summaries.is_multiple_of(SUMMARIES_PER_LIST) {
@@ -300,7 +261,7 @@ impl<C: Replicated> DirectoryState<C> {
         link: LinkId,
         message: DirectoryMessage<C>,
         now: Instant,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), ListingError> {
         match message {
             DirectoryMessage::Listing(listing) if self.is_listable(mesh, listing.owner) => {
                 return self.on_listing(mesh, link, *listing, now);
@@ -309,18 +270,18 @@ impl<C: Replicated> DirectoryState<C> {
             DirectoryMessage::Listing(listing) => self.on_news(mesh, link, &[listing.stamp()]),
             DirectoryMessage::News(versions) => self.on_news(mesh, link, &versions),
             DirectoryMessage::Request(owners) => {
-                BTreeSet::from_iter(owners)
-                    .into_iter()
-                    .for_each(|owner| self.send_listing(mesh, link, owner));
+                for owner in BTreeSet::from_iter(owners) {
+                    self.send_listing(mesh, link, owner);
+                }
             }
             DirectoryMessage::Summary(hash) if hash == self.summary() => {}
             DirectoryMessage::Summary(_) if self.versions().next().is_some() => {
                 self.pace.on_difference();
                 self.send_versions(mesh, link);
             }
-            // This peer has no versions to reply with, and starts no comparison itself. Its empty summary makes the neighbour
-            // send all versions.
-            DirectoryMessage::Summary(_) => mesh.send::<C>(link, DirectoryMessage::Summary(0)),
+            // This peer has no versions to reply with, and starts no comparison itself. Its empty summary
+            // makes the neighbour send all versions.
+            DirectoryMessage::Summary(_) => mesh.send::<C>(link, DirectoryMessage::Summary(EMPTY_SUMMARY)),
         }
         Ok(())
     }
@@ -344,6 +305,7 @@ impl<C: Replicated> DirectoryState<C> {
                 }
             }
         }
+
         if !requests.is_empty() {
             mesh.send::<C>(link, DirectoryMessage::Request(requests));
         }
@@ -356,20 +318,22 @@ impl<C: Replicated> DirectoryState<C> {
         link: LinkId,
         listing: Listing<C>,
         now: Instant,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), ListingError> {
         let owner = listing.owner;
         let version = listing.stamp();
         if !self.lacks(version) {
             return Ok(());
         }
         self.check(mesh, &listing)?;
+
         if self.wanted.get(&owner).is_some_and(|wanted| wanted.version <= version) {
             self.wanted.remove(&owner);
         }
         let unreachable_since = self.unreachable_since(mesh, owner, now);
         self.set_listed(mesh, owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
-        // Skip the owner's neighbours, which get the listing from the owner. Do not skip those of the sender: it may have left
-        // some of them out.
+
+        // Skip the owner's neighbours, which get the listing from the owner. Do not skip those of the sender:
+        // it may have left some of them out.
         let sender = mesh.topology.peer_of(link);
         for other in mesh.topology.uninformed_links(&[owner]) {
             if mesh.topology.peer_of(other) != sender {
@@ -380,22 +344,24 @@ impl<C: Replicated> DirectoryState<C> {
     }
 
     /// Returns an error if the owner has not signed a listing, or if the directory has no room for it.
-    fn check(&self, mesh: &Mesh<'_>, listing: &Listing<C>) -> Result<(), &'static str> {
+    fn check(&self, mesh: &Mesh<'_>, listing: &Listing<C>) -> Result<(), ListingError> {
         let text = listing_text(listing.stamp(), &listing.entries);
         if !self.signer.verify(listing.owner, &text, &listing.signature) {
-            return Err(C::WRONG_SIGNATURE);
+            return Err(ListingError::WrongSignature(C::KIND));
         }
         if mesh.topology.is_rival(listing.owner, listing.signature.key) {
-            return Err(C::RIVAL_KEY);
+            return Err(ListingError::RivalKey(C::KIND));
         }
+
         let replaced = self.listings.get(&listing.owner).map_or(0, |known| known.listing.entries.count());
         if self.others_entries - replaced + listing.entries.count() > MAX_ENTRIES {
-            return Err(C::TOO_MANY);
+            return Err(ListingError::TooMany(C::KIND));
         }
         Ok(())
     }
 
-    /// Adds a listing that an earlier run has saved. Skips it if it is damaged, or if its owner is no longer known.
+    /// Adds a listing that an earlier run has saved. Skips it if it is damaged, or if its owner is no longer
+    /// known.
     pub(super) fn restore(&mut self, mesh: &mut Mesh<'_>, listing: Listing<C>, now: Instant) {
         let owner = listing.owner;
         if self.is_listable(mesh, owner) && listing.entries.is_valid() && self.check(mesh, &listing).is_ok() {
@@ -437,13 +403,19 @@ impl<C: Replicated> DirectoryState<C> {
         peer != self.me && mesh.topology.known_peer(peer).is_some()
     }
 
+    /// Replaces or removes the listing of a peer, and reports that.
     fn set_listed(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, listed: Option<ListedPeer<C>>) {
-        let count = |listed: Option<&ListedPeer<C>>| listed.map_or(0, |it| it.listing.entries.count());
-        let old = self.listings.remove(&peer);
-        if peer != self.me {
-            self.others_entries = self.others_entries + count(listed.as_ref()) - count(old.as_ref());
+        if let Some(old) = self.listings.remove(&peer)
+            && peer != self.me
+        {
+            self.others_entries -= old.listing.entries.count();
         }
-        self.listings.extend(listed.clone().map(|listed| (peer, listed)));
+        if let Some(new) = &listed {
+            if peer != self.me {
+                self.others_entries += new.listing.entries.count();
+            }
+            self.listings.insert(peer, new.clone());
+        }
         mesh.outputs.extend(C::output(peer, listed));
     }
 

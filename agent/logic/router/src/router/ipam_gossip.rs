@@ -1,12 +1,13 @@
 //! Sends changes of the allocator's state to the neighbours.
 //!
-//! If only donations are new, only these are sent. A receiver that cannot use them sends its state, and gets what it lacks. Any
-//! other change is sent as the whole state. That is cheap too, because the encoder of a link transmits only its difference from
-//! the last state on that link.
+//! If only donations are new, only these are sent. A receiver that cannot use them sends its state, and gets
+//! what it lacks. Any other change is sent as the whole state. That is cheap too, because the encoder of a
+//! link transmits only its difference from the last state on that link.
 //!
-//! The first split among two dozen peers changes the state a hundred times within seconds. So the first change is sent at once,
-//! and later ones together after an interval that grows with the number of neighbours. A neighbour gets nothing that it already
-//! received, from this peer or from the peer where the change came from.
+//! The first split among two dozen peers changes the state a hundred times within seconds. So the first
+//! change is sent at once, and later ones together after an interval that grows with the number of
+//! neighbours. A neighbour gets nothing that it already received, from this peer or from the peer where the
+//! change came from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,10 +26,11 @@ use crate::Output;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// Each neighbour extends the interval by this.
 const INTERVAL_PER_LINK: Duration = Duration::from_millis(5);
-/// Each owner extends the interval by this, because a larger ring takes longer to merge. The link would not slow the sender
-/// down, because it carries only small differences.
+/// Each owner extends the interval by this, because a larger ring takes longer to merge. The link would not
+/// slow the sender down, because it carries only small differences.
 const INTERVAL_PER_OWNER: Duration = Duration::from_micros(50);
-/// The minimum interval after a message with donations in a large mesh. A new donation makes each peer compute its whole ring.
+/// The minimum interval after a message with donations in a large mesh. A new donation makes each peer
+/// compute its whole ring.
 const LARGE_DONATIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a neighbour lacks of this peer's state.
@@ -47,8 +49,8 @@ pub(crate) struct IpamGossip {
     learned_from: BTreeSet<PeerName>,
     /// The neighbours that lack a part of this state, with their state if it is known.
     behind: BTreeMap<PeerName, Option<IpamState>>,
-    /// The sender of the state that is being merged, and that state. If the allocator finds that sender behind, `mark_behind`
-    /// takes the state, so that the answer has only what it lacks.
+    /// The sender of the state that is being merged, and that state. If the allocator finds that sender
+    /// behind, `mark_behind` takes the state, so that the answer has only what it lacks.
     being_merged: Option<(PeerName, IpamState)>,
     /// The donations that each neighbour has sent since the last changes were sent.
     received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
@@ -64,14 +66,20 @@ impl IpamGossip {
     /// Notes a change that this peer made or learned from another.
     pub(crate) fn mark_changed(&mut self, learned_from: Option<PeerName>) {
         match learned_from {
-            Some(peer) => drop(self.learned_from.insert(peer)),
+            Some(peer) => {
+                self.learned_from.insert(peer);
+            }
             None => self.changed_here = true,
         }
     }
 
-    /// Notes that a neighbour lacks a part of the state. If its link breaks first, the next one begins with a comparison.
+    /// Notes that a neighbour lacks a part of the state. If its link breaks first, the next one begins with a
+    /// comparison.
     pub(crate) fn mark_behind(&mut self, peer: PeerName) {
-        let state = self.being_merged.take().filter(|(sender, _)| *sender == peer).map(|(_, state)| state);
+        let state = match self.being_merged.take() {
+            Some((sender, state)) if sender == peer => Some(state),
+            Some(_) | None => None,
+        };
         self.behind.insert(peer, state);
     }
 
@@ -87,22 +95,26 @@ impl IpamGossip {
 
 impl Router {
     pub(crate) fn on_ipam_state(&mut self, from: PeerName, state: IpamState, now: Instant) {
-        if let refused @ Err(_) = self.check_ring(from, &state, now) {
-            return self.count_rejected(from, refused);
+        if let Err(rival) = self.check_ring(from, &state, now) {
+            self.note_rejected(from, &rival);
+            return;
         }
+
         let result = self.ipam.handle_gossip(from, state.clone(), now);
         self.count_rejected(from, result);
+
         self.ipam_gossip.being_merged = Some((from, state));
         self.run_until_idle(now);
         self.ipam_gossip.being_merged = None;
     }
 
     pub(crate) fn on_donations(&mut self, from: PeerName, donations: &[Donation], now: Instant) {
-        if let refused @ Err(_) = self.check_signers(&givers(donations), now) {
-            return self.count_rejected(from, refused);
+        if let Err(rival) = self.check_signers(&givers(donations), now) {
+            self.note_rejected(from, &rival);
+            return;
         }
-        let result = self.ipam.handle_donations(from, donations, now);
-        match result {
+
+        match self.ipam.handle_donations(from, donations, now) {
             Ok(Added::Known) if !self.ipam_gossip.has_changes() => {}
             // The next message leaves out what this neighbour has sent itself.
             Ok(Added::New | Added::Known) => {
@@ -110,9 +122,8 @@ impl Router {
                 received.extend(donations.iter().take(MAX_DONATIONS - received.len()));
             }
             Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from),
-            Err(_) => {}
+            Err(error) => self.note_rejected(from, &error),
         }
-        self.count_rejected(from, result.map(drop));
     }
 
     /// Returns when to send the changes. `None` if there are none, or if they can be sent at once.
@@ -121,6 +132,7 @@ impl Router {
             return None;
         }
         let (last_round_at, _) = self.ipam_gossip.last_round.as_ref()?;
+
         let links = u32::try_from(self.topology.linked_peers()).unwrap_or(u32::MAX);
         let owners = u32::try_from(self.published.owners()).unwrap_or(u32::MAX);
         let mut interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
@@ -130,23 +142,26 @@ impl Router {
         Some(*last_round_at + interval)
     }
 
-    /// Sends the changes if the interval has passed. Call this after all outputs of the modules are queued, because the
-    /// state may contain something that must be stored first.
+    /// Sends the changes if the interval has passed. Call this after all outputs of the modules are queued,
+    /// because the state may contain something that must be stored first.
     pub(crate) fn send_ipam_changes(&mut self, now: Instant) {
         let next = self.next_ipam_send();
         if !self.ipam_gossip.has_changes() || next.is_some_and(|next| next > now) {
             return;
         }
+
         let last_round = self.ipam_gossip.last_round.replace((now, self.ipam.state()));
         let since_last_round = self.lacking_in(last_round.map(|(_, state)| state));
         self.ipam_gossip.were_donations =
             matches!(&since_last_round, Lacking::Donations(new) if !new.is_empty());
+
         let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
         let links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
             self.all_links().into_iter().collect()
         } else {
             learned_from.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
         };
+
         let mut behind = std::mem::take(&mut self.ipam_gossip.behind);
         let mut received_from = std::mem::take(&mut self.ipam_gossip.received_from);
         for (peer, link) in self.topology.links().collect::<Vec<_>>() {
@@ -167,23 +182,27 @@ impl Router {
         }
     }
 
-    /// Sends a neighbour what it lacks. A giver's donations are left out only if all of them were `received` from this
-    /// neighbour, because a ring must never get a later one without the earlier ones.
+    /// Sends a neighbour what it lacks. A giver's donations are left out only if all of them were `received`
+    /// from this neighbour, because a ring must never get a later one without the earlier ones.
     fn send_lacking(&mut self, link: LinkId, lacking: Lacking, received: &BTreeSet<Donation>) {
         if self.ipam_gossip.digest_sent_on.get(&link) == Some(&self.ipam.digest()) {
             return;
         }
-        let Lacking::Donations(mut donations) = lacking else { return self.send_ipam_state(link) };
-        let givers: BTreeSet<_> =
-            donations.iter().filter(|it| !received.contains(it)).map(|it| it.giver).collect();
+        let Lacking::Donations(mut donations) = lacking else {
+            self.send_ipam_state(link);
+            return;
+        };
+
+        let new = donations.iter().filter(|donation| !received.contains(donation));
+        let givers: BTreeSet<_> = new.map(|donation| donation.giver).collect();
         donations.retain(|donation| givers.contains(&donation.giver));
         if !donations.is_empty() {
             self.outputs.push_back(Output::Send { link, message: Message::Donations(donations) });
         }
     }
 
-    /// Sends the state to a neighbour that has another one. The same event may have changed this peer's vote, as a new member
-    /// list does. So the allocator's outputs come first, which store that vote.
+    /// Sends the state to a neighbour that has another one. The same event may have changed this peer's vote,
+    /// as a new member list does. So the allocator's outputs come first, which store that vote.
     pub(crate) fn on_ipam_differs(&mut self, link: LinkId, now: Instant) {
         while let Some(output) = self.ipam.poll_output() {
             self.on_ipam(output, now);

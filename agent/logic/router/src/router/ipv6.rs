@@ -1,7 +1,7 @@
 //! Derives the IPv6 range of pods, and exchanges it with other peers.
 //!
-//! Each advertisement shows by [`Features::IPV6`] whether its peer has a prefix. The directory of settings has the ranges.
-//! Neighbours also send each other their range, because agents of 0.2.0 lack that directory.
+//! Each advertisement shows by [`Features::IPV6`] whether its peer has a prefix. The directory of settings
+//! has the ranges. Neighbours also send each other their range, because agents of 0.2.0 lack that directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,13 +52,15 @@ impl Router {
         }
     }
 
-    /// Returns the ranges of the peers with another prefix. Unreachable peers count, because their pods may still run.
+    /// Returns the ranges of the peers with another prefix. Unreachable peers count, because their pods may
+    /// still run.
     pub(super) fn other_ipv6_ranges(&self) -> BTreeSet<Cidr> {
         let own = self.ipv6_range();
         let listed =
             self.directories.settings.listings().values().filter_map(|peer| peer.listing.entries.ipv6_range);
         let all = listed.chain(self.ipv6.last_received.values().copied());
-        // A member must not name any other addresses than the twins of the mesh's range, because the node blocks them.
+        // A member must not name any other addresses than the twins of the mesh's range, because the node
+        // blocks them.
         all.filter(|&range| Some(range) != own).filter_map(|range| range.part(self.range)).collect()
     }
 
@@ -79,10 +81,13 @@ impl Router {
         if !peer.features.has(Features::IPV6) {
             return Some("none".to_owned());
         }
-        let listed = || self.listed_settings(peer)?.ipv6_range.as_ref();
-        match self.ipv6.last_received.get(&peer.name).or_else(listed) {
+        if let Some(range) = self.ipv6.last_received.get(&peer.name) {
+            return Some(range.to_string());
+        }
+        match self.listed_settings(peer).and_then(|listed| listed.ipv6_range) {
             Some(range) => Some(range.to_string()),
-            None => self.ipv6.prefix.is_none().then(|| "a prefix".to_owned()),
+            None if self.ipv6.prefix.is_none() => Some("a prefix".to_owned()),
+            None => None,
         }
     }
 }

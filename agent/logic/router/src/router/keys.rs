@@ -1,8 +1,8 @@
 //! Makes the allocator and the topology agree on the key of each peer.
 //!
-//! The allocator accepts a signature of any key that gives the signer's name. The topology binds each name to one whole key, and
-//! calls every other key with that name a *rival*. So the router keeps signatures of rivals from the allocator, and passes the
-//! keys in the ring to the topology.
+//! The allocator accepts a signature of any key that gives the signer's name. The topology binds each name to
+//! one whole key, and calls every other key with that name a *rival*. So the router keeps signatures of
+//! rivals from the allocator, and passes the keys in the ring to the topology.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -10,7 +10,6 @@ use std::time::Instant;
 use weave_proto::peer::IpamState;
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::{Donation, IpamPhase, Removal};
-use weave_proto::text::abridged;
 use weave_proto::{PeerKey, PeerName};
 
 use super::Router;
@@ -20,12 +19,13 @@ use crate::{Output, StoreOp};
 pub(super) type SignedBy = (PeerName, PeerKey);
 
 /// The most names that a warning lists.
-const MAX_NAMED: usize = 16;
+pub(super) const MAX_NAMED: usize = 16;
 
 /// The effects of rivals on the rings, for the status.
 #[derive(Debug, Default)]
 pub(super) struct RingRivals {
-    /// The names in which a rival has signed this peer's ring. They stay after a checkpoint has replaced the signatures.
+    /// The names in which a rival has signed this peer's ring. They stay after a checkpoint has replaced the
+    /// signatures.
     accepted: BTreeSet<PeerName>,
     /// The neighbours whose last ring was ignored, each with the name in which a rival has signed it.
     ignored: BTreeMap<PeerName, PeerName>,
@@ -89,15 +89,19 @@ impl Router {
         let result = self.check_signers(&signers(state), now);
         let ignored = &mut self.ring_rivals.ignored;
         ignored.retain(|peer, _| *peer != from && self.topology.link_to(*peer).is_some());
-        ignored.extend(result.as_ref().err().map(|RivalSignature(signer)| (from, *signer)));
+        if let Err(RivalSignature(signer)) = &result {
+            ignored.insert(from, *signer);
+        }
         result
     }
 
-    /// Returns an error if a rival is among the signers. Two exceptions keep honest peers from ignoring each other for good:
+    /// Returns an error if a rival is among the signers. Two exceptions keep honest peers from ignoring each
+    /// other for good:
     ///
     /// * The key is already in this peer's ring.
-    /// * The signer is long absent, and no Node lists its key. A member may have two keys with one name, and show each to other
-    ///   peers. Their rings must merge once it is shut out. docs/development/security.md says what a rival gains by that.
+    /// * The signer is long absent, and no Node lists its key. A member may have two keys with one name, and
+    ///   show each to other peers. Their rings must merge once it is shut out. docs/development/security.md
+    ///   says what a rival gains by that.
     pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
         for &(name, key) in signers {
             let topology = &self.topology;
@@ -111,53 +115,51 @@ impl Router {
         Ok(())
     }
 
-    /// Ends all that the data plane has agreed with a peer, because its name may be bound to another key from now on.
+    /// Ends all that the data plane has agreed with a peer, because its name may be bound to another key from
+    /// now on.
     pub(super) fn on_key_forgotten(&mut self, peer: PeerName) {
         // This comes first, so that no running handshake opens another session.
         self.publish_unlinked_peers(&BTreeSet::from([peer]));
         self.outputs.push_back(Output::CloseSessions(peer));
     }
 
-    /// Returns the warnings about rivals: those that were refused, those in this peer's ring, and those in its neighbours' rings.
+    /// Returns the warnings about rivals: those that were refused, those in this peer's ring, and those in
+    /// its neighbours' rings.
     pub(super) fn rival_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if let Some(names) = self.describe(&self.topology.contested_names()) {
+        if let Some(names) = self.describe_peers(&self.topology.contested_names()) {
             warnings.push(format!(
                 "a second key has claimed the name of {names}, and is refused: a member may try to pose as another peer"
             ));
         }
-        if let Some(names) = self.describe(&self.ring_rivals.accepted) {
+        if let Some(names) = self.describe_peers(&self.ring_rivals.accepted) {
             warnings.push(format!(
                 "this agent's ring has accepted the signature of a second key in the name of {names}: a member may have taken \
                  that peer's addresses, so reset that peer before it returns"
             ));
         }
-        let ignored =
-            self.ring_rivals.ignored.iter().filter(|(peer, _)| self.topology.link_to(**peer).is_some());
-        let (neighbours, signers): (BTreeSet<PeerName>, BTreeSet<PeerName>) =
-            ignored.map(|(a, b)| (*a, *b)).unzip();
-        if let Some((neighbours, signers)) = self.describe(&neighbours).zip(self.describe(&signers)) {
+
+        let mut neighbours = BTreeSet::new();
+        let mut signers = BTreeSet::new();
+        for (&neighbour, &signer) in &self.ring_rivals.ignored {
+            if self.topology.link_to(neighbour).is_some() {
+                neighbours.insert(neighbour);
+                signers.insert(signer);
+            }
+        }
+        if let Some(neighbours) = self.describe_peers(&neighbours)
+            && let Some(signers) = self.describe_peers(&signers)
+        {
             warnings.push(format!(
                 "this agent ignores the ring of {neighbours}, because a second key has signed it in the name of {signers}: both \
                  sides may give out the same addresses"
             ));
         }
+
         warnings
             .into_iter()
             .map(|warning| format!("{warning}; see \"Names and keys\" in docs/reference/threat-model.md"))
             .collect()
-    }
-
-    /// Returns the first names with their host names. `None` if there are no names.
-    pub(super) fn describe(&self, names: &BTreeSet<PeerName>) -> Option<String> {
-        if names.is_empty() {
-            return None;
-        }
-        let described = names.iter().map(|&name| match self.nickname(name) {
-            Some(nickname) => format!("{name}({nickname})"),
-            None => name.to_string(),
-        });
-        Some(abridged(described, MAX_NAMED))
     }
 }
 
@@ -176,6 +178,7 @@ pub(super) fn signers(state: &IpamState) -> Vec<SignedBy> {
             signers.extend(decision.acknowledged.iter().map(|(peer, signature)| (*peer, signature.key)));
         }
     }
+
     let IpamPhase::Checkpointed(state) = &state.phase else { return signers };
     if let Base::Checkpoint(signed) = &state.base {
         signers.extend(signed.signatures.iter().map(|(peer, signature)| (*peer, signature.key)));
@@ -183,7 +186,9 @@ pub(super) fn signers(state: &IpamState) -> Vec<SignedBy> {
     }
     for (peer, opinion) in &state.opinions {
         signers.push((*peer, opinion.signature.key));
-        signers.extend(opinion.stance.approval.map(|approval| (*peer, approval.key)));
+        if let Some(approval) = opinion.stance.approval {
+            signers.push((*peer, approval.key));
+        }
     }
     signers
 }

@@ -1,4 +1,5 @@
-//! Shares the labels of containers, by which network policies select them without Kubernetes, and the peers' TCP ports.
+//! Shares the labels of containers, by which network policies select them without Kubernetes, and the peers'
+//! TCP ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,17 +15,20 @@ use super::Router;
 use super::directory::Mesh;
 
 impl Router {
-    /// Sets the labels of this node's containers, the hash of its policies, and its TCP port. They must be valid.
+    /// Sets the labels of this node's containers, the hash of its policies, and its TCP port. They must be
+    /// valid.
     pub fn set_labels(&mut self, labels: NodeLabels, now: Instant) {
         self.directories.labels.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), labels);
         self.run_until_idle(now);
     }
 
-    /// Adds the listings that an earlier run has saved. With them, policies know the containers of a peer before a link leads
-    /// to it.
+    /// Adds the listings that an earlier run has saved. With them, policies know the containers of a peer
+    /// before a link leads to it.
     pub fn restore_labels(&mut self, listings: Vec<Listing<NodeLabels>>, now: Instant) {
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-        listings.into_iter().for_each(|listing| self.directories.labels.restore(mesh, listing, now));
+        for listing in listings {
+            self.directories.labels.restore(mesh, listing, now);
+        }
     }
 
     /// Returns the listings of the other peers.
@@ -42,22 +46,32 @@ impl Router {
         table
     }
 
-    /// Returns the other peers that have a folder of policies, each with those of its extra addresses that it owns.
+    /// Returns the other peers that have a directory of policies, each with those of its extra addresses that
+    /// it owns.
     pub fn labelling_peers(&self) -> BTreeMap<PeerName, Vec<IpAddr>> {
-        let listings = self.label_listings().into_iter().filter(|it| it.entries.policies.is_some());
-        let peers = listings.map(|listing| {
+        let mut peers = BTreeMap::new();
+        for listing in self.label_listings() {
+            if listing.entries.policies.is_none() {
+                continue;
+            }
             let listed = listing.entries.extra_addresses.iter().map(|&address| IpAddr::V4(address));
-            (listing.owner, listed.filter(|&it| self.ipam.owner_of(it) == Some(listing.owner)).collect())
-        });
-        peers.collect()
+            let owned = listed.filter(|&address| self.ipam.owner_of(address) == Some(listing.owner));
+            peers.insert(listing.owner, owned.collect());
+        }
+        peers
     }
 
-    /// Returns the addresses at which other agents accept links by TCP: the TCP targets, and the ports that peers list.
+    /// Returns the addresses at which other agents accept links by TCP: the TCP targets, and the ports that
+    /// peers list.
     pub(super) fn tcp_listeners(&self) -> BTreeSet<SocketAddr> {
-        let listed = self.directories.labels.listings().iter().filter_map(|(&peer, listed)| {
-            let port = listed.listing.entries.tcp_port?;
-            Some(SocketAddr::new(self.topology.untranslated_address(peer)?, port))
-        });
-        listed.chain(self.topology.tcp_targets()).collect()
+        let mut listeners = self.topology.tcp_targets();
+        for (&peer, listed) in self.directories.labels.listings() {
+            if let Some(port) = listed.listing.entries.tcp_port
+                && let Some(address) = self.topology.untranslated_address(peer)
+            {
+                listeners.insert(SocketAddr::new(address, port));
+            }
+        }
+        listeners
     }
 }

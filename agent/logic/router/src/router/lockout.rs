@@ -1,7 +1,8 @@
 //! Takes all paths from peers whose cluster secret is no longer accepted.
 //!
-//! VXLAN needs no agent, so an unreachable peer normally keeps its path. A failed handshake cannot end that path: any host can
-//! cause one, and a stolen node need not attempt one. Instead, each peer must show itself again after a secret was withdrawn.
+//! VXLAN needs no agent, so an unreachable peer normally keeps its path. A failed handshake cannot end that
+//! path: any host can cause one, and a stolen node need not attempt one. Instead, each peer must show itself
+//! again after a secret was withdrawn.
 //!
 //! ```text
 //!               ── a secret is withdrawn ──▶               ── unreachable for 20 s ──▶
@@ -17,13 +18,15 @@ use weave_proto::PeerName;
 use super::Router;
 use crate::api::{Output, SavedTrust, StoreOp};
 
-/// How often unconfirmed peers are checked. The links of a withdrawn secret have ended before the first check.
+/// How often unconfirmed peers are checked. The links of a withdrawn secret have ended before the first
+/// check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// In how many checks in a row a peer is unreachable until it is locked out. A withdrawal also closes the older links of peers that
-/// have the new secret, and these must connect again without losing a packet.
+/// In how many checks in a row a peer is unreachable until it is locked out. A withdrawal also closes the
+/// older links of peers that have the new secret, and these must connect again without losing a packet.
 const MAX_MISSED_CHECKS: u32 = 4;
-/// After so many checks, a reachable peer is confirmed without a link. Most peers of a large mesh never get one. Until then, the
-/// peer may be reachable only because the operator has not withdrawn the secret on all nodes yet.
+/// After so many checks, a reachable peer is confirmed without a link. Most peers of a large mesh never get
+/// one. Until then, the peer may be reachable only because the operator has not withdrawn the secret on all
+/// nodes yet.
 const CONFIRMING_CHECKS: u32 = 720;
 
 /// How this peer reaches another.
@@ -77,15 +80,23 @@ impl Lockout {
 
     /// Checks an unconfirmed peer. Returns true if it is now confirmed or locked out.
     fn check(&mut self, peer: PeerName, contact: Contact) -> bool {
-        let Checks { passed, missed } = self.checks.entry(peer).or_default();
-        match contact {
-            Contact::Linked | Contact::Unknown => *passed = CONFIRMING_CHECKS,
-            Contact::Reachable => (*passed, *missed) = (*passed + 1, 0),
-            Contact::Unreachable => *missed += 1,
-        }
-        if *missed >= MAX_MISSED_CHECKS {
+        let checks = self.checks.entry(peer).or_default();
+        let is_confirmed = match contact {
+            Contact::Linked | Contact::Unknown => true,
+            Contact::Reachable => {
+                checks.passed += 1;
+                checks.missed = 0;
+                checks.passed >= CONFIRMING_CHECKS
+            }
+            Contact::Unreachable => {
+                checks.missed += 1;
+                false
+            }
+        };
+
+        if checks.missed >= MAX_MISSED_CHECKS {
             self.saved.locked_out.insert(peer);
-        } else if *passed < CONFIRMING_CHECKS {
+        } else if !is_confirmed {
             return false;
         }
         self.checks.remove(&peer);
@@ -108,6 +119,7 @@ impl Router {
             return;
         }
         self.lockout.last_check = now;
+
         let mut has_changed = false;
         for peer in self.lockout.saved.unconfirmed.clone() {
             has_changed |= self.lockout.check(peer, self.contact(peer));
@@ -131,7 +143,7 @@ impl Router {
     }
 
     pub(super) fn lockout_warning(&self) -> Option<String> {
-        let names = self.describe(&self.lockout.saved.locked_out)?;
+        let names = self.describe_peers(&self.lockout.saved.locked_out)?;
         Some(format!(
             "this node has locked out {names}, which did not connect after the mesh secret was changed: start the agent \
              there with the new secret, or if the node is lost, run `weave rmpeer` with its name, or `weave revoke` \
@@ -161,7 +173,8 @@ mod tests {
     use super::Contact::{Linked, Reachable, Unreachable};
     use super::*;
 
-    /// Returns whether a peer is locked out after the secrets 1 and 2 were replaced, and it had each contact for so many seconds.
+    /// Returns whether a peer is locked out after the secrets 1 and 2 were replaced, and it had each contact
+    /// for so many seconds.
     #[expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
     fn is_locked_out(secrets: &[u64], history: &[(Contact, u64)]) -> bool {
         let (peer, now) = (PeerName::from_bits([2; 6]), Instant::now());

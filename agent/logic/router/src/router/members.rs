@@ -1,7 +1,7 @@
 //! Connects the member list of a locked mesh with the topology, the allocator and the store.
 //!
-//! The topology forgets a peer that the list no longer admits. Paths, sessions, names, groups and labels exist only for peers
-//! that the topology knows, so they end with it.
+//! The topology forgets a peer that the list no longer admits. Paths, sessions, names, groups and labels
+//! exist only for peers that the topology knows, so they end with it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use weave_topology::{AdmittedKeys, LinkId, Topology};
 use super::Router;
 use crate::{Output, StoreOp};
 
+/// Answers the questions of the gate about the mesh.
 struct Modules<'a> {
     topology: &'a Topology,
     ipam: &'a Ipam,
@@ -43,7 +44,8 @@ pub(super) fn local_peer(config: &weave_topology::Config) -> LocalPeer {
 }
 
 impl Router {
-    /// Returns what this node knows about the members. [`Output::Members`] reports the same once it is stored.
+    /// Returns what this node knows about the members. [`Output::Members`] reports the same once it is
+    /// stored.
     pub const fn members(&self) -> &MembersView {
         self.gate.view()
     }
@@ -69,7 +71,8 @@ impl Router {
         result
     }
 
-    /// Returns the state after a command, which the caller must store. `signer` replaces this node's admin key.
+    /// Returns the state after a command, which the caller must store. `signer` replaces this node's admin
+    /// key.
     ///
     /// # Errors
     /// As [`Self::change_members`], or if the policies are invalid.
@@ -115,6 +118,7 @@ impl Router {
         has_outputs
     }
 
+    /// Passes a new view to the topology and the allocator, and outputs it.
     fn enforce(&mut self, view: MembersView, now: Instant) {
         let locked = view.list.as_ref().filter(|list| list.locked.value);
         let admitted = match locked {
@@ -122,11 +126,13 @@ impl Router {
             None if view.list.is_none() && view.admin_key.is_some() => AdmittedKeys::None,
             None => AdmittedKeys::All,
         };
+
         let unlisted = self.topology.set_admitted(admitted, now);
         if !unlisted.is_empty() {
             self.persist(StoreOp::ForgetPeers(unlisted));
             self.unpublished.note_urgent();
         }
+
         let membership = locked.map(|list| Membership {
             members: list.members.iter().map(|member| member.name).collect(),
             revoked: list.revoked.iter().map(|peer| peer.name).collect(),

@@ -1,9 +1,10 @@
 //! Keeps the addresses of machines outside a Kubernetes cluster, also while they are offline (docs/adr/0030).
 //!
-//! Such a machine advertises [`Features::OUTSIDE`]. But all agents that have seen it may be replaced while it is away, and a new
-//! agent knows only the first split. So the cluster keeps a *roster*: the outside machines, and a copy of the ring. Each agent of
-//! the cluster merges the roster before it removes a peer, and writes it if it knows more. A machine uses new addresses only after a
-//! Node has confirmed that the roster has them.
+//! Such a machine advertises [`Features::OUTSIDE`]. But all agents that have seen it may be replaced while it
+//! is away, and a new agent knows only the first split. So the cluster keeps a *roster*: the outside
+//! machines, and a copy of the ring. Each agent of the cluster merges the roster before it removes a peer,
+//! and writes it if it knows more. A machine uses new addresses only after a Node has confirmed that the
+//! roster has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -27,7 +28,8 @@ pub struct Roster {
     pub addresses: BTreeMap<PeerName, Vec<AddressRange>>,
     /// The host names of the machines, if known.
     pub nicknames: BTreeMap<PeerName, Nickname>,
-    /// The allocator's state of the agent that has written the roster, without the opinions, which readers discard.
+    /// The allocator's state of the agent that has written the roster, without the opinions, which readers
+    /// discard.
     pub ring: IpamState,
 }
 
@@ -82,6 +84,18 @@ impl OutsidePeers {
         self.next_check
     }
 
+    /// Takes the machines and their addresses from the stored roster.
+    fn read_roster(&mut self, stored: Option<&Roster>, of_nodes: BTreeSet<PeerName>) {
+        self.of_nodes = of_nodes;
+        self.confirmed.clear();
+        let Some(roster) = stored else { return };
+
+        self.confirmed.clone_from(&roster.addresses);
+        for peer in roster.addresses.keys() {
+            self.listed.insert(*peer, roster.nicknames.get(peer).cloned());
+        }
+    }
+
     fn all(&self) -> BTreeSet<PeerName> {
         let all = self.advertised.iter().chain(self.listed.keys());
         all.copied().filter(|peer| !self.of_nodes.contains(peer)).collect()
@@ -93,8 +107,9 @@ impl OutsidePeers {
 }
 
 impl Router {
-    /// Merges the cluster's roster, and returns what to do about it. Call it after each change of the roster, of the Nodes, of
-    /// the owners' ranges, and of the checkpoint. `of_nodes` are the peers that the Nodes name.
+    /// Merges the cluster's roster, and returns what to do about it. Call it after each change of the roster,
+    /// of the Nodes, of the owners' ranges, and of the checkpoint. `of_nodes` are the peers that the Nodes
+    /// name.
     pub fn sync_roster(
         &mut self,
         stored: Option<&Roster>,
@@ -102,38 +117,49 @@ impl Router {
         now: Instant,
     ) -> RosterStep {
         let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
-        self.outside.of_nodes = of_nodes;
-        self.outside.confirmed = stored.map(|roster| roster.addresses.clone()).unwrap_or_default();
-        if let Some(Roster { addresses, nicknames, .. }) = stored {
-            self.outside.listed.extend(addresses.keys().map(|peer| (*peer, nicknames.get(peer).cloned())));
-        }
+        self.outside.read_roster(stored, of_nodes);
         self.pass_outside_peers(now);
-        let is_merged = stored.is_none_or(|roster| self.merge_ring(&roster.ring, now));
+        let is_merged = match stored {
+            Some(roster) => self.merge_ring(&roster.ring, now),
+            None => true,
+        };
         self.run_until_idle(now);
         if !is_merged {
             return RosterStep::Behind;
         }
+
         let outside = self.outside.all();
         let mut addresses = self.ipam.ranges();
         addresses.retain(|peer, _| outside.contains(peer));
+        self.save_outside_owners(&addresses);
+
+        // Update the roster at each checkpoint, even without machines. A removed machine's ring is then never
+        // newer than the roster's.
+        let is_current = match stored {
+            Some(roster) => {
+                roster.addresses == addresses && roster.checkpoint_number() == self.ipam.checkpoint_number()
+            }
+            None => addresses.is_empty(),
+        };
+        if is_current { RosterStep::Keep } else { RosterStep::Write(Box::new(self.new_roster(addresses))) }
+    }
+
+    /// Forgets the listed machines that own no addresses, and stores the others if they have changed.
+    fn save_outside_owners(&mut self, addresses: &BTreeMap<PeerName, Vec<AddressRange>>) {
         self.outside.listed.retain(|peer, _| addresses.contains_key(peer));
         if self.outside.saved != self.outside.listed {
             self.outside.saved.clone_from(&self.outside.listed);
             self.persist(StoreOp::Outside(self.outside.saved.clone()));
         }
-        // Update the roster at each checkpoint, even without machines. A removed machine's ring is then never newer than the roster's.
-        let is_current = stored.map_or(addresses.is_empty(), |roster| {
-            roster.addresses == addresses && roster.checkpoint_number() == self.ipam.checkpoint_number()
-        });
-        if is_current {
-            return RosterStep::Keep;
-        }
+    }
+
+    fn new_roster(&self, addresses: BTreeMap<PeerName, Vec<AddressRange>>) -> Roster {
         let nicknames = addresses.keys().filter_map(|&peer| Some((peer, self.nickname(peer)?))).collect();
         let mut ring = self.ipam.state();
         if let IpamPhase::Checkpointed(state) = &mut ring.phase {
             state.opinions.clear();
         }
-        RosterStep::Write(Box::new(Roster { addresses, nicknames, ring }))
+        Roster { addresses, nicknames, ring }
     }
 
     /// Returns true if this peer's ring contains the roster's.
@@ -148,27 +174,38 @@ impl Router {
         self.outside.merged == digest
     }
 
-    /// Asks the Nodes in turn whether the roster has this machine's unsaved addresses. Returns true if it has sent a request.
+    /// Asks the Nodes in turn whether the roster has this machine's unsaved addresses. Returns true if it has
+    /// sent a request.
     pub(super) fn check_unsaved_addresses(&mut self, now: Instant) -> bool {
         self.outside.next_check.take_if(|at| *at <= now);
-        let (Some(&range), None) = (self.ipam.unsaved().first(), self.outside.next_check) else {
+        if self.outside.next_check.is_some() {
             return false;
-        };
-        let outside = self.outside.all();
-        let nodes = || self.reachable.all().keys().copied().filter(|peer| !outside.contains(peer));
-        let next = nodes().find(|&node| Some(node) > self.outside.last_asked).or_else(|| nodes().next());
-        let Some(node) = next else { return false };
+        }
+        let Some(&range) = self.ipam.unsaved().first() else { return false };
+        let Some(node) = self.next_node_to_ask() else { return false };
+
         self.outside.last_asked = Some(node);
         self.outside.next_check = Some(now + CHECK_INTERVAL);
         self.topology.send_routed(node, RoutedBody::RosterCheck(RosterCheck::Request(range)));
         true
     }
 
-    /// Answers a machine's request, or accepts a Node's confirmation. If either is lost, the machine asks again.
+    /// Returns the reachable Node after the one that was asked last, or else the first.
+    fn next_node_to_ask(&self) -> Option<PeerName> {
+        let outside = self.outside.all();
+        let mut nodes = self.reachable.all().keys().copied().filter(|peer| !outside.contains(peer));
+        let first = nodes.clone().next();
+        nodes.find(|&node| Some(node) > self.outside.last_asked).or(first)
+    }
+
+    /// Answers a machine's request, or accepts a Node's confirmation. If either is lost, the machine asks
+    /// again.
     pub(super) fn on_roster_check(&mut self, from: PeerName, check: RosterCheck, now: Instant) {
         match check {
             RosterCheck::Request(range) => {
-                if self.outside.confirmed.get(&from).into_iter().flatten().any(|saved| saved.covers(range)) {
+                if let Some(confirmed) = self.outside.confirmed.get(&from)
+                    && confirmed.iter().any(|saved| saved.covers(range))
+                {
                     self.topology.send_routed(from, RoutedBody::RosterCheck(RosterCheck::Saved(range)));
                 }
             }
@@ -193,8 +230,10 @@ impl Router {
 
     /// Returns the features that a peer has advertised last, even if it is unreachable now.
     fn last_features(&self, name: PeerName) -> Option<Features> {
-        let advertised = self.topology.peer(name).map(|peer| peer.advertisement.features);
-        advertised.or_else(|| Some(self.topology.known_peer(name)?.features))
+        match self.topology.peer(name) {
+            Some(peer) => Some(peer.advertisement.features),
+            None => self.topology.known_peer(name).map(|saved| saved.features),
+        }
     }
 
     /// Passes the outside peers to the allocator. Returns true if they have changed.

@@ -56,8 +56,8 @@ impl OwnAddresses {
         self.expose = ExposeState::RetryAt(now);
     }
 
-    /// Sets the number of free addresses. It waits for [`Self::take_changed_info`], so that a new peer's first donation changes
-    /// this number and the node's own address in one advertisement.
+    /// Sets the number of free addresses. It waits for [`Self::take_changed_info`], so that a new peer's
+    /// first donation changes this number and the node's own address in one advertisement.
     pub(super) const fn set_free(&mut self, free: u64) {
         self.free = free;
     }

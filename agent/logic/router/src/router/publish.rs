@@ -1,9 +1,11 @@
 //! Publishes changes: peers to the overlay, the node's state to the kernel, and terms to the neighbours.
 //!
-//! Event handlers only note in `Unpublished` what has changed. `Router::poll_output` then calls `publish` once for many events.
+//! Event handlers only note in `Unpublished` what has changed. `Router::poll_output` then calls `publish`
+//! once for many events.
 //!
 //! * A *snapshot* is the state that the kernel must be configured for.
-//! * The *terms* say whether this peer requires encryption of the packets that it exchanges with one neighbour.
+//! * The *terms* say whether this peer requires encryption of the packets that it exchanges with one
+//!   neighbour.
 //! * A *distant* peer has no link with this one and normally needs none, because the mesh is large.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +42,8 @@ impl Published {
 }
 
 impl Router {
-    /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never wait.
+    /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never
+    /// wait.
     pub(super) fn publish(&mut self, now: Instant) {
         let Changes { mut peers, ranges: has_ranges, listings: has_listings, other: has_other } =
             self.unpublished.take_due(self.topology.is_large(), now);
@@ -76,7 +79,8 @@ impl Router {
     fn update_overlay(&mut self, peers: &BTreeSet<PeerName>, now: Instant) {
         let infos = peers.iter().map(|&peer| (peer, self.peer_info(peer)));
         if self.published.snapshot.is_none() {
-            // The first call replaces all peers, because the overlay has restored paths to some that may no longer be known.
+            // The first call replaces all peers, because the overlay has restored paths to some that may no
+            // longer be known.
             let known = infos.filter_map(|(peer, info)| Some((peer, info?))).collect();
             self.overlay.handle_peers(known, now);
         } else {
@@ -90,9 +94,12 @@ impl Router {
         if old.is_empty() {
             peers.extend(self.topology.known_peers().map(|peer| peer.name));
         }
-        for (one, other) in [(&old, &self.published.ranges), (&self.published.ranges, &old)] {
-            let changed = one.iter().filter(|(peer, ranges)| other.get(peer) != Some(ranges));
-            peers.extend(changed.map(|(peer, _)| peer));
+
+        let new = &self.published.ranges;
+        for peer in old.keys().chain(new.keys()) {
+            if old.get(peer) != new.get(peer) {
+                peers.insert(*peer);
+            }
         }
     }
 
@@ -106,7 +113,9 @@ impl Router {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),
             // The address of a removed peer may be another node's or a pod's by now.
-            overlay: peer.overlay.filter(|it| self.ipam.owner_of(*it).is_none_or(|owner| owner == name)),
+            overlay: peer
+                .overlay
+                .filter(|&address| self.ipam.owner_of(address).is_none_or(|owner| owner == name)),
             ranges: self.ranges_of(name).into(),
             relays: self.topology.relays(name),
             is_sparse: self.topology.is_sparse(peer),
@@ -117,7 +126,8 @@ impl Router {
     }
 
     fn ranges_of(&self, peer: PeerName) -> Vec<Cidr> {
-        self.published.ranges.get(&peer).into_iter().flatten().flat_map(|range| range.cidrs()).collect()
+        let Some(ranges) = self.published.ranges.get(&peer) else { return Vec::new() };
+        ranges.iter().flat_map(|range| range.cidrs()).collect()
     }
 
     fn forward_overlay_outputs(&mut self) {
@@ -125,12 +135,14 @@ impl Router {
             match output {
                 weave_paths::Output::Probe(probe) => {
                     if probe.urgent {
-                        let links = self.topology.suspect_links(probe.peer).into_iter();
-                        self.outputs.extend(links.map(|link| Output::Watch(link, Watch::ProbeNow)));
+                        for link in self.topology.suspect_links(probe.peer) {
+                            self.outputs.push_back(Output::Watch(link, Watch::ProbeNow));
+                        }
                     }
                     self.outputs.push_back(Output::Probe(probe));
                 }
-                // A neighbour that does not know of a removal yet may still send the removed peer's advertisement.
+                // A neighbour that does not know of a removal yet may still send the removed peer's
+                // advertisement.
                 weave_paths::Output::Persist(path) if self.removals.is_forgotten(path.peer) => {}
                 weave_paths::Output::Persist(path) => self.persist(StoreOp::Path(path)),
                 weave_paths::Output::Notify(change) => {
@@ -156,8 +168,8 @@ impl Router {
 
     /// Passes a message of another peer's data plane to that of this node.
     pub(crate) fn on_handshake(&mut self, from: PeerName, message: MeshHandshake, now: Instant) {
-        // In a large mesh, a peer without a link asks for keys if it has encrypted traffic, or if VXLAN fails. This node must
-        // probe, too.
+        // In a large mesh, a peer without a link asks for keys if it has encrypted traffic, or if VXLAN
+        // fails. This node must probe, too.
         if self.topology.known_peer(from).is_some_and(|peer| self.topology.is_distant(peer)) {
             if self.unpublished.has_peer(from) {
                 self.overlay.handle_changed_peers([(from, self.peer_info(from))].into(), now);
@@ -169,7 +181,8 @@ impl Router {
         self.outputs.push_back(Output::Handshake { from, message });
     }
 
-    /// Updates the `changed` peers in the list of those that need keys through the mesh. Publishes the list if it now differs.
+    /// Updates the `changed` peers in the list of those that need keys through the mesh. Publishes the list
+    /// if it now differs.
     pub(super) fn publish_unlinked_peers(&mut self, changed: &BTreeSet<PeerName>) {
         let mut has_changed = false;
         for &name in changed {

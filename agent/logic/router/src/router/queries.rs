@@ -1,7 +1,7 @@
 //! Passes queries between agents, and limits what other agents can ask of this one.
 //!
-//! A *query* is a request in JSON that travels through the mesh, for example for `weave check`. [`weave_proto::peer::query`]
-//! describes the messages. The agent does the work behind a query:
+//! A *query* is a request in JSON that travels through the mesh, for example for `weave check`.
+//! [`weave_proto::peer::query`] describes the messages. The agent does the work behind a query:
 //!
 //! ```text
 //!   asking agent                         answering agent
@@ -9,11 +9,11 @@
 //!   Output::QueryAnswered <── Part … ──  Router::answer
 //! ```
 //!
-//! * **The asking agent repeats its last message** until the next one arrives. So lost messages do no harm, and the other agent
-//!   knows that the answer is still wanted.
-//! * **The answering agent has few slots for queries,** [`MAX_PER_PEER`] per peer and [`MAX_IN_ALL`] in all. A query keeps its
-//!   slot for at least [`MIN_SLOT_TIME`], and longer if its answer is long. So the slots also limit queries and bytes per second.
-//!   While no slot is free, the other agents ask again.
+//! * **The asking agent repeats its last message** until the next one arrives. So lost messages do no harm,
+//!   and the other agent knows that the answer is still wanted.
+//! * **The answering agent has few slots for queries,** [`MAX_PER_PEER`] per peer and [`MAX_IN_ALL`] in all.
+//!   A query keeps its slot for at least [`MIN_SLOT_TIME`], and longer if its answer is long. So the slots
+//!   also limit queries and bytes per second. While no slot is free, the other agents ask again.
 //! * **It sends the parts of an answer in order,** and each part at most [`MAX_SENDS`] times.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -43,15 +43,15 @@ const MAX_IN_ALL: usize = 64;
 /// The minimum time for which a query keeps its slot.
 const MIN_SLOT_TIME: Duration = Duration::from_secs(1);
 
-/// The additional time for which a query keeps its slot, per part that was sent. So a peer with [`MAX_PER_PEER`] queries gets
-/// 2 MiB per second.
+/// The additional time for which a query keeps its slot, per part that was sent. So a peer with
+/// [`MAX_PER_PEER`] queries gets 2 MiB per second.
 const SLOT_TIME_PER_PART: Duration = Duration::from_millis(250);
 
 /// How often one part of an answer is sent. The asking agent requests it again if it was lost.
 const MAX_SENDS: u32 = 5;
 
-/// The longest time for which an agent works on a query and keeps the answer. The longest check takes less: a query has room
-/// for 3,000 peers, of which 20 are tested per second.
+/// The longest time for which an agent works on a query and keeps the answer. The longest check takes less: a
+/// query has room for 3,000 peers, of which 20 are tested per second.
 const MAX_LIFETIME: Duration = Duration::from_secs(180);
 
 /// A query to another peer, or to this one.
@@ -130,8 +130,8 @@ struct OutgoingAnswer {
 }
 
 impl OutgoingAnswer {
-    /// Returns the part at byte `at`, and counts it as sent. `None` if it was sent too often, or is neither the part that was
-    /// requested last nor the one after that.
+    /// Returns the part at byte `at`, and counts it as sent. `None` if it was sent too often, or is neither
+    /// the part that was requested last nor the one after that.
     fn send_part(&mut self, at: usize) -> Option<Vec<u8>> {
         if at == self.position + MAX_PART && at < self.answer.len() {
             (self.position, self.sends) = (at, 0);

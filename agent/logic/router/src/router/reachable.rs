@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_ipam::ReachablePeer;
 use weave_proto::PeerName;
 
-/// Events only mark a peer as outdated. It is updated once for many events, because the allocator then looks at all peers.
+/// Events only mark a peer as outdated. It is updated once for many events, because the allocator then looks
+/// at all peers.
 pub(super) struct ReachablePeers {
     peers: BTreeMap<PeerName, ReachablePeer>,
     outdated: BTreeSet<PeerName>,

@@ -21,11 +21,17 @@ struct ReasonCounter {
 }
 
 impl RejectionCounters {
-    /// Counts a message. At a limit, a new reason replaces the one that has not occurred for the longest time.
+    /// Counts a message. At a limit, a new reason replaces the one that has not occurred for the longest
+    /// time.
     pub(super) fn count(&mut self, from: PeerName, reason: String) {
-        let known = self.0.iter().position(|it| it.reason == reason).map(|index| self.0.remove(index));
-        let counter = known.unwrap_or(ReasonCounter { reason, added_by: from, count: 0 });
-        self.0.push(ReasonCounter { count: counter.count + 1, ..counter });
+        let mut counter = match self.0.iter().position(|counter| counter.reason == reason) {
+            Some(index) => self.0.remove(index),
+            None => ReasonCounter { reason, added_by: from, count: 0 },
+        };
+        counter.count += 1;
+        self.0.push(counter);
+
+        // The positions of the reasons that this peer has added, the latest first.
         let mut of_peer = (0..self.0.len()).rev().filter(|&index| self.0[index].added_by == from);
         if let Some(oldest) = of_peer.nth(MAX_REASONS_PER_PEER) {
             self.0.remove(oldest);
@@ -35,7 +41,7 @@ impl RejectionCounters {
     }
 
     pub(super) fn by_reason(&self) -> BTreeMap<String, u64> {
-        self.0.iter().map(|it| (it.reason.clone(), it.count)).collect()
+        self.0.iter().map(|counter| (counter.reason.clone(), counter.count)).collect()
     }
 }
 

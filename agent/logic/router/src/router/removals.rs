@@ -23,7 +23,8 @@ impl Removals {
         self.digest = None;
     }
 
-    /// Returns the `removed` peers that are not forgotten yet. Lists them only if the allocator's `digest` or peers have changed.
+    /// Returns the `removed` peers that are not forgotten yet. Lists them only if the allocator's `digest` or
+    /// peers have changed.
     pub(super) fn take_new(
         &mut self,
         digest: u64,

@@ -18,13 +18,17 @@ impl Router {
         self
     }
 
-    /// Returns the reachable peers that allow unencrypted packets. `None` unless other peers require encryption.
+    /// Returns the reachable peers that allow unencrypted packets. `None` unless other peers require
+    /// encryption.
     pub fn plaintext_peers(&self) -> Option<PlaintextPeers> {
-        let encrypts = |peer: &&Advertisement| peer.features.has(Features::ENCRYPT);
-        self.reachable_peers().find(encrypts)?;
+        if !self.reachable_peers().any(|peer| peer.features.has(Features::ENCRYPT)) {
+            return None;
+        }
+
         // All methods except `fastdp` encrypt.
-        let plaintext =
-            self.reachable_peers().filter(|it| !encrypts(it) && it.features.has(Features::FASTDP));
+        let plaintext = self
+            .reachable_peers()
+            .filter(|peer| !peer.features.has(Features::ENCRYPT) && peer.features.has(Features::FASTDP));
         PlaintextPeers::new(plaintext.map(|peer| &peer.nickname).collect())
     }
 
@@ -36,41 +40,51 @@ impl Router {
     /// Returns the reachable peers that show another value of a setting, each with that value.
     pub fn peers_with_other(&self, setting: AdvertisedSetting) -> Vec<(Nickname, String)> {
         let Some(own) = self.own_setting(setting) else { return Vec::new() };
-        let values = self.reachable_peers().filter_map(|peer| Some((peer, self.setting_of(peer, setting)?)));
-        values
-            .filter(|(_, value)| *value != own)
-            .map(|(peer, value)| (peer.nickname.clone(), value))
-            .collect()
+        let mut others = Vec::new();
+        for peer in self.reachable_peers() {
+            if let Some(value) = self.setting_of(peer, setting)
+                && value != own
+            {
+                others.push((peer.nickname.clone(), value));
+            }
+        }
+        others
     }
 
     /// Describes a peer's value. `None` if it is not known, or cannot be compared with that of this peer.
     fn setting_of(&self, peer: &Advertisement, setting: AdvertisedSetting) -> Option<String> {
         match setting {
-            AdvertisedSetting::Multicast => {
-                self.directories.names.own()?;
-                let names = self.directories.names.listings().get(&peer.name);
-                let is_on = names.is_some_and(|it| it.listing.entries.groups.is_some());
-                Some(if is_on { "it on" } else { "it off" }.to_owned())
-            }
+            AdvertisedSetting::Multicast => self.describe_multicast(peer),
             AdvertisedSetting::DnsDomain if peer.features.has(Features::DEFAULT_DOMAIN) => {
                 Some(DEFAULT_DOMAIN.to_owned())
             }
             AdvertisedSetting::DnsDomain => self.listed_settings(peer)?.dns_domain.clone(),
             AdvertisedSetting::Ipv6Range => self.describe_ipv6_range(peer),
-            AdvertisedSetting::Policies => {
-                let labels = self.directories.labels.listings().get(&peer.name);
-                let hash = labels.and_then(|it| it.listing.entries.policies);
-                // The Nodes of a cluster have its policies, and cannot have the folder of an outside machine.
-                let is_outside = self.topology.own_advertisement().features.has(Features::OUTSIDE);
-                let is_comparable = peer.features.has(Features::OUTSIDE) == is_outside;
-                if !is_comparable {
-                    return None;
-                }
-                match hash {
-                    Some(hash) => Some(format!("version {hash:x}")),
-                    None => Some("none".to_owned()),
-                }
-            }
+            AdvertisedSetting::Policies => self.describe_policies(peer),
+        }
+    }
+
+    /// Describes whether a peer forwards multicast. `None` until this peer has listed its own groups.
+    fn describe_multicast(&self, peer: &Advertisement) -> Option<String> {
+        self.directories.names.own()?;
+        let listed = self.directories.names.listings().get(&peer.name);
+        let is_on = listed.is_some_and(|listed| listed.listing.entries.groups.is_some());
+        let text = if is_on { "it on" } else { "it off" };
+        Some(text.to_owned())
+    }
+
+    /// Describes the version of a peer's policies. `None` if only one of the two peers is outside a cluster.
+    fn describe_policies(&self, peer: &Advertisement) -> Option<String> {
+        // The Nodes of a cluster have its policies, and cannot have the directory of an outside machine.
+        let is_outside = self.topology.own_advertisement().features.has(Features::OUTSIDE);
+        if peer.features.has(Features::OUTSIDE) != is_outside {
+            return None;
+        }
+
+        let listed = self.directories.labels.listings().get(&peer.name);
+        match listed.and_then(|listed| listed.listing.entries.policies) {
+            Some(hash) => Some(format!("version {hash:x}")),
+            None => Some("none".to_owned()),
         }
     }
 
@@ -81,7 +95,7 @@ impl Router {
     }
 
     /// Returns this peer, and those to which links lead.
-    fn reachable_peers(&self) -> impl Iterator<Item = &Advertisement> {
+    pub(super) fn reachable_peers(&self) -> impl Iterator<Item = &Advertisement> {
         self.topology.peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement)
     }
 }

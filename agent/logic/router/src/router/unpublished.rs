@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 
-/// In a large mesh, changes of other peers make one snapshot per interval, after a burst of [`SNAPSHOT_BURST`]. A snapshot costs
-/// a write to the disk, and time for each peer. Without a limit, each message would cause one while many peers join.
+/// In a large mesh, changes of other peers make one snapshot per interval, after a burst of
+/// [`SNAPSHOT_BURST`]. A snapshot costs a write to the disk, and time for each peer. Without a limit, each
+/// message would cause one while many peers join.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 const SNAPSHOT_BURST: u32 = 3;
 
@@ -29,8 +30,9 @@ pub(super) struct Unpublished {
     is_urgent: bool,
     last_event: Option<Instant>,
     last_publication: Instant,
-    /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by [`SNAPSHOT_INTERVAL`]. The next
-    /// snapshot must wait while it is more than [`SNAPSHOT_BURST`] intervals ahead.
+    /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by
+    /// [`SNAPSHOT_INTERVAL`]. The next snapshot must wait while it is more than [`SNAPSHOT_BURST`] intervals
+    /// ahead.
     burst_until: Option<Instant>,
 }
 
@@ -49,7 +51,8 @@ impl Unpublished {
         self.changes.ranges = true;
     }
 
-    /// Notes that this peer's ranges have changed, or that a peer is no longer admitted. Then no change waits.
+    /// Notes that this peer's ranges have changed, or that a peer is no longer admitted. Then no change
+    /// waits.
     pub(super) const fn note_urgent(&mut self) {
         self.is_urgent = true;
     }

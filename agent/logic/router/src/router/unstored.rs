@@ -1,7 +1,8 @@
 //! Holds back changes of the store until an output depends on them.
 //!
-//! While a large mesh starts, nearly each message has news of other peers: an address, or a donation. A peer that loses these in
-//! a crash receives them again. So it passes them on at once, and stores many in one transaction.
+//! While a large mesh starts, nearly each message has news of other peers: an address, or a donation. A peer
+//! that loses these in a crash receives them again. So it passes them on at once, and stores many in one
+//! transaction.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -67,19 +68,20 @@ impl Unstored {
     }
 }
 
-/// Returns whether all changes up to this output must be stored. That is the case if the output commits this peer to something
-/// that no other peer could tell it again after a crash.
+/// Returns whether all changes up to this output must be stored. That is the case if the output commits this
+/// peer to something that no other peer could tell it again after a crash.
 fn depends_on_store(output: &Output, me: PeerName) -> bool {
     match output {
         Output::Persist(ops) => {
             !ops.iter().all(|op| op.is_ipam_state() || matches!(op, StoreOp::Peers(_) | StoreOp::Path(_)))
         }
         Output::Send { message: Message::Donations(donations), .. } => {
-            donations.iter().any(|it| it.giver == me)
+            donations.iter().any(|donation| donation.giver == me)
         }
         Output::Send { message: Message::Directed(message), .. } => message.src == me,
-        // The allocator's whole state contains this peer's votes. A leaving peer also takes it as proof that its donations are
-        // stored here. `Publish` creates routes, which the next start deletes unless the store has them.
+        // The allocator's whole state contains this peer's votes. A leaving peer also takes it as proof that
+        // its donations are stored here. `Publish` creates routes, which the next start deletes unless the
+        // store has them.
         Output::Send { message: Message::Ipam(_), .. }
         | Output::Publish(_)
         | Output::Reply { .. }

@@ -1,0 +1,47 @@
+//! Derives from the configuration which features this peer advertises, and whether it begins with TCP.
+
+use std::collections::BTreeSet;
+
+use weave_paths::{Method, Path};
+use weave_proto::peer::Features;
+
+use crate::Config;
+
+/// Returns whether the last run seems to have dialled TCP, which carries only the method `quic`.
+pub(super) fn has_needed_tcp(config: &Config) -> bool {
+    let by_quic = config.paths.iter().filter(|saved| saved.path == Some(Path::direct(Method::Quic)));
+    let peers: BTreeSet<_> = by_quic.map(|saved| saved.peer).collect();
+    // A hub has such paths, too, but to peers that use TCP themselves.
+    config
+        .topology
+        .known
+        .iter()
+        .any(|peer| peers.contains(&peer.name) && !peer.features.has(Features::USES_TCP))
+}
+
+/// Returns the features of the data plane, and those that follow from the configuration.
+pub(super) fn advertised(config: &Config) -> Features {
+    let mut features = config.topology.features.with(Features::REQUIRED);
+    if config.members.is_enabled {
+        features = features.with(Features::MEMBERS);
+    }
+    if config.encryption.required {
+        features = features.with(Features::ENCRYPT);
+    }
+    // A sparse peer has only a few links in a large mesh.
+    if works_without_link(config) && config.topology.discovery && config.topology.conn_limit.is_some() {
+        features = features.with(Features::SPARSE);
+    }
+    features
+}
+
+/// Returns whether this node can exchange packets with a peer with which it has no link.
+fn works_without_link(config: &Config) -> bool {
+    let features = config.topology.features;
+    if config.encryption.required {
+        // With trusted subnets, two peers must agree whether to encrypt. Only a link carries that message.
+        features.has(Features::SLEEVE) && config.encryption.trusted.is_empty()
+    } else {
+        features.has(Features::FASTDP)
+    }
+}

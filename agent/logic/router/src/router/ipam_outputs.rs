@@ -1,0 +1,73 @@
+//! Passes each output of the allocator to another module, or to the router's queue.
+
+use std::time::Instant;
+
+use weave_ipam::Answer;
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::peer::{IpamUnicast, Message};
+
+use super::{EXPOSE_REQUEST, Router};
+use crate::{Notice, Output, StoreOp};
+
+impl Router {
+    pub(super) fn on_ipam(&mut self, output: weave_ipam::Output, now: Instant) {
+        use weave_ipam::Output as Event;
+        match output {
+            Event::Persist(ops) => {
+                self.outputs.push_back(Output::Persist(ops.into_iter().map(StoreOp::Ipam).collect()));
+            }
+            Event::Gossip { received_from, .. } => self.ipam_gossip.mark_changed(received_from),
+            Event::GossipTo { peer, .. } => self.ipam_gossip.mark_behind(peer),
+            Event::Directed { to, body } => {
+                // Without a route the message is lost, and the allocator asks another peer later.
+                let message = IpamUnicast { src: self.me, dst: to, hops_left: IpamUnicast::MAX_HOPS, body };
+                let _ = self.topology.send_unicast(message, Message::Directed);
+            }
+            Event::Reply { request: EXPOSE_REQUEST, result } => {
+                match result {
+                    Ok(Answer::Allocated { allocation, .. }) => {
+                        self.own_addresses.on_assigned(allocation.address)
+                    }
+                    Ok(_) | Err(_) => self.own_addresses.on_refused(now),
+                }
+                self.unpublished.note_other();
+            }
+            Event::Reply { request, result } => {
+                self.address_requests.remove(&request);
+                if result.as_ref().is_ok_and(changes_node_addresses) {
+                    self.unpublished.note_other();
+                }
+                self.outputs.push_back(Output::Reply { request, result });
+            }
+            Event::RangesChanged => {
+                self.unpublished.note_ranges();
+                // Labels count only for the addresses of the peer that lists them.
+                if !self.directories.labels.listings().is_empty() {
+                    self.outputs.push_back(Output::LabelsChanged);
+                }
+            }
+            Event::Lost(allocations) => {
+                if allocations.iter().any(|lost| lost.key == AttachmentKey::expose()) {
+                    self.own_addresses.on_lost(now);
+                }
+                self.outputs.push_back(Output::Lost(allocations));
+            }
+            Event::FreeHint(free) => self.own_addresses.set_free(free),
+            Event::Notify(notice) => {
+                if matches!(notice, weave_ipam::Notice::OwnRanges(_)) {
+                    self.unpublished.note_urgent();
+                }
+                self.outputs.push_back(Output::Notify(Notice::Ipam(notice)));
+            }
+        }
+    }
+}
+
+/// Returns whether an answer adds or removes an address of the node itself.
+fn changes_node_addresses(answer: &Answer) -> bool {
+    match answer {
+        Answer::Allocated { allocation, .. } => allocation.key.is_reserved(),
+        Answer::Freed(allocations) => allocations.iter().any(|allocation| allocation.key.is_reserved()),
+        Answer::Found(_) | Answer::Removed { .. } => false,
+    }
+}

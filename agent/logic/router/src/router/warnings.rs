@@ -1,0 +1,98 @@
+//! Collects the router's warnings for `weave status`.
+
+use std::collections::BTreeSet;
+
+use weave_proto::PeerName;
+use weave_proto::peer::Features;
+use weave_proto::text::abridged;
+
+use super::Router;
+use super::keys::MAX_NAMED;
+
+impl Router {
+    /// Returns what is wrong with the list of founders, with the ring, and with the keys of other agents.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.rival_warnings();
+        warnings.extend(self.release_warning());
+        warnings.extend(self.lockout_warning());
+        warnings.extend(self.revoked_owners_warning());
+        warnings.extend(self.unlisted_owners_warning());
+        warnings.extend(self.seed_warnings());
+        if let Some(conflict) = self.ipam.conflict() {
+            warnings.push(format!(
+                "{conflict}: if `weave rmpeer` has removed peers that were only cut off, stop all their agents and start them \
+                 again, and they join as new peers; otherwise see docs/tasks/recover.md, because a new node has taken the range alone or a \
+                 member is malicious (SECURITY.md)"
+            ));
+        }
+        warnings
+    }
+
+    /// Warns if the list of founders lacks this peer, or names an owner that has never appeared.
+    fn seed_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.seeds.is_empty() {
+            return warnings;
+        }
+
+        if !self.seeds.contains(&self.me) {
+            warnings.push(format!(
+                "the list --ipalloc-init seed=… does not contain this peer, {}, so it only has the addresses that others \
+                 give it: if it belongs there, run `weave reset` on every peer and start all with the complete list; if \
+                 not, start it with --ipalloc-init observer",
+                self.me
+            ));
+        }
+
+        let ranges = self.ipam.ranges();
+        for peer in &self.seeds {
+            if !ranges.contains_key(peer) || self.nickname(*peer).is_some() {
+                continue;
+            }
+            warnings.push(format!(
+                "the list --ipalloc-init seed=… contains {peer}, which owns a share of the range, but this peer has never \
+                 seen it: start it, or if the name is wrong, run `weave rmpeer {peer}` to take over its share"
+            ));
+        }
+        warnings
+    }
+
+    fn revoked_owners_warning(&self) -> Option<String> {
+        let revoked = self.describe_peers(&self.ipam.revoked_owners())?;
+        let awaited = self.describe_peers(&self.ipam.awaited_for_freeing())?;
+        Some(format!(
+            "the addresses of the revoked {revoked} are not freed yet, because this node cannot reach {awaited}: reconnect \
+             these nodes, or run `weave revoke` on the admin node for those that are gone for good"
+        ))
+    }
+
+    fn unlisted_owners_warning(&self) -> Option<String> {
+        let owners = self.describe_peers(&self.ipam.unlisted_owners())?;
+        Some(format!(
+            "the member list lacks these owners of addresses: {owners}; if they are not your nodes or are gone for good, run \
+             `weave revoke` with their names on the admin node, which frees the addresses"
+        ))
+    }
+
+    /// Warns of agents that this one refuses as too old. They can stay in the mesh through a neighbour of
+    /// 0.2.0.
+    fn release_warning(&self) -> Option<String> {
+        let old = self.reachable_peers().find(|peer| !peer.features.has(Features::REQUIRED))?;
+        Some(format!(
+            "{} runs weave 0.1.0, which does not work in one mesh with this version: update all such nodes to 0.2.0",
+            old.nickname
+        ))
+    }
+
+    /// Returns the first names with their host names. `None` if there are no names.
+    pub(super) fn describe_peers(&self, names: &BTreeSet<PeerName>) -> Option<String> {
+        if names.is_empty() {
+            return None;
+        }
+        let described = names.iter().map(|&name| match self.nickname(name) {
+            Some(nickname) => format!("{name}({nickname})"),
+            None => name.to_string(),
+        });
+        Some(abridged(described, MAX_NAMED))
+    }
+}
