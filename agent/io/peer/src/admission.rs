@@ -1,15 +1,16 @@
 //! Limits the handshakes of unknown hosts.
 //!
-//! A handshake costs the listener about a millisecond and some memory before it knows whether the other side has the
-//! cluster secret. Three limits protect the mesh from hosts without it:
+//! A handshake costs the listener about a millisecond and some memory before it knows whether the other side
+//! has the cluster secret. Three limits protect the mesh from hosts without it:
 //!
 //! 1. **Each source has a budget** ([`SOURCE_LIMIT`]), so that one host cannot use up the CPU. A source
-//!    is an IPv4 address or an IPv6 /64, because a host can use every address of its /64. Attempts over budget are
-//!    dropped without an answer. QUIC repeats a peer's attempt within a second, and the topology dials again later.
-//! 2. **Under load, a source must prove its address.** This applies if its budget is used up or [`RETRY_ABOVE`]
-//!    handshakes are in progress. The source must then return a token that was sent to its address (QUIC's Retry, which
-//!    needs no state). Proven addresses have separate budgets. So a host that forges a peer's address cannot use up
-//!    that peer's budget.
+//!    is an IPv4 address or an IPv6 /64, because a host can use every address of its /64. Attempts over
+//!    budget are dropped without an answer. QUIC repeats a peer's attempt within a second, and the topology
+//!    dials again later.
+//! 2. **Under load, a source must prove its address.** This applies if its budget is used up or
+//!    [`RETRY_ABOVE`] handshakes are in progress. The source must then return a token that was sent to its
+//!    address (QUIC's Retry, which needs no state). Proven addresses have separate budgets. So a host that
+//!    forges a peer's address cannot use up that peer's budget.
 //! 3. **The number of handshakes is limited.** At [`MAX_HANDSHAKES`], new attempts are dropped.
 //!
 //! Links are not counted, and none of these limits closes one.
@@ -20,11 +21,12 @@ use std::time::Instant;
 
 use weave_proto::{RateLimit, TokenBucket};
 
-/// Limits the attempts of one source. The rate costs less than 2 % of a processor core, and a peer that cannot connect soon
-/// dials only every 30 s. The burst lets a rack behind one NAT address connect without delay after a power cut.
+/// Limits the attempts of one source. The rate costs less than 2 % of a processor core, and a peer that
+/// cannot connect soon dials only every 30 s. The burst lets a rack behind one NAT address connect without
+/// delay after a power cut.
 const SOURCE_LIMIT: RateLimit = RateLimit { per_second: 16, burst: 64 };
-/// With this many handshakes in progress, sources must prove their address. Only a large mesh that restarts after a power cut
-/// starts so many within some milliseconds. A Retry then costs its peers one round trip.
+/// With this many handshakes in progress, sources must prove their address. Only a large mesh that restarts
+/// after a power cut starts so many within some milliseconds. A Retry then costs its peers one round trip.
 pub(super) const RETRY_ABOVE: usize = 48;
 /// Maximum number of handshakes in progress. Each uses up to 50 KiB.
 pub(super) const MAX_HANDSHAKES: usize = 256;
@@ -42,34 +44,46 @@ pub(super) enum Verdict {
     Ignore,
 }
 
+/// Whether a source has proven that it receives packets at its address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SourceAddress {
+    Unvalidated,
+    Validated,
+}
+
 /// The budgets of all sources.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    /// The key is the source's network, and whether its address is proven.
-    sources: BTreeMap<(IpAddr, bool), TokenBucket>,
+    /// By the source's [`network`].
+    sources: BTreeMap<(IpAddr, SourceAddress), TokenBucket>,
 }
 
 impl Admission {
-    /// Decides about an attempt from `source` while `handshakes` others are in progress, and charges an admitted one to the
-    /// source's budget. `validated` is true if the source has proven its address.
+    /// Decides about an attempt from `source` while `handshakes` others are in progress, and charges an
+    /// admitted one to the source's budget.
     pub(super) fn handle_attempt(
         &mut self,
         source: IpAddr,
-        validated: bool,
+        address: SourceAddress,
         handshakes: usize,
         now: Instant,
     ) -> Verdict {
         if handshakes >= MAX_HANDSHAKES {
             return Verdict::Ignore;
         }
-        if handshakes >= RETRY_ABOVE && !validated {
+        if handshakes >= RETRY_ABOVE && address == SourceAddress::Unvalidated {
             return Verdict::Retry;
         }
-        let key = (network(source), validated);
+
+        let key = (network(source), address);
         let mut budget = self.sources.get(&key).copied().unwrap_or_else(|| TokenBucket::new(SOURCE_LIMIT));
         if budget.take(1, now).is_err() {
-            return if validated { Verdict::Ignore } else { Verdict::Retry };
+            return match address {
+                SourceAddress::Validated => Verdict::Ignore,
+                SourceAddress::Unvalidated => Verdict::Retry,
+            };
         }
+
         if self.sources.len() >= MAX_SOURCES && !self.sources.contains_key(&key) {
             // A source with a full budget needs no entry.
             self.sources.retain(|_, budget| !budget.is_full(now));

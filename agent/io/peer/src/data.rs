@@ -1,12 +1,13 @@
 //! QUIC connections for pods' packets.
 //!
-//! The method `quic` uses such a *data connection*. It exists in addition to a link, between the same two UDP sockets and with
-//! the same certificates. If the link uses TCP, it has a second TCP connection instead. This module makes it and hands it to the data plane, which sends datagrams on it. docs/adr/0007
-//! explains why the packets do not use the link itself.
+//! The method `quic` uses such a *data connection*. It exists in addition to a link, between the same two UDP
+//! sockets and with the same certificates. If the link uses TCP, it has a second TCP connection instead. This
+//! module makes it and hands it to the data plane, which sends datagrams on it. docs/adr/0007 explains why
+//! the packets do not use the link itself.
 //!
-//! The dialer starts the connection id of its first packet with [`CID_PREFIX`]. So the listener can choose the settings
-//! before the TLS handshake. ALPN then confirms the kind of connection: the handshake fails if the prefix has suggested the
-//! other kind.
+//! The dialer starts the connection id of its first packet with [`CID_PREFIX`]. So the listener can choose
+//! the settings before the TLS handshake. ALPN then confirms the kind of connection: the handshake fails if
+//! the prefix has suggested the other kind.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,15 +17,15 @@ use tokio::sync::mpsc;
 use weave_os::random::random_bytes;
 use weave_proto::{PeerKey, PeerName};
 use weave_state_files::identity;
-use weave_topology::Reason;
+use weave_topology::{Direction, Reason};
 
 use super::endpoint::{self, Protocol};
 use super::reason::{Stage, explain, for_protocol};
 use super::tls::{self, Trust};
 use super::watchdog::handshake;
 
-/// The first bytes of the initial destination connection id. A link's random id begins like this once in 2^64 dials. TLS
-/// then refuses the connection, and the topology dials again.
+/// The first bytes of the initial destination connection id. A link's random id begins like this once in 2^64
+/// dials. TLS then refuses the connection, and the topology dials again.
 const CID_PREFIX: [u8; 8] = *b"pod data";
 
 /// Number of random bytes after the prefix. RFC 9000, section 7.2, requires at least eight.
@@ -44,7 +45,8 @@ pub struct DataConfig {
 /// The result of an attempt to connect.
 #[derive(Debug)]
 pub enum DataConnectionEvent {
-    /// The connection is up. It closes when all its clones are dropped. Run a [`Watchdog`](crate::Watchdog) for it.
+    /// The connection is up. It closes when all its clones are dropped. Run a [`Watchdog`](crate::Watchdog)
+    /// for it.
     Up {
         /// The peer at the other end.
         peer: PeerName,
@@ -82,6 +84,7 @@ impl DataAttempt {
         let mut config = endpoint::server_config(Arc::clone(&self.trust.data_server));
         config.transport_config(self.transport_config());
         let addr = endpoint::canonical(incoming.remote_address());
+
         let connection = match incoming.accept_with(Arc::new(config)) {
             Ok(connecting) => handshake(connecting, self.protocol).await,
             Err(error) => Err(error),
@@ -89,7 +92,7 @@ impl DataAttempt {
         match connection {
             Ok(connection) => {
                 if let Some((_, key)) = tls::peer_certificate(&connection) {
-                    self.report_up(key, false, connection);
+                    self.report_up(key, Direction::Inbound, connection);
                 }
             }
             Err(error) => tracing::debug!(%addr, %error, "inbound data connection failed"),
@@ -100,7 +103,7 @@ impl DataAttempt {
     pub(super) async fn dial(&self, endpoint: &quinn::Endpoint, addr: SocketAddr, key: PeerKey) {
         match self.connect(endpoint, addr).await {
             Ok(connection) if tls::peer_certificate(&connection).is_some_and(|(_, found)| found == key) => {
-                self.report_up(key, true, connection);
+                self.report_up(key, Direction::Outbound, connection);
             }
             Ok(connection) => {
                 connection.close(VarInt::from_u32(0), b"another peer was expected at this address");
@@ -125,8 +128,9 @@ impl DataAttempt {
         Arc::new(config)
     }
 
-    fn report_up(&self, key: PeerKey, dialled: bool, connection: Connection) {
+    fn report_up(&self, key: PeerKey, direction: Direction, connection: Connection) {
         let peer = identity::name_of(&key);
+        let dialled = direction == Direction::Outbound;
         let protocol = self.protocol;
         self.report(DataConnectionEvent::Up { peer, dialled, protocol, connection });
     }

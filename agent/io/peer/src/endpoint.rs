@@ -1,7 +1,7 @@
 //! The QUIC endpoint: one UDP socket to dial and to listen, and the settings of all connections.
 //!
-//! Because the socket is shared, a peer dials from the port that it listens on. So the source address that a listener
-//! sees is one that other peers can dial.
+//! Because the socket is shared, a peer dials from the port that it listens on. So the source address that a
+//! listener sees is one that other peers can dial.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,22 +17,23 @@ use super::admission::MAX_HANDSHAKES;
 use super::tls::{SERVER_NAME, Trust};
 use super::udp_socket::QuicSocket;
 
-/// QUIC's own idle timeout. The module `watchdog` closes a dead connection sooner. The shorter value of the two ends applies, which
-/// is 2 s with an agent of 0.2.0.
+/// QUIC's own idle timeout. The module `watchdog` closes a dead connection sooner. The shorter value of the
+/// two ends applies, which is 2 s with an agent of 0.2.0.
 const IDLE_TIMEOUT_MILLIS: u32 = 60_000;
 
-/// Maximum number of unacknowledged bytes per link and direction. The ring of a thousand peers has 2 MB and takes eight
-/// round trips. 200 links whose peers do not read use at most 100 MB.
+/// Maximum number of unacknowledged bytes per link and direction. The ring of a thousand peers has 2 MB and
+/// takes eight round trips. 200 links whose peers do not read use at most 100 MB.
 pub(super) const WINDOW: u32 = 256 * 1024;
 
-/// Maximum number of bytes that are stored for an attempt until it is accepted. A client first sends two packets.
+/// Maximum number of bytes that are stored for an attempt until it is accepted. A client first sends two
+/// packets.
 const INCOMING_BUFFER: u64 = 16 * 1024;
 /// Maximum number of bytes that are stored for all attempts together.
 const INCOMING_BUFFER_TOTAL: u64 = 1024 * 1024;
 
-/// Size of the socket's receive buffer, as the kernel counts it. It must hold the packets of pods that arrive while the
-/// agent gets no processor for some milliseconds. The system's default of 208 KiB is soon full, and then gossip is lost,
-/// too.
+/// Size of the socket's receive buffer, as the kernel counts it. It must hold the packets of pods that arrive
+/// while the agent gets no processor for some milliseconds. The system's default of 208 KiB is soon full, and
+/// then gossip is lost, too.
 const SOCKET_BUFFER: usize = 16 << 20;
 
 /// Maximum number of bytes of unread datagrams on a link. They are the probes of the module `watchdog`.
@@ -57,13 +58,14 @@ pub(super) fn open(
     identity: &Identity,
     max_udp_payload: Option<u16>,
 ) -> std::io::Result<quinn::Endpoint> {
-    // After a crash, a peer receives packets of connections that it does not know. Because it has the same reset key as
-    // before, it can answer with a stateless reset that the other side accepts. The other side then dials again at once
-    // and does not wait for the timeout.
+    // After a crash, a peer receives packets of connections that it does not know. Because it has the same
+    // reset key as before, it can answer with a stateless reset that the other side accepts. The other side
+    // then dials again at once and does not wait for the timeout.
     let reset_key = hmac::Key::new(hmac::HMAC_SHA256, &identity.derived("quic stateless reset"));
     let mut config = quinn::EndpointConfig::new(Arc::new(reset_key));
     config.cid_generator(|| Box::new(RandomIds));
-    // Peers must not clear QUIC's fixed bit (RFC 9287). By this bit, the kernel tells their packets from records on the same port.
+    // Peers must not clear QUIC's fixed bit (RFC 9287). By this bit, the kernel tells their packets from
+    // records on the same port.
     config.grease_quic_bit(false);
     if let Some(max) = max_udp_payload {
         config.max_udp_payload_size(max).map_err(std::io::Error::other)?;
@@ -81,8 +83,8 @@ pub(super) fn server_config(tls: Arc<QuicServerConfig>) -> quinn::ServerConfig {
     config
         .transport_config(Arc::new(link_transport_config()))
         .validation_token_config(tokens)
-        // The topology publishes a link's address, so it must not change. A link whose address changes fails, and is
-        // dialled again.
+        // The topology publishes a link's address, so it must not change. A link whose address changes fails,
+        // and is dialled again.
         .migration(false)
         .max_incoming(MAX_HANDSHAKES)
         .incoming_buffer_size(INCOMING_BUFFER)
@@ -140,7 +142,8 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Returns the address from which a socket at `listen` sends to `to`. Connecting a UDP socket sends no packet.
+/// Returns the address from which a socket at `listen` sends to `to`. Connecting a UDP socket sends no
+/// packet.
 pub(super) fn source(listen: SocketAddr, to: SocketAddr) -> Option<SocketAddr> {
     let socket = std::net::UdpSocket::bind((listen.ip(), 0)).ok()?;
     socket.connect(dialable(listen, to).ok()?).ok()?;
@@ -152,7 +155,8 @@ pub(super) fn socket(listen: SocketAddr) -> std::io::Result<std::net::UdpSocket>
     use rustix::net::{SocketType, sockopt};
 
     let fd = weave_os::listen::open(listen, SocketType::DGRAM)?;
-    // The packet threads bind this port, too. The option is set after binding, so that a second agent still finds the port in use.
+    // The packet threads bind this port, too. The option is set after binding, so that a second agent still
+    // finds the port in use.
     sockopt::set_socket_reuseport(&fd, true)?;
     // Only CAP_NET_ADMIN allows a size above the system's limit.
     if sockopt::set_socket_recv_buffer_size_force(&fd, SOCKET_BUFFER).is_err() {
@@ -161,8 +165,9 @@ pub(super) fn socket(listen: SocketAddr) -> std::io::Result<std::net::UdpSocket>
     Ok(std::net::UdpSocket::from(fd))
 }
 
-/// Returns the transport settings of links. Each packet is acknowledged at once. A delayed acknowledgement would save
-/// nothing on a link with few packets, and costs an idle agent one more timer wake-up, 25 ms after each probe.
+/// Returns the transport settings of links. Each packet is acknowledged at once. A delayed acknowledgement
+/// would save nothing on a link with few packets, and costs an idle agent one more timer wake-up, 25 ms after
+/// each probe.
 fn link_transport_config() -> TransportConfig {
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
@@ -187,8 +192,9 @@ pub(super) fn transport_config() -> TransportConfig {
     config
 }
 
-/// Generates random connection ids. quinn's own generator marks its ids with a key that changes at each start. After a restart,
-/// quinn would therefore ignore the packets of earlier connections. But [`open`] needs them answered with a stateless reset.
+/// Generates random connection ids. quinn's own generator marks its ids with a key that changes at each
+/// start. After a restart, quinn would therefore ignore the packets of earlier connections. But [`open`]
+/// needs them answered with a stateless reset.
 struct RandomIds;
 
 impl ConnectionIdGenerator for RandomIds {

@@ -7,8 +7,8 @@ use weave_topology::{DialId, LinkId, LinkUp, PortState, Reason};
 
 /// An event of a link, or of an attempt to make one.
 ///
-/// Each dial leads to exactly one `LinkUp` with its id or one `DialFailed`. Each `LinkUp` is followed by exactly one
-/// `LinkDown`, also if this agent closed the link.
+/// Each dial leads to exactly one `LinkUp` with its id or one `DialFailed`. Each `LinkUp` is followed by
+/// exactly one `LinkDown`, also if this agent closed the link.
 #[derive(Debug, Clone)]
 pub enum PeerEvent {
     /// A link was established.

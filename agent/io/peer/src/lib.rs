@@ -1,22 +1,25 @@
 //! Links to other peers: QUIC on one UDP socket, with mutual TLS and one stream of messages per link.
 //!
-//! The topology (the crate `weave_topology`) decides whom to dial, and whether a peer may stay. This crate dials these
-//! addresses, and accepts peers that have the cluster secret. It checks that a peer's name belongs to its key, and converts
-//! between bytes and messages.
+//! The topology (the crate `weave_topology`) decides whom to dial, and whether a peer may stay. This crate
+//! dials these addresses, and accepts peers that have the cluster secret. It checks that a peer's name
+//! belongs to its key, and converts between bytes and messages.
 //!
 //! ```text
 //!   event loop --dial, send, close--> PeerNet --Command--> ConnectionManager --spawns--> link, link, link …
 //!   event loop <------------------------ PeerEvent (bounded queue) -------------------------'
 //! ```
 //!
-//! Two more kinds of connections use the same certificates: [`data`] makes QUIC connections for pods' packets, and
-//! [`mesh_tls`] does TLS with peers that have no link with this one. Where UDP does not pass, [`tcp`] carries QUIC in TCP.
+//! Two more kinds of connections use the same certificates: [`data`] makes QUIC connections for pods'
+//! packets, and [`mesh_tls`] does TLS with peers that have no link with this one. Where UDP does not pass,
+//! [`tcp`] carries QUIC in TCP.
 //!
-//! **Tasks.** `peer connections` accepts and dials. It owns one task `peer link` per connection. `secret file` reads the
-//! secret file periodically, and belongs to the caller of [`PeerNet::watch_secrets`]. All may be cancelled at any
-//! `await`: a dropped QUIC connection closes, and new secrets are applied without an `await` in between.
+//! **Tasks.** `peer connections` accepts and dials. It owns one task `peer link` per connection.
+//! `secret file` reads the secret file periodically, and belongs to the caller of [`PeerNet::watch_secrets`].
+//! All may be cancelled at any `await`: a dropped QUIC connection closes, and new secrets are applied without
+//! an `await` in between.
 
 mod admission;
+mod attempt;
 mod connection_manager;
 mod data;
 mod endpoint;
@@ -28,7 +31,9 @@ mod proxy;
 mod punch;
 mod reason;
 mod secret;
+mod secret_reload;
 pub mod send_queue;
+mod shared;
 pub mod signed_query;
 mod tcp;
 mod tls;
@@ -37,11 +42,11 @@ mod udp_socket;
 mod watchdog;
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use connection_manager::{Command, ConnectionManager, Shared};
+use connection_manager::{Command, ConnectionManager};
 pub use data::{DataConfig, DataConnectionEvent};
 pub use endpoint::Protocol;
 pub use event::PeerEvent;
@@ -50,6 +55,8 @@ pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
 pub use proxy::{ProxyError, ProxyLogins, ProxySettings, ProxyUrlError};
 pub use secret::{SecretError, Secrets, random_secret};
+pub use secret_reload::SECRETS_INTERVAL;
+use shared::Shared;
 use tls::Trust;
 pub use tls::{TrustError, list_fingerprint};
 pub use token::{InvitationKeys, JoinToken, PREFIXES as TOKEN_PREFIXES, TokenError};
@@ -60,18 +67,14 @@ use weave_os::sync::lock;
 use weave_os::task::{self, Task};
 use weave_proto::PeerKey;
 use weave_proto::peer::{Hello, Message, Refusal, RefusalCode};
-use weave_reporting::notes::{Notes, ProblemKind};
+use weave_reporting::notes::Notes;
 use weave_state_files::identity::Identity;
 use weave_topology::{DialId, LinkId, Punch, Target, Watch};
 
-/// Time between two reads of a watched secret file. Comparing the content detects every kind of change, also the
-/// symbolic links that Kubernetes replaces in a folder further up.
-pub const SECRETS_INTERVAL: Duration = Duration::from_secs(2);
-
 /// Time that peers have to acknowledge the closing message.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for the closing packets of QUIC after that. They are sent at once, but connections to peers that do not answer
-/// would stay for up to three seconds.
+/// Time for the closing packets of QUIC after that. They are sent at once, but connections to peers that do
+/// not answer would stay for up to three seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Settings of a [`PeerNet`].
@@ -81,15 +84,6 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// Settings of the connections for pods' packets. `None` if this agent does not support them.
     pub data: Option<DataConfig>,
-}
-
-/// Why the secrets of a changed file cannot be used.
-#[derive(Debug, thiserror::Error)]
-enum ReloadError {
-    #[error(transparent)]
-    File(#[from] SecretError),
-    #[error(transparent)]
-    Trust(#[from] BindError),
 }
 
 /// Why [`PeerNet::bind`] failed.
@@ -120,8 +114,8 @@ pub struct LinkKeys {
 }
 
 impl LinkKeys {
-    /// Returns a secret that only the two ends of a link know. Each context gives another one. Returns `None` if the
-    /// link is gone.
+    /// Returns a secret that only the two ends of a link know. Each context gives another one. Returns `None`
+    /// if the link is gone.
     pub fn export(&self, link: LinkId, context: &[u8]) -> Option<[u8; 32]> {
         lock(&self.shared.links).get(&link)?.export(context)
     }
@@ -140,8 +134,8 @@ impl DataDialer {
         self.socket.set_gso(uses_gso);
     }
 
-    /// Dials the peer with this key at the address of its link. One [`DataConnectionEvent`] reports the result. Does
-    /// nothing if [`Settings::data`] is `None`.
+    /// Dials the peer with this key at the address of its link. One [`DataConnectionEvent`] reports the
+    /// result. Does nothing if [`Settings::data`] is `None`.
     pub fn open(&self, addr: SocketAddr, key: PeerKey) {
         // Fails only during shutdown.
         let _ = self.commands.send(Command::DialData { addr, key });
@@ -166,8 +160,8 @@ struct PeerNetHandle {
 }
 
 impl PeerNet {
-    /// Opens the socket and starts to listen. Each new connection sends the current `hello` with a random nonce. Logs a
-    /// warning for each weak secret. Takes about 50 ms per secret.
+    /// Opens the socket and starts to listen. Each new connection sends the current `hello` with a random
+    /// nonce. Logs a warning for each weak secret. Takes about 50 ms per secret.
     ///
     /// # Errors
     /// Returns an error if the socket cannot be opened or TLS cannot be set up.
@@ -186,6 +180,7 @@ impl PeerNet {
         let max_udp_payload = data.as_ref().map(|data| data.max_udp_payload);
         let endpoint =
             endpoint::open(Arc::clone(&socket), &trust, &identity, max_udp_payload).map_err(socket_error)?;
+
         let shared = Arc::new(Shared {
             links: Mutex::default(),
             tcp_links: Mutex::default(),
@@ -194,6 +189,7 @@ impl PeerNet {
             data,
             listen: endpoint.local_addr().map_err(socket_error)?,
         });
+
         // The topology limits the length of this queue: it has at most one dial per target.
         let (commands, inbox) = mpsc::unbounded_channel();
         let manager = ConnectionManager::new(endpoint.clone(), Arc::clone(&shared), trust.clone(), inbox);
@@ -232,7 +228,8 @@ impl PeerNet {
         self.handle.command(Command::DialTcp { dial, target });
     }
 
-    /// Sends a datagram that opens this node's NAT. If that fails, the dial that follows may fail, and the status shows that.
+    /// Sends a datagram that opens this node's NAT. If that fails, the dial that follows may fail, and the
+    /// status shows that.
     pub fn punch(&self, punch: Punch) {
         if let Err(error) = punch::send(self.handle.shared.listen.ip(), punch) {
             tracing::debug!(to = %punch.to, %error, "cannot send a datagram that opens the NAT");
@@ -244,8 +241,8 @@ impl PeerNet {
         DataDialer { commands: self.handle.commands.clone(), socket: Arc::clone(&self.socket) }
     }
 
-    /// Queues a message for a link and returns at once. A newer message replaces an older one that has not been sent
-    /// yet (see [`send_queue`]). Does nothing if the link is gone.
+    /// Queues a message for a link and returns at once. A newer message replaces an older one that has not
+    /// been sent yet (see [`send_queue`]). Does nothing if the link is gone.
     pub fn send(&self, link: LinkId, message: Message) {
         if let Some(link) = lock(&self.handle.shared.links).get(&link) {
             link.send(message);
@@ -271,8 +268,8 @@ impl PeerNet {
         }
     }
 
-    /// Replaces the secrets. Closes links to peers whose certificate none of the new ones has signed. Such a peer can
-    /// connect again once it uses one of them.
+    /// Replaces the secrets. Closes links to peers whose certificate none of the new ones has signed. Such a
+    /// peer can connect again once it uses one of them.
     ///
     /// # Errors
     /// Returns an error if TLS cannot be set up. The old secrets then stay in use.
@@ -280,14 +277,15 @@ impl PeerNet {
         self.handle.set_secrets(secrets).await
     }
 
-    /// Starts a task that applies changes of the secret file within [`SECRETS_INTERVAL`]. `in_use` is the file's content
-    /// at the start. If the file is unreadable or has no secret, the task logs a warning and keeps the old secrets.
+    /// Starts a task that applies changes of the secret file within [`SECRETS_INTERVAL`]. `in_use` is the
+    /// file's content at the start. If the file is unreadable or has no secret, the task logs a warning and
+    /// keeps the old secrets.
     pub fn watch_secrets(&self, path: PathBuf, in_use: Secrets, notes: Notes) -> Task {
-        task::spawn("secret file", self.handle.clone().watch_secret_file(path, in_use, notes))
+        task::spawn("secret file", secret_reload::run(self.handle.clone(), path, in_use, notes))
     }
 
-    /// Closes all links with code [`RefusalCode::Goodbye`], then the socket. Sends no more events after it returns.
-    /// Takes at most [`SHUTDOWN_TIMEOUT`] and [`DRAIN_TIMEOUT`].
+    /// Closes all links with code [`RefusalCode::Goodbye`], then the socket. Sends no more events after it
+    /// returns. Takes at most [`SHUTDOWN_TIMEOUT`] and [`DRAIN_TIMEOUT`].
     pub async fn shutdown(self) {
         let goodbye = Refusal { code: RefusalCode::Goodbye, text: "the agent is stopping".to_owned() };
         let PeerNetHandle { shared, endpoint, .. } = &self.handle;
@@ -296,7 +294,9 @@ impl PeerNet {
             link.close(goodbye.clone());
         }
         self.handle.command(Command::Stop);
-        // Peers that have not acknowledged the refusal by then get the same reason from QUIC's closing packet.
+
+        // Peers that have not acknowledged the refusal by then get the same reason from QUIC's closing
+        // packet.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.manager.finished()).await;
         endpoint.close(u32::from(goodbye.code).into(), goodbye.text.as_bytes());
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, endpoint.wait_idle()).await;
@@ -317,38 +317,15 @@ impl PeerNetHandle {
                 link.close(Refusal { code: RefusalCode::SecretWithdrawn, text: String::new() });
             }
         }
+
         self.trust.send_replace(trust.clone());
         self.command(Command::SetTrust(Box::new(trust)));
         Ok(())
     }
-
-    /// Reads the file, and replaces the secrets if it has others than `in_use`.
-    async fn apply_secret_file(&self, path: &Path, in_use: &mut Secrets) -> Result<(), ReloadError> {
-        let mut found = Secrets::from_file(path)?;
-        found.seed_file.clone_from(&in_use.seed_file);
-        if found != *in_use {
-            self.set_secrets(found.clone()).await?;
-            tracing::info!(secrets = ?found, "mesh secret changed");
-            *in_use = found;
-        }
-        Ok(())
-    }
-
-    async fn watch_secret_file(self, path: PathBuf, mut in_use: Secrets, notes: Notes) {
-        loop {
-            weave_os::tick::sleep(SECRETS_INTERVAL).await;
-            let warning = match self.apply_secret_file(&path, &mut in_use).await {
-                Ok(()) => None,
-                Err(error) => Some(format!(
-                    "the agent keeps the secrets in use, but could not start again: {error}; copy the file from another node"
-                )),
-            };
-            notes.set(ProblemKind::SecretFile, warning);
-        }
-    }
 }
 
-/// Derives keys and certificates from the secrets, on a thread for blocking work. Logs a warning for each weak secret.
+/// Derives keys and certificates from the secrets, on a thread for blocking work. Logs a warning for each
+/// weak secret.
 async fn derive_trust(secrets: Secrets, identity: Identity) -> Result<Trust, BindError> {
     for warning in secrets.warnings() {
         tracing::warn!("{warning}");

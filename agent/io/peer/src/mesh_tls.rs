@@ -8,25 +8,26 @@
 //!   read_flight: verified <─────────────────────── own offer ── write_flight
 //! ```
 //!
-//! Certificates, verifier and exporter are the same as on a link. The ALPN protocol is another one, so that a message
-//! of a link cannot be used here. To TLS, the peers in between are an untrusted network. They can drop, delay and
-//! repeat the messages. They cannot read what follows the hellos, and the ends detect every change.
+//! Certificates, verifier and exporter are the same as on a link. The ALPN protocol is another one, so that a
+//! message of a link cannot be used here. To TLS, the peers in between are an untrusted network. They can
+//! drop, delay and repeat the messages. They cannot read what follows the hellos, and the ends detect every
+//! change.
 //!
-//! [`MeshTls`] does no I/O. [`MeshTls::read_flight`] processes received bytes, [`MeshTls::write_flight`] returns the bytes
-//! to send. A flight is all that one end sends before it waits for the other.
+//! [`MeshTls`] does no I/O. [`MeshTls::read_flight`] processes received bytes, [`MeshTls::write_flight`]
+//! returns the bytes to send. A flight is all that one end sends before it waits for the other.
 //!
-//! An *offer* tells the other end how to send records and from which address VXLAN packets come. Both ends derive the keys of
-//! their session from the handshake (`VerifiedPeer::export`).
+//! An *offer* tells the other end how to send records and from which address VXLAN packets come. Both ends
+//! derive the keys of their session from the handshake (`VerifiedPeer::export`).
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::IpAddr;
 
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
 use rustls::{ClientConnection, Connection, ServerConnection};
 use tokio::sync::watch;
 use weave_proto::PeerKey;
-use weave_proto::codec::{self, Framer};
+use weave_proto::codec::{self, DecodeError, EncodeError, Framer};
 use weave_proto::peer::{Message, SessionOffer, VxlanSource, WireVersion};
 
 use super::link::EXPORT_LABEL;
@@ -37,29 +38,42 @@ use super::tls::{self, MESH_ALPN, SERVER_NAME, Trust};
 const VERSION: WireVersion = WireVersion(1);
 
 /// Why a handshake failed, for the operator.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct HandshakeError(String);
-
-impl HandshakeError {
-    fn new(error: impl std::fmt::Display) -> Self {
-        Self(error.to_string())
-    }
-
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum HandshakeError {
+    #[error("{UNTRUSTED_CERTIFICATE}")]
+    UntrustedCertificate,
+    #[error("{CERTIFICATE_REJECTED}")]
+    CertificateRejected,
     /// The peer has the cluster secret, but its key does not belong to the name that it uses.
-    pub fn other_key() -> Self {
-        Self::new("the peer presented a certificate for another key")
-    }
+    #[error("the peer presented a certificate for another key")]
+    OtherKey,
+    #[error("the other side has closed the handshake")]
+    Closed,
+    #[error("the other side uses another protocol")]
+    OtherProtocol,
+    #[error("the other side sent an unexpected message")]
+    UnexpectedMessage,
+    #[error("TLS through the mesh failed: {0}")]
+    Tls(rustls::Error),
+    #[error(transparent)]
+    ServerName(#[from] InvalidDnsNameError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Encode(#[from] EncodeError),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
 }
 
 impl From<rustls::Error> for HandshakeError {
     fn from(error: rustls::Error) -> Self {
         if matches!(error, rustls::Error::InvalidCertificate(_)) {
-            Self::new(UNTRUSTED_CERTIFICATE)
+            Self::UntrustedCertificate
         } else if matches!(error, rustls::Error::AlertReceived(alert) if is_certificate_alert(alert)) {
-            Self::new(CERTIFICATE_REJECTED)
+            Self::CertificateRejected
         } else {
-            Self(format!("TLS through the mesh failed: {error}"))
+            Self::Tls(error)
         }
     }
 }
@@ -109,7 +123,7 @@ impl MeshTrust {
 
     /// Starts a handshake. [`MeshTls::write_flight`] returns the first flight.
     pub fn connect(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
-        let name = ServerName::try_from(SERVER_NAME).map_err(HandshakeError::new)?;
+        let name = ServerName::try_from(SERVER_NAME)?;
         let config = self.trust.borrow().mesh_client.clone();
         Ok(MeshTls::new(Connection::Client(ClientConnection::new(config, name)?), own))
     }
@@ -153,37 +167,42 @@ impl MeshTls {
     /// Processes a flight of the other end. Returns its offer once its certificate is verified.
     ///
     /// # Errors
-    /// Returns an error if the flight is malformed or the certificate is not trusted. Send the next flight nevertheless:
-    /// it contains the alert for the other end.
+    /// Returns an error if the flight is malformed or the certificate is not trusted. Send the next flight
+    /// nevertheless: it contains the alert for the other end.
     pub fn read_flight(&mut self, flight: &[u8]) -> Result<Option<MeshOffer>, HandshakeError> {
         let mut rest = flight;
         while !rest.is_empty() {
-            if self.tls.read_tls(&mut rest).map_err(HandshakeError::new)? == 0 {
-                return Err(HandshakeError::new("the other side has closed the handshake"));
+            if self.tls.read_tls(&mut rest)? == 0 {
+                return Err(HandshakeError::Closed);
             }
             let state = self.tls.process_new_packets()?;
             let mut plaintext = vec![0; state.plaintext_bytes_to_read()];
-            self.tls.reader().read_exact(&mut plaintext).map_err(HandshakeError::new)?;
+            self.tls.reader().read_exact(&mut plaintext)?;
             self.framer.feed(&plaintext);
         }
+
         if self.tls.is_handshaking() {
             return Ok(None);
         }
         if self.tls.alpn_protocol() != Some(MESH_ALPN) {
-            return Err(HandshakeError::new("the other side uses another protocol"));
+            return Err(HandshakeError::OtherProtocol);
         }
         self.write_offer()?;
-        let unexpected = || HandshakeError::new("the other side sent an unexpected message");
-        let records = match self.framer.poll().map_err(HandshakeError::new)? {
+        self.read_offer()
+    }
+
+    /// Returns the offer of the other end. `None` if it has not arrived yet.
+    fn read_offer(&mut self) -> Result<Option<MeshOffer>, HandshakeError> {
+        let records = match self.framer.poll()? {
             None => return Ok(None),
             Some(Message::Offer(offer)) => offer,
-            Some(_) => return Err(unexpected()),
+            Some(_) => return Err(HandshakeError::UnexpectedMessage),
         };
         // The source address is optional, and always in the same flight as the offer.
-        let vxlan_source = match self.framer.poll().map_err(HandshakeError::new)? {
+        let vxlan_source = match self.framer.poll()? {
             None => None,
             Some(Message::VxlanSource(source)) => Some(source.addr),
-            Some(_) => return Err(unexpected()),
+            Some(_) => return Err(HandshakeError::UnexpectedMessage),
         };
         Ok(Some(MeshOffer { records, vxlan_source }))
     }
@@ -194,13 +213,17 @@ impl MeshTls {
             return Ok(());
         }
         self.offer_sent = true;
-        let offer = Message::Offer(self.own.records.clone());
-        let source = self.own.vxlan_source.map(|addr| Message::VxlanSource(VxlanSource { addr }));
-        for message in [offer].into_iter().chain(source) {
-            let frame = codec::encode(&message, VERSION).map_err(HandshakeError::new)?;
-            self.tls.writer().write_all(&frame).map_err(HandshakeError::new)?;
+
+        self.write_message(&Message::Offer(self.own.records.clone()))?;
+        if let Some(addr) = self.own.vxlan_source {
+            self.write_message(&Message::VxlanSource(VxlanSource { addr }))?;
         }
         Ok(())
+    }
+
+    fn write_message(&mut self, message: &Message) -> Result<(), HandshakeError> {
+        let frame = codec::encode(message, VERSION)?;
+        Ok(self.tls.writer().write_all(&frame)?)
     }
 
     /// Returns the bytes to send to the other end. Empty if it must send first.
@@ -217,8 +240,8 @@ impl MeshTls {
         &self.own
     }
 
-    /// Ends the handshake. `offer` is the result of [`read_flight`](Self::read_flight). Returns `None` if the other end's
-    /// certificate has no Ed25519 key.
+    /// Ends the handshake. `offer` is the result of [`read_flight`](Self::read_flight). Returns `None` if the
+    /// other end's certificate has no Ed25519 key.
     pub fn finish(self, offer: MeshOffer) -> Option<VerifiedPeer> {
         let certificate = self.tls.peer_certificates()?.first()?.clone().into_owned();
         let key = tls::key_of(&certificate)?;

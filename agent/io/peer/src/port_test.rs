@@ -1,7 +1,7 @@
 //! Finds out whether a neighbour can be dialled, or a firewall lets in only the packets of its link.
 //!
-//! The request leaves from a new port, and has a QUIC version that is reserved for this purpose (RFC 9000, section 6.3). Every agent
-//! answers with the list of its versions, and keeps no state.
+//! The request leaves from a new port, and has a QUIC version that is reserved for this purpose (RFC 9000,
+//! section 6.3). Every agent answers with the list of its versions, and keeps no state.
 
 use std::io;
 use std::net::SocketAddr;
@@ -50,11 +50,13 @@ async fn test_once(listen: SocketAddr, to: SocketAddr) -> io::Result<PortState> 
     let mut request = HEADER.to_vec();
     request.resize(REQUEST_LEN, 0);
     let mut answer = [0; 1];
+
     for _ in 0..REQUESTS {
         socket.send_to(&request, to).await?;
         let deadline = Instant::now() + REQUEST_INTERVAL;
         while let Ok(received) = timeout_at(deadline, socket.recv_from(&mut answer)).await {
-            if received?.1 == to {
+            let (_, from) = received?;
+            if from == to {
                 return Ok(PortState::Open);
             }
         }

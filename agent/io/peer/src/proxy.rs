@@ -1,4 +1,5 @@
-//! Opens the TCP connection to a target, through an HTTP proxy if the environment names one (CONNECT, RFC 9110, section 9.3.6).
+//! Opens the TCP connection to a target, through an HTTP proxy if the environment names one (CONNECT, RFC
+//! 9110, section 9.3.6).
 //!
 //! The proxy's URL may contain a password, so no error repeats it.
 
@@ -17,11 +18,14 @@ use weave_topology::Target;
 use zeroize::Zeroizing;
 
 pub use self::logins::ProxyLogins;
-use self::logins::is_refusal;
+use self::logins::{SUCCESS, is_refusal};
 
 /// The longest header of a proxy's response, in bytes.
 const MAX_RESPONSE: u64 = 16 * 1024;
+/// The most fields in that header. A proxy sends only a few.
 const MAX_HEADER_FIELDS: usize = 64;
+/// The HTTP status with which a proxy refuses a target.
+const FORBIDDEN: u16 = 403;
 
 /// Why [`ProxySettings::connect`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -58,13 +62,14 @@ pub enum ProxyUrlError {
     NoHost,
 }
 
-/// The values of `HTTPS_PROXY` and `NO_PROXY`. They are checked only when the agent needs the proxy, because a node may have them
-/// for other programs.
+/// The values of `HTTPS_PROXY` and `NO_PROXY`. They are checked only when the agent needs the proxy, because
+/// a node may have them for other programs.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ProxySettings {
     /// The proxy's URL. Empty if there is no proxy.
     pub url: String,
-    /// The hosts to dial without the proxy, separated by commas: domains, addresses, networks, or `*` for all.
+    /// The hosts to dial without the proxy, separated by commas: domains, addresses, networks, or `*` for
+    /// all.
     pub exceptions: String,
     /// All users of the proxy in one agent must share this.
     pub logins: ProxyLogins,
@@ -108,10 +113,11 @@ fn is_exempt(target: &Target, exception: &str) -> bool {
     if exception == "*" || exception.eq_ignore_ascii_case(&target.authority()) {
         return true;
     }
-    if let Some(address) = target.literal(0).map(|addr| addr.ip()) {
+    if let Some(address) = target.ip() {
         return exception.parse() == Ok(address)
-            || exception.parse().is_ok_and(|it: Cidr| it.contains(address));
+            || exception.parse().is_ok_and(|network: Cidr| network.contains(address));
     }
+
     let domain = exception.trim_start_matches('*').trim_matches('.').to_ascii_lowercase();
     let name = target.name().unwrap_or_default().trim_end_matches('.');
     name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -167,19 +173,23 @@ impl Proxy {
         let request = self.request(&to);
         let (status, stream) =
             if self.credentials.is_some() { logins.attempt(request).await? } else { request.await? };
+        if SUCCESS.contains(&status) {
+            return Ok(stream);
+        }
+
         let advice = match status {
-            200..300 => return Ok(stream),
             _ if is_refusal(status) => {
                 format!("it refuses with status {status}: check the user and the password in HTTPS_PROXY")
             }
-            403 => format!("it refuses with status 403: let it allow CONNECT to {to}"),
+            FORBIDDEN => format!("it refuses with status 403: let it allow CONNECT to {to}"),
             status => format!("it answers with status {status}: check that it reaches {to}"),
         };
         Err(std::io::Error::other(advice))
     }
 }
 
-/// Reads the header of a response, and returns its status. No byte of the tunnel is lost, because in TLS the client sends first.
+/// Reads the header of a response, and returns its status. No byte of the tunnel is lost, because in TLS the
+/// client sends first.
 async fn read_status(stream: &mut TcpStream) -> std::io::Result<u16> {
     let mut reader = BufReader::new(stream.take(MAX_RESPONSE));
     let mut header = Vec::new();

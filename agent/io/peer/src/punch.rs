@@ -1,7 +1,7 @@
 //! Sends the empty UDP datagrams that open this node's NAT or firewall (docs/adr/0028).
 //!
-//! Their source ports belong to the sockets of QUIC and of `sleeve`. A raw socket can use these ports with its own time to live,
-//! and without waiting for the tasks that own them.
+//! Their source ports belong to the sockets of QUIC and of `sleeve`. A raw socket can use these ports with
+//! its own time to live, and without waiting for the tasks that own them.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -11,6 +11,10 @@ use weave_topology::Punch;
 
 const UDP_HEADER_LEN: u16 = 8;
 const UDP_PROTOCOL: u16 = 17;
+/// The position of the checksum among the header's 16-bit fields.
+const CHECKSUM_INDEX: usize = 3;
+/// Only IPv4 allows a datagram without a checksum (RFC 768).
+const NO_CHECKSUM: u16 = 0;
 
 /// Sends a punch. `host` is the address that the agent listens on.
 pub(super) fn send(host: IpAddr, Punch { from_port, to, ttl }: Punch) -> io::Result<()> {
@@ -22,15 +26,17 @@ pub(super) fn send(host: IpAddr, Punch { from_port, to, ttl }: Punch) -> io::Res
     }
     rustix::net::connect(&socket, &SocketAddr::new(to.ip(), 0))?;
     let from = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?;
-    // The last field is the checksum. Over IPv4, 0 means that there is none.
-    let mut header = [from_port, to.port(), UDP_HEADER_LEN, 0];
+
+    let mut header = [from_port, to.port(), UDP_HEADER_LEN, NO_CHECKSUM];
     if let (IpAddr::V6(from), IpAddr::V6(to)) = (from.ip(), to.ip()) {
         sockopt::set_ipv6_unicast_hops(&socket, Some(ttl))?;
-        header[3] = checksum(from, to, header);
+        header[CHECKSUM_INDEX] = checksum(from, to, header);
     } else {
         sockopt::set_ip_ttl(&socket, ttl.into())?;
     }
-    rustix::net::send(&socket, header.map(u16::to_be_bytes).as_flattened(), SendFlags::empty())?;
+
+    let bytes = header.map(u16::to_be_bytes);
+    rustix::net::send(&socket, bytes.as_flattened(), SendFlags::empty())?;
     Ok(())
 }
 
@@ -39,6 +45,7 @@ fn checksum(from: Ipv6Addr, to: Ipv6Addr, header: [u16; 4]) -> u16 {
     let pseudo_header =
         from.segments().into_iter().chain(to.segments()).chain([UDP_HEADER_LEN, UDP_PROTOCOL]);
     let sum: u32 = pseudo_header.chain(header).map(u32::from).sum();
+    // The remainder folds the carries, as a one's complement sum does.
     !((sum % 0xffff) as u16)
 }
 

@@ -1,8 +1,9 @@
 //! Explains to the operator why a connection failed or ended.
 //!
-//! QUIC reports a wrong secret as "the cryptographic handshake failed: error 48". The texts here say what is wrong and what
-//! helps, and `weave status connections` shows them. Either side can detect a wrong certificate first, and sends the other one
-//! a TLS alert. So both cases have a text: this peer rejected the certificate, or the other one did.
+//! QUIC reports a wrong secret as "the cryptographic handshake failed: error 48". The texts here say what is
+//! wrong and what helps, and `weave status connections` shows them. Either side can detect a wrong
+//! certificate first, and sends the other one a TLS alert. So both cases have a text: this peer rejected the
+//! certificate, or the other one did.
 //!
 //! A *refusal* is the code and the text with which an agent closes a connection, also at a normal shutdown.
 
@@ -15,6 +16,9 @@ use super::endpoint::Protocol;
 
 /// The code with which the watchdog closes a connection. No refusal has it.
 pub(super) const SILENT_CODE: u32 = 1000;
+
+/// QUIC sends TLS alerts as the codes 0x100 to 0x1ff (RFC 9001, section 4.8).
+const FIRST_ALERT_CODE: u64 = 0x100;
 
 /// The other peer's certificate was not signed with one of this peer's secrets.
 pub(super) const UNTRUSTED_CERTIFICATE: &str = "the other side holds another mesh secret: its certificate does not \
@@ -41,7 +45,7 @@ pub(super) fn refused(refusal: &Refusal) -> Reason {
 /// Explains a refusal that this peer sent.
 pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
     let text = if refusal.text.is_empty() { title(refusal.code) } else { &refusal.text };
-    let refused = (refusal.code == RefusalCode::SecretWithdrawn).then_some(refusal.code);
+    let refused = if refusal.code == RefusalCode::SecretWithdrawn { Some(refusal.code) } else { None };
     Reason { text: format!("closed by this agent: {text}"), refused, ..Reason::default() }
 }
 
@@ -130,9 +134,7 @@ enum Sender {
 }
 
 fn explain_code(code: TransportErrorCode, detail: &str, sender: Sender) -> Reason {
-    // QUIC sends TLS alerts as the codes 0x100 to 0x1ff (RFC 9001, section 4.8).
-    let alert = u64::from(code).checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok());
-    match (alert.map(AlertDescription::from), sender) {
+    match (tls_alert(code), sender) {
         (Some(alert), Sender::ThisPeer) if is_certificate_alert(alert) => other_secret(UNTRUSTED_CERTIFICATE),
         (Some(alert), Sender::OtherPeer) if is_certificate_alert(alert) => other_secret(CERTIFICATE_REJECTED),
         (Some(AlertDescription::CertificateRequired), _) => {
@@ -144,7 +146,8 @@ fn explain_code(code: TransportErrorCode, detail: &str, sender: Sender) -> Reaso
         _ if code == TransportErrorCode::CONNECTION_REFUSED => Reason::from(
             "the other side accepts no connections at the moment: it is stopping or has too many attempts",
         ),
-        // During the handshake, QUIC sends this code instead of the application's reason (RFC 9000, section 10.2.3).
+        // During the handshake, QUIC sends this code instead of the application's reason (RFC 9000, section
+        // 10.2.3).
         (_, Sender::OtherPeer) if code == TransportErrorCode::APPLICATION_ERROR => Reason {
             abandoned: true,
             ..Reason::from("the other side gave up the handshake, as an agent does that stops")
@@ -154,6 +157,12 @@ fn explain_code(code: TransportErrorCode, detail: &str, sender: Sender) -> Reaso
             format!("the other side closed the connection: {code} {}", printable(detail)).trim_end(),
         ),
     }
+}
+
+/// Returns the TLS alert that a code stands for, if any.
+fn tls_alert(code: TransportErrorCode) -> Option<AlertDescription> {
+    let alert = u64::from(code).checked_sub(FIRST_ALERT_CODE)?;
+    u8::try_from(alert).ok().map(AlertDescription::from)
 }
 
 fn other_secret(text: &str) -> Reason {

@@ -1,11 +1,12 @@
-//! Reads the mesh secrets from their file. `derivation` derives keys from them, and `strength` finds weak ones.
+//! Reads the mesh secrets from their file. `derivation` derives keys from them, and `strength` finds weak
+//! ones.
 //!
-//! If there are several secrets, the first one signs, and all are trusted. So an operator can replace a secret without an
-//! outage, in three rounds over all nodes: `old, new`, then `new, old`, then `new`.
+//! If there are several secrets, the first one signs, and all are trusted. So an operator can replace a
+//! secret without an outage, in three rounds over all nodes: `old, new`, then `new, old`, then `new`.
 //!
-//! **Byte order marks.** Some editors put this invisible character at the start of a file. Existing meshes have derived their
-//! keys from a secret with its mark, so the mark stays when this peer signs.
-//! Each secret is trusted both with and without a mark. So peers connect however their files were saved.
+//! **Byte order marks.** Some editors put this invisible character at the start of a file. Existing meshes
+//! have derived their keys from a secret with its mark, so the mark stays when this peer signs. Each secret
+//! is trusted both with and without a mark. So peers connect however their files were saved.
 
 mod derivation;
 mod strength;
@@ -25,6 +26,8 @@ use self::strength::Weakness;
 const MAX_SECRETS: usize = 8;
 /// Maximum length of a secret in bytes. A longer line means that the file is a wrong one.
 const MAX_SECRET_LEN: usize = 1024;
+/// The random bytes of a new secret. They are as many as the key that is derived from it has.
+const RANDOM_SECRET_LEN: usize = 32;
 /// The secret of a mesh without one, so that two commands are enough to try weave. Everybody knows it.
 const PUBLIC_SECRET: &str = "weave public secret: anyone may join this mesh";
 
@@ -78,15 +81,16 @@ pub struct Secrets {
     texts: Zeroizing<Vec<String>>,
     origin: String,
     public: bool,
-    /// Whether a byte order mark precedes a comment or an empty line. Older agents use such a line as a secret.
+    /// Whether a byte order mark precedes a comment or an empty line. Older agents use such a line as a
+    /// secret.
     has_marked_comment: bool,
     /// The file that keeps the derived seeds for the next agent.
     pub(crate) seed_file: Option<PathBuf>,
 }
 
 impl Secrets {
-    /// Reads the secrets from a file, one per line. Ignores empty lines, lines that start with `#`, and blanks around a
-    /// secret.
+    /// Reads the secrets from a file, one per line. Ignores empty lines, lines that start with `#`, and
+    /// blanks around a secret.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read or has no usable secret.
@@ -145,7 +149,8 @@ impl Secrets {
         }
     }
 
-    /// Keeps the derived keys in this file. Encrypted packets wait for a restarting agent, and Argon2id would double that time.
+    /// Keeps the derived keys in this file. Encrypted packets wait for a restarting agent, and Argon2id would
+    /// double that time.
     #[must_use]
     pub fn cached_in(self, file: PathBuf) -> Self {
         Self { seed_file: Some(file), ..self }
@@ -218,7 +223,7 @@ impl fmt::Debug for Secrets {
 
 /// Returns a new random secret in the format of the file.
 pub fn random_secret() -> String {
-    let bytes = Zeroizing::new(random_bytes::<32>());
+    let bytes = Zeroizing::new(random_bytes::<RANDOM_SECRET_LEN>());
     let hex = Zeroizing::new(bytes_to_hex(&*bytes));
     [hex.as_str(), "\n"].concat()
 }

@@ -1,7 +1,8 @@
 //! The messages that wait for one link. Their number is limited, and newer messages replace older ones.
 //!
-//! The event loop never waits for a peer. It adds messages here, and the link sends them as fast as the peer reads. Most
-//! messages describe a complete state (see [`weave_proto::peer`]), so only the newest of each kind must be sent.
+//! The event loop never waits for a peer. It adds messages here, and the link sends them as fast as the peer
+//! reads. Most messages describe a complete state (see [`weave_proto::peer`]), so only the newest of each
+//! kind must be sent.
 //!
 //! | message | kept | limit |
 //! |---|---|---|
@@ -19,12 +20,12 @@
 //! | `Directory`, `Labels`, `Settings` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
 //! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
 //!
-//! They are sent in this order: first member lists, then requests that a pod may wait for, the ring, new pods, the topology, the
-//! directories, and queries of the operator. `Directed` messages cannot block the others for long, because each is a reply
-//! or is repeated only after seconds.
+//! They are sent in this order: first member lists, then requests that a pod may wait for, the ring, new
+//! pods, the topology, the directories, and queries of the operator. `Directed` messages cannot block the
+//! others for long, because each is a reply or is repeated only after seconds.
 //!
-//! A *listing* is one peer's part of the directory. Donations, and the version numbers of advertisements and listings, are
-//! *news*. A link can hold news back for a moment, so that one message carries more of them.
+//! A *listing* is one peer's part of the directory. Donations, and the version numbers of advertisements and
+//! listings, are *news*. A link can hold news back for a moment, so that one message carries more of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{discriminant, take};
@@ -40,8 +41,8 @@ use weave_proto::peer::{
 };
 use weave_proto::{Ipv6Range, PeerKey, PeerName};
 
-/// Maximum number of waiting `Directed` messages. The allocator asks one peer at a time and repeats lost requests, so only
-/// a peer that does not read reaches this limit.
+/// Maximum number of waiting `Directed` messages. The allocator asks one peer at a time and repeats lost
+/// requests, so only a peer that does not read reaches this limit.
 pub(super) const MAX_DIRECTED: usize = 128;
 
 /// Maximum number of waiting `Routed` messages. A handshake takes four, and starts again if one is lost.
@@ -50,16 +51,24 @@ pub(super) const MAX_ROUTED: usize = 128;
 /// Maximum number of waiting `PodAddresses` messages. It is about as many as a peer accepts within a second.
 pub(super) const MAX_ANNOUNCEMENTS: usize = 128;
 
-/// Maximum memory for waiting `Query` messages, in bytes. One message takes up to 64 KiB. Lost messages are repeated.
+/// Maximum memory for waiting `Query` messages, in bytes. One message takes up to 64 KiB. Lost messages are
+/// repeated.
 pub(super) const MAX_QUERY_BYTES: usize = 2 * 1024 * 1024;
 
-/// Approximate number of links in the advertisements of one `Topology` message. With 28 bytes per link this is a quarter of a
-/// megabyte. Urgent messages can be sent between two such messages.
+/// Approximate number of links in the advertisements of one `Topology` message. With 28 bytes per link this
+/// is a quarter of a megabyte. Urgent messages can be sent between two such messages.
 const LINKS_PER_MESSAGE: usize = 8 * 1024;
 
 /// Maximum number of peers whose advertisements wait for one link. It is more than a mesh has. If a slow
 /// receiver misses advertisements, the exchange of digests finds them.
 pub(super) const MAX_PEERS: usize = 2 * weave_proto::peer::MAX_PEERS;
+
+/// Whether news may leave the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum News {
+    Send,
+    HoldBack,
+}
 
 /// The messages that wait for one link.
 #[derive(Debug, Default)]
@@ -112,8 +121,8 @@ impl VersionQueue {
         Some(take(&mut self.requested).into_iter().collect())
     }
 
-    fn pop_news(&mut self, with_news: bool) -> Option<Vec<VersionStamp>> {
-        if !with_news || self.news.is_empty() {
+    fn pop_news(&mut self, news: News) -> Option<Vec<VersionStamp>> {
+        if news == News::HoldBack || self.news.is_empty() {
             return None;
         }
         Some(take(&mut self.news).into_values().collect())
@@ -141,18 +150,18 @@ impl<C> DirectoryQueue<C> {
         }
     }
 
-    fn pop(&mut self, with_news: bool) -> Option<DirectoryMessage<C>> {
+    fn pop(&mut self, news: News) -> Option<DirectoryMessage<C>> {
         let request = self.versions.pop_request().map(DirectoryMessage::Request);
         request
             .or_else(|| self.listings.pop_first().map(|(_, listing)| DirectoryMessage::Listing(listing)))
-            .or_else(|| self.versions.pop_news(with_news).map(DirectoryMessage::News))
+            .or_else(|| self.versions.pop_news(news).map(DirectoryMessage::News))
             .or_else(|| self.summary.take().map(DirectoryMessage::Summary))
     }
 }
 
 impl SendQueue {
-    /// Adds a message and drops those that it replaces. Ignores `Hello` and `Refusal`, which links send directly, and
-    /// the kinds that are always inside `Routed`.
+    /// Adds a message and drops those that it replaces. Ignores `Hello` and `Refusal`, which links send
+    /// directly, and the kinds that are always inside `Routed`.
     pub fn push(&mut self, message: Message) {
         match message {
             Message::Directed(directed) => {
@@ -181,7 +190,11 @@ impl SendQueue {
                 self.donations.clear();
             }
             Message::Donations(donations) => self.push_donations(donations),
-            Message::Topology(list) => list.into_iter().for_each(|one| self.push_advertisement(one)),
+            Message::Topology(list) => {
+                for advertisement in list {
+                    self.push_advertisement(advertisement);
+                }
+            }
             Message::AdvertisementRequest(names) => self.versions.push_request(names),
             Message::News(stamps) => self.versions.push_news(stamps),
             Message::Summary(summary) => self.summary = Some(summary),
@@ -198,7 +211,7 @@ impl SendQueue {
 
     /// Removes and returns the next message.
     pub fn pop(&mut self) -> Option<Message> {
-        self.pop_next(true)
+        self.pop_next(News::Send)
     }
 
     pub(super) fn has_news(&self) -> bool {
@@ -209,8 +222,8 @@ impl SendQueue {
             || !self.settings.versions.news.is_empty()
     }
 
-    /// Removes and returns the next message. News stay in the queue unless `with_news` is true.
-    pub(super) fn pop_next(&mut self, with_news: bool) -> Option<Message> {
+    /// Removes and returns the next message.
+    pub(super) fn pop_next(&mut self, news: News) -> Option<Message> {
         let members = self.members.pop_front().map(Message::Members);
         members
             .or_else(|| self.terms.take().map(Message::Terms))
@@ -220,16 +233,16 @@ impl SendQueue {
             .or_else(|| self.directed.pop_front().map(Message::Directed))
             .or_else(|| self.routed.pop_front().map(Message::Routed))
             .or_else(|| self.ipam.take().map(Message::Ipam))
-            .or_else(|| self.pop_donations(with_news).map(Message::Donations))
+            .or_else(|| self.pop_donations(news).map(Message::Donations))
             .or_else(|| self.announcements.pop_front().map(Message::PodAddresses))
             .or_else(|| self.pop_advertisements().map(Message::Topology))
             .or_else(|| self.versions.pop_request().map(Message::AdvertisementRequest))
-            .or_else(|| self.versions.pop_news(with_news).map(Message::News))
+            .or_else(|| self.versions.pop_news(news).map(Message::News))
             .or_else(|| self.digest.take().map(Message::Digest))
             .or_else(|| self.summary.take().map(Message::Summary))
-            .or_else(|| self.settings.pop(with_news).map(Message::Settings))
-            .or_else(|| self.labels.pop(with_news).map(Message::Labels))
-            .or_else(|| self.directory.pop(with_news).map(Message::Directory))
+            .or_else(|| self.settings.pop(news).map(Message::Settings))
+            .or_else(|| self.labels.pop(news).map(Message::Labels))
+            .or_else(|| self.directory.pop(news).map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))
     }
 
@@ -246,10 +259,10 @@ impl SendQueue {
         self.donations.extend(donations);
     }
 
-    fn pop_donations(&mut self, with_news: bool) -> Option<Vec<Donation>> {
-        // Donations must precede announcements of new pods. Without the donation, the receiver may think that another peer owns
-        // the pod's address, and ignore the pod.
-        let is_due = with_news || !self.announcements.is_empty();
+    fn pop_donations(&mut self, news: News) -> Option<Vec<Donation>> {
+        // Donations must precede announcements of new pods. Without the donation, the receiver may think that
+        // another peer owns the pod's address, and ignore the pod.
+        let is_due = news == News::Send || !self.announcements.is_empty();
         if !is_due || self.donations.is_empty() {
             return None;
         }
@@ -273,9 +286,11 @@ impl SendQueue {
 
     fn push_advertisement(&mut self, advertisement: Advertisement) {
         let key = (advertisement.name, advertisement.key);
-        let is_newer = |known: &Advertisement| known.stamp() <= advertisement.stamp();
-        let has_room = self.advertisements.len() < MAX_PEERS || self.advertisements.contains_key(&key);
-        if has_room && self.advertisements.get(&key).is_none_or(is_newer) {
+        let is_accepted = match self.advertisements.get(&key) {
+            Some(queued) => queued.stamp() <= advertisement.stamp(),
+            None => self.advertisements.len() < MAX_PEERS,
+        };
+        if is_accepted {
             self.advertisements.insert(key, advertisement);
         }
     }
@@ -292,7 +307,7 @@ impl SendQueue {
             }
             advertisements.push(next.remove());
         }
-        (!advertisements.is_empty()).then_some(advertisements)
+        if advertisements.is_empty() { None } else { Some(advertisements) }
     }
 }
 

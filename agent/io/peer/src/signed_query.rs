@@ -1,7 +1,9 @@
-//! Signs queries and seals their answers, so that a forwarding member can neither ask, read nor answer for another peer.
+//! Signs queries and seals their answers, so that a forwarding member can neither ask, read nor answer for
+//! another peer.
 //!
-//! Each side makes a new X25519 key (RFC 7748), and signs it with its peer's key. Their shared secret encrypts one answer.
-//! No clock or counter is needed: the answer to a replayed query is sealed for a key that nobody has any more.
+//! Each side makes a new X25519 key (RFC 7748), and signs it with its peer's key. Their shared secret
+//! encrypts one answer. No clock or counter is needed: the answer to a replayed query is sealed for a key
+//! that nobody has any more.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce};
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
@@ -37,7 +39,8 @@ impl AnswerKey {
         SignedQuery { text, answer_key: self.public, signature }
     }
 
-    /// Returns the answer to `query`. `None` unless the peer with the key `from` has sealed it for this query.
+    /// Returns the answer to `query`. `None` unless the peer with the key `from` has sealed it for this
+    /// query.
     pub fn open(
         self,
         identity: &Identity,
@@ -46,19 +49,23 @@ impl AnswerKey {
         sealed: &str,
     ) -> Option<String> {
         let mut bytes = STANDARD.decode(sealed).ok()?;
+        // The sender's X25519 key, the two halves of its Ed25519 signature, and the ciphertext.
         let (public, rest) = bytes.split_first_chunk_mut()?;
         let (r, rest) = rest.split_first_chunk_mut()?;
         let (s, encrypted) = rest.split_first_chunk_mut()?;
+
         let signed = answer_text(query, public);
         if !identity.verify(name_of(from), &signed, &Signature { key: *from, r: *r, s: *s }) {
             return None;
         }
+
         let cipher = self.cipher(public, &signed)?;
         let answer =
             cipher.open_in_place(Nonce::assume_unique_for_key(NONCE), Aad::empty(), encrypted).ok()?;
         String::from_utf8(answer.to_vec()).ok()
     }
 
+    /// Derives the key of one answer from the X25519 secret with the `other` side, by HKDF.
     fn cipher(&self, other: &[u8; 32], context: &[u8]) -> Option<LessSafeKey> {
         let extract = |secret: &[u8]| Ok(Salt::new(HKDF_SHA256, context).extract(secret));
         let secret = agree(&self.private, UnparsedPublicKey::new(&X25519, other), (), extract).ok()?;
@@ -78,16 +85,19 @@ pub fn seal(identity: &Identity, query: &SignedQuery, answer: String) -> Option<
     let cipher = key.cipher(&query.answer_key, &signed)?;
     let mut bytes = answer.into_bytes();
     cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut bytes).ok()?;
+
     let Signature { r, s, .. } = identity.sign(&signed);
     bytes.splice(..0, [key.public, r, s].concat());
     Some(STANDARD.encode(bytes))
 }
 
+/// Returns the bytes that the signature of a query covers.
 fn query_text(to: PeerName, answer_key: &[u8; 32], text: &str) -> Vec<u8> {
     [format!("weave query {to}").as_bytes(), answer_key, text.as_bytes()].concat()
 }
 
-/// Covers the asker and its text, because a forwarding member could put the same key into a query of its own.
+/// Returns the bytes that the signature of an answer covers. They include the asker and its text, because a
+/// forwarding member could put the same key into a query of its own.
 fn answer_text(query: &SignedQuery, public: &[u8; 32]) -> Vec<u8> {
     ["weave answer".as_bytes(), public, &query.answer_key, &query.signature.key.0, query.text.as_bytes()]
         .concat()

@@ -4,30 +4,25 @@
 //!   link, or pods' packets ── QUIC ── datagrams with their lengths ── TLS ── TCP ── (HTTP proxy) ──> the listener
 //! ```
 //!
-//! Each TCP connection gets its own QUIC endpoint, whose socket is a pair of queues. So links and connections for pods' packets
-//! work as they do over UDP. The TLS around them is what firewalls expect on port 443. It has the same certificates as QUIC, so a
-//! stranger never gets an endpoint.
+//! Each TCP connection gets its own QUIC endpoint, whose socket is a pair of queues. So links and connections
+//! for pods' packets work as they do over UDP. The TLS around them is what firewalls expect on port 443. It
+//! has the same certificates as QUIC, so a stranger never gets an endpoint.
 
-use std::io::{self, IoSliceMut};
+mod carrier;
+
+use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd as _, OwnedFd};
-use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, UdpPoller, VarInt};
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
-use weave_os::sync::lock;
 use weave_topology::{Reason, Target};
 
+pub(super) use self::carrier::Carrier;
 use super::endpoint;
 use super::proxy::ProxySettings;
 use super::reason::explain_tls;
@@ -35,16 +30,9 @@ use super::tls::{SERVER_NAME, TCP_ALPN, Trust};
 
 /// Time for a proxy to answer and for both handshakes, of TCP and of TLS.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for an unknown host to complete the TLS handshake. QUIC closes a silent handshake after the same time.
+/// Time for an unknown host to complete the TLS handshake. QUIC closes a silent handshake after the same
+/// time.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest datagram in bytes. It is also the longest on UDP.
-const MAX_DATAGRAM: u16 = 9000 - 28;
-/// Capacity of each queue, in datagrams. QUIC's congestion control keeps them shorter. Beyond it, datagrams to send are dropped.
-const QUEUE_LEN: usize = 512;
-/// Maximum number of datagrams that are written with one call.
-const DATAGRAMS_PER_WRITE: usize = 16;
-/// Size of the buffer for reading, in bytes.
-const READ_BUFFER: usize = 64 << 10;
 
 /// A TCP connection whose other end has the cluster secret.
 pub(super) struct SecuredStream {
@@ -60,30 +48,50 @@ pub(super) async fn dial(
     proxy: &ProxySettings,
     trust: &Trust,
 ) -> Result<SecuredStream, Reason> {
-    let dial = async {
-        let stream = proxy.connect(target).await.map_err(|error| error.to_string())?;
-        // Proxies and firewalls compare the server name with their lists of allowed hosts.
-        let host = target.name().and_then(|host| ServerName::try_from(host.to_owned()).ok());
-        let name =
-            host.map_or_else(|| ServerName::try_from(SERVER_NAME), Ok).map_err(|error| error.to_string())?;
-        let secured = TlsConnector::from(Arc::clone(&trust.tcp_client)).connect(name, stream).await;
-        secured.and_then(|stream| SecuredStream::new(stream.into())).map_err(|error| explain_tls(&error))
-    };
-    let no_answer = "no answer: does that agent have this --tcp-port, and does this node need HTTPS_PROXY?";
-    timeout(DIAL_TIMEOUT, dial).await.unwrap_or_else(|_| Err(no_answer.into()))
+    match timeout(DIAL_TIMEOUT, connect(target, proxy, trust)).await {
+        Ok(result) => result,
+        Err(_) => {
+            Err("no answer: does that agent have this --tcp-port, and does this node need HTTPS_PROXY?"
+                .into())
+        }
+    }
 }
 
-/// Does the TLS handshake with a host that has connected. A client that does not ask for weave's protocol gets no certificate.
-pub(super) async fn accept(stream: TcpStream, trust: &Trust) -> Result<SecuredStream, Reason> {
-    let accept = async {
-        let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        if !hello.client_hello().alpn().into_iter().flatten().any(|protocol| protocol == TCP_ALPN) {
-            return Err(io::Error::other("the client is no weave agent"));
-        }
-        SecuredStream::new(hello.into_stream(Arc::clone(&trust.tcp_server)).await?.into())
+async fn connect(target: &Target, proxy: &ProxySettings, trust: &Trust) -> Result<SecuredStream, Reason> {
+    let stream = proxy.connect(target).await.map_err(|error| error.to_string())?;
+
+    // Proxies and firewalls compare the server name with their lists of allowed hosts.
+    let name = match target.name().map(|host| ServerName::try_from(host.to_owned())) {
+        Some(Ok(host)) => host,
+        Some(Err(_)) | None => ServerName::try_from(SERVER_NAME).map_err(|error| error.to_string())?,
     };
-    let accepted = timeout(ACCEPT_TIMEOUT, accept).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let connector = TlsConnector::from(Arc::clone(&trust.tcp_client));
+    let stream = connector.connect(name, stream).await.map_err(|error| explain_tls(&error))?;
+    SecuredStream::new(stream.into()).map_err(|error| explain_tls(&error))
+}
+
+/// Does the TLS handshake with a host that has connected. A client that does not ask for weave's protocol
+/// gets no certificate.
+pub(super) async fn accept(stream: TcpStream, trust: &Trust) -> Result<SecuredStream, Reason> {
+    let accepted = match timeout(ACCEPT_TIMEOUT, accept_tls(stream, trust)).await {
+        Ok(result) => result,
+        Err(elapsed) => Err(elapsed.into()),
+    };
     accepted.map_err(|error| explain_tls(&error))
+}
+
+async fn accept_tls(stream: TcpStream, trust: &Trust) -> io::Result<SecuredStream> {
+    let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    let is_agent = handshake
+        .client_hello()
+        .alpn()
+        .is_some_and(|mut offered| offered.any(|protocol| protocol == TCP_ALPN));
+    if !is_agent {
+        return Err(io::Error::other("the client is no weave agent"));
+    }
+
+    let stream = handshake.into_stream(Arc::clone(&trust.tcp_server)).await?;
+    SecuredStream::new(stream.into())
 }
 
 impl SecuredStream {
@@ -95,142 +103,10 @@ impl SecuredStream {
         Ok(Self { stream, local, remote })
     }
 
-    /// Returns a QUIC endpoint on this stream, and the carrier that must run for it. With `trust`, the endpoint accepts connections.
+    /// Returns a QUIC endpoint on this stream, and the carrier that must run for it. With `trust`, the
+    /// endpoint accepts connections.
     pub(super) fn into_endpoint(self, trust: Option<&Trust>) -> io::Result<(quinn::Endpoint, Carrier)> {
-        let Self { stream, local, remote } = self;
-        let (outgoing, to_write) = mpsc::channel(QUEUE_LEN);
-        let (received, incoming) = mpsc::channel(QUEUE_LEN);
-        let socket = Arc::new(QueueSocket { local, remote, outgoing, incoming: Mutex::new(incoming) });
-        let mut config = quinn::EndpointConfig::default();
-        config.max_udp_payload_size(MAX_DATAGRAM).map_err(io::Error::other)?;
         let server = trust.map(|trust| endpoint::server_config(Arc::clone(&trust.server)));
-        let endpoint =
-            quinn::Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(quinn::TokioRuntime))?;
-        Ok((endpoint.clone(), Carrier { endpoint, stream: Box::new(stream), to_write, received }))
-    }
-}
-
-/// Moves datagrams between a QUIC endpoint and its TCP connection.
-pub(super) struct Carrier {
-    endpoint: quinn::Endpoint,
-    stream: Box<TlsStream<TcpStream>>,
-    to_write: mpsc::Receiver<Vec<u8>>,
-    received: mpsc::Sender<Vec<u8>>,
-}
-
-impl Carrier {
-    /// Carries datagrams until `work` has ended and the QUIC connection that it made is closed. If the TCP connection ends
-    /// first, closes the QUIC connection and still completes `work`.
-    pub(super) async fn run_beside(self, work: impl Future<Output = ()>) {
-        let Self { endpoint, stream, to_write, received } = self;
-        let socket = stream.get_ref().0.as_fd().try_clone_to_owned().ok();
-        let (reader, writer) = tokio::io::split(stream);
-        let mut work = pin!(async {
-            work.await;
-            endpoint.wait_idle().await;
-        });
-        let ended = tokio::select! {
-            () = &mut work => return,
-            ended = read_datagrams(reader, socket, received) => ended,
-            ended = write_datagrams(writer, to_write) => ended,
-        };
-        tracing::debug!(?ended, "TCP connection has ended");
-        endpoint.close(VarInt::from_u32(0), b"");
-        work.await;
-    }
-}
-
-/// Passes on the datagrams of a stream, whose TCP socket is `socket`.
-async fn read_datagrams(
-    stream: impl AsyncRead + Unpin,
-    socket: Option<OwnedFd>,
-    received: mpsc::Sender<Vec<u8>>,
-) -> io::Result<()> {
-    let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
-    loop {
-        // A proxy with Nagle's algorithm holds data back until it has an acknowledgement, which the kernel may delay for 40 ms.
-        // The kernel forgets this option, so it is set before each wait.
-        if let Some(socket) = &socket
-            && stream.buffer().is_empty()
-        {
-            rustix::net::sockopt::set_tcp_quickack(socket, true)?;
-        }
-        let len = stream.read_u16().await?;
-        if len > MAX_DATAGRAM {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        let mut datagram = vec![0; len.into()];
-        stream.read_exact(&mut datagram).await?;
-        if received.send(datagram).await.is_err() {
-            return Ok(());
-        }
-    }
-}
-
-/// Writes the queued datagrams, each of which begins with its length already.
-async fn write_datagrams(
-    mut stream: impl AsyncWrite + Unpin,
-    mut queue: mpsc::Receiver<Vec<u8>>,
-) -> io::Result<()> {
-    let mut datagrams = Vec::new();
-    while queue.recv_many(&mut datagrams, DATAGRAMS_PER_WRITE).await > 0 {
-        stream.write_all(&datagrams.concat()).await?;
-        stream.flush().await?;
-        datagrams.clear();
-    }
-    Ok(())
-}
-
-/// The socket of a QUIC endpoint on TCP. All its datagrams go to `remote`, and come from there.
-#[derive(Debug)]
-struct QueueSocket {
-    local: SocketAddr,
-    remote: SocketAddr,
-    outgoing: mpsc::Sender<Vec<u8>>,
-    incoming: Mutex<mpsc::Receiver<Vec<u8>>>,
-}
-
-impl AsyncUdpSocket for QueueSocket {
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(AlwaysWritable)
-    }
-
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let len = u16::try_from(transmit.contents.len()).map_err(io::Error::other)?;
-        // If the queue is full or closed, the datagram is lost, as it can be on any network.
-        let _ = self.outgoing.try_send([&len.to_be_bytes(), transmit.contents].concat());
-        Ok(())
-    }
-
-    fn poll_recv(
-        &self,
-        context: &mut Context<'_>,
-        buffers: &mut [IoSliceMut<'_>],
-        metas: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        let mut datagrams = Vec::new();
-        if ready!(lock(&self.incoming).poll_recv_many(context, &mut datagrams, buffers.len())) == 0 {
-            // The TCP connection has ended, and its carrier closes the endpoint.
-            return Poll::Pending;
-        }
-        for ((datagram, buffer), meta) in datagrams.iter().zip(buffers).zip(metas) {
-            let len = datagram.len().min(buffer.len());
-            buffer[..len].copy_from_slice(&datagram[..len]);
-            *meta = RecvMeta { addr: self.remote, len, stride: len, ..RecvMeta::default() };
-        }
-        Poll::Ready(Ok(datagrams.len()))
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.local)
-    }
-}
-
-#[derive(Debug)]
-struct AlwaysWritable;
-
-impl UdpPoller for AlwaysWritable {
-    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+        Carrier::open(self.stream, self.local, self.remote, server)
     }
 }

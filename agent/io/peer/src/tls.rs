@@ -1,52 +1,55 @@
-//! Derives certificates from the cluster secrets, and makes the TLS settings of all connections.
+//! Makes the TLS settings of all connections, with the certificates of the module `authority`.
 //!
-//! Each peer derives the same certificate authority from a secret, and signs its own certificate with it. So a valid
-//! certificate proves that its owner has the secret.
+//! Each peer derives the same certificate authority from a secret, and signs its own certificate with it. So
+//! a valid certificate proves that its owner has the secret.
 //!
-//! Both ends of a connection verify the other's certificate with rustls's standard verifier. Two choices are special:
+//! Both ends of a connection verify the other's certificate with rustls's standard verifier. Two choices are
+//! special:
 //!
-//! * **Certificates are valid from 1970 to 4096.** A node without a battery starts in 1970, and needs the mesh before NTP
-//!   can correct its clock. An expiry date would add no security: the secrets decide which certificates are trusted.
-//! * **Sessions are not resumed.** TLS does not verify the certificate of a resumed session, so the session would stay
-//!   valid after its secret is replaced. A full handshake costs a millisecond, and links last for months.
+//! * **Certificates are valid from 1970 to 4096.** A node without a battery starts in 1970, and needs the
+//!   mesh before NTP can correct its clock. An expiry date would add no security: the secrets decide which
+//!   certificates are trusted.
+//! * **Sessions are not resumed.** TLS does not verify the certificate of a resumed session, so the session
+//!   would stay valid after its secret is replaced. A full handshake costs a millisecond, and links last for
+//!   months.
 //!
 //! The key exchange is post-quantum: see [`provider`].
 //!
-//! All certificates have the server name `weave`. The Ed25519 key in the verified certificate identifies the peer (see
-//! [`peer_certificate`]).
+//! All certificates have the server name `weave`. The Ed25519 key in the verified certificate identifies the
+//! peer (see [`peer_certificate`]).
 
+mod authority;
+mod error;
 mod fixed_name;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SerialNumber, date_time_ymd,
-};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CipherSuite, RootCertStore};
 use weave_proto::PeerKey;
 use weave_proto::hash::fnv1a;
 use weave_state_files::identity::Identity;
-use zeroize::Zeroizing;
 
+pub(super) use self::authority::SERVER_NAME;
+use self::authority::{derive_authorities, pkcs8};
+pub use self::error::TrustError;
+use self::error::tls_error;
 use self::fixed_name::FixedNameVerifier;
 use super::secret::Secrets;
 
-/// The server name in each certificate.
-pub(super) const SERVER_NAME: &str = "weave";
 /// The ALPN protocol of links. It has no version: the peers negotiate that in their hello messages.
 const LINK_ALPN: &[u8] = b"weave";
 /// The ALPN protocol of connections for pods' packets ([`super::data`]).
 const DATA_ALPN: &[u8] = b"weave-data";
-/// The ALPN protocol of handshakes between peers without a link, which other peers forward ([`super::mesh_tls`]).
+/// The ALPN protocol of handshakes between peers without a link, which other peers forward
+/// ([`super::mesh_tls`]).
 pub(super) const MESH_ALPN: &[u8] = b"weave-mesh/1";
 /// The ALPN protocol of the TLS around QUIC connections over TCP ([`super::tcp`]).
 pub(super) const TCP_ALPN: &[u8] = b"weave-tcp/1";
@@ -54,23 +57,6 @@ pub(super) const TCP_ALPN: &[u8] = b"weave-tcp/1";
 /// The bytes before the raw key in the SubjectPublicKeyInfo of an Ed25519 certificate (RFC 8410).
 const ED25519_SPKI_PREFIX: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
-/// The bytes before the seed in an Ed25519 key of PKCS#8 version 1 (RFC 8410).
-const ED25519_PKCS8_PREFIX: [u8; 16] =
-    [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
-
-/// Why TLS could not be set up. The operator cannot cause these errors: the crypto library does not work as expected.
-#[derive(Debug, thiserror::Error)]
-pub enum TrustError {
-    /// Argon2id failed.
-    #[error("cannot derive a key from the mesh secret: {0}")]
-    Stretch(argon2::Error),
-    /// A certificate could not be made.
-    #[error("cannot make a certificate: {0}")]
-    Certificate(#[from] rcgen::Error),
-    /// rustls refused the settings.
-    #[error("cannot set up TLS: {0}")]
-    Tls(String),
-}
 
 /// The TLS settings that follow from the secrets.
 #[derive(Clone)]
@@ -93,19 +79,6 @@ pub(super) struct Trust {
     verifier: Arc<WebPkiServerVerifier>,
 }
 
-/// Returns the certificates of all authorities, and the authority that signs.
-fn derive_authorities(secrets: &Secrets) -> Result<(RootCertStore, ClusterCa), TrustError> {
-    let mut roots = RootCertStore::empty();
-    let mut signer = None;
-    let seeds = secrets.stretch().map_err(TrustError::Stretch)?;
-    for seed in seeds.iter() {
-        let authority = ClusterCa::from_seed(seed)?;
-        roots.add(authority.certificate()?).map_err(tls_error)?;
-        signer.get_or_insert(authority);
-    }
-    Ok((roots, signer.ok_or_else(|| TrustError::Tls("there is no secret".to_owned()))?))
-}
-
 fn fingerprint_roots(roots: &RootCertStore) -> u64 {
     fnv1a(roots.roots.iter().flat_map(|root| root.subject_public_key_info.iter().copied()))
 }
@@ -115,12 +88,13 @@ fn fingerprint_roots(roots: &RootCertStore) -> u64 {
 /// # Errors
 /// Returns an error if no keys can be derived.
 pub fn list_fingerprint(secrets: &Secrets) -> Result<u64, TrustError> {
-    Ok(fingerprint_roots(&derive_authorities(secrets)?.0))
+    let (roots, _) = derive_authorities(secrets)?;
+    Ok(fingerprint_roots(&roots))
 }
 
 impl Trust {
-    /// Derives a certificate authority from each secret, and signs this peer's certificate with the first one. Takes
-    /// about 100 ms per secret.
+    /// Derives a certificate authority from each secret, and signs this peer's certificate with the first
+    /// one. Takes about 100 ms per secret.
     pub(super) fn new(secrets: &Secrets, identity: &Identity) -> Result<Self, TrustError> {
         let (roots, signer) = derive_authorities(secrets)?;
         Self::from_certificates(roots, signer.certify(identity)?, identity)
@@ -135,19 +109,23 @@ impl Trust {
         let fingerprints =
             roots.roots.iter().map(|root| fnv1a(root.subject_public_key_info.iter().copied())).collect();
         let list_fingerprint = fingerprint_roots(&roots);
+
         let roots = Arc::new(roots);
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
             .build()
             .map_err(tls_error)?;
         let credentials = Credentials { roots, verifier: Arc::clone(&verifier), certificate, identity };
+
         let (client, server) = credentials.configs(&provider, LINK_ALPN)?;
         let (data_client, data_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), DATA_ALPN)?;
         let (mesh_client, mesh_server) = credentials.configs(&provider, MESH_ALPN)?;
         let (mut tcp_client, tcp_server) = credentials.configs(&Arc::new(prefer_fast_ciphers()), TCP_ALPN)?;
+
         // Over TCP, the client sends the target's host name, which no certificate has.
         let name = ServerName::try_from(SERVER_NAME).map_err(tls_error)?;
         let fixed_name = FixedNameVerifier { standard: Arc::clone(&verifier), name };
         tcp_client.dangerous().set_certificate_verifier(Arc::new(fixed_name));
+
         Ok(Self {
             client: Arc::new(QuicClientConfig::try_from(client).map_err(tls_error)?),
             server: Arc::new(QuicServerConfig::try_from(server).map_err(tls_error)?),
@@ -217,14 +195,15 @@ impl Credentials<'_> {
 
 /// Returns the crypto provider of all connections.
 ///
-/// Its first key exchange is X25519MLKEM768, so that a quantum computer cannot decrypt recorded traffic later. The dialer's
-/// order decides. X25519 remains so that agents from before 0.2.0 can receive the reason for their refusal.
+/// Its first key exchange is X25519MLKEM768, so that a quantum computer cannot decrypt recorded traffic
+/// later. The dialer's order decides. X25519 remains so that agents from before 0.2.0 can receive the reason
+/// for their refusal.
 fn provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![kx_group::X25519MLKEM768, kx_group::X25519], ..default_provider() }
 }
 
-/// Returns a crypto provider that prefers AES-128, which costs a tenth less than AES-256. The data plane has already
-/// encrypted what it sends on these connections.
+/// Returns a crypto provider that prefers AES-128, which costs a tenth less than AES-256. The data plane has
+/// already encrypted what it sends on these connections.
 fn prefer_fast_ciphers() -> CryptoProvider {
     let mut provider = provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -245,70 +224,6 @@ pub(super) fn key_of(certificate: &CertificateDer<'_>) -> Option<PeerKey> {
     let info = parsed.subject_public_key_info();
     let raw = info.as_ref().strip_prefix(&ED25519_SPKI_PREFIX)?;
     Some(PeerKey(<[u8; 32]>::try_from(raw).ok()?))
-}
-
-/// The certificate authority that is derived from one secret.
-struct ClusterCa {
-    issuer: Issuer<'static, KeyPair>,
-    params: CertificateParams,
-}
-
-impl ClusterCa {
-    fn from_seed(seed: &[u8; 32]) -> Result<Self, TrustError> {
-        let key = key_pair(seed)?;
-        let mut params = certificate_params();
-        // Each secret gives another name, so the verifier finds the right authority by name. A certificate of another
-        // secret then fails as "unknown issuer", not as a wrong signature.
-        let public_key = key.public_key_raw().try_into();
-        let public_key = public_key.map_err(|_| tls_error("the public key does not have 32 bytes"))?;
-        let fingerprint = weave_state_files::identity::name_of(&PeerKey(public_key));
-        params.distinguished_name = common_name(&format!("weave cluster {fingerprint}"));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        Ok(Self { issuer: Issuer::new(params.clone(), key), params })
-    }
-
-    fn certificate(&self) -> Result<CertificateDer<'static>, TrustError> {
-        Ok(self.params.self_signed(self.issuer.key())?.der().clone())
-    }
-
-    fn certify(&self, identity: &Identity) -> Result<CertificateDer<'static>, TrustError> {
-        let mut params = certificate_params();
-        params.subject_alt_names = CertificateParams::new([SERVER_NAME.to_owned()])?.subject_alt_names;
-        params.distinguished_name = common_name(&format!("weave peer {}", identity.name()));
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        Ok(params.signed_by(&key_pair(identity.seed())?, &self.issuer)?.der().clone())
-    }
-}
-
-/// Returns the settings that all certificates have in common. They are fixed, so that each start gives the same bytes.
-fn certificate_params() -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.not_before = date_time_ymd(1970, 1, 1);
-    params.not_after = date_time_ymd(4096, 1, 1);
-    params.serial_number = Some(SerialNumber::from(1_u64));
-    params
-}
-
-fn common_name(name: &str) -> DistinguishedName {
-    let mut distinguished = DistinguishedName::new();
-    distinguished.push(DnType::CommonName, name);
-    distinguished
-}
-
-fn key_pair(seed: &[u8; 32]) -> Result<KeyPair, TrustError> {
-    let der = Zeroizing::new(pkcs8(seed));
-    Ok(KeyPair::from_pkcs8_der_and_sign_algo(&der, &rcgen::PKCS_ED25519)?)
-}
-
-fn pkcs8(seed: &[u8; 32]) -> PrivatePkcs8KeyDer<'static> {
-    PrivatePkcs8KeyDer::from([&ED25519_PKCS8_PREFIX[..], seed].concat())
-}
-
-fn tls_error(error: impl std::fmt::Display) -> TrustError {
-    TrustError::Tls(error.to_string())
 }
 
 #[cfg(test)]

@@ -8,9 +8,11 @@
 //! ```
 //!
 //! The last four lines are comments among the secrets, so an agent skips those that it does not know.
-//! An *invitation* to a locked mesh begins with `weave-invite-`, so that an agent without member lists refuses it.
+//! An *invitation* to a locked mesh begins with `weave-invite-`, so that an agent without member lists
+//! refuses it.
 //!
-//! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the range, with the token's.
+//! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the
+//! range, with the token's.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
@@ -40,9 +42,12 @@ const OPTIONS_LINE: &str = "#options ";
 /// The beginning of the line with the keys of an invitation.
 const INVITATION_LINE: &str = "#invitation ";
 
-/// The fewest characters after [`PREFIX`] with which a text counts as a token. A shorter piece of a token has no secret in it,
-/// and a file name such as `weave-join-token.txt` stays below the limit.
+/// The fewest characters after [`PREFIX`] with which a text counts as a token. A shorter piece of a token has
+/// no secret in it, and a file name such as `weave-join-token.txt` stays below the limit.
 const MIN_LEN: usize = 32;
+
+/// The bytes of the checksum, which detects typing errors and tokens that are cut off.
+const CHECKSUM_LEN: usize = 4;
 
 /// The capacity for a token's text. A string that grows would leave copies of the secrets in freed memory.
 const USUAL_TEXT_LEN: usize = 2048;
@@ -147,8 +152,8 @@ const fn is_base64url(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_')
 }
 
-/// Parses a token. Accepts line breaks in it, the whole command that `weave token` prints, and punctuation around it, such
-/// as quotes or the fence of a Markdown block.
+/// Parses a token. Accepts line breaks in it, the whole command that `weave token` prints, and punctuation
+/// around it, such as quotes or the fence of a Markdown block.
 impl FromStr for JoinToken {
     type Err = TokenError;
 
@@ -160,7 +165,10 @@ impl FromStr for JoinToken {
 
         let (token, damaged) = match text.split_once(INVITATION_PREFIX) {
             Some((_, token)) => (token, TokenError::DamagedInvitation),
-            None => (text.split_once(PREFIX).ok_or(TokenError::Missing)?.1, TokenError::Damaged),
+            None => {
+                let (_, token) = text.split_once(PREFIX).ok_or(TokenError::Missing)?;
+                (token, TokenError::Damaged)
+            }
         };
         let token = token.trim_end_matches(|letter| !is_base64url(letter));
         if let Some(other) = token.chars().find(|&letter| !is_base64url(letter)) {
@@ -176,10 +184,12 @@ impl FromStr for JoinToken {
 }
 
 /// Returns the words between `launch` and `--token`, without quotes and the backslashes of continued lines.
-fn options_before_token(command: &str) -> impl Iterator<Item = &str> {
-    let before = command.rsplit_once("--token").and_then(|(before, _)| before.rsplit_once("weave launch"));
-    let words = before.unwrap_or_default().1.split_whitespace().map(|it| it.trim_matches(['\\', '"', '\'']));
-    words.filter(|word| !word.is_empty()).skip_while(|word| !word.starts_with("--"))
+fn options_before_token(command: &str) -> Vec<&str> {
+    let Some((before_token, _)) = command.rsplit_once("--token") else { return Vec::new() };
+    let Some((_, options)) = before_token.rsplit_once("weave launch") else { return Vec::new() };
+
+    let words = options.split_whitespace().map(|word| word.trim_matches(['\\', '"', '\'']));
+    words.filter(|word| !word.is_empty()).skip_while(|word| !word.starts_with("--")).collect()
 }
 
 fn decode(base64: &str) -> Option<JoinToken> {
@@ -194,8 +204,11 @@ fn parse(text: &[u8]) -> Option<JoinToken> {
     let udp = lines.next()?;
     let secrets = lines.next()?;
 
-    let tcp = secrets.lines().filter_map(|line| line.strip_prefix(TCP_LINE));
-    let targets = [udp].into_iter().chain(tcp).flat_map(str::split_whitespace);
+    let mut targets: Vec<&str> = udp.split_whitespace().collect();
+    for tcp in secrets.lines().filter_map(|line| line.strip_prefix(TCP_LINE)) {
+        targets.extend(tcp.split_whitespace());
+    }
+    let options = secrets.lines().find_map(|line| line.strip_prefix(OPTIONS_LINE));
 
     let mut invitation = None;
     if let Some(keys) = secrets.lines().find_map(|line| line.strip_prefix(INVITATION_LINE)) {
@@ -209,18 +222,14 @@ fn parse(text: &[u8]) -> Option<JoinToken> {
     Some(JoinToken {
         invitation,
         universe: UniverseId(u64::from_str_radix(universe, 16).ok()?),
-        peers: targets.map(str::parse).collect::<Result<_, _>>().ok()?,
+        peers: targets.into_iter().map(str::parse).collect::<Result<_, _>>().ok()?,
         secrets: Secrets::from_lines(secrets, "the join token").ok()?,
         is_outside: secrets.lines().any(|line| line == OUTSIDE_LINE),
-        options: secrets
-            .lines()
-            .find_map(|line| line.strip_prefix(OPTIONS_LINE))
-            .unwrap_or_default()
-            .to_owned(),
+        options: options.unwrap_or_default().to_owned(),
     })
 }
 
-fn checksum(text: &[u8]) -> [u8; 4] {
+fn checksum(text: &[u8]) -> [u8; CHECKSUM_LEN] {
     let digest = digest(&SHA256, text);
     std::array::from_fn(|at| digest.as_ref()[at])
 }

@@ -1,7 +1,8 @@
 //! Keeps a QUIC connection alive, and closes it if the other end no longer answers (docs/adr/0031).
 //!
-//! QUIC fixes its keep-alive and its idle timeout in the handshake, before the peers know whether a NAT is between them. So this
-//! module sends the keep-alives, called *probes*. It reads the connection's counters to see what has arrived.
+//! QUIC fixes its keep-alive and its idle timeout in the handshake, before the peers know whether a NAT is
+//! between them. So this module sends the keep-alives, called *probes*. It reads the connection's counters to
+//! see what has arrived.
 //!
 //! | connection | is probed | is closed without a reply after |
 //! |---|---|---|
@@ -9,8 +10,9 @@
 //! | quiet | after 25 s without a packet, after unacknowledged data, and on request | 3 s |
 //! | either, over TCP | as above | 15 s |
 //!
-//! Only the dialer probes a link that is watched closely. Its probes are datagrams, so the other end knows when each one arrives.
-//! That end begins to probe when one is late. Agents of 0.3.0 accept no datagrams on links, so both ends probe there.
+//! Only the dialer probes a link that is watched closely. Its probes are datagrams, so the other end knows
+//! when each one arrives. That end begins to probe when one is late. Agents of 0.3.0 accept no datagrams on
+//! links, so both ends probe there.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -24,22 +26,25 @@ use weave_topology::Reason;
 use super::endpoint::{Protocol, WINDOW};
 use super::reason::{SILENT_CODE, Stage, explain};
 
-/// How late the dialer's probe may be before the other end sends its own. With [`TICK`] and [`PROBE_TIMEOUT`], it is below 3 s.
+/// How late the dialer's probe may be before the other end sends its own. With [`TICK`] and
+/// [`PROBE_TIMEOUT`], it is below 3 s.
 const PROBE_LATENESS: Duration = Duration::from_millis(50);
 /// Time for the reply to a probe. On a local network, QUIC repeats the probe six times meanwhile.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a quiet connection. A mobile modem must wake up first.
 const QUIET_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same over TCP, where one lost segment can hold up all later ones for seconds. The end of the other agent is still noticed
-/// at once, because its kernel closes the connection.
+/// The same over TCP, where one lost segment can hold up all later ones for seconds. The end of the other
+/// agent is still noticed at once, because its kernel closes the connection.
 const TCP_PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A slow path or a busy peer gets at least so many round trips for its reply.
 const MIN_ROUND_TRIPS: u32 = 8;
-/// Silence after which the dialer of a quiet connection probes, up to two ticks later. Routers may forget a flow after 30 s.
+/// Silence after which the dialer of a quiet connection probes, up to two ticks later. Routers may forget a
+/// flow after 30 s.
 const DIALER_SILENCE: Duration = Duration::from_secs(23);
 /// The same for the other end. It is longer, so that only one end probes while the connection works.
 const LISTENER_SILENCE: Duration = Duration::from_secs(26);
-/// Time for each half of a handshake over UDP. It ends just before QUIC would send its first packets a third time.
+/// Time for each half of a handshake over UDP. It ends just before QUIC would send its first packets a third
+/// time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2900);
 
 /// Completes a handshake, unless the other end is silent.
@@ -79,7 +84,7 @@ impl Watchdog {
             connection,
             protocol,
             purpose,
-            is_quiet: (purpose == Purpose::Packets).into(),
+            is_quiet: AtomicBool::new(purpose == Purpose::Packets),
             probe_requested: Notify::new(),
             probes: AtomicU32::new(0),
         }
@@ -95,34 +100,49 @@ impl Watchdog {
 
     /// Waits until a probe gets no reply. Then closes the connection, and returns the reason.
     pub async fn run(&self) -> Reason {
-        let mut before = self.frames();
+        self.wait_for_silence().await;
+
+        // The other end may have closed the connection while its owner was busy.
+        let error = self.connection.close_reason().unwrap_or(ConnectionError::TimedOut);
+        self.connection.close(VarInt::from_u32(SILENT_CODE), b"it receives no packets from this peer");
+        explain(&error, Stage::Established)
+    }
+
+    /// Sends probes when they are due. Returns when one gets no reply.
+    async fn wait_for_silence(&self) {
+        let mut last_frames = self.frames();
         let mut last_received = Instant::now();
         // `None` while no probe waits for its reply.
         let mut deadline: Option<Instant> = None;
         let mut tick = Instant::now() + TICK;
+
         loop {
             let is_requested = tokio::select! {
                 () = sleep_until(deadline.map_or(tick, |deadline| deadline.min(tick))) => false,
                 () = self.probe_requested.notified(), if deadline.is_none() => true,
                 Ok(_) = self.connection.read_datagram(), if self.purpose == Purpose::Link => {
-                    before = self.frames();
+                    last_frames = self.frames();
                     last_received = Instant::now();
                     deadline = None;
                     tick = last_received + TICK + PROBE_LATENESS;
                     continue;
                 }
             };
+
             let frames = self.frames();
             let now = Instant::now();
             tick = align(now.into_std() + TICK).into();
-            let has_received = frames.received != before.received;
-            let is_unanswered = frames.sent != before.sent && !has_received;
-            before = frames;
+
+            let has_received = frames.received != last_frames.received;
+            let is_unanswered = frames.sent != last_frames.sent && !has_received;
+            last_frames = frames;
             if has_received {
-                (last_received, deadline) = (now, None);
+                last_received = now;
+                deadline = None;
             }
+
             match deadline {
-                Some(deadline) if deadline <= now => break,
+                Some(deadline) if deadline <= now => return,
                 None if is_requested || is_unanswered || last_received + self.allowed_silence() <= now => {
                     self.probe();
                     deadline = Some(now + self.probe_timeout());
@@ -130,14 +150,11 @@ impl Watchdog {
                 Some(_) | None => {}
             }
         }
-        // The other end may have closed the connection while its owner was busy.
-        let error = self.connection.close_reason().unwrap_or(ConnectionError::TimedOut);
-        self.connection.close(VarInt::from_u32(SILENT_CODE), b"it receives no packets from this peer");
-        explain(&error, Stage::Established)
     }
 
-    /// Sends a datagram or a `MAX_DATA` frame, which every peer acknowledges even if it reads nothing. quinn has no call for a `PING`.
-    /// The larger window takes no memory, because the only stream has its own limit.
+    /// Sends a datagram or a `MAX_DATA` frame, which every peer acknowledges even if it reads nothing. quinn
+    /// has no call for a `PING`. The larger window takes no memory, because the only stream has its own
+    /// limit.
     fn probe(&self) {
         let is_regular = self.connection.side().is_client() && !self.is_quiet.load(Ordering::Relaxed);
         if is_regular && self.connection.send_datagram(vec![0_u8].into()).is_ok() {
@@ -158,18 +175,20 @@ impl Watchdog {
     }
 
     fn probe_timeout(&self) -> Duration {
-        let least = match self.protocol {
+        let min_timeout = match self.protocol {
             Protocol::Tcp => TCP_PROBE_TIMEOUT,
             Protocol::Udp if self.is_quiet.load(Ordering::Relaxed) => QUIET_PROBE_TIMEOUT,
             Protocol::Udp => PROBE_TIMEOUT,
         };
-        least.max(self.connection.rtt() * MIN_ROUND_TRIPS)
+        min_timeout.max(self.connection.rtt() * MIN_ROUND_TRIPS)
     }
 
     fn frames(&self) -> FrameCounts {
-        let count = |frames: FrameStats| frames.stream + frames.datagram + frames.ping + frames.max_data;
         let stats = self.connection.stats();
-        FrameCounts { sent: count(stats.frame_tx), received: count(stats.frame_rx) + stats.frame_rx.acks }
+        FrameCounts {
+            sent: count_frames(stats.frame_tx),
+            received: count_frames(stats.frame_rx) + stats.frame_rx.acks,
+        }
     }
 }
 
@@ -178,4 +197,9 @@ struct FrameCounts {
     /// Without acknowledgements, which get no reply.
     sent: u64,
     received: u64,
+}
+
+/// Counts the frames that the other end must acknowledge, of the kinds that weave sends.
+const fn count_frames(frames: FrameStats) -> u64 {
+    frames.stream + frames.datagram + frames.ping + frames.max_data
 }

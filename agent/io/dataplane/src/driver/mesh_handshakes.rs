@@ -363,7 +363,7 @@ impl PeerHandshake {
         let tls = self.running.take()?.tls;
         let own = tls.own().clone();
         let Some(verified) = tls.finish(offer).filter(|verified| verified.key == self.unlinked.key) else {
-            self.fail(&HandshakeError::other_key());
+            self.fail(&HandshakeError::OtherKey);
             return None;
         };
 

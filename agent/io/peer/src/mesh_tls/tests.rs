@@ -50,7 +50,9 @@ fn handshake(
         "there are only four flights"
     );
     let finish = |end: MeshTls, offer: Option<MeshOffer>| {
-        offer.and_then(|offer| end.finish(offer)).ok_or_else(|| HandshakeError::new("no offer, or no key"))
+        offer
+            .and_then(|offer| end.finish(offer))
+            .ok_or_else(|| HandshakeError::Io(std::io::Error::other("no offer, or no key")))
     };
     Ok((finish(client, offers.0)?, finish(server, offers.1)?))
 }

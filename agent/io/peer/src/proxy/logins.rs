@@ -1,9 +1,10 @@
 //! Limits the logins with a password that the proxy refuses.
 //!
-//! A proxy often checks passwords at a directory, which locks the account after about ten failures. If all nodes share that account,
-//! one node with an old password would cut off all others.
+//! A proxy often checks passwords at a directory, which locks the account after about ten failures. If all
+//! nodes share that account, one node with an old password would cut off all others.
 
 use std::io;
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,14 +12,20 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use weave_os::sync::lock;
 
-/// The delays after refusals in a row. The first is short, because a proxy also refuses while its directory is down. The last one
-/// repeats. It exceeds the half hour after which directories usually forget failures.
+/// The delays after refusals in a row. The first is short, because a proxy also refuses while its directory
+/// is down. The last one repeats. It exceeds the half hour after which directories usually forget failures.
 const DELAYS: [Duration; 3] =
     [Duration::from_secs(30), Duration::from_secs(5 * 60), Duration::from_secs(35 * 60)];
-/// How long a login holds up the next one. A proxy refuses quickly, but can take long to find that a target does not answer.
+/// How long a login holds up the next one. A proxy refuses quickly, but can take long to find that a target
+/// does not answer.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this time after an accepted login, others run side by side.
 const ACCEPTANCE_LIFETIME: Duration = Duration::from_secs(10);
+
+/// The HTTP statuses with which a proxy opens a tunnel.
+pub(super) const SUCCESS: Range<u16> = 200..300;
+const UNAUTHORIZED: u16 = 401;
+const PROXY_AUTHENTICATION_REQUIRED: u16 = 407;
 
 /// The results of the logins at the proxy. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -49,7 +56,8 @@ impl PartialEq for ProxyLogins {
 impl Eq for ProxyLogins {}
 
 impl ProxyLogins {
-    /// Runs a request that returns the proxy's status. Returns an error if the proxy refuses the password, or has recently.
+    /// Runs a request that returns the proxy's status. Returns an error if the proxy refuses the password, or
+    /// has recently.
     pub(super) async fn attempt<T>(
         &self,
         request: impl Future<Output = io::Result<(u16, T)>>,
@@ -58,6 +66,7 @@ impl ProxyLogins {
         self.check()?;
         let is_accepted =
             matches!(*lock(&self.last), Some(LastLogin::Accepted(at)) if at.elapsed() < ACCEPTANCE_LIFETIME);
+
         let mut login = pin!(async {
             let (status, stream) = request.await?;
             self.handle_status(status);
@@ -66,6 +75,7 @@ impl ProxyLogins {
             }
             Ok((status, stream))
         });
+
         if !is_accepted && let Ok(result) = timeout(TURN_TIMEOUT, &mut login).await {
             return result;
         }
@@ -78,12 +88,13 @@ impl ProxyLogins {
         let at = Instant::now();
         if is_refusal(status) {
             let step = match *last {
-                // Logins that were on their way together count as one.
-                Some(LastLogin::Refused { at, step, .. }) => step + usize::from(at.elapsed() >= DELAYS[step]),
+                // Concurrent logins count as one.
+                Some(LastLogin::Refused { at, step, .. }) if at.elapsed() < DELAYS[step] => step,
+                Some(LastLogin::Refused { step, .. }) => step + 1,
                 Some(LastLogin::Accepted(_)) | None => 0,
             };
             *last = Some(LastLogin::Refused { at, status, step: step.min(DELAYS.len() - 1) });
-        } else if (200..300).contains(&status) {
+        } else if SUCCESS.contains(&status) {
             *last = Some(LastLogin::Accepted(at));
         }
     }
@@ -105,7 +116,7 @@ impl ProxyLogins {
 
 /// Returns whether a status asks for a login. tinyproxy answers a wrong password with 401.
 pub(super) const fn is_refusal(status: u16) -> bool {
-    matches!(status, 401 | 407)
+    matches!(status, UNAUTHORIZED | PROXY_AUTHENTICATION_REQUIRED)
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// Minimum entropy of a secret without a warning, in bits. With 50 ms per guess, 2^64 guesses take ten thousand cores
-/// three million years. 2^40 guesses take them two months.
+/// Minimum entropy of a secret without a warning, in bits. With 50 ms per guess, 2^64 guesses take ten
+/// thousand cores three million years. 2^40 guesses take them two months.
 const STRONG_BITS: f64 = 64.0;
-/// Minimum number of different characters in a secret without a warning. Nine of ten random texts of sixteen hexadecimal
-/// digits have more.
+/// Minimum number of different characters in a secret without a warning. Nine of ten random texts of sixteen
+/// hexadecimal digits have more.
 const MIN_DISTINCT: usize = 8;
 
 const COMMON_WORDS: [&str; 8] =
@@ -21,6 +21,14 @@ const WORD_BITS: f64 = 16.0;
 const MAX_WORD_LEN: f64 = 8.0;
 /// Shorter runs of letters also occur in random text.
 const MIN_WORD_LEN: usize = 4;
+
+/// The letters of one case.
+const LETTERS: u32 = 26;
+const DIGITS: u32 = 10;
+/// The other printable ASCII characters, with the space.
+const SYMBOLS: u32 = 33;
+/// Keeps the logarithm of an empty alphabet finite.
+const MIN_ALPHABET: u32 = 2;
 
 /// Why a secret is easy to guess. Its `Display` form ends the sentence "secret 1 …".
 #[derive(Debug)]
@@ -70,7 +78,7 @@ impl fmt::Display for Weakness {
 /// Characters count as random choices from the classes in use. Runs of small or of capital letters count as
 /// dictionary words.
 fn estimate_entropy(secret: &str) -> f64 {
-    let bits_per_letter = f64::from(alphabet_size(secret).max(2)).log2();
+    let bits_per_letter = f64::from(alphabet_size(secret).max(MIN_ALPHABET)).log2();
     let letters = Zeroizing::new(Vec::from_iter(secret.chars()));
 
     let mut bits = 0.0;
@@ -88,16 +96,16 @@ fn estimate_entropy(secret: &str) -> f64 {
 fn alphabet_size(secret: &str) -> u32 {
     let mut size = 0;
     if secret.chars().any(|letter| letter.is_ascii_lowercase()) {
-        size += 26;
+        size += LETTERS;
     }
     if secret.chars().any(|letter| letter.is_ascii_uppercase()) {
-        size += 26;
+        size += LETTERS;
     }
     if secret.chars().any(|letter| letter.is_ascii_digit()) {
-        size += 10;
+        size += DIGITS;
     }
     if secret.chars().any(|letter| !letter.is_ascii_alphanumeric()) {
-        size += 33;
+        size += SYMBOLS;
     }
     size
 }

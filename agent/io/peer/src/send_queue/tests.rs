@@ -14,8 +14,8 @@ fn news_that_are_held_back_add_up_and_delay_no_request() {
         let mut queue = SendQueue::default();
         queue.push(news(vec![version(1)]));
         queue.push(Message::AdvertisementRequest(vec![name(3)]));
-        assert_eq!(queue.pop_next(false), Some(Message::AdvertisementRequest(vec![name(3)])));
-        assert_eq!((queue.pop_next(false), queue.has_news()), (None, true));
+        assert_eq!(queue.pop_next(News::HoldBack), Some(Message::AdvertisementRequest(vec![name(3)])));
+        assert_eq!((queue.pop_next(News::HoldBack), queue.has_news()), (None, true));
 
         queue.push(news(vec![version(2)]));
         assert_eq!((queue.pop(), queue.has_news()), (Some(news(vec![version(1), version(2)])), false));
@@ -117,11 +117,11 @@ fn announcement_does_not_overtake_a_held_donation() {
     let pods = announcement_to(Vec::new());
     let mut queue = SendQueue::default();
     queue.push(Message::Donations(vec![donation]));
-    assert_eq!(queue.pop_next(false), None);
+    assert_eq!(queue.pop_next(News::HoldBack), None);
 
     queue.push(Message::PodAddresses(pods.clone()));
-    assert_eq!(queue.pop_next(false), Some(Message::Donations(vec![donation])));
-    assert_eq!(queue.pop_next(false), Some(Message::PodAddresses(pods)));
+    assert_eq!(queue.pop_next(News::HoldBack), Some(Message::Donations(vec![donation])));
+    assert_eq!(queue.pop_next(News::HoldBack), Some(Message::PodAddresses(pods)));
 }
 
 #[test]

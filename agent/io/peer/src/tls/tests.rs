@@ -5,6 +5,7 @@ use rustls::crypto::{ActiveKeyExchange, SupportedKxGroup};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use weave_proto::PeerUid;
 
+use super::authority::ClusterCa;
 use super::*;
 use crate::endpoint;
 

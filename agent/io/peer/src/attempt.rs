@@ -1,0 +1,230 @@
+//! The task of one connection: completes the handshake, exchanges hellos, runs the link, and reports each
+//! result.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use quinn::{Connecting, ConnectionError, Incoming, TransportErrorCode};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use weave_os::sync::lock;
+use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason, Target};
+
+use super::data::{self, DataAttempt};
+use super::endpoint::{self, Protocol};
+use super::event::PeerEvent;
+use super::link::{self, EstablishedLink, HELLO_TIMEOUT};
+use super::reason::{Stage, explain, for_protocol, is_abandoned};
+use super::shared::{Shared, TcpLink};
+use super::tcp::{self, Carrier};
+use super::tls::Trust;
+use super::watchdog::{self, Purpose, Watchdog};
+
+/// Counts an inbound handshake while it is in progress.
+pub(super) struct HandshakeGuard(Arc<AtomicUsize>);
+
+impl HandshakeGuard {
+    pub(super) fn new(count: &Arc<AtomicUsize>) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(count))
+    }
+}
+
+impl Drop for HandshakeGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A connection that may become a link.
+pub(super) struct ConnectionAttempt {
+    pub(super) shared: Arc<Shared>,
+    pub(super) next_link: Arc<AtomicU64>,
+    pub(super) trust: Trust,
+    pub(super) protocol: Protocol,
+}
+
+impl ConnectionAttempt {
+    /// Returns the same attempt for pods' packets. `None` if this agent does not support such connections.
+    pub(super) fn for_data(&self) -> Option<DataAttempt> {
+        Some(DataAttempt {
+            config: self.shared.data.clone()?,
+            trust: self.trust.clone(),
+            protocol: self.protocol,
+        })
+    }
+
+    pub(super) async fn accept_tcp(self, stream: TcpStream, addr: SocketAddr, handshake: HandshakeGuard) {
+        match self.open_tcp_endpoint(stream).await {
+            Ok((endpoint, carrier)) => {
+                let accept = async move {
+                    if let Ok(Some(incoming)) = timeout(HELLO_TIMEOUT, endpoint.accept()).await {
+                        self.accept(incoming, handshake).await;
+                    }
+                };
+                carrier.run_beside(accept).await;
+            }
+            Err(reason) if reason.other_secret => self.shared.send(PeerEvent::Refused { addr, reason }).await,
+            // Scanners and browsers connect to a public port all the time.
+            Err(reason) => tracing::debug!(%addr, %reason, "inbound TCP connection failed"),
+        }
+    }
+
+    async fn open_tcp_endpoint(&self, stream: TcpStream) -> Result<(quinn::Endpoint, Carrier), Reason> {
+        let stream = tcp::accept(stream, &self.trust).await?;
+        stream.into_endpoint(Some(&self.trust)).map_err(|error| Reason::from(error.to_string()))
+    }
+
+    /// Accepts a connection, and runs it as a link unless it is for pods' packets.
+    pub(super) async fn accept(self, incoming: Incoming, handshake: HandshakeGuard) {
+        if data::is_data_connection(&incoming)
+            && let Some(attempt) = self.for_data()
+        {
+            return attempt.accept(incoming).await;
+        }
+
+        let addr = endpoint::canonical(incoming.remote_address());
+        let established = match incoming.accept() {
+            Ok(connecting) => self.establish(connecting, Direction::Inbound).await,
+            // The packet cannot be decrypted. It is garbage, or a late one of a handshake that has timed out
+            // here.
+            Err(ConnectionError::TransportError(error))
+                if error.code == TransportErrorCode::PROTOCOL_VIOLATION =>
+            {
+                tracing::debug!(%addr, %error, "first packet of a handshake is invalid");
+                return;
+            }
+            Err(error) => Err(Failure::Handshake(error)),
+        };
+        drop(handshake);
+
+        match established {
+            Ok(link) => self.run(link, None, None).await,
+            // Port scanners and forged packets start handshakes that never continue.
+            Err(Failure::Handshake(ConnectionError::TimedOut)) => {
+                tracing::debug!(%addr, "inbound handshake timed out");
+            }
+            Err(failure) => match for_protocol(failure.into_reason(), self.protocol) {
+                reason if is_abandoned(&reason) => tracing::debug!(%addr, "inbound handshake was abandoned"),
+                reason => self.shared.send(PeerEvent::Refused { addr, reason }).await,
+            },
+        }
+    }
+
+    /// Dials `addr`, and runs the link. If the endpoint is on a TCP connection, `target` is the other end of
+    /// that.
+    pub(super) async fn dial(
+        self,
+        dial: DialId,
+        endpoint: quinn::Endpoint,
+        addr: SocketAddr,
+        target: Option<Target>,
+    ) {
+        let config = endpoint::client_config(Arc::clone(&self.trust.client));
+        let established = match endpoint::connect(&endpoint, config, addr) {
+            Ok(connecting) => {
+                self.establish(connecting, Direction::Outbound).await.map_err(Failure::into_reason)
+            }
+            Err(error) => Err(Reason::from(error.to_string())),
+        };
+        match established.map_err(|reason| for_protocol(reason, self.protocol)) {
+            Ok(link) => self.run(link, Some(dial), target).await,
+            Err(reason) => self.shared.send(PeerEvent::DialFailed { dial, reason }).await,
+        }
+    }
+
+    /// Completes the TLS handshake and exchanges hellos, within [`HELLO_TIMEOUT`].
+    async fn establish(
+        &self,
+        connecting: Connecting,
+        direction: Direction,
+    ) -> Result<EstablishedLink, Failure> {
+        match timeout(HELLO_TIMEOUT, self.handshake_and_hellos(connecting, direction)).await {
+            Ok(result) => result,
+            Err(_) => {
+                let text = "the other side holds the mesh secret, but sent no hello within 10 seconds";
+                Err(Failure::Hello(Reason::from(text)))
+            }
+        }
+    }
+
+    async fn handshake_and_hellos(
+        &self,
+        connecting: Connecting,
+        direction: Direction,
+    ) -> Result<EstablishedLink, Failure> {
+        let connection = watchdog::handshake(connecting, self.protocol).await.map_err(Failure::Handshake)?;
+        let watchdog = Arc::new(Watchdog::new(connection.clone(), self.protocol, Purpose::Link));
+
+        let hellos = link::exchange_hellos(connection, Arc::clone(&watchdog), direction, &self.shared.hello);
+        let link = tokio::select! {
+            link = hellos => link,
+            _ = watchdog.run() => Err(explain(&ConnectionError::TimedOut, Stage::Connecting)),
+        };
+        link.map_err(Failure::Hello)
+    }
+
+    /// Reports the link, runs it, and reports its end. `dial` is `None` if the other peer dialled.
+    async fn run(self, established: EstablishedLink, dial: Option<DialId>, target: Option<Target>) {
+        let Self { shared, next_link, protocol, .. } = self;
+        let link = LinkId(next_link.fetch_add(1, Ordering::Relaxed));
+        let addr = established.remote_addr();
+        let key = established.key;
+        let dialled_addr = established.dialled_ip().map(|ip| SocketAddr::new(ip, shared.listen.port()));
+        let up = LinkUp {
+            link,
+            dial,
+            direction: if dial.is_some() { Direction::Outbound } else { Direction::Inbound },
+            addr,
+            local: dialled_addr.or_else(|| endpoint::source(shared.listen, addr)),
+            is_tcp: protocol == Protocol::Tcp,
+            key,
+            hello: established.hello.clone(),
+            nonce: established.nonce,
+        };
+
+        // Register the link before the event is sent, because the receiver may use it at once.
+        lock(&shared.links).insert(link, Arc::clone(&established.handle));
+        if let Some(target) = target {
+            lock(&shared.tcp_links).insert(link, TcpLink { target, addr, key });
+        }
+        let registration = LinkRegistration { shared: &shared, link };
+        if shared.events.send(PeerEvent::LinkUp(Box::new(up))).await.is_err() {
+            return;
+        }
+
+        let reason = established.run(link, shared.listen, &shared.events).await;
+        let reason = for_protocol(reason, protocol);
+        drop(registration);
+        shared.send(PeerEvent::LinkDown { link, reason }).await;
+    }
+}
+
+/// Removes a link from the tables when its task ends or is cancelled.
+struct LinkRegistration<'a> {
+    shared: &'a Shared,
+    link: LinkId,
+}
+
+impl Drop for LinkRegistration<'_> {
+    fn drop(&mut self) {
+        lock(&self.shared.links).remove(&self.link);
+        lock(&self.shared.tcp_links).remove(&self.link);
+    }
+}
+
+/// The step at which an attempt failed.
+enum Failure {
+    Handshake(ConnectionError),
+    Hello(Reason),
+}
+
+impl Failure {
+    fn into_reason(self) -> Reason {
+        match self {
+            Self::Handshake(error) => explain(&error, Stage::Connecting),
+            Self::Hello(reason) => reason,
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Lets other tasks queue messages for a link, and close it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quinn::Connection;
+use rustls::pki_types::CertificateDer;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+use weave_os::sync::lock;
+use weave_proto::peer::{Message, Refusal};
+use weave_topology::Watch;
+
+use crate::send_queue::{News, SendQueue};
+use crate::watchdog::Watchdog;
+
+/// Sets the pause between two messages with [news](crate::send_queue), the gossip that may be held back and
+/// merged. The pause is this factor times the delay that load causes: the link's current round trip time
+/// minus its lowest. So busy nodes get fewer and larger messages, while a long distance alone causes no
+/// pause.
+const NEWS_PAUSE_FACTOR: u32 = 8;
+const MAX_NEWS_PAUSE: Duration = Duration::from_secs(2);
+
+/// The label of secrets that are exported for the data plane (RFC 8446, section 7.5).
+pub(crate) const EXPORT_LABEL: &[u8] = b"EXPORTER-weave-sleeve";
+
+/// Sends messages on a link, or closes it, from outside of its task.
+#[derive(Debug)]
+pub(crate) struct LinkHandle {
+    queue: Mutex<SendQueue>,
+    queued: Notify,
+    /// The reason to close the link with. `None` while it stays open.
+    refusal: Mutex<Option<Refusal>>,
+    refused: Notify,
+    certificate: CertificateDer<'static>,
+    pub(super) connection: Connection,
+    pub(super) watchdog: Arc<Watchdog>,
+    pub(super) port_test_requested: Notify,
+}
+
+impl LinkHandle {
+    pub(super) fn new(
+        certificate: CertificateDer<'static>,
+        connection: Connection,
+        watchdog: Arc<Watchdog>,
+    ) -> Self {
+        Self {
+            queue: Mutex::default(),
+            queued: Notify::new(),
+            refusal: Mutex::default(),
+            refused: Notify::new(),
+            certificate,
+            connection,
+            watchdog,
+            port_test_requested: Notify::new(),
+        }
+    }
+
+    pub(crate) fn watch(&self, watch: Watch) {
+        match watch {
+            Watch::Closely => self.watchdog.set_quiet(false),
+            Watch::Quietly => self.watchdog.set_quiet(true),
+            Watch::ProbeNow => self.watchdog.request_probe(),
+            Watch::TestPort => self.port_test_requested.notify_one(),
+        }
+    }
+
+    /// Queues a message.
+    pub(crate) fn send(&self, message: Message) {
+        lock(&self.queue).push(message);
+        self.queued.notify_one();
+    }
+
+    /// Requests to close the link. Only the reason of the first request is sent to the peer.
+    pub(crate) fn close(&self, refusal: Refusal) {
+        lock(&self.refusal).get_or_insert(refusal);
+        self.refused.notify_one();
+    }
+
+    pub(crate) fn certificate(&self) -> &CertificateDer<'static> {
+        &self.certificate
+    }
+
+    #[cfg(test)]
+    pub(crate) const fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    /// Returns a secret that only the two ends of this connection know. Each context gives another one.
+    pub(crate) fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
+        let mut secret = [0; 32];
+        self.connection.export_keying_material(&mut secret, EXPORT_LABEL, context).ok()?;
+        Some(secret)
+    }
+
+    /// Waits for the next message to send. News are held back until `pause_end`. Sending the last of them
+    /// starts a new pause.
+    pub(super) async fn next_message(&self, pause_end: &mut Instant) -> Message {
+        loop {
+            let now = Instant::now();
+            let news = if *pause_end <= now { News::Send } else { News::HoldBack };
+            let Popped { message, had_news, has_news } = self.pop(news);
+            if had_news && !has_news {
+                *pause_end = now + self.news_pause();
+            }
+            if let Some(message) = message {
+                return message;
+            }
+            tokio::select! {
+                () = self.queued.notified() => {}
+                () = sleep_until(*pause_end), if has_news => {}
+            }
+        }
+    }
+
+    fn pop(&self, news: News) -> Popped {
+        let mut queue = lock(&self.queue);
+        let had_news = queue.has_news();
+        let message = queue.pop_next(news);
+        Popped { message, had_news, has_news: queue.has_news() }
+    }
+
+    /// Returns how long to hold back news, by [`NEWS_PAUSE_FACTOR`].
+    fn news_pause(&self) -> Duration {
+        let load_delay = self.connection.rtt().saturating_sub(self.connection.min_rtt());
+        (load_delay * NEWS_PAUSE_FACTOR).min(MAX_NEWS_PAUSE)
+    }
+
+    /// Returns the number of messages that the full queue has dropped.
+    pub(super) fn dropped(&self) -> u64 {
+        lock(&self.queue).dropped()
+    }
+
+    /// Waits until [`close`](Self::close) is called.
+    pub(super) async fn closed(&self) -> Refusal {
+        loop {
+            if let Some(refusal) = lock(&self.refusal).clone() {
+                return refusal;
+            }
+            self.refused.notified().await;
+        }
+    }
+}
+
+/// The next message of the queue, and whether the queue had news before and after its removal.
+struct Popped {
+    message: Option<Message>,
+    had_news: bool,
+    has_news: bool,
+}

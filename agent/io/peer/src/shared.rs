@@ -1,0 +1,41 @@
+//! The tables of the links, and what all their tasks need.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{mpsc, watch};
+use weave_proto::PeerKey;
+use weave_proto::peer::Hello;
+use weave_topology::{LinkId, Target};
+
+use super::data::DataConfig;
+use super::event::PeerEvent;
+use super::link::LinkHandle;
+
+/// State that [`super::PeerNet`], the connection manager and the tasks of the links share.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) links: Mutex<BTreeMap<LinkId, Arc<LinkHandle>>>,
+    pub(super) tcp_links: Mutex<BTreeMap<LinkId, TcpLink>>,
+    pub(super) hello: watch::Receiver<Hello>,
+    pub(super) events: mpsc::Sender<PeerEvent>,
+    pub(super) data: Option<DataConfig>,
+    /// The address of the endpoint.
+    pub(super) listen: SocketAddr,
+}
+
+/// A link that this peer has dialled by TCP. The connection for pods' packets goes to the same target.
+#[derive(Debug, Clone)]
+pub(super) struct TcpLink {
+    pub(super) target: Target,
+    pub(super) addr: SocketAddr,
+    pub(super) key: PeerKey,
+}
+
+impl Shared {
+    pub(super) async fn send(&self, event: PeerEvent) {
+        // Fails only if the event loop has ended.
+        let _ = self.events.send(event).await;
+    }
+}

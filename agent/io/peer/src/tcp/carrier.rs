@@ -1,0 +1,178 @@
+//! Gives a QUIC endpoint a socket of two queues, and moves the datagrams between them and a TLS stream.
+//!
+//! On the stream, each datagram follows its length, in two bytes in network order.
+
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller, VarInt};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio_rustls::TlsStream;
+use weave_os::sync::lock;
+
+const JUMBO_MTU: u16 = 9000;
+const IPV4_AND_UDP_HEADERS: u16 = 28;
+/// The longest datagram in bytes. It is also the longest on UDP.
+const MAX_DATAGRAM: u16 = JUMBO_MTU - IPV4_AND_UDP_HEADERS;
+/// Capacity of each queue, in datagrams. QUIC's congestion control keeps them shorter. Beyond it, datagrams
+/// to send are dropped.
+const QUEUE_LEN: usize = 512;
+/// Maximum number of datagrams that are written with one call.
+const DATAGRAMS_PER_WRITE: usize = 16;
+/// Size of the buffer for reading, in bytes.
+const READ_BUFFER: usize = 64 << 10;
+
+/// Moves datagrams between a QUIC endpoint and its TCP connection.
+pub(crate) struct Carrier {
+    endpoint: quinn::Endpoint,
+    stream: Box<TlsStream<TcpStream>>,
+    to_write: mpsc::Receiver<Vec<u8>>,
+    received: mpsc::Sender<Vec<u8>>,
+}
+
+impl Carrier {
+    /// Returns a QUIC endpoint on a stream between these addresses, and its carrier. With `server`, the
+    /// endpoint accepts connections.
+    pub(super) fn open(
+        stream: TlsStream<TcpStream>,
+        local: SocketAddr,
+        remote: SocketAddr,
+        server: Option<quinn::ServerConfig>,
+    ) -> io::Result<(quinn::Endpoint, Self)> {
+        let (outgoing, to_write) = mpsc::channel(QUEUE_LEN);
+        let (received, incoming) = mpsc::channel(QUEUE_LEN);
+        let socket = Arc::new(QueueSocket { local, remote, outgoing, incoming: Mutex::new(incoming) });
+
+        let mut config = quinn::EndpointConfig::default();
+        config.max_udp_payload_size(MAX_DATAGRAM).map_err(io::Error::other)?;
+        let endpoint =
+            quinn::Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(quinn::TokioRuntime))?;
+        Ok((endpoint.clone(), Self { endpoint, stream: Box::new(stream), to_write, received }))
+    }
+
+    /// Carries datagrams until `work` has ended and the QUIC connection that it made is closed. If the TCP
+    /// connection ends first, closes the QUIC connection and still completes `work`.
+    pub(crate) async fn run_beside(self, work: impl Future<Output = ()>) {
+        let Self { endpoint, stream, to_write, received } = self;
+        let (tcp, _) = stream.get_ref();
+        let socket = tcp.as_fd().try_clone_to_owned().ok();
+        let (reader, writer) = tokio::io::split(stream);
+
+        let mut work = pin!(async {
+            work.await;
+            endpoint.wait_idle().await;
+        });
+        let ended = tokio::select! {
+            () = &mut work => return,
+            ended = read_datagrams(reader, socket, received) => ended,
+            ended = write_datagrams(writer, to_write) => ended,
+        };
+
+        tracing::debug!(?ended, "TCP connection has ended");
+        endpoint.close(VarInt::from_u32(0), b"");
+        work.await;
+    }
+}
+
+/// Passes on the datagrams of a stream, whose TCP socket is `socket`.
+async fn read_datagrams(
+    stream: impl AsyncRead + Unpin,
+    socket: Option<OwnedFd>,
+    received: mpsc::Sender<Vec<u8>>,
+) -> io::Result<()> {
+    let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
+    loop {
+        // A proxy with Nagle's algorithm holds data back until it has an acknowledgement, which the kernel
+        // may delay for 40 ms. The kernel forgets this option, so it is set before each wait.
+        if let Some(socket) = &socket
+            && stream.buffer().is_empty()
+        {
+            rustix::net::sockopt::set_tcp_quickack(socket, true)?;
+        }
+
+        let len = stream.read_u16().await?;
+        if len > MAX_DATAGRAM {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut datagram = vec![0; len.into()];
+        stream.read_exact(&mut datagram).await?;
+        if received.send(datagram).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+/// Writes the queued datagrams, each of which begins with its length already.
+async fn write_datagrams(
+    mut stream: impl AsyncWrite + Unpin,
+    mut queue: mpsc::Receiver<Vec<u8>>,
+) -> io::Result<()> {
+    let mut datagrams = Vec::new();
+    while queue.recv_many(&mut datagrams, DATAGRAMS_PER_WRITE).await > 0 {
+        stream.write_all(&datagrams.concat()).await?;
+        stream.flush().await?;
+        datagrams.clear();
+    }
+    Ok(())
+}
+
+/// The socket of a QUIC endpoint on TCP. All its datagrams go to `remote`, and come from there.
+#[derive(Debug)]
+struct QueueSocket {
+    local: SocketAddr,
+    remote: SocketAddr,
+    outgoing: mpsc::Sender<Vec<u8>>,
+    incoming: Mutex<mpsc::Receiver<Vec<u8>>>,
+}
+
+impl AsyncUdpSocket for QueueSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AlwaysWritable)
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let len = u16::try_from(transmit.contents.len()).map_err(io::Error::other)?;
+        // If the queue is full or closed, the datagram is lost, as it can be on any network.
+        let _ = self.outgoing.try_send([&len.to_be_bytes(), transmit.contents].concat());
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let mut datagrams = Vec::new();
+        if ready!(lock(&self.incoming).poll_recv_many(context, &mut datagrams, buffers.len())) == 0 {
+            // The TCP connection has ended, and its carrier closes the endpoint.
+            return Poll::Pending;
+        }
+        for ((datagram, buffer), meta) in datagrams.iter().zip(buffers).zip(metas) {
+            let len = datagram.len().min(buffer.len());
+            buffer[..len].copy_from_slice(&datagram[..len]);
+            *meta = RecvMeta { addr: self.remote, len, stride: len, ..RecvMeta::default() };
+        }
+        Poll::Ready(Ok(datagrams.len()))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.local)
+    }
+}
+
+#[derive(Debug)]
+struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
