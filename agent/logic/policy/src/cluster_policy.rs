@@ -1,10 +1,11 @@
 //! Converts a `ClusterNetworkPolicy` of `policy.networking.k8s.io/v1alpha2` into this crate's `Policy`.
 //!
-//! The structs mirror the API's JSON. As in that API, the *subject* is the pods to which the policy applies. A *peer* is the
-//! other end of a connection, not an agent.
+//! The structs mirror the API's JSON. As in that API, the *subject* is the pods to which the policy applies.
+//! A *peer* is the other end of a connection, not an agent.
 //!
-//! A newer version of the API may have fields that this program does not know. They are kept as `unknown`. A rule with such a
-//! field fails closed, as the API demands: an Accept rule matches nothing, and any other rule denies everything.
+//! A newer version of the API may have fields that this program does not know. They are kept as `unknown`. A
+//! rule with such a field fails closed, as the API demands: an Accept rule matches nothing, and any other
+//! rule denies everything.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +15,15 @@ use serde_json::Value;
 
 use crate::domain::InvalidDomain;
 use crate::model::{Action, Direction, IpBlock, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
-use crate::objects::{network, numbers, select};
+use crate::network_policy::{network, numbers, select};
 use crate::ports::Protocol;
 use crate::problem::{FieldError, InField, Problem};
 use crate::selector::Selector;
 
+/// The highest priority that the API allows. Policies with lower numbers decide first.
+const MAX_PRIORITY: u16 = 1000;
+
+/// The fields of an object that this program does not know.
 type Unknown = BTreeMap<String, Value>;
 
 /// A ClusterNetworkPolicy as the API server stores it.
@@ -106,29 +111,21 @@ struct PortRange {
 }
 
 impl Policy {
-    /// Makes a policy of a ClusterNetworkPolicy. A rule that has a problem fails closed. If the tier or the priority has one, the
-    /// policy denies everything to its pods. If the subject has one, the policy has no pods.
+    /// Makes a policy of a ClusterNetworkPolicy. A rule that has a problem fails closed. If the tier or the
+    /// priority has one, the policy denies everything to its pods. If the subject has one, the policy has no
+    /// pods.
     pub fn from_cluster_network_policy(object: &ClusterNetworkPolicy) -> (Self, Vec<Problem>) {
         let spec = &object.spec;
         let mut errors = Vec::new();
-        let mut rules = |objects: &Option<Vec<RuleObject>>, direction, field| {
-            let objects = objects.as_ref().filter(|rules| !rules.is_empty())?;
-            let rules = objects.iter().enumerate().map(|(index, object)| {
-                object.to_rule(direction).in_item(field, index).unwrap_or_else(|error| {
-                    errors.push(error);
-                    object.fail_closed()
-                })
-            });
-            Some(rules.collect())
-        };
         let mut policy = Self {
             namespace: String::new(),
             name: object.metadata.name.clone().unwrap_or_default(),
             tier: Tier::Admin(0),
             subject: PodSelector { namespaces: Selector::nothing(), pods: Selector::default() },
-            ingress: rules(&spec.ingress, Direction::Ingress, "spec.ingress"),
-            egress: rules(&spec.egress, Direction::Egress, "spec.egress"),
+            ingress: spec.rules(Direction::Ingress, &mut errors),
+            egress: spec.rules(Direction::Egress, &mut errors),
         };
+
         match spec.tier() {
             Ok(tier) => policy.tier = tier,
             Err(error) => {
@@ -137,12 +134,11 @@ impl Policy {
                 policy.egress = Some(vec![deny_all()]);
             }
         }
-        match spec.subject.to_peers().in_field("spec.subject").map(|mut peers| peers.pop()) {
-            Ok(Some(Peer::Pods(subject))) => policy.subject = subject,
-            Ok(_) => errors
-                .push(FieldError { path: "spec.subject".to_owned(), reason: "must select pods".to_owned() }),
+        match spec.subject().in_field("spec.subject") {
+            Ok(subject) => policy.subject = subject,
             Err(error) => errors.push(error),
         }
+
         let problems = errors.into_iter().map(|error| error.into_problem(&policy)).collect();
         (policy, problems)
     }
@@ -153,7 +149,7 @@ fn deny_all() -> Rule {
 }
 
 /// Returns an error if the object has fields that this program does not know.
-fn refuse(unknown: &Unknown) -> Result<(), FieldError> {
+fn refuse_unknown(unknown: &Unknown) -> Result<(), FieldError> {
     match unknown.keys().next() {
         Some(name) => Err(FieldError::new("unknown field")).in_field(name),
         None => Ok(()),
@@ -161,10 +157,42 @@ fn refuse(unknown: &Unknown) -> Result<(), FieldError> {
 }
 
 impl Spec {
+    /// Returns the rules of a direction, or `None` if it has none. Adds the errors of invalid rules to
+    /// `errors`.
+    fn rules(&self, direction: Direction, errors: &mut Vec<FieldError>) -> Option<Vec<Rule>> {
+        let (field, objects) = match direction {
+            Direction::Ingress => ("spec.ingress", self.ingress.as_ref()?),
+            Direction::Egress => ("spec.egress", self.egress.as_ref()?),
+        };
+        if objects.is_empty() {
+            return None;
+        }
+
+        let mut rules = Vec::with_capacity(objects.len());
+        for (index, object) in objects.iter().enumerate() {
+            match object.to_rule(direction).in_item(field, index) {
+                Ok(rule) => rules.push(rule),
+                Err(error) => {
+                    errors.push(error);
+                    rules.push(object.fail_closed());
+                }
+            }
+        }
+        Some(rules)
+    }
+
+    fn subject(&self) -> Result<PodSelector, FieldError> {
+        let Some(Peer::Pods(selector)) = self.subject.to_peers()?.pop() else {
+            return Err(FieldError::new("must select pods"));
+        };
+        Ok(selector)
+    }
+
     fn tier(&self) -> Result<Tier, FieldError> {
-        refuse(&self.unknown).in_field("spec")?;
-        let Ok(priority @ 0..=1000) = u16::try_from(self.priority) else {
-            return Err(FieldError::new("must be between 0 and 1000")).in_field("spec.priority");
+        refuse_unknown(&self.unknown).in_field("spec")?;
+        let Ok(priority @ 0..=MAX_PRIORITY) = u16::try_from(self.priority) else {
+            return Err(FieldError::new(format!("must be between 0 and {MAX_PRIORITY}")))
+                .in_field("spec.priority");
         };
         match self.tier.as_str() {
             "Admin" => Ok(Tier::Admin(priority)),
@@ -178,70 +206,85 @@ impl Spec {
 
 impl RuleObject {
     fn to_rule(&self, direction: Direction) -> Result<Rule, FieldError> {
-        refuse(&self.unknown)?;
-        let action = match self.action.as_str() {
-            "Accept" => Action::Accept,
-            "Deny" => Action::Deny,
-            "Pass" => Action::Pass,
-            other => {
-                return Err(FieldError::new(format!("{other:?} is not Accept, Deny or Pass")))
-                    .in_field("action");
-            }
-        };
-        let (field, objects, other) = match direction {
-            Direction::Ingress => ("from", &self.from, &self.to),
-            Direction::Egress => ("to", &self.to, &self.from),
-        };
-        let mut peers = Vec::new();
-        for (index, object) in objects.iter().flatten().enumerate() {
-            let found = object.to_peers().in_item(field, index)?;
-            if direction == Direction::Ingress && !matches!(found[..], [Peer::Pods(_)]) {
-                return Err(FieldError::new("must select pods")).in_item(field, index);
-            }
-            if object.domain_names.is_some() && action != Action::Accept {
-                return Err(FieldError::new("is supported only in Accept rules"))
-                    .in_field("domainNames")
-                    .in_item(field, index);
-            }
-            match found.first().and_then(Peer::as_nodes) {
-                Some(nodes) if action == Action::Accept => peers.push(nodes),
-                // Older agents would select nothing, and so admit more.
-                Some(_) => {
-                    return Err(FieldError::new("the namespace of nodes is supported only in Accept rules"))
-                        .in_item(field, index);
-                }
-                None => peers.extend(found),
-            }
-        }
-        if peers.is_empty() || other.is_some() {
-            return Err(FieldError::new("must be the only list of peers, and not empty")).in_field(field);
-        }
-        // A saved rule has its domain names last. With the same order here, a restart finds the rule unchanged.
-        peers.sort_by_key(|peer| matches!(peer, Peer::Domain(_)));
-        let ports = self.protocols.iter().flatten().enumerate();
-        let ports: Vec<_> = ports
-            .map(|(index, object)| object.to_port().in_item("protocols", index))
-            .collect::<Result<_, _>>()?;
+        refuse_unknown(&self.unknown)?;
+        let action = self.action().in_field("action")?;
         Ok(Rule {
             name: self.name.clone().unwrap_or_default(),
             action,
-            peers: Some(peers),
-            ports: self.protocols.is_some().then_some(ports),
+            peers: Some(self.peers(direction, action)?),
+            ports: self.ports()?,
         })
+    }
+
+    fn action(&self) -> Result<Action, FieldError> {
+        match self.action.as_str() {
+            "Accept" => Ok(Action::Accept),
+            "Deny" => Ok(Action::Deny),
+            "Pass" => Ok(Action::Pass),
+            other => Err(FieldError::new(format!("{other:?} is not Accept, Deny or Pass"))),
+        }
+    }
+
+    fn peers(&self, direction: Direction, action: Action) -> Result<Vec<Peer>, FieldError> {
+        let (field, objects) = match direction {
+            Direction::Ingress => ("from", &self.from),
+            Direction::Egress => ("to", &self.to),
+        };
+
+        let mut peers = Vec::new();
+        for (index, object) in objects.iter().flatten().enumerate() {
+            peers.extend(object.to_peers_of_rule(direction, action).in_item(field, index)?);
+        }
+        if peers.is_empty() || (self.from.is_some() && self.to.is_some()) {
+            return Err(FieldError::new("must be the only list of peers, and not empty")).in_field(field);
+        }
+
+        // A saved rule has its domain names last. With the same order here, a restart finds the rule
+        // unchanged.
+        peers.sort_by_key(|peer| matches!(peer, Peer::Domain(_)));
+        Ok(peers)
+    }
+
+    /// Returns `None` if the rule applies to all ports.
+    fn ports(&self) -> Result<Option<Vec<PortMatch>>, FieldError> {
+        let Some(protocols) = &self.protocols else { return Ok(None) };
+        let mut ports = Vec::new();
+        for (index, object) in protocols.iter().enumerate() {
+            ports.push(object.to_port().in_item("protocols", index)?);
+        }
+        Ok(Some(ports))
     }
 
     fn fail_closed(&self) -> Rule {
         let name = self.name.clone().unwrap_or_default();
-        match self.action.as_str() {
-            "Accept" => Rule { name, action: Action::Accept, peers: Some(Vec::new()), ports: None },
-            _ => Rule { name, ..deny_all() },
+        match self.action() {
+            Ok(Action::Accept) => Rule { name, action: Action::Accept, peers: Some(Vec::new()), ports: None },
+            Ok(Action::Deny | Action::Pass) | Err(_) => Rule { name, ..deny_all() },
         }
     }
 }
 
 impl PeerObject {
+    /// Like [`Self::to_peers`], but refuses the kinds of peers that such a rule cannot have.
+    fn to_peers_of_rule(&self, direction: Direction, action: Action) -> Result<Vec<Peer>, FieldError> {
+        let peers = self.to_peers()?;
+        if direction == Direction::Ingress && !matches!(peers[..], [Peer::Pods(_)]) {
+            return Err(FieldError::new("must select pods"));
+        }
+        if self.domain_names.is_some() && action != Action::Accept {
+            return Err(FieldError::new("is supported only in Accept rules")).in_field("domainNames");
+        }
+
+        match peers.first().and_then(Peer::as_nodes) {
+            Some(nodes) if action == Action::Accept => Ok(vec![nodes]),
+            // Older agents would select nothing, and so admit more.
+            Some(_) => Err(FieldError::new("the namespace of nodes is supported only in Accept rules")),
+            None => Ok(peers),
+        }
+    }
+
     fn to_peers(&self) -> Result<Vec<Peer>, FieldError> {
-        refuse(&self.unknown)?;
+        refuse_unknown(&self.unknown)?;
         let Self { namespaces, pods, nodes, networks, domain_names, unknown: _ } = self;
         let is_set = [
             namespaces.is_some(),
@@ -255,8 +298,9 @@ impl PeerObject {
                 "needs exactly one of namespaces, pods, nodes, networks and domainNames",
             ));
         }
+
         if let Some(pods) = pods {
-            refuse(&pods.unknown).in_field("pods")?;
+            refuse_unknown(&pods.unknown).in_field("pods")?;
             let namespaces = select(&pods.namespace_selector, "pods.namespaceSelector")?.unwrap_or_default();
             let pods = select(&pods.pod_selector, "pods.podSelector")?.unwrap_or_default();
             return Ok(vec![Peer::Pods(PodSelector { namespaces, pods })]);
@@ -267,24 +311,24 @@ impl PeerObject {
         if let Some(nodes) = select(nodes, "nodes")? {
             return Ok(vec![Peer::Nodes(nodes)]);
         }
-        if let Some(names) = domain_names {
-            let patterns = names.iter().enumerate().map(|(index, text)| {
-                let pattern = text.parse().map_err(|error: InvalidDomain| FieldError::new(error.to_string()));
-                pattern.map(Peer::Domain).in_item("domainNames", index)
-            });
-            return patterns.collect();
+
+        // Exactly one of these two lists exists.
+        let mut peers = Vec::new();
+        for (index, text) in domain_names.iter().flatten().enumerate() {
+            let pattern = text.parse().map_err(|error: InvalidDomain| FieldError::new(error.to_string()));
+            peers.push(Peer::Domain(pattern.in_item("domainNames", index)?));
         }
-        let blocks = networks.iter().flatten().enumerate().map(|(index, text)| {
+        for (index, text) in networks.iter().flatten().enumerate() {
             let cidr = network(text).in_item("networks", index)?;
-            Ok(Peer::Block(IpBlock { cidr, except: Vec::new() }))
-        });
-        blocks.collect()
+            peers.push(Peer::Block(IpBlock { cidr, except: Vec::new() }));
+        }
+        Ok(peers)
     }
 }
 
 impl ProtocolObject {
     fn to_port(&self) -> Result<PortMatch, FieldError> {
-        refuse(&self.unknown)?;
+        refuse_unknown(&self.unknown)?;
         let (field, protocol, object) = match (&self.tcp, &self.udp, &self.sctp, &self.destination_named_port)
         {
             (Some(object), None, None, None) => ("tcp", Protocol::Tcp, object),
@@ -295,13 +339,27 @@ impl ProtocolObject {
             }
             _ => return Err(FieldError::new("needs exactly one of tcp, udp, sctp and destinationNamedPort")),
         };
-        refuse(&object.unknown).in_field(field)?;
-        let Some(port) = &object.destination_port else { return numbers(protocol, 1, i32::from(u16::MAX)) };
-        let ports = match (port.number, &port.range) {
+        object.to_port(protocol).in_field(field)
+    }
+}
+
+impl PortObject {
+    fn to_port(&self, protocol: Protocol) -> Result<PortMatch, FieldError> {
+        refuse_unknown(&self.unknown)?;
+        match &self.destination_port {
+            Some(port) => port.to_port(protocol).in_field("destinationPort"),
+            None => Ok(PortMatch::Numbers { protocol, first: 1, last: u16::MAX }),
+        }
+    }
+}
+
+impl PortNumbers {
+    fn to_port(&self, protocol: Protocol) -> Result<PortMatch, FieldError> {
+        refuse_unknown(&self.unknown)?;
+        match (self.number, &self.range) {
             (Some(number), None) => numbers(protocol, number, number),
             (None, Some(range)) => numbers(protocol, range.start, range.end),
             _ => Err(FieldError::new("needs either number or range")),
-        };
-        refuse(&port.unknown).and(ports).in_field("destinationPort").in_field(field)
+        }
     }
 }

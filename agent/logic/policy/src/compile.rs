@@ -1,11 +1,13 @@
 //! Compiles the policies for the pods of one node into a [`Ruleset`].
 //!
-//! [`addresses`] knows which pod has which address. [`chains`] turns the policies of a local pod into chains, whose rules refer
-//! to [`sets`] of addresses and ports. A change updates the elements of sets at once. It only marks the local pods whose chains
-//! it affects as *outdated*, and [`Compiler::ruleset`] compiles these again.
+//! [`addresses`] knows which pod has which address. [`chains`] turns the policies of a local pod into chains,
+//! whose rules refer to [`sets`] of addresses and ports. A change updates the elements of sets at once. It
+//! only marks the local pods whose chains it affects as *outdated*, and [`Compiler::ruleset`] compiles these
+//! again.
 //!
-//! A *sandbox* is the network namespace that the container runtime creates for a pod. A deleted pod can get a successor with the
-//! same name, as in a StatefulSet. Only the UID tells to which of the two a sandbox belongs.
+//! A *sandbox* is the network namespace that the container runtime creates for a pod. A deleted pod can get a
+//! successor with the same name, as in a StatefulSet. Only the UID tells to which of the two a sandbox
+//! belongs.
 
 mod addresses;
 mod chains;
@@ -15,24 +17,46 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use addresses::Addresses;
-use chains::{Chains, Side};
 use weave_proto::{Cidr, Ipv6Range, Names};
 
 use crate::model::{
-    Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Policy, Update,
+    Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Pods, Policy, Update,
 };
 use crate::ruleset::Ruleset;
-pub use sets::ipv4;
+use addresses::Addresses;
+use chains::{Chains, Side};
 use sets::{PodIndex, SetKey};
 
-/// The names of compiled chains, by direction, policies and named ports. So equal pods are compiled only once.
-type KnownChains = BTreeMap<(Direction, Vec<ObjectName>, Vec<NamedPort>), String>;
+pub use sets::ipv4;
+
+/// The names of compiled chains. Equal pods are compiled only once.
+type KnownChains = BTreeMap<ChainKey, String>;
+
+/// Everything on which the chain of a pod depends.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ChainKey {
+    direction: Direction,
+    policies: Vec<ObjectName>,
+    ports: Vec<NamedPort>,
+}
+
+/// The two kinds of policies. The API server lists each separately.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PolicyScope {
+    Namespace,
+    Cluster,
+}
+
+impl PolicyScope {
+    fn of(policy: &ObjectName) -> Self {
+        if policy.namespace.is_empty() { Self::Cluster } else { Self::Namespace }
+    }
+}
 
 /// Keeps the compiled policies for the pods of this node up to date.
 ///
-/// The cost of a change follows what it affects: a pod elsewhere changes elements of sets, and a policy changes the chains of
-/// the pods of this node to which it applies.
+/// The cost of a change follows what it affects: a pod elsewhere changes elements of sets, and a policy
+/// changes the chains of the pods of this node to which it applies.
 #[derive(Debug, Default)]
 pub struct Compiler {
     cluster: ClusterState,
@@ -64,7 +88,8 @@ impl Compiler {
         &self.cluster
     }
 
-    /// Returns the known objects. Pods have the addresses that the rules use, even if the API server has not reported them yet.
+    /// Returns the known objects. Pods have the addresses that the rules use, even if the API server has not
+    /// reported them yet.
     pub fn snapshot(&self) -> ClusterState {
         self.small_snapshot().into()
     }
@@ -72,13 +97,15 @@ impl Compiler {
     /// Returns [`Self::snapshot`] in a form that needs less memory, and that can only be serialised.
     pub fn small_snapshot(&self) -> crate::Snapshot {
         let mut cluster = crate::Snapshot::from(&self.cluster);
-        // First, pods lose the reported addresses that now belong to others. Only pods that change are copied.
+        // First, pods lose the reported addresses that now belong to others. Only pods that change are
+        // copied.
         for (name, pod) in self.cluster.pods.keys().zip(&mut cluster.pods) {
             let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
             if pod.is_selectable() && !pod.addresses.iter().all(is_own) {
                 Arc::make_mut(pod).addresses.retain(|address| is_own(address));
             }
         }
+
         // Then they get the addresses that the API server does not report yet.
         for address in self.addresses.attached().chain(self.addresses.announced()) {
             let Some(name) = self.pod_at(address).map(Pod::object_name) else { continue };
@@ -102,7 +129,8 @@ impl Compiler {
         self.cluster.pods.get(pod).is_some_and(|pod| self.addresses.is_reported(pod, address))
     }
 
-    /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the known pod.
+    /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the
+    /// known pod.
     pub fn has_other_uid(&self, address: Ipv4Addr) -> bool {
         let pod = self.pod_name(address).and_then(|name| self.cluster.pods.get(name));
         pod.is_some_and(|pod| has_other_uid(&self.cluster, &self.addresses, address, pod))
@@ -110,11 +138,13 @@ impl Compiler {
 
     /// Returns the pods of this node that are cut off because the API server does not report them.
     pub fn unknown_pods(&self) -> impl Iterator<Item = &ObjectName> {
-        self.addresses.attached().filter_map(|address| {
-            let name = self.addresses.attached_pod(address)?;
-            let is_unknown = !self.cluster.pods.contains_key(name) || self.has_other_uid(address);
-            (is_unknown && self.cluster.has_policies_for(&name.namespace)).then_some(name)
-        })
+        self.addresses.attached().filter_map(|address| self.unknown_pod_at(address))
+    }
+
+    fn unknown_pod_at(&self, address: Ipv4Addr) -> Option<&ObjectName> {
+        let name = self.addresses.attached_pod(address)?;
+        let is_unknown = !self.cluster.pods.contains_key(name) || self.has_other_uid(address);
+        if is_unknown && self.cluster.has_policies_for(&name.namespace) { Some(name) } else { None }
     }
 
     /// Returns the pod or node that has this address.
@@ -123,7 +153,12 @@ impl Compiler {
         let listed = self.ruleset.listed_as(address);
         let is_same = |other: &IpAddr| *other == address || Some(*other) == listed.map(IpAddr::V4);
         let node = self.cluster.nodes.values().find(|node| node.addresses.iter().any(is_same));
-        Endpoint { pod: listed.and_then(|it| self.pod_at(it)), node, address: Some(address), names: &[] }
+        Endpoint {
+            pod: listed.and_then(|listed| self.pod_at(listed)),
+            node,
+            address: Some(address),
+            names: &[],
+        }
     }
 
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
@@ -142,22 +177,28 @@ impl Compiler {
     fn update_ipv6_sets(&mut self, is_outdated: impl Fn(&str, &SetKey) -> bool) {
         let Some(range) = self.ruleset.ipv6 else { return };
         for (name, key) in self.keys.iter().filter(|(name, key)| is_outdated(name, key)) {
-            let elements = key.ipv6_elements(&self.cluster, range);
-            self.ruleset.ipv6_sets.extend(elements.map(|elements| (name.clone(), Arc::new(elements))));
+            if let Some(elements) = key.ipv6_elements(&self.cluster, range) {
+                self.ruleset.ipv6_sets.insert(name.clone(), Arc::new(elements));
+            }
         }
     }
 
     /// Sets the pods of this node. The ruleset has chains for those to which policies apply.
     pub fn set_attached(&mut self, pods: BTreeMap<Ipv4Addr, ObjectName>) {
-        self.addresses.set_attached(pods).into_iter().for_each(|address| self.update_address(address));
+        for address in self.addresses.set_attached(pods) {
+            self.update_address(address);
+        }
     }
 
-    /// Applies the rules also to multicast between the pods of `range`. `ports` are those of this node's pods.
+    /// Applies the rules also to multicast between the pods of `range`. `ports` are those of this node's
+    /// pods.
     pub fn cover_multicast(&mut self, range: Cidr, ports: BTreeMap<Ipv4Addr, String>) {
-        (self.ruleset.multicast_range, self.ruleset.ports) = (Some(range), ports);
+        self.ruleset.multicast_range = Some(range);
+        self.ruleset.ports = ports;
     }
 
-    /// Sets the UID of the pod for which this node has attached a sandbox. Without one, the pod's name decides.
+    /// Sets the UID of the pod for which this node has attached a sandbox. Without one, the pod's name
+    /// decides.
     pub fn set_sandbox_uid(&mut self, address: Ipv4Addr, uid: Option<String>) {
         if Update::One(address, uid).apply_to(&mut self.cluster.sandbox_uids) {
             self.update_address(address);
@@ -169,7 +210,8 @@ impl Compiler {
         self.cluster.sandbox_uids.retain(|address, _| self.addresses.attached_pod(*address).is_some());
     }
 
-    /// Uses an address that another node has announced for its new pod, until the API server reports the pod's address.
+    /// Uses an address that another node has announced for its new pod, until the API server reports the
+    /// pod's address.
     pub fn announce(&mut self, address: Ipv4Addr, pod: ObjectName) {
         let pods = &self.cluster.pods;
         if !self.is_reported(address, &pod)
@@ -181,42 +223,40 @@ impl Compiler {
 
     /// Applies a change that the API server reports. Returns whether anything has changed.
     pub fn update(&mut self, change: Change) -> bool {
-        let cluster = &mut self.cluster;
-        let is_changed = match change {
-            Change::Pods(Update::One(name, pod)) => return self.set_pod(name, pod),
+        match change {
+            Change::Pods(Update::One(name, pod)) => self.set_pod(name, pod),
+            Change::Pods(Update::All(pods)) => self.set_pods(pods),
             Change::NetworkPolicies(Update::One(name, policy))
-            | Change::ClusterNetworkPolicies(Update::One(name, policy)) => {
-                return self.set_policy(name, policy);
+            | Change::ClusterNetworkPolicies(Update::One(name, policy)) => self.set_policy(name, policy),
+            Change::NetworkPolicies(Update::All(policies)) => {
+                self.set_policies(policies, PolicyScope::Namespace)
             }
-            Change::NetworkPolicies(Update::All(policies)) => return self.set_policies(policies, false),
             Change::ClusterNetworkPolicies(Update::All(policies)) => {
-                return self.set_policies(policies, true);
+                self.set_policies(policies, PolicyScope::Cluster)
             }
-            Change::Pods(Update::All(pods)) => {
-                let old = std::mem::replace(&mut cluster.pods, pods);
-                self.addresses.keep_unreported(&old, &cluster.pods);
-                let is_changed = old != cluster.pods;
-                // The old list is large, and the next step needs memory too.
-                drop(old);
+            Change::UnreadableClusterNetworkPolicies => false,
+            Change::Nodes(update) => self.set_nodes(update),
+            Change::Namespaces(update) => {
+                let is_changed = update.apply_to(&mut self.cluster.namespaces);
                 if is_changed {
-                    self.addresses.report_all(&cluster.pods);
+                    self.outdate_all();
                 }
                 is_changed
             }
-            Change::UnreadableClusterNetworkPolicies => false,
-            Change::Resolvers(new) => {
-                return std::mem::replace(&mut cluster.resolvers, new) != cluster.resolvers;
+            Change::Resolvers(resolvers) => {
+                let is_changed = self.cluster.resolvers != resolvers;
+                self.cluster.resolvers = resolvers;
+                is_changed
             }
-            Change::ContainerRanges(new) => {
-                std::mem::replace(&mut cluster.container_ranges, new) != cluster.container_ranges
+            Change::ContainerRanges(ranges) => {
+                let is_changed = self.cluster.container_ranges != ranges;
+                self.cluster.container_ranges = ranges;
+                if is_changed {
+                    self.outdate_all();
+                }
+                is_changed
             }
-            Change::Namespaces(update) => update.apply_to(&mut cluster.namespaces),
-            Change::Nodes(update) => return self.set_nodes(update),
-        };
-        if is_changed {
-            self.outdate_all();
         }
-        is_changed
     }
 
     /// Makes [`Self::ruleset`] compile all chains and the elements of all sets again.
@@ -233,6 +273,20 @@ impl Compiler {
         &self.ruleset
     }
 
+    fn set_pods(&mut self, pods: Pods) -> bool {
+        let old = std::mem::replace(&mut self.cluster.pods, pods);
+        self.addresses.keep_unreported(&old, &self.cluster.pods);
+        if old == self.cluster.pods {
+            return false;
+        }
+
+        // The old list is large, and the next step needs memory too.
+        drop(old);
+        self.addresses.report_all(&self.cluster.pods);
+        self.outdate_all();
+        true
+    }
+
     fn set_pod(&mut self, name: ObjectName, pod: Option<Arc<Pod>>) -> bool {
         if self.cluster.pods.get(&name) == pod.as_ref() {
             return false;
@@ -240,7 +294,9 @@ impl Compiler {
         let changed =
             self.addresses.report(&name, self.cluster.pods.get(&name).map(Arc::as_ref), pod.as_deref());
         Update::One(name, pod).apply_to(&mut self.cluster.pods);
-        changed.into_iter().for_each(|address| self.update_address(address));
+        for address in changed {
+            self.update_address(address);
+        }
         true
     }
 
@@ -264,22 +320,25 @@ impl Compiler {
         if old == policy {
             return false;
         }
-        let subjects: Vec<_> = [old, policy].into_iter().flatten().map(|policy| policy.subject).collect();
-        let is_affected = |address: &Ipv4Addr| match self.pod_at(*address) {
-            Some(pod) => subjects.iter().any(|subject| self.cluster.selects(subject, pod)),
-            None => true,
-        };
-        let affected: Vec<_> = self.addresses.attached().filter(is_affected).collect();
-        self.outdated.extend(affected);
+
+        for address in self.addresses.attached() {
+            // Any policy may apply to an unknown pod.
+            let is_affected = self.pod_at(address).is_none_or(|pod| {
+                old.iter().chain(&policy).any(|version| self.cluster.selects(&version.subject, pod))
+            });
+            if is_affected {
+                self.outdated.insert(address);
+            }
+        }
         true
     }
 
     /// Replaces all policies of one kind.
-    fn set_policies(&mut self, new: BTreeMap<ObjectName, Policy>, is_cluster_wide: bool) -> bool {
-        let is_same_kind = |name: &ObjectName| name.namespace.is_empty() == is_cluster_wide;
+    fn set_policies(&mut self, new: BTreeMap<ObjectName, Policy>, scope: PolicyScope) -> bool {
         let mut policies = self.cluster.policies.clone();
-        policies.retain(|name, _| !is_same_kind(name));
-        policies.extend(new.into_iter().filter(|(name, _)| is_same_kind(name)));
+        policies.retain(|name, _| PolicyScope::of(name) != scope);
+        policies.extend(new.into_iter().filter(|(name, _)| PolicyScope::of(name) == scope));
+
         let is_changed = Update::All(policies).apply_to(&mut self.cluster.policies);
         if is_changed {
             self.outdated.extend(self.addresses.attached());
@@ -317,11 +376,13 @@ impl Compiler {
                 Update::One(address, chain).apply_to(map);
             }
         }
+
         self.ruleset.chains.extend(chains.chains);
         let used_sets = self.ruleset.remove_unused_chains();
         self.keys.retain(|name, _| used_sets.contains(name));
         self.ruleset.sets.retain(|name, _| self.keys.contains_key(name));
         self.ruleset.ipv6_sets.retain(|name, _| self.keys.contains_key(name));
+
         chains.sets.retain(|name, _| used_sets.contains(name) && !self.keys.contains_key(name));
         self.add_sets(chains.sets);
         self.ruleset.update_domain_sets();
@@ -331,12 +392,14 @@ impl Compiler {
         if new.is_empty() {
             return;
         }
+
         let mut pods = PodIndex::new();
         for address in self.addresses.all() {
             if let Some(pod) = self.pod_at(address) {
                 pods.entry(&pod.namespace).or_default().push((address, pod));
             }
         }
+
         let elements: Vec<_> =
             new.iter().map(|(name, key)| (name.clone(), key.elements(&self.cluster, &pods))).collect();
         self.ruleset.sets.extend(elements);
@@ -353,7 +416,8 @@ impl Compiler {
         known: &mut KnownChains,
     ) -> Option<String> {
         let name = self.addresses.attached_pod(address)?;
-        // The pod is unknown, or the sandbox may belong to an unknown successor. Without labels, any policy might apply to it.
+        // The pod is unknown, or the sandbox may belong to an unknown successor. Without labels, any policy
+        // might apply to it.
         let Some(pod) = self.pod_at(address) else {
             let may_be_restricted = if name.namespace.is_empty() {
                 // Not even the namespace is known, as for a new container of Docker.
@@ -361,14 +425,23 @@ impl Compiler {
             } else {
                 self.cluster.has_policies_for(&name.namespace)
             };
-            return may_be_restricted.then(|| chains.add_isolation(direction));
+            if !may_be_restricted {
+                return None;
+            }
+            return Some(chains.add_isolation(direction));
         };
+
         let policies = self.cluster.policies_of(pod, direction);
         if policies.is_empty() {
             return None;
         }
+
         let ports = if direction == Direction::Ingress { pod.ports.as_slice() } else { &[] };
-        let key = (direction, policies.iter().map(|policy| policy.object_name()).collect(), ports.to_vec());
+        let key = ChainKey {
+            direction,
+            policies: policies.iter().map(|policy| policy.object_name()).collect(),
+            ports: ports.to_vec(),
+        };
         let side = Side { direction, ports, container_ranges: self.cluster.container_ranges.as_ref() };
         Some(known.entry(key).or_insert_with(|| chains.add_pod(side, &policies)).clone())
     }
@@ -377,7 +450,10 @@ impl Compiler {
 /// Returns the pod that has this address and has not finished.
 fn pod_at<'a>(cluster: &'a ClusterState, addresses: &Addresses, address: Ipv4Addr) -> Option<&'a Pod> {
     let pod: &Pod = cluster.pods.get(addresses.owner(address, &cluster.pods)?)?;
-    (pod.is_selectable() && !has_other_uid(cluster, addresses, address, pod)).then_some(pod)
+    if !pod.is_selectable() || has_other_uid(cluster, addresses, address, pod) {
+        return None;
+    }
+    Some(pod)
 }
 
 /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the pod.

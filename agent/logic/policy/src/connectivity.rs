@@ -1,8 +1,8 @@
 //! Lists which workloads may connect to each other, and by which ports.
 //!
-//! It evaluates one example of everything that the policies treat alike: one pod of each group of equal pods, the first address
-//! of each external range, and the first port of each range of ports. Such a pod or address is an *end* of a connection.
-//! [`candidates`](mod@candidates) avoids trying all pairs of ends.
+//! It evaluates one example of everything that the policies treat alike: one pod of each group of equal pods,
+//! the first address of each external range, and the first port of each range of ports. Such a pod or address
+//! is an *end* of a connection. [`candidates`](mod@candidates) avoids trying all pairs of ends.
 
 mod candidates;
 mod index;
@@ -18,18 +18,31 @@ use self::candidates::candidates;
 use self::index::EndIndex;
 use crate::domain::{DomainName, DomainPattern};
 use crate::evaluate::{Connection, decide};
-use crate::model::{ClusterState, Direction, Endpoint, Peer, Pod, Policy, PortMatch};
-use crate::ports::{Ports, Protocol};
+use crate::labels::Labels;
+use crate::model::{
+    ClusterState, Direction, Endpoint, IpBlock, NamedPort, Peer, Pod, Policy, PortMatch, WorkloadRef,
+};
+use crate::ports::{PortRange, Ports, Protocol};
 
 /// The ports by which one workload or range of addresses may connect to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reachable {
-    /// Where connections come from: `namespace/name[Kind]`, or `first-last[External]` for addresses outside the cluster.
+    /// Where connections come from: `namespace/name[Kind]`, or `first-last[External]` for addresses outside
+    /// the cluster.
     pub source: String,
     /// Where they go to, in the same form, or `name[Domain]` for a domain name in a policy of the source.
     pub destination: String,
     /// The ports that are allowed.
     pub ports: Ports,
+}
+
+/// The connections that the policies allow to and from one pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodConnectivity {
+    /// The pod is the destination of each.
+    pub incoming: Vec<Reachable>,
+    /// The pod is the source of each.
+    pub outgoing: Vec<Reachable>,
 }
 
 /// One end of the connections that are compared, with the policies that apply to it.
@@ -40,10 +53,11 @@ struct End<'a> {
     ingress: Vec<&'a Policy>,
 }
 
-/// Returns the pairs that may connect, sorted by name. Connections within a workload and between external addresses are left out.
+/// Returns the pairs that may connect, sorted by name. Connections within a workload and between external
+/// addresses are left out.
 ///
-/// A port is listed if any pod of the workload may use it, in any family. External addresses are listed as ranges, divided
-/// where a policy divides them. IPv6 ranges are listed only if a pod or a policy has IPv6.
+/// A port is listed if any pod of the workload may use it, in any family. External addresses are listed as
+/// ranges, divided where a policy divides them. IPv6 ranges are listed only if a pod or a policy has IPv6.
 pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
     let pods = pod_ends(cluster, &distinct_pods(cluster, None));
     let sources = external_ranges(cluster, Direction::Ingress);
@@ -51,23 +65,29 @@ pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
     let lists = [(&pods, &pods), (&pods, &destinations), (&sources, &pods)];
     let names = domain_names(cluster);
     let domains = domain_ends(&names);
+
     let pairs = lists.into_iter().flat_map(|(from, to)| candidates(cluster, from, to));
     reachable(cluster, pairs.chain(pairs_with_domains(&pods, &domains)))
 }
 
-/// Returns who may connect to a pod, and then to whom it may connect. See [`connectivity`].
-pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> [Vec<Reachable>; 2] {
+/// Returns who may connect to a pod, and to whom it may connect. See [`connectivity`].
+pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> PodConnectivity {
     let mut own = pod_ends(cluster, &[pod]);
-    own.iter_mut().for_each(|end| end.name = pod.object_name().to_string());
+    for end in &mut own {
+        end.name = pod.object_name().to_string();
+    }
+
     let others = pod_ends(cluster, &distinct_pods(cluster, Some(pod)));
     let sources = external_ranges(cluster, Direction::Ingress);
     let destinations = external_ranges(cluster, Direction::Egress);
+
     let incoming = others.iter().chain(&sources).flat_map(|other| own.iter().map(move |own| (other, own)));
     let outgoing =
         others.iter().chain(&destinations).flat_map(|other| own.iter().map(move |own| (own, other)));
     let names = domain_names(cluster);
     let domains = domain_ends(&names);
-    [reachable(cluster, incoming), reachable(cluster, outgoing.chain(pairs_with_domains(&own, &domains)))]
+    let outgoing = outgoing.chain(pairs_with_domains(&own, &domains));
+    PodConnectivity { incoming: reachable(cluster, incoming), outgoing: reachable(cluster, outgoing) }
 }
 
 /// Returns one name for each domain name or wildcard in the policies.
@@ -83,7 +103,8 @@ fn domain_ends(names: &BTreeSet<DomainName>) -> BTreeMap<&DomainName, End<'_>> {
     ends.collect()
 }
 
-/// Pairs each pod with the domain names in its own policies. For other pods, a name is just an external address.
+/// Pairs each pod with the domain names in its own policies. For other pods, a name is just an external
+/// address.
 fn pairs_with_domains<'a>(
     pods: &'a [End<'a>],
     domains: &'a BTreeMap<&DomainName, End<'a>>,
@@ -100,23 +121,29 @@ fn reachable<'a>(
     pairs: impl Iterator<Item = (&'a End<'a>, &'a End<'a>)>,
 ) -> Vec<Reachable> {
     let mut found: BTreeMap<_, Ports> = BTreeMap::new();
-    let is_possible = |(source, destination): &(&End<'_>, &End<'_>)| {
-        let addresses = source.endpoint.address.zip(destination.endpoint.address);
-        let mixes_families = addresses.is_some_and(|(one, other)| one.is_ipv4() != other.is_ipv4());
-        source.name != destination.name && !mixes_families
-    };
-    for (source, destination) in pairs.filter(is_possible) {
+    for (source, destination) in pairs {
+        if source.name == destination.name || mixes_families(source, destination) {
+            continue;
+        }
         let ports = allowed_ports(cluster, source, destination);
         if !ports.is_empty() {
             found.entry((&source.name, &destination.name)).or_default().extend(ports.ranges());
         }
     }
+
     let reachable = found.into_iter().map(|((source, destination), ports)| Reachable {
         source: source.clone(),
         destination: destination.clone(),
         ports,
     });
     reachable.collect()
+}
+
+fn mixes_families(source: &End<'_>, destination: &End<'_>) -> bool {
+    match (source.endpoint.address, destination.endpoint.address) {
+        (Some(source), Some(destination)) => source.is_ipv4() != destination.is_ipv4(),
+        _ => false,
+    }
 }
 
 /// Returns an end for each address of each pod, with its policies. An index finds these faster than
@@ -128,39 +155,67 @@ fn pod_ends<'a>(cluster: &'a ClusterState, pods: &[&'a Pod]) -> Vec<End<'a>> {
     policies.sort_by_key(|policy| policy.tier);
     for policy in policies {
         let subject = Peer::Pods(policy.subject.clone());
-        index.matching(Some(&subject), &[]).into_iter().for_each(|at| applying[at].push(policy));
+        for at in index.matching(Some(&subject), &[]) {
+            applying[at].push(policy);
+        }
     }
+
     let mut ends = Vec::new();
     for (&pod, policies) in pods.iter().zip(applying) {
-        let with_rules =
-            |direction| policies.iter().copied().filter(|it| it.rules(direction).is_some()).collect();
         // A pod without an address has one end, too.
-        ends.extend((0..pod.addresses.len().max(1)).map(|at| End {
-            name: pod.to_string(),
-            endpoint: Endpoint { address: pod.addresses.get(at).copied(), ..pod.into() },
-            egress: with_rules(Direction::Egress),
-            ingress: with_rules(Direction::Ingress),
-        }));
+        for at in 0..pod.addresses.len().max(1) {
+            ends.push(End {
+                name: pod.to_string(),
+                endpoint: Endpoint { address: pod.addresses.get(at).copied(), ..pod.into() },
+                egress: with_rules(&policies, Direction::Egress),
+                ingress: with_rules(&policies, Direction::Ingress),
+            });
+        }
     }
     ends
 }
 
-/// Returns one pod of each group that no policy can tell apart, without `except`.
-fn distinct_pods<'a>(cluster: &'a ClusterState, except: Option<&Pod>) -> Vec<&'a Pod> {
-    let both = [Direction::Ingress, Direction::Egress];
-    let starts: BTreeSet<_> =
-        both.into_iter().flat_map(|direction| range_starts(cluster, direction)).collect();
-    let range_of = |pod: &Pod| -> Vec<_> {
-        pod.addresses.iter().map(|&address| starts.range(..=address).next_back()).collect()
-    };
-    let pods =
-        cluster.pods.values().map(AsRef::<Pod>::as_ref).filter(|pod| !pod.finished && Some(*pod) != except);
-    let keyed =
-        pods.map(|pod| ((&pod.namespace, &pod.workload, &pod.labels, &pod.ports, range_of(pod)), pod));
-    keyed.collect::<BTreeMap<_, _>>().into_values().collect()
+fn with_rules<'a>(policies: &[&'a Policy], direction: Direction) -> Vec<&'a Policy> {
+    policies.iter().copied().filter(|policy| policy.rules(direction).is_some()).collect()
 }
 
-/// Returns the first address of each range that policies may treat differently: where a family or a block begins or ends.
+/// The properties of a pod that a policy or the output can tell apart.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PodGroup<'a> {
+    namespace: &'a str,
+    workload: &'a WorkloadRef,
+    labels: &'a Labels,
+    ports: &'a [NamedPort],
+    /// For each address of the pod, the start of the range that has it.
+    ranges: Vec<Option<IpAddr>>,
+}
+
+/// Returns one pod of each group that no policy can tell apart, without `except`.
+fn distinct_pods<'a>(cluster: &'a ClusterState, except: Option<&Pod>) -> Vec<&'a Pod> {
+    let mut starts = range_starts(cluster, Direction::Ingress);
+    starts.extend(range_starts(cluster, Direction::Egress));
+
+    let mut groups = BTreeMap::new();
+    for pod in cluster.pods.values() {
+        let pod: &Pod = pod;
+        if pod.finished || Some(pod) == except {
+            continue;
+        }
+        let ranges = pod.addresses.iter().map(|&address| starts.range(..=address).next_back().copied());
+        let group = PodGroup {
+            namespace: &pod.namespace,
+            workload: &pod.workload,
+            labels: &pod.labels,
+            ports: &pod.ports,
+            ranges: ranges.collect(),
+        };
+        groups.insert(group, pod);
+    }
+    groups.into_values().collect()
+}
+
+/// Returns the first address of each range that policies may treat differently: where a family or a block
+/// begins or ends.
 fn range_starts(cluster: &ClusterState, direction: Direction) -> BTreeSet<IpAddr> {
     let rules = cluster.policies.values().flat_map(|policy| policy.rules(direction).unwrap_or_default());
     let mut has_ipv6 = cluster.pods.values().any(|pod| pod.addresses.iter().any(IpAddr::is_ipv6));
@@ -168,17 +223,28 @@ fn range_starts(cluster: &ClusterState, direction: Direction) -> BTreeSet<IpAddr
     for peer in rules.flat_map(|rule| rule.peers.iter().flatten()) {
         let Peer::Block(block) = peer else { continue };
         has_ipv6 |= block.cidr.is_ipv6();
-        for network in block.except.iter().chain([&block.cidr]) {
-            let (first, last) = (network.network(), network.broadcast());
-            let next = (last != last_of_family(last)).then(|| address_at(position(last) + 1, last));
-            let is_border = |&start: &IpAddr| {
-                position(start) > 0 && block.contains(Some(start)) != block.contains(Some(previous(start)))
-            };
-            starts.extend([first].into_iter().chain(next).filter(is_border));
+        starts.extend(block_borders(block));
+    }
+    if has_ipv6 {
+        starts.insert(Ipv6Addr::UNSPECIFIED.into());
+    }
+    starts
+}
+
+/// Returns each address that is in the block while its predecessor is not, or the other way round.
+fn block_borders(block: &IpBlock) -> Vec<IpAddr> {
+    let mut borders = Vec::new();
+    for network in block.except.iter().chain([&block.cidr]) {
+        borders.push(network.network());
+        let last = network.broadcast();
+        if last != last_of_family(last) {
+            borders.push(address_at(position(last) + 1, last));
         }
     }
-    starts.extend(has_ipv6.then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED)));
-    starts
+    borders.retain(|&start| {
+        position(start) > 0 && block.contains(Some(start)) != block.contains(Some(previous(start)))
+    });
+    borders
 }
 
 fn previous(address: IpAddr) -> IpAddr {
@@ -216,7 +282,7 @@ fn allowed_ports(cluster: &ClusterState, source: &End<'_>, destination: &End<'_>
             if decide(cluster, &source.egress, Direction::Egress, &connection).is_allowed()
                 && decide(cluster, &destination.ingress, Direction::Ingress, &connection).is_allowed()
             {
-                ports.extend([(protocol, port, last)]);
+                ports.extend([PortRange { protocol, first: port, last }]);
             }
         }
     }
@@ -228,12 +294,19 @@ fn port_starts(source: &End<'_>, destination: &End<'_>) -> BTreeSet<u16> {
     let egress = source.egress.iter().flat_map(|policy| policy.rules(Direction::Egress).unwrap_or_default());
     let ingress =
         destination.ingress.iter().flat_map(|policy| policy.rules(Direction::Ingress).unwrap_or_default());
-    let ports = egress.chain(ingress).flat_map(|rule| rule.ports.iter().flatten());
-    let numbers = ports.filter_map(|port| match port {
-        PortMatch::Numbers { first, last, .. } => Some((*first, *last)),
-        PortMatch::Name { .. } => None,
-    });
-    let named = destination.endpoint.pod.into_iter().flat_map(|pod| pod.ports.iter());
-    let ranges = numbers.chain(named.map(|port| (port.number, port.number)));
-    ranges.flat_map(|(first, last)| [Some(first), last.checked_add(1)]).flatten().chain([1]).collect()
+
+    let mut starts = BTreeSet::from([1]);
+    for port in egress.chain(ingress).flat_map(|rule| rule.ports.iter().flatten()) {
+        if let PortMatch::Numbers { first, last, .. } = *port {
+            starts.insert(first);
+            starts.extend(last.checked_add(1));
+        }
+    }
+    if let Some(pod) = destination.endpoint.pod {
+        for port in pod.ports.iter() {
+            starts.insert(port.number);
+            starts.extend(port.number.checked_add(1));
+        }
+    }
+    starts
 }

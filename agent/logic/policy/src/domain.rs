@@ -13,11 +13,13 @@ const MAX_LABEL_LEN: usize = 63;
 /// How a pattern with a wildcard begins.
 const WILDCARD: &str = "*.";
 
-/// The name of a host, in lower case and without a final dot. The default is the empty name, which sorts first.
+/// The name of a host, in lower case and without a final dot. The default is the empty name, which sorts
+/// first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DomainName(ArcStr);
 
-/// A name such as `example.com`, which matches only itself, or `*.example.com`, which matches all names below that one.
+/// A name such as `example.com`, which matches only itself, or `*.example.com`, which matches all names below
+/// that one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DomainPattern(ArcStr);
 
@@ -49,8 +51,12 @@ impl DomainName {
             name.extend(label.iter().map(|byte| char::from(byte.to_ascii_lowercase())));
             name.push('.');
         }
+
         let name = name.strip_suffix('.')?;
-        (name.len() <= MAX_NAME_LEN).then(|| Self(name.into()))
+        if name.len() > MAX_NAME_LEN {
+            return None;
+        }
+        Some(Self(name.into()))
     }
 
     /// Returns whether this name is in a domain, which is in lower case.
@@ -81,7 +87,8 @@ impl DomainPattern {
         }
     }
 
-    /// Returns a name that stands for all names of this pattern. Only patterns that match all of them match it.
+    /// Returns a name that stands for all names of this pattern. Only patterns that match all of them match
+    /// it.
     pub fn representative(&self) -> DomainName {
         DomainName(self.0.clone())
     }

@@ -1,8 +1,9 @@
 //! Decides whether the policies allow a connection.
 //!
-//! The source's egress and the destination's ingress are decided separately. In each tier, the first matching rule counts. The
-//! tier Admin comes first. If it has no match or passes, the pod's NetworkPolicies decide, and deny what they do not accept. Only
-//! a pod without NetworkPolicies gets to the tier Baseline, which allows what it does not deny.
+//! The source's egress and the destination's ingress are decided separately. In each tier, the first matching
+//! rule counts. The tier Admin comes first. If it has no match or passes, the pod's NetworkPolicies decide,
+//! and deny what they do not accept. Only a pod without NetworkPolicies gets to the tier Baseline, which
+//! allows what it does not deny.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,7 +13,8 @@ use crate::domain::DomainPattern;
 use crate::model::{Action, ClusterState, Direction, Endpoint, Peer, Pod, Policy, PortMatch, Rule, Tier};
 use crate::ports::Protocol;
 
-/// A new connection. Its addresses are those after a Service address is translated, and before the source is masqueraded.
+/// A new connection. Its addresses are those after a Service address is translated, and before the source is
+/// masqueraded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connection<'a> {
     /// The end that opens it.
@@ -48,7 +50,8 @@ pub enum Decision<'a> {
     Unrestricted,
     /// Allowed, because a node always reaches its own pods.
     OwnNode,
-    /// Allowed, because a NetworkPolicy cannot separate a pod from itself. Such a connection passes a Service.
+    /// Allowed, because a NetworkPolicy cannot separate a pod from itself. Such a connection passes a
+    /// Service.
     Itself,
     /// Allowed by a rule.
     Accepted(RuleId<'a>),
@@ -136,7 +139,7 @@ pub fn restricts_port(cluster: &ClusterState, pod: &Pod, protocol: Protocol, por
     }
 
     // A ClusterNetworkPolicy denies only pods, which the connection above does not stand for.
-    ingress_denials(&policies).any(|rule| rule.has_port(&from_anywhere, true))
+    ingress_denials(&policies).any(|rule| rule.has_port(&from_anywhere, NamedPorts::Match))
 }
 
 /// Returns the Deny rules among the ingress policies of one pod. A NetworkPolicy overrides the tier Baseline.
@@ -147,7 +150,8 @@ pub fn ingress_denials<'a>(policies: &[&'a Policy]) -> impl Iterator<Item = &'a 
     deciding.flat_map(|policy| policy.ingress.iter().flatten()).filter(|rule| rule.action == Action::Deny)
 }
 
-/// Returns the domain names that would allow the connection, if its source had got the destination's address for one of them.
+/// Returns the domain names that would allow the connection, if its source had got the destination's address
+/// for one of them.
 pub fn allowing_domains<'a>(
     cluster: &'a ClusterState,
     connection: &Connection<'_>,
@@ -160,7 +164,8 @@ pub fn allowing_domains<'a>(
     cluster.policies_of(pod, Direction::Egress).into_iter().flat_map(Policy::domains).filter(allows).collect()
 }
 
-/// Decides on a connection by the policies that apply to one of its ends, as [`ClusterState::policies_of`] returns them.
+/// Decides on a connection by the policies that apply to one of its ends, as [`ClusterState::policies_of`]
+/// returns them.
 pub(crate) fn decide<'a>(
     cluster: &ClusterState,
     policies: &[&'a Policy],
@@ -173,66 +178,110 @@ pub(crate) fn decide<'a>(
     {
         return Decision::OwnNode;
     }
-    let is_unlabelled =
-        cluster.is_unlabelled(if direction == Direction::Ingress { *source } else { *destination });
-    let first_match = |is_in_tier: fn(Tier) -> bool| {
-        let policies = policies.iter().filter(|policy| is_in_tier(policy.tier));
-        let mut rules = policies.flat_map(|&policy| {
-            let rules = policy.rules(direction).unwrap_or_default().iter().enumerate();
-            rules.map(move |(index, rule)| (rule, RuleId { policy, direction, index }))
-        });
-        let may_match =
-            |rule: &Rule| is_unlabelled && rule.restricts_pods() && rule.has_port(connection, true);
-        let (rule, id) =
-            rules.find(|(rule, _)| may_match(rule) || rule.matches(cluster, direction, connection))?;
-        match rule.action {
-            Action::Deny | Action::Pass if may_match(rule) => Some(Decision::Unlabelled(id)),
-            Action::Accept => Some(Decision::Accepted(id)),
-            Action::Deny => Some(Decision::Denied(id)),
-            Action::Pass => None,
-        }
-    };
+
     let isolating: Vec<_> =
         policies.iter().copied().filter(|policy| policy.tier == Tier::NetworkPolicy).collect();
-    if let Some(decision) = first_match(|tier| matches!(tier, Tier::Admin(_))) {
-        decision
-    } else if isolating.is_empty() {
-        first_match(|tier| matches!(tier, Tier::Baseline(_))).unwrap_or(Decision::Unrestricted)
-    } else if source.address.is_some() && source.address == destination.address {
-        Decision::Itself
-    } else {
-        first_match(|tier| tier == Tier::NetworkPolicy).unwrap_or(Decision::Isolated(isolating))
+    let evaluation = Evaluation::new(cluster, direction, connection);
+
+    let admin = policies.iter().copied().filter(|policy| matches!(policy.tier, Tier::Admin(_)));
+    if let Some(decision) = evaluation.decide_tier(admin) {
+        return decision;
+    }
+
+    if isolating.is_empty() {
+        let baseline = policies.iter().copied().filter(|policy| matches!(policy.tier, Tier::Baseline(_)));
+        return evaluation.decide_tier(baseline).unwrap_or(Decision::Unrestricted);
+    }
+    if source.address.is_some() && source.address == destination.address {
+        return Decision::Itself;
+    }
+    evaluation.decide_tier(isolating.iter().copied()).unwrap_or(Decision::Isolated(isolating))
+}
+
+/// One direction of a connection, which is compared with rules.
+struct Evaluation<'a> {
+    cluster: &'a ClusterState,
+    direction: Direction,
+    connection: &'a Connection<'a>,
+    /// Whether the other end may be a container whose labels have not arrived.
+    is_peer_unlabelled: bool,
+}
+
+impl<'a> Evaluation<'a> {
+    fn new(cluster: &'a ClusterState, direction: Direction, connection: &'a Connection<'a>) -> Self {
+        let peer = match direction {
+            Direction::Ingress => connection.source,
+            Direction::Egress => connection.destination,
+        };
+        Self { cluster, direction, connection, is_peer_unlabelled: cluster.is_unlabelled(peer) }
+    }
+
+    /// Returns the decision of the first matching rule in the policies of one tier. `None` if no rule
+    /// matches, or if that rule passes.
+    fn decide_tier<'p>(&self, policies: impl Iterator<Item = &'p Policy>) -> Option<Decision<'p>> {
+        let Self { cluster, direction, connection, is_peer_unlabelled } = *self;
+        for policy in policies {
+            for (index, rule) in policy.rules(direction).unwrap_or_default().iter().enumerate() {
+                let id = RuleId { policy, direction, index };
+                if is_peer_unlabelled && rule.restricts_pods() && rule.has_port(connection, NamedPorts::Match)
+                {
+                    return Some(Decision::Unlabelled(id));
+                }
+                if rule.matches(cluster, direction, connection) {
+                    return match rule.action {
+                        Action::Accept => Some(Decision::Accepted(id)),
+                        Action::Deny => Some(Decision::Denied(id)),
+                        Action::Pass => None,
+                    };
+                }
+            }
+        }
+        None
     }
 }
 
+/// Whether the ports that a rule gives by name can match.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NamedPorts {
+    Match,
+    Ignore,
+}
+
 impl Rule {
-    fn has_port(&self, connection: &Connection<'_>, accepts_names: bool) -> bool {
-        let matches = |port: &PortMatch| port.matches(connection, accepts_names);
-        self.ports.as_ref().is_none_or(|ports| ports.iter().any(matches))
+    fn has_port(&self, connection: &Connection<'_>, names: NamedPorts) -> bool {
+        let Some(ports) = &self.ports else { return true };
+        ports.iter().any(|port| port.matches(connection, names))
     }
 
     fn matches(&self, cluster: &ClusterState, direction: Direction, connection: &Connection<'_>) -> bool {
-        let has_port = |accepts_names| self.has_port(connection, accepts_names);
-        let Some(peers) = &self.peers else { return has_port(true) };
+        let Some(peers) = &self.peers else { return self.has_port(connection, NamedPorts::Match) };
         if connection.destination.node.is_some()
-            && self
-                .translated_dns_rule(direction)
-                .is_some_and(|rule| rule.matches(cluster, direction, connection))
+            && let Some(translated) = self.translated_dns_rule(direction)
+            && translated.matches(cluster, direction, connection)
         {
             return true;
         }
+
         peers.iter().any(|peer| match direction {
-            Direction::Ingress => peer.matches(cluster, connection.source) && has_port(true),
-            // Nodes and domain names have no named ports.
+            Direction::Ingress => {
+                peer.matches(cluster, connection.source) && self.has_port(connection, NamedPorts::Match)
+            }
             Direction::Egress => {
-                peer.matches(cluster, connection.destination)
-                    && has_port(matches!(peer, Peer::Pods(_) | Peer::Block(_)))
+                peer.matches(cluster, connection.destination) && self.has_port(connection, peer.named_ports())
             }
         })
     }
 }
 
 impl Peer {
+    /// Returns whether named ports apply to this peer as a destination. Nodes and domain names have none.
+    const fn named_ports(&self) -> NamedPorts {
+        match self {
+            Self::Pods(_) | Self::Block(_) => NamedPorts::Match,
+            Self::Nodes(_) | Self::Domain(_) => NamedPorts::Ignore,
+        }
+    }
+
     pub(crate) fn matches(&self, cluster: &ClusterState, end: Endpoint<'_>) -> bool {
         match self {
             Self::Pods(selector) => end.pod.is_some_and(|pod| cluster.selects(selector, pod)),
@@ -246,17 +295,23 @@ impl Peer {
 }
 
 impl PortMatch {
-    fn matches(&self, connection: &Connection<'_>, accepts_names: bool) -> bool {
+    fn matches(&self, connection: &Connection<'_>, names: NamedPorts) -> bool {
         match self {
             Self::Numbers { protocol, first, last } => {
                 *protocol == connection.protocol && (*first..=*last).contains(&connection.port)
             }
             Self::Name { protocol, name } => {
-                let mut ports = connection.destination.pod.into_iter().flat_map(|pod| pod.ports.iter());
-                let wanted = (name, connection.protocol, connection.port);
-                accepts_names
-                    && protocol.is_none_or(|protocol| protocol == connection.protocol)
-                    && ports.any(|port| (&port.name, port.protocol, port.number) == wanted)
+                let Some(pod) = connection.destination.pod else { return false };
+                if names == NamedPorts::Ignore
+                    || protocol.is_some_and(|protocol| protocol != connection.protocol)
+                {
+                    return false;
+                }
+                pod.ports.iter().any(|port| {
+                    port.name == *name
+                        && port.protocol == connection.protocol
+                        && port.number == connection.port
+                })
             }
         }
     }

@@ -1,8 +1,9 @@
 //! Translates a [`Ruleset`] into the nftables table `inet weave_policy`.
 //!
-//! The table has *fixed* sets and chains, whose names are constants here, and the *compiled* ones of the ruleset, whose names
-//! are hashes. `golden.nft` in the agent's module `policy::table` has an example, as `nft list` shows it. With multicast, a
-//! second table repeats the compiled ones for the frames of the bridge (`multicast.rs`).
+//! The table has *fixed* sets and chains, whose names are constants here, and the *compiled* ones of the
+//! ruleset, whose names are hashes. `golden.nft` in the agent's module `policy::table` has an example, as
+//! `nft list` shows it. With multicast, a second table repeats the compiled ones for the frames of the bridge
+//! (`multicast.rs`).
 //!
 //! ```text
 //!   forward ─┬─ map egress, by source ─────▶ chain of the sender's policies ───┐
@@ -10,13 +11,14 @@
 //!   forward ─── map ingress, by destination ─▶ chain of the receiver's policies ─┘
 //!                                                            └─ goto deny_egress, deny_ingress: count and drop
 //! ```
-//! - An accept of one direction is never final, because the other end's policies must also allow the connection. So
-//!   chains return instead of accepting.
-//! - `input` sees packets of pods to their own node. No chain in `output` judges packets: a node can always reach its pods.
+//! - An accept of one direction is never final, because the other end's policies must also allow the
+//!   connection. So chains return instead of accepting.
+//! - `input` sees packets of pods to their own node. No chain in `output` judges packets: a node can always
+//!   reach its pods.
 //! - Packets without connection tracking are judged one by one, in both directions.
 //! - Policies with domain names add chains that show DNS packets to the agent (`domains.rs`).
-//! - With IPv6, each set and map with addresses has a *twin* for IPv6 addresses ([`set_name`]), and each rule with addresses
-//!   exists for both families.
+//! - With IPv6, each set and map with addresses has a *twin* for IPv6 addresses ([`set_name`]), and each rule
+//!   with addresses exists for both families.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,9 +30,11 @@ use weave_nftables::{
 };
 use weave_proto::Ipv6Range;
 
-use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Protocol, Ruleset};
+use self::compiled::{compiled_elements, kernel_chain, kernel_sets};
+use crate::{Direction, Elements, Protocol, Ruleset};
 
 mod changes;
+mod compiled;
 mod domains;
 mod elements;
 mod multicast;
@@ -44,14 +48,19 @@ pub const TABLE: &str = "weave_policy";
 
 const PORT: Field = Field::DESTINATION_PORT;
 
-/// The conntrack label of open connections that a change of the policies has forbidden. It is the highest of the 128 bits,
-/// because other programs use labels from bit 0 upwards.
+/// The conntrack label of open connections that a change of the policies has forbidden. It is the highest of
+/// the 128 bits, because other programs use labels from bit 0 upwards.
 pub const FORBIDDEN: [u8; 16] = (1_u128 << 127).to_ne_bytes();
-/// The usual priority of filters. Both hooks are after the translation of destination addresses and before that of
-/// source addresses, whatever the priority. Other filters can be earlier or later: a packet must pass all of them.
+/// The usual priority of filters. Both hooks are after the translation of destination addresses and before
+/// that of source addresses, whatever the priority. Other filters can be earlier or later: a packet must pass
+/// all of them.
 const PRIORITY: i32 = 0;
 /// The states "established" and "related" (`NF_CT_STATE_BIT`).
 const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
+/// The size of a device name in the kernel, with its padding.
+const IFNAMSIZ: usize = 16;
+/// The type of a packet that is addressed to this host.
+const PACKET_HOST: u8 = 0;
 /// How long a denied connection stays listed after its last packet.
 const DENIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Most denied connections that are listed per direction. Further ones are dropped without being listed.
@@ -63,10 +72,12 @@ const NOTE_UNTRACKED: &str = "note_untracked";
 /// The maps from the address of a local pod to its chains.
 const EGRESS: &str = "egress";
 const INGRESS: &str = "ingress";
-/// The set with each local pod's address as both source and destination, because nftables cannot compare two fields.
+/// The set with each local pod's address as both source and destination, because nftables cannot compare two
+/// fields.
 const ITSELF: &str = "itself";
 const PROTOCOLS_WITH_PORTS: &str = "protocols_with_ports";
-/// The first and the last IPv6 address of pods. No rule uses it: it shows a restarted agent to which range the rules apply.
+/// The first and the last IPv6 address of pods. No rule uses it: it shows a restarted agent to which range
+/// the rules apply.
 pub const IPV6_RANGE: &str = "ipv6_range";
 /// The protocols with ports, and their numbers.
 const PROTOCOLS: [(Protocol, u8); 3] = [(Protocol::Tcp, 6), (Protocol::Udp, 17), (Protocol::Sctp, 132)];
@@ -133,41 +144,36 @@ pub fn table(ruleset: &Ruleset, table_family: TableFamily) -> Table {
         sets.extend(domains::fixed_sets(ruleset));
         chains.extend(domains::fixed_chains(ruleset));
     }
+
     sets.extend(ruleset.sets.iter().flat_map(|(name, set)| kernel_sets(name, set, families(ruleset))));
     chains
         .extend(ruleset.chains.iter().map(|(name, chain)| kernel_chain(name, chain, ruleset, table_family)));
     new_table(table_family, sets, chains)
 }
 
-/// Returns the names and elements of all sets whose elements come from the ruleset. It encodes one set at a time, because
-/// each may have an address for every pod of the cluster.
+/// Returns the names and elements of all sets whose elements come from the ruleset. It encodes one set at a
+/// time, because each may have an address for every pod of the cluster.
 pub fn all_elements(
     ruleset: &Ruleset,
     table_family: TableFamily,
 ) -> impl Iterator<Item = (String, Vec<Element>)> {
     let (of_domains, others): (Vec<_>, Vec<_>) =
         ruleset.sets.iter().partition(|(_, set)| matches!(set, Elements::Domains(_)));
-    let compiled = others.into_iter().flat_map(move |(name, set)| {
-        let ipv4 = elements::of_compiled_set(set);
-        let mut twin = None;
-        if let Some(range) = ruleset.ipv6
-            && has_addresses(set)
-        {
-            let ipv6 = elements::of_twin(set, range, &ipv4, ruleset.ipv6_ranges(name));
-            twin = Some((set_name(name, IpFamily::V6), multicast::for_table(table_family, ruleset, ipv6)));
-        }
-        [(name.clone(), multicast::for_table(table_family, ruleset, ipv4))].into_iter().chain(twin)
-    });
+    let compiled =
+        others.into_iter().flat_map(move |(name, set)| compiled_elements(ruleset, table_family, name, set));
+
     let mut opened = BTreeMap::new();
     for (name, _) in of_domains {
         opened.extend(families(ruleset).iter().map(|&family| (set_name(name, family), Vec::new())));
     }
     // Multicast has no openings.
     if table_family == TableFamily::Inet {
-        for (set, element) in
-            ruleset.openings.iter().filter_map(|it| domains::opening_element(it, ruleset.ipv6))
-        {
-            opened.entry(set).and_modify(|elements| elements.push(element));
+        for opening in ruleset.openings.iter() {
+            if let Some((set, element)) = domains::opening_element(opening, ruleset.ipv6)
+                && let Some(elements) = opened.get_mut(&set)
+            {
+                elements.push(element);
+            }
         }
     }
     fixed_elements(ruleset, table_family).into_iter().chain(compiled).chain(opened)
@@ -184,7 +190,8 @@ fn fixed_elements(ruleset: &Ruleset, table_family: TableFamily) -> Vec<(String, 
     sets
 }
 
-/// Puts sets and chains into a table. The rules are written for packets, and are adapted if the table sees frames.
+/// Puts sets and chains into a table. The rules are written for packets, and are adapted if the table sees
+/// frames.
 fn new_table(table_family: TableFamily, sets: Vec<Set>, mut chains: Vec<Chain>) -> Table {
     if table_family == TableFamily::Bridge {
         for rule in chains.iter_mut().flat_map(|chain| &mut chain.rules) {
@@ -259,11 +266,12 @@ fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
     chains
 }
 
-/// Returns the chain that lists the pods with untracked packets, which the flow log misses. In this table, the packets of tracked
-/// connections do not pay for that.
+/// Returns the chain that lists the pods with untracked packets, which the flow log misses. In this table,
+/// the packets of tracked connections do not pay for that.
 fn note_untracked(ruleset: &Ruleset) -> Chain {
-    let padded_bridge = format!("{:\0<16}", ruleset.names.bridge);
-    let from_pod = Rule::new().equals(Field::INPUT_NAME, padded_bridge).equals(Field::PACKET_TYPE, [0]);
+    let padded_bridge = padded_name(ruleset.names.bridge);
+    let from_pod =
+        Rule::new().equals(Field::INPUT_NAME, padded_bridge).equals(Field::PACKET_TYPE, [PACKET_HOST]);
     let to_pod = Rule::new().equals(Field::OUTPUT_NAME, ruleset.names.port_prefix);
     let mut rules = Vec::new();
     for &family in families(ruleset) {
@@ -274,16 +282,23 @@ fn note_untracked(ruleset: &Ruleset) -> Chain {
     Chain { name: NOTE_UNTRACKED.into(), hook: None, rules }
 }
 
+/// Pads the name of a device with zeros. A comparison without them would match every name that begins with
+/// it.
+fn padded_name(device: &str) -> String {
+    format!("{device:\0<IFNAMSIZ$}")
+}
+
 /// Returns the rule that sends a packet to the chain of its sender's policies.
 fn jump_to_sender(family: IpFamily) -> Rule {
     Rule::new().ip(family).map(family.source(), &set_name(EGRESS, family))
 }
 
-/// Returns the chain that drops IPv6 packets from and to the bridge, unless the pod's address is in the ruleset's range.
+/// Returns the chain that drops IPv6 packets from and to the bridge, unless the pod's address is in the
+/// ruleset's range.
 ///
-/// The maps have only addresses in that range, so other addresses would escape all policies. The guard at the pod's port normally
-/// drops such packets first. But the guard is in another table, which keeps an earlier IPv6 prefix if the kernel refuses a
-/// change.
+/// The maps have only addresses in that range, so other addresses would escape all policies. The guard at the
+/// pod's port normally drops such packets first. But the guard is in another table, which keeps an earlier
+/// IPv6 prefix if the kernel refuses a change.
 fn drop_uncovered_ipv6(ruleset: &Ruleset) -> Chain {
     let mut rules = Vec::new();
     if ruleset.multicast_range.is_some() {
@@ -291,7 +306,7 @@ fn drop_uncovered_ipv6(ruleset: &Ruleset) -> Chain {
         let (field, groups) = Field::IPV6_DESTINATION.leading(&[0xff], 8);
         rules.push(Rule::new().ipv6().equals(field, groups).verdict(Verdict::Return));
     }
-    let padded_bridge = format!("{:\0<16}", ruleset.names.bridge);
+    let padded_bridge = padded_name(ruleset.names.bridge);
     let pod_ends = [(Field::INPUT_NAME, Field::IPV6_SOURCE), (Field::OUTPUT_NAME, Field::IPV6_DESTINATION)];
     for (device, address) in pod_ends {
         let mut rule = Rule::new().equals(device, &padded_bridge);
@@ -322,85 +337,4 @@ fn list_and_drop(direction: Direction, families: &[IpFamily]) -> Chain {
     // If the set is full, the rules above end before their verdict.
     rules.push(Rule::new().drop());
     Chain { name: deny_chain(direction).into(), hook: None, rules }
-}
-
-const fn has_addresses(set: &Elements) -> bool {
-    !matches!(set, Elements::Ports(_))
-}
-
-/// Returns the kernel's sets for a compiled one: one per family, or only one if it has no addresses.
-fn kernel_sets(name: &str, set: &Elements, families: &[IpFamily]) -> Vec<Set> {
-    use KeyField::{Port, Protocol};
-    let kernel_set = |&family: &IpFamily| {
-        let address = KeyField::address(family);
-        let (key, has_ranges) = match set {
-            Elements::Addresses(_) => (vec![address], false),
-            Elements::Ports(_) => (vec![Protocol, Port], true),
-            Elements::PodPorts(_) => (vec![address, Protocol, Port], false),
-            Elements::Blocks(_) => (vec![address, Protocol, Port], true),
-            Elements::Domains(_) => (vec![address, address], false),
-        };
-        Set { has_ranges, ..Set::new(set_name(name, family), key) }
-    };
-    if has_addresses(set) {
-        families.iter().map(kernel_set).collect()
-    } else {
-        vec![kernel_set(&IpFamily::V4)]
-    }
-}
-
-/// Returns the kernel's chain for a compiled one.
-fn kernel_chain(name: &str, chain: &crate::Chain, ruleset: &Ruleset, table_family: TableFamily) -> Chain {
-    let mut rules = Vec::new();
-    for rule in &chain.rules {
-        rules.extend(kernel_rules(rule, chain.direction, families(ruleset)));
-        if table_family == TableFamily::Bridge && chain.direction == Direction::Egress {
-            rules.extend(multicast::rules_for_groups(rule, ruleset));
-        }
-    }
-    Chain { name: name.to_owned().into(), hook: None, rules }
-}
-
-/// Returns the kernel's rules for a compiled one: one per family, or only one if it compares no addresses.
-fn kernel_rules(compiled: &ChainRule, direction: Direction, families: &[IpFamily]) -> Vec<Rule> {
-    let verdict = match &compiled.verdict {
-        ChainVerdict::Allow => Verdict::Return,
-        ChainVerdict::Deny => Verdict::Goto(deny_chain(direction).to_owned()),
-        ChainVerdict::Goto(chain) => Verdict::Goto(chain.clone()),
-    };
-    let rule =
-        |&family: &IpFamily| matching(&compiled.conditions, direction, family).verdict(verdict.clone());
-    let compares_addresses = compiled.conditions.iter().any(|it| !matches!(it, Condition::Port(_)));
-    if compares_addresses { families.iter().map(rule).collect() } else { vec![rule(&IpFamily::V4)] }
-}
-
-/// Returns a rule without a verdict that matches the packets which meet all conditions.
-fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) -> Rule {
-    let peer = match direction {
-        Direction::Egress => family.destination(),
-        Direction::Ingress => family.source(),
-    };
-    let mut rule = Rule::new();
-    let mut checks_family = false;
-    for condition in conditions {
-        let (fields, set) = match condition {
-            Condition::Port(set) => {
-                rule = rule.within([Field::PROTOCOL, PORT], set);
-                continue;
-            }
-            Condition::Peer(set) | Condition::OtherPeer(set) => (vec![peer.clone()], set.as_str()),
-            Condition::PeerAndPort(set) => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
-            Condition::Domain(set) => (vec![family.source(), family.destination()], set.as_str()),
-            Condition::Itself => (vec![family.source(), family.destination()], ITSELF),
-        };
-        // The place of an address in the packet depends on the family. So the rule checks that before its first address.
-        if !checks_family {
-            rule = rule.ip(family);
-            checks_family = true;
-        }
-        let set = set_name(set, family);
-        let is_negated = matches!(condition, Condition::OtherPeer(_));
-        rule = if is_negated { rule.outside(fields, &set) } else { rule.within(fields, &set) };
-    }
-    rule
 }

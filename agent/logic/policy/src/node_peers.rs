@@ -1,9 +1,10 @@
-//! Lets the standard kinds of policies select nodes, which they cannot do for ingress: the nodes are the pods of a reserved namespace.
+//! Lets the standard kinds of policies select nodes, which they cannot do for ingress: the nodes are the pods
+//! of a reserved namespace.
 //!
 //! No real namespace has a dot. So an older agent or another network plugin selects nothing by such a peer.
 //!
-//! A joining node chooses its own host name. So in a locked mesh, `weave policy apply` *binds* each name of the policies to a peer,
-//! and the admin key signs that with the policies.
+//! A joining node chooses its own host name. So in a locked mesh, `weave policy apply` *binds* each name of
+//! the policies to a peer, and the admin key signs that with the policies.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,8 @@ pub const HOST_NAME_LABEL: &str = "kubernetes.io/hostname";
 /// The label with a node's peer name, with dashes in place of the colons. Nodes of Kubernetes lack it.
 pub const PEER_LABEL: &str = "works.weave.peer";
 
-/// The Namespace that has the bindings as its labels, which older agents accept. A key is a value of [`PEER_LABEL`], and its value a host name.
+/// The Namespace that has the bindings as its labels, which older agents accept. A key is a value of
+/// [`PEER_LABEL`], and its value a host name.
 pub const BINDINGS_NAMESPACE: &str = "weave-node-names";
 
 /// Which host names the nodes have in policies.
@@ -72,6 +74,7 @@ impl Policy {
                 if selector.0.is_empty() {
                     continue;
                 }
+                // To an older agent, every node looks like one without labels.
                 if Node::default().is_selected_by(selector) == (rule.action == Action::Accept) {
                     return Some(OlderAgentEffect::AdmitsMore);
                 }
@@ -100,7 +103,9 @@ impl Peer {
     /// Returns the nodes for a peer that selects exactly [`NODES_NAMESPACE`].
     pub(crate) fn as_nodes(&self) -> Option<Self> {
         let Self::Pods(selector) = self else { return None };
-        (selector.namespaces == Selector::from_label(NAMESPACE_NAME, NODES_NAMESPACE))
-            .then(|| Self::Nodes(selector.pods.clone()))
+        if selector.namespaces != Selector::from_label(NAMESPACE_NAME, NODES_NAMESPACE) {
+            return None;
+        }
+        Some(Self::Nodes(selector.pods.clone()))
     }
 }

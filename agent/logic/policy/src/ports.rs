@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The protocol of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,29 +38,66 @@ impl fmt::Display for Protocol {
     }
 }
 
+/// Consecutive ports of one protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PortRange {
+    /// The protocol of all these ports.
+    pub protocol: Protocol,
+    /// The lowest port.
+    pub first: u16,
+    /// The highest port. It belongs to the range.
+    pub last: u16,
+}
+
+impl PortRange {
+    pub(crate) const fn all(protocol: Protocol) -> Self {
+        Self { protocol, first: 1, last: u16::MAX }
+    }
+
+    pub(crate) const fn single(protocol: Protocol, port: u16) -> Self {
+        Self { protocol, first: port, last: port }
+    }
+
+    pub(crate) fn contains(self, protocol: Protocol, port: u16) -> bool {
+        self.protocol == protocol && (self.first..=self.last).contains(&port)
+    }
+
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        self.protocol == other.protocol && self.first <= other.last && other.first <= self.last
+    }
+}
+
+// The name of a kernel set is a hash of this array. Another form would rename the sets at an upgrade.
+impl Serialize for PortRange {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.protocol, self.first, self.last).serialize(serializer)
+    }
+}
+
 /// A set of ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ports {
-    /// Protocol, first and last port. Sorted, with gaps between ranges of the same protocol.
-    ranges: Vec<(Protocol, u16, u16)>,
+    /// Sorted, with gaps between ranges of the same protocol.
+    ranges: Vec<PortRange>,
 }
 
 impl Ports {
     /// Adds ranges of ports.
-    pub(crate) fn extend(&mut self, ranges: impl IntoIterator<Item = (Protocol, u16, u16)>) {
+    pub(crate) fn extend(&mut self, ranges: impl IntoIterator<Item = PortRange>) {
         self.ranges.extend(ranges);
         self.ranges.sort_unstable();
-        self.ranges.dedup_by(|(next_protocol, next_first, next_last), (protocol, _, last)| {
-            let is_joined = next_protocol == protocol && *next_first <= last.saturating_add(1);
+        self.ranges.dedup_by(|next, previous| {
+            let is_joined =
+                next.protocol == previous.protocol && next.first <= previous.last.saturating_add(1);
             if is_joined {
-                *last = (*last).max(*next_last);
+                previous.last = previous.last.max(next.last);
             }
             is_joined
         });
     }
 
-    /// Returns protocol, first and last port of each range.
-    pub(crate) fn ranges(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
+    /// Returns the ranges in ascending order.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = PortRange> {
         self.ranges.iter().copied()
     }
 
@@ -72,18 +109,19 @@ impl Ports {
     /// Returns whether the set has this port.
     #[cfg(test)]
     pub(crate) fn contains(&self, protocol: Protocol, port: u16) -> bool {
-        self.ranges.iter().any(|&(its, first, last)| its == protocol && (first..=last).contains(&port))
+        self.ranges.iter().any(|range| range.contains(protocol, port))
     }
 }
 
 /// Writes the set as `TCP 80,8080-8090,UDP 53`, or `All Connections`.
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.ranges == Protocol::WITH_PORTS.map(|protocol| (protocol, 1, u16::MAX)) {
+        if self.ranges == Protocol::WITH_PORTS.map(PortRange::all) {
             return f.write_str("All Connections");
         }
+
         let mut previous = None;
-        for &(protocol, first, last) in &self.ranges {
+        for &PortRange { protocol, first, last } in &self.ranges {
             match previous {
                 Some(previous) if previous == protocol => f.write_str(",")?,
                 Some(_) => write!(f, ",{protocol} ")?,

@@ -1,9 +1,10 @@
 //! Remembers which addresses the pods of this node have got for which domain names.
 //!
-//! A [`Resolution`] says that a trusted resolver has given one pod one address for one name. If a policy of the pod allows the
-//! name, the resolution leads to an [`Opening`], which lets the pod begin connections to the address. The opening ends when the
-//! resolution *expires*. The resolution itself stays while the pod has a connection to the address, because its name decides
-//! whether changed policies still allow that connection.
+//! A [`Resolution`] says that a trusted resolver has given one pod one address for one name. If a policy of
+//! the pod allows the name, the resolution leads to an [`Opening`], which lets the pod begin connections to
+//! the address. The opening ends when the resolution *expires*. The resolution itself stays while the pod has
+//! a connection to the address, because its name decides whether changed policies still allow that
+//! connection.
 //!
 //! If a pod has too many resolutions, its oldest ones expire early. So they also stay for their connections.
 //!
@@ -24,11 +25,13 @@ use self::aliases::Aliases;
 use crate::domain::{DomainName, DomainPattern};
 use crate::ruleset::{DomainSets, Opening, Ruleset};
 
-/// Above this number, the oldest resolutions of a pod expire early. An object store answers with a few thousand addresses in some minutes.
+/// Above this number, the oldest resolutions of a pod expire early. An object store answers with a few
+/// thousand addresses in some minutes.
 pub const MAX_RESOLUTIONS: usize = 8192;
 /// How many resolutions of a pod above its limit stay valid. The next answers then have room.
 const KEPT_RESOLUTIONS: usize = MAX_RESOLUTIONS - MAX_RESOLUTIONS / 10;
-/// A pod with this many resolutions gets no more. It leaves room for those of running connections, and for a burst of answers.
+/// A pod with this many resolutions gets no more. It leaves room for those of running connections, and for a
+/// burst of answers.
 pub(crate) const MAX_STORED_RESOLUTIONS: usize = 4 * MAX_RESOLUTIONS;
 /// The longest TTL that counts, in seconds. Resolvers usually cut TTLs to this day, too.
 const MAX_TTL: u32 = 86_400;
@@ -50,7 +53,8 @@ pub struct DnsAnswer {
     pub addresses: Vec<(IpAddr, u32)>,
 }
 
-/// The addresses and the names of pods. A stranger chooses the addresses of an outside name, so such a name opens no pod.
+/// The addresses and the names of pods. A stranger chooses the addresses of an outside name, so such a name
+/// opens no pod.
 #[derive(Debug, Clone)]
 pub struct PodNetwork {
     /// The IPv4 addresses of all pods.
@@ -60,6 +64,20 @@ pub struct PodNetwork {
 }
 
 impl PodNetwork {
+    /// Returns whether an answer must not open the address for `name`. The owner of each name in the CNAME
+    /// chain can choose the address.
+    fn refuses_answer(
+        &self,
+        answer: &DnsAnswer,
+        name: &DomainName,
+        address: IpAddr,
+        ipv6: Option<Ipv6Range>,
+    ) -> bool {
+        self.refuses(name, address, ipv6)
+            || self.refuses(&answer.name, address, ipv6)
+            || answer.aliases.iter().any(|alias| self.refuses(alias, address, ipv6))
+    }
+
     /// Returns whether the name is an outside one, and the address is in the pods' range of either family.
     fn refuses(&self, name: &DomainName, address: IpAddr, ipv6: Option<Ipv6Range>) -> bool {
         self.range.contains(to_ipv4(ipv6, address))
@@ -173,7 +191,8 @@ impl Resolutions {
         self.ipv4_of(pod).is_some_and(|pod| self.sets.contains_key(&pod))
     }
 
-    /// Returns whether a policy with domain names applies to the pod, but no trusted resolver has answered it yet.
+    /// Returns whether a policy with domain names applies to the pod, but no trusted resolver has answered it
+    /// yet.
     pub fn lacks_answers(&self, pod: IpAddr) -> bool {
         let known = self.ipv4_of(pod).and_then(|pod| self.pods.get(&pod));
         self.has_rules_for(pod) && known.is_some_and(|known| !known.has_answer)
@@ -184,64 +203,64 @@ impl Resolutions {
         self.last_refused.as_ref().filter(|(_, time)| *time >= since).map(|(name, _)| name)
     }
 
-    /// Notes the addresses of an answer for at least `min_ttl` seconds. Returns the resolutions that are new or last longer now.
+    /// Notes the addresses of an answer for at least `min_ttl` seconds. Returns the resolutions that are new
+    /// or last longer now.
     ///
-    /// The name in the question is always noted, so that denied connections have a name, too. An alias is noted if a policy
-    /// allows it: the pod would get the same addresses if it asked for the alias. So is an allowed name whose CNAME
-    /// records have led to the name in the question.
+    /// The name in the question is always noted, so that denied connections have a name, too. An alias is
+    /// noted if a policy allows it: the pod would get the same addresses if it asked for the alias. So is an
+    /// allowed name whose CNAME records have led to the name in the question.
     pub fn learn(&mut self, answer: &DnsAnswer, min_ttl: u32, now: u64) -> Vec<Resolution> {
         let Some(pod) = self.ipv4_of(answer.pod) else { return Vec::new() };
         // If the clock was set back, a new resolution must not count as expired.
         let now = now.max(self.expired_until);
         let Some(known) = self.pods.get_mut(&pod) else { return Vec::new() };
         known.has_answer = true;
-        let lifetime = |ttl: u32| u64::from(ttl.min(MAX_TTL).max(min_ttl));
-        let is_allowed = |name: &&DomainName| is_allowed(&self.sets, pod, name);
+
         let origins = known.aliases.origins(&answer.name, now);
-        let mut names = Vec::from_iter([&answer.name].into_iter().chain(&origins));
+        let mut names = vec![&answer.name];
+        names.extend(&origins);
         for alias in &answer.aliases {
-            for origin in names.iter().copied().filter(is_allowed) {
-                known.aliases.insert(alias, origin, now + lifetime(answer.alias_ttl));
+            for origin in names.iter().filter(|name| is_allowed(&self.sets, pod, name)) {
+                known.aliases.insert(alias, origin, now + lifetime(answer.alias_ttl, min_ttl));
             }
-            names.extend(Some(alias).filter(is_allowed));
+            if is_allowed(&self.sets, pod, alias) {
+                names.push(alias);
+            }
         }
+
         let mut learned = Vec::new();
         for &(address, ttl) in &answer.addresses {
-            let lifetime = lifetime(ttl);
-            let is_refused =
-                |name| self.network.as_ref().is_some_and(|it| it.refuses(name, address, self.ipv6));
             for &name in &names {
-                // The owner of any name on the way can choose the address.
-                if [name, &answer.name].into_iter().chain(&answer.aliases).any(is_refused) {
-                    if is_allowed(&name) {
+                if let Some(network) = &self.network
+                    && network.refuses_answer(answer, name, address, self.ipv6)
+                {
+                    if is_allowed(&self.sets, pod, name) {
                         self.last_refused = Some((name.clone(), now));
                     }
                     continue;
                 }
-                let key = (address, name.clone());
-                if known.expiries.len() >= MAX_STORED_RESOLUTIONS && !known.expiries.contains_key(&key) {
-                    known.lacks_room = true;
-                    continue;
-                }
-                let expires = known.expiries.entry(key).or_default();
-                if *expires <= now + lifetime {
-                    *expires = now + lifetime + lifetime / SPARE_DIVISOR + 1;
-                    let (device, name) = (known.device.clone(), name.clone());
-                    learned.push(Resolution { pod, device, name, address, expires: *expires });
+                if let Some(expires) = known.prolong(name, address, lifetime(ttl, min_ttl), now) {
+                    learned.push(Resolution {
+                        pod,
+                        device: known.device.clone(),
+                        name: name.clone(),
+                        address,
+                        expires,
+                    });
                 }
             }
         }
         learned
     }
 
-    /// Returns whether a pod has more than [`MAX_RESOLUTIONS`] valid ones or no room, and [`Self::expire`] has not run in this
-    /// second.
+    /// Returns whether a pod has more than [`MAX_RESOLUTIONS`] valid ones or no room, and [`Self::expire`]
+    /// has not run in this second.
     pub fn needs_early_expiry(&self, now: u64) -> bool {
         now != self.expired_until && self.pods.values().any(|known| known.is_full(now))
     }
 
-    /// Ends the openings of expired resolutions, and the oldest ones of each pod above its limit. Returns whether
-    /// [`Self::remove_unused`] is due.
+    /// Ends the openings of expired resolutions, and the oldest ones of each pod above its limit. Returns
+    /// whether [`Self::remove_unused`] is due.
     pub fn expire(&mut self, now: u64) -> bool {
         let before = std::mem::replace(&mut self.expired_until, now);
         let mut has_expired = false;
@@ -272,8 +291,8 @@ impl Resolutions {
         }
     }
 
-    /// Returns the names for which the pod has got this address, also those that have expired. Those that its policies
-    /// allow come first, and among these the latest to expire.
+    /// Returns the names for which the pod has got this address, also those that have expired. Those that its
+    /// policies allow come first, and among these the latest to expire.
     pub fn names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
         let Some(pod) = self.ipv4_of(pod) else { return Vec::new() };
         let Some(known) = self.pods.get(&pod) else { return Vec::new() };
@@ -301,7 +320,7 @@ impl Resolutions {
     /// Returns the resolutions that have not expired, for each pod whose policies have domain names.
     pub fn valid_by_pod(&self) -> BTreeMap<Ipv4Addr, Vec<Resolution>> {
         let mut by_pod: BTreeMap<_, _> = self.sets.keys().map(|&pod| (pod, Vec::new())).collect();
-        for resolution in self.all().filter(|it| it.expires > self.expired_until) {
+        for resolution in self.all().filter(|resolution| resolution.expires > self.expired_until) {
             by_pod.entry(resolution.pod).and_modify(|list| list.push(resolution));
         }
         by_pod
@@ -354,6 +373,23 @@ impl Resolutions {
 }
 
 impl PodResolutions {
+    /// Makes a resolution last for at least `lifetime`. Returns its new expiry, or `None` if it is unchanged
+    /// or has no room.
+    fn prolong(&mut self, name: &DomainName, address: IpAddr, lifetime: u64, now: u64) -> Option<u64> {
+        let key = (address, name.clone());
+        if self.expiries.len() >= MAX_STORED_RESOLUTIONS && !self.expiries.contains_key(&key) {
+            self.lacks_room = true;
+            return None;
+        }
+
+        let expires = self.expiries.entry(key).or_default();
+        if *expires > now + lifetime {
+            return None;
+        }
+        *expires = now + lifetime + lifetime / SPARE_DIVISOR + 1;
+        Some(*expires)
+    }
+
     fn is_full(&self, now: u64) -> bool {
         let valid = self.expiries.values().filter(|&&expires| expires > now);
         self.lacks_room || (self.expiries.len() > MAX_RESOLUTIONS && valid.count() > MAX_RESOLUTIONS)
@@ -361,13 +397,15 @@ impl PodResolutions {
 
     /// Lets all but [`KEPT_RESOLUTIONS`] expire: first those that no pattern matches, then the oldest.
     ///
-    /// Forgets those that no connection can need. That is so if no pattern matches the name, or if the same patterns match
-    /// another name of the address. Otherwise one connection could keep any number of names.
+    /// Forgets those that no connection can need. That is so if no pattern matches the name, or if the same
+    /// patterns match another name of the address. Otherwise one connection could keep any number of names.
     fn expire_oldest(&mut self, patterns: &[&DomainPattern], now: u64) {
-        let matching = |name: &DomainName| Vec::from_iter(patterns.iter().filter(|it| it.matches(name)));
+        let matching =
+            |name: &DomainName| Vec::from_iter(patterns.iter().filter(|pattern| pattern.matches(name)));
         let entries = std::mem::take(&mut self.expiries).into_iter();
         let mut entries = Vec::from_iter(entries.map(|(key, expires)| (matching(&key.1), key, expires)));
         entries.sort_by_key(|(matched, _, expires)| (!matched.is_empty(), *expires));
+
         let mut seen = BTreeSet::new();
         for (rank, (matched, key, expires)) in entries.into_iter().rev().enumerate() {
             let may_be_needed = !matched.is_empty() && seen.insert((key.0, matched));
@@ -379,6 +417,11 @@ impl PodResolutions {
         }
         self.last_full = Some(now);
     }
+}
+
+/// Returns for how many seconds a DNS record with this TTL counts.
+fn lifetime(ttl: u32, min_ttl: u32) -> u64 {
+    u64::from(ttl.min(MAX_TTL).max(min_ttl))
 }
 
 fn is_allowed(sets: &DomainSets, pod: Ipv4Addr, name: &DomainName) -> bool {

@@ -1,7 +1,8 @@
 //! The compiled policies for the pods of one node.
 //!
-//! The kernel runs them as chains, sets and maps of nftables, and [`Ruleset::allows`] returns what they decide.
-//! Maps and sets list pods by their IPv4 addresses, from which their IPv6 addresses follow. So both families share the chains.
+//! The kernel runs them as chains, sets and maps of nftables, and [`Ruleset::allows`] returns what they
+//! decide. Maps and sets list pods by their IPv4 addresses, from which their IPv6 addresses follow. So both
+//! families share the chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,12 +14,12 @@ use weave_proto::{Cidr, Ipv6Range, Names};
 
 use crate::domain::{DomainName, DomainPattern};
 use crate::model::Direction;
-use crate::ports::Protocol;
+use crate::ports::{PortRange, Protocol};
 
 /// The compiled policies for the pods of a node.
 ///
-/// The name of a chain is a hash of its rules, so that a chain never changes. A set keeps its name while its elements change.
-/// Clones share their contents.
+/// The name of a chain is a hash of its rules, so that a chain never changes. A set keeps its name while its
+/// elements change. Clones share their contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ruleset {
     /// The chain that decides on connections from each pod. Pods to which no policy applies are missing.
@@ -39,11 +40,14 @@ pub struct Ruleset {
     pub ports: BTreeMap<Ipv4Addr, String>,
     /// The names of the bridge and its ports.
     pub names: &'static Names,
-    /// The sets of [`Elements::Domains`] in the egress chains of each pod. Pods without such a set are missing.
+    /// The sets of [`Elements::Domains`] in the egress chains of each pod. Pods without such a set are
+    /// missing.
     pub domain_sets: DomainSets,
-    /// The elements of these sets. They follow from [`crate::Resolutions`], so the compiler leaves them empty.
+    /// The elements of these sets. They follow from [`crate::Resolutions`], so the compiler leaves them
+    /// empty.
     pub openings: Arc<BTreeSet<Opening>>,
-    /// The DNS servers whose answers to the pods in `domain_sets` the agent reads. The compiler leaves them empty, too.
+    /// The DNS servers whose answers to the pods in `domain_sets` the agent reads. The compiler leaves them
+    /// empty, too.
     pub resolvers: BTreeSet<IpAddr>,
 }
 
@@ -53,7 +57,8 @@ pub type DomainPatterns = Arc<BTreeSet<DomainPattern>>;
 /// For each pod, the names and the patterns of some sets.
 pub type DomainSets = BTreeMap<Ipv4Addr, BTreeMap<ArcStr, DomainPatterns>>;
 
-/// An element of a set of [`Elements::Domains`]: a pod has got an address for a name that the set's patterns match.
+/// An element of a set of [`Elements::Domains`]: a pod has got an address for a name that the set's patterns
+/// match.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Opening {
     /// The set's name.
@@ -85,7 +90,8 @@ pub struct ChainRule {
     pub verdict: ChainVerdict,
 }
 
-/// What a rule demands of a connection. The *peer* is the destination in an egress chain, and the source in an ingress chain.
+/// What a rule demands of a connection. The *peer* is the destination in an egress chain, and the source in
+/// an ingress chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Condition {
     /// The peer's address is in this set of [`Elements::Addresses`].
@@ -119,18 +125,29 @@ pub enum ChainVerdict {
 pub enum Elements {
     /// Addresses.
     Addresses(Arc<BTreeSet<Ipv4Addr>>),
-    /// Ranges of ports: protocol, first and last port. They do not overlap.
-    Ports(Arc<BTreeSet<(Protocol, u16, u16)>>),
+    /// Ranges of ports. They do not overlap.
+    Ports(Arc<BTreeSet<PortRange>>),
     /// Ports of pods.
-    PodPorts(Arc<BTreeSet<(Ipv4Addr, Protocol, u16)>>),
+    PodPorts(Arc<BTreeSet<PodPort>>),
     /// Ranges of addresses, with all their ports: first and last address. They do not overlap.
     Blocks(Arc<BTreeSet<(Ipv4Addr, Ipv4Addr)>>),
     /// Domain names. The kernel's set has their [`Ruleset::openings`].
     Domains(DomainPatterns),
 }
 
-/// A packet that opens a connection, or one without connection tracking. Its addresses are those after the translation of
-/// Service addresses, and before that of the sender's address.
+/// An element of a set of [`Elements::PodPorts`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PodPort {
+    /// The pod's address.
+    pub address: Ipv4Addr,
+    /// The protocol of the port.
+    pub protocol: Protocol,
+    /// The number to which the pod has given a name.
+    pub port: u16,
+}
+
+/// A packet that opens a connection, or one without connection tracking. Its addresses are those after the
+/// translation of Service addresses, and before that of the sender's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
     /// The sender's address.
@@ -151,9 +168,15 @@ impl Ruleset {
 
     /// Like [`Self::allows`], if the source has got the destination's address for these domain names.
     pub fn allows_by_names(&self, packet: &Packet, names: &[DomainName]) -> bool {
-        let ends = [(&self.egress, packet.source), (&self.ingress, packet.destination)];
-        let mut chains = ends.into_iter().filter_map(|(map, end)| map.get(&self.listed_as(end)?));
-        chains.all(|chain| self.chain_allows(chain, packet, names))
+        for (chains, address) in [(&self.egress, packet.source), (&self.ingress, packet.destination)] {
+            if let Some(pod) = self.listed_as(address)
+                && let Some(chain) = chains.get(&pod)
+                && !self.chain_allows(chain, packet, names)
+            {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns whether the agent reads the DNS packets of some pods.
@@ -192,7 +215,8 @@ impl Ruleset {
         names.iter().any(|name| patterns.iter().any(|pattern| pattern.matches(name)))
     }
 
-    /// Returns the IPv4 address under which maps and sets list an address. `None` for IPv6 outside the range of pods.
+    /// Returns the IPv4 address under which maps and sets list an address. `None` for IPv6 outside the range
+    /// of pods.
     pub(crate) fn listed_as(&self, address: IpAddr) -> Option<Ipv4Addr> {
         match address {
             IpAddr::V4(ipv4) => Some(ipv4),
@@ -205,6 +229,14 @@ impl Ruleset {
         self.ipv6_sets.get(set).into_iter().flat_map(|ranges| ranges.iter())
     }
 
+    /// Returns whether a node or a block in the set has this address.
+    fn has_ipv6_address(&self, set: &str, address: Ipv6Addr) -> bool {
+        let Some(ranges) = self.ipv6_sets.get(set) else { return false };
+        // The ranges do not overlap, so only the last one that begins before the address can have it.
+        let before = ranges.range(..=(address, Ipv6Addr::from_bits(u128::MAX))).next_back();
+        before.is_some_and(|&(_, last)| address <= last)
+    }
+
     fn set_contains(&self, name: &str, peer: IpAddr, packet: &Packet) -> bool {
         let Some(set) = self.sets.get(name) else { return false };
         let contains = |address| set.contains(address, packet.protocol, packet.port);
@@ -212,11 +244,7 @@ impl Ruleset {
             (IpAddr::V4(peer), _) => contains(peer),
             (IpAddr::V6(_), Elements::Ports(_)) => contains(Ipv4Addr::UNSPECIFIED),
             (IpAddr::V6(ipv6), _) => {
-                // The ranges do not overlap, so only the last one that begins before the address can have it.
-                let ranges = self.ipv6_sets.get(name);
-                let before =
-                    ranges.and_then(|it| it.range(..=(ipv6, Ipv6Addr::from_bits(u128::MAX))).next_back());
-                before.is_some_and(|&(_, last)| ipv6 <= last)
+                self.has_ipv6_address(name, ipv6)
                     || (set.applies_to_both_families() && self.listed_as(peer).is_some_and(contains))
             }
         }
@@ -233,6 +261,7 @@ impl Ruleset {
         let mut sets = BTreeSet::new();
         let mut next: Vec<&str> =
             self.egress.values().chain(self.ingress.values()).map(String::as_str).collect();
+
         while let Some(name) = next.pop() {
             let Some(chain) = self.chains.get(name) else { continue };
             if !used.insert(name.to_owned()) {
@@ -245,6 +274,7 @@ impl Ruleset {
                 }
             }
         }
+
         self.chains.retain(|name, _| used.contains(name));
         sets
     }
@@ -264,6 +294,7 @@ impl Ruleset {
                 self.set_contains(set, peer, packet)
             }
         };
+
         let first_match = chain.rules.iter().find(|rule| rule.conditions.iter().all(meets));
         match first_match.map(|rule| &rule.verdict) {
             None | Some(ChainVerdict::Allow) => true,
@@ -288,24 +319,24 @@ impl Condition {
 }
 
 impl Elements {
-    /// Returns whether an element with an IPv4 address of the mesh also stands for the IPv6 address that belongs to it.
-    /// A block has only the family in which it is written.
+    /// Returns whether an element with an IPv4 address of the mesh also stands for the IPv6 address that
+    /// belongs to it. A block has only the family in which it is written.
     const fn applies_to_both_families(&self) -> bool {
         matches!(self, Self::Addresses(_) | Self::PodPorts(_))
     }
 
-    /// Returns whether the set has an element for this address, protocol and port. Each kind of set compares only some of
-    /// them.
+    /// Returns whether the set has an element for this address, protocol and port. Each kind of set compares
+    /// only some of them.
     fn contains(&self, address: Ipv4Addr, protocol: Protocol, port: u16) -> bool {
         match self {
             Self::Addresses(addresses) => addresses.contains(&address),
             Self::Domains(_) => false,
             // The ranges do not overlap, so only the last one that begins before the value can have it.
             Self::Ports(ports) => {
-                let before = ports.range(..=(protocol, port, u16::MAX)).next_back();
-                before.is_some_and(|&(its, _, last)| its == protocol && port <= last)
+                let before = ports.range(..=PortRange { protocol, first: port, last: u16::MAX }).next_back();
+                before.is_some_and(|range| range.contains(protocol, port))
             }
-            Self::PodPorts(ports) => ports.contains(&(address, protocol, port)),
+            Self::PodPorts(ports) => ports.contains(&PodPort { address, protocol, port }),
             Self::Blocks(blocks) => {
                 let before = blocks.range(..=(address, Ipv4Addr::BROADCAST)).next_back();
                 before.is_some_and(|&(_, last)| address <= last)

@@ -1,22 +1,22 @@
 //! Builds the answer to a request for network policies on the control socket.
 //!
-//! The command line evaluates the policies itself. A cluster can have many pods, so the answer has only those that the request
-//! selects.
+//! The command line evaluates the policies itself. A cluster can have many pods, so the answer has only those
+//! that the request selects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weave_flow_log::Workload;
-use weave_policy::{ClusterState, ObjectName, Pod, Protocol, Resolution, connectivity_of};
+use weave_policy::{ClusterState, ObjectName, Pod, PodConnectivity, Protocol, Resolution, connectivity_of};
 use weave_policy_advice::ProbePorts;
 use weave_proto::local::control::PodSelection;
-use weave_proto::local::status::AllocationStatus;
-use weave_proto::local::status::Status;
+use weave_proto::local::status::{AllocationStatus, Status};
 
 use crate::containers::pod_filter;
 
-/// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may connect.
+/// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may
+/// connect.
 pub type Connectivity = [Vec<(String, String)>; 2];
 
 /// A port of a container that Docker offers at a port of its node. No policy sees the connections to it.
@@ -36,7 +36,8 @@ pub struct FoundContainer {
     pub published_ports: Vec<PublishedPort>,
 }
 
-/// The addresses that pods have got for domain names. It has only the pods of one node whose policies have such names.
+/// The addresses that pods have got for domain names. It has only the pods of one node whose policies have
+/// such names.
 pub type Resolved = BTreeMap<ObjectName, Vec<Resolution>>;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,8 +55,8 @@ pub struct PolicyObjects {
 }
 
 impl PolicyObjects {
-    /// Removes the pods that are not selected. Keeps a node only if it has a selected address, or that of a selected pod.
-    /// All other objects stay.
+    /// Removes the pods that are not selected. Keeps a node only if it has a selected address, or that of a
+    /// selected pod. All other objects stay.
     pub fn select(
         mut cluster: ClusterState,
         mut resolved: Resolved,
@@ -63,13 +64,7 @@ impl PolicyObjects {
         status: &Status,
     ) -> Self {
         let (names, connectivity) = match selection {
-            PodSelection::Local => {
-                let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
-                // Without Kubernetes, only the address says to which pod an allocation belongs.
-                let names =
-                    allocations.flat_map(|it| it.pod.clone().into_iter().chain([it.address.to_string()]));
-                (names.collect(), None)
-            }
+            PodSelection::Local => (local_names(status), None),
             PodSelection::Workloads(namespaces) => return Self::select_workloads(cluster, namespaces),
             PodSelection::Named(names) => (names.clone(), None),
             PodSelection::Connectivity(name) => {
@@ -77,6 +72,7 @@ impl PolicyObjects {
                 (vec![name.clone()], pod.map(|pod| connectivity(&cluster, pod)))
             }
         };
+
         // Each name is an address or NAMESPACE/POD. Those from the operator may have any form.
         let mut addresses: BTreeSet<IpAddr> = names.iter().filter_map(|name| name.parse().ok()).collect();
         let in_namespaces: BTreeSet<_> = names.iter().filter_map(|name| name.split_once('/')).collect();
@@ -90,6 +86,7 @@ impl PolicyObjects {
             let has_address = pod.addresses.iter().any(|address| addresses.contains(address));
             is_named || has_address
         });
+
         addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
         cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));
         // The overview of all local pods shows no resolutions.
@@ -108,11 +105,24 @@ impl PolicyObjects {
     }
 }
 
+/// Returns the pod's name and the address of each allocation. Without Kubernetes, only the address identifies
+/// a pod.
+fn local_names(status: &Status) -> Vec<String> {
+    let mut names = Vec::new();
+    for allocation in status.ipam.iter().flat_map(|ipam| &ipam.allocations) {
+        if let Some(pod) = &allocation.pod {
+            names.push(pod.clone());
+        }
+        names.push(allocation.address.to_string());
+    }
+    names
+}
+
 /// Returns who may connect to a pod, and to whom it may connect. `cluster` must have all pods.
 pub fn connectivity(cluster: &ClusterState, pod: &Pod) -> Connectivity {
-    let [sources, destinations] = connectivity_of(cluster, pod);
+    let PodConnectivity { incoming, outgoing } = connectivity_of(cluster, pod);
     [
-        sources.into_iter().map(|it| (it.source, it.ports.to_string())).collect(),
-        destinations.into_iter().map(|it| (it.destination, it.ports.to_string())).collect(),
+        incoming.into_iter().map(|pair| (pair.source, pair.ports.to_string())).collect(),
+        outgoing.into_iter().map(|pair| (pair.destination, pair.ports.to_string())).collect(),
     ]
 }

@@ -1,7 +1,7 @@
 //! Knows which pod has which address.
 //!
-//! The API server *reports* a pod's address some seconds after the pod has got it. Until then, the pod's own node knows it
-//! because it has *attached* the pod, and other nodes know it because that node *announces* it.
+//! The API server *reports* a pod's address some seconds after the pod has got it. Until then, the pod's own
+//! node knows it because it has *attached* the pod, and other nodes know it because that node *announces* it.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,18 +11,20 @@ use weave_proto::Ipv6Range;
 
 use crate::model::{ObjectName, Pod, Pods};
 
-/// Most announced addresses that are kept until the API server reports them. More would be the work of a faulty peer.
+/// Most announced addresses that are kept until the API server reports them. More would be the work of a
+/// faulty peer.
 const MAX_ANNOUNCED: usize = 4096;
 
-/// The pod of each address. If the sources disagree, `attached` wins over `announced`, and that over `reported`.
+/// The pod of each address. If the sources disagree, `attached` wins over `announced`, and that over
+/// `reported`.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     /// Pods that this node has attached.
     attached: BTreeMap<Ipv4Addr, ObjectName>,
     /// Pods that other nodes have announced, until the API server reports their addresses.
     announced: BTreeMap<Ipv4Addr, ObjectName>,
-    /// Pods of which the API server reports the address. A pod can get the address of one that is still reported, so the
-    /// key also has a number that orders the reports of an address.
+    /// Pods of which the API server reports the address. A pod can get the address of one that is still
+    /// reported, so the key also has a number that orders the reports of an address.
     reported: BTreeMap<(Ipv4Addr, u32), ObjectName>,
     ipv6: Option<Ipv6Range>,
 }
@@ -38,16 +40,22 @@ impl Addresses {
         is_changed
     }
 
-    /// Returns whether the API server reports this address for the pod, or only the IPv6 address that follows from it.
+    /// Returns whether the API server reports this address for the pod, or only the IPv6 address that follows
+    /// from it.
     pub(super) fn is_reported(&self, pod: &Pod, address: Ipv4Addr) -> bool {
         ipv4_addresses(pod, self.ipv6).any(|reported| reported == address)
     }
 
     /// Returns the pod that has this address.
     pub(super) fn owner(&self, address: Ipv4Addr, pods: &Pods) -> Option<&ObjectName> {
+        if let Some(name) = self.attached.get(&address) {
+            return Some(name);
+        }
+        if let Some(name) = self.announced.get(&address) {
+            return Some(name);
+        }
         let names = self.reporters(address).map(|(_, name)| name);
-        let reported = || names.max_by_key(|name| pods.get(*name).map(|pod| pod.rank()));
-        self.attached.get(&address).or_else(|| self.announced.get(&address)).or_else(reported)
+        names.max_by_key(|name| pods.get(*name).map(|pod| pod.rank()))
     }
 
     /// Returns all known addresses.
@@ -79,7 +87,8 @@ impl Addresses {
         known.into_iter().filter(|address| old.get(address) != new.get(address)).collect()
     }
 
-    /// Adds an announced address. At the limit, first drops those of pods that do not exist. Returns false if there is no room.
+    /// Adds an announced address. At the limit, first drops those of pods that do not exist. Returns false if
+    /// there is no room.
     pub(super) fn announce(
         &mut self,
         address: Ipv4Addr,
@@ -96,8 +105,8 @@ impl Addresses {
         has_room
     }
 
-    /// Records the API server's new version of a pod. Returns the addresses that may have another pod now, or whose pod has
-    /// changed.
+    /// Records the API server's new version of a pod. Returns the addresses that may have another pod now, or
+    /// whose pod has changed.
     pub(super) fn report(
         &mut self,
         name: &ObjectName,
@@ -105,8 +114,10 @@ impl Addresses {
         new_pod: Option<&Pod>,
     ) -> BTreeSet<Ipv4Addr> {
         let is_running = new_pod.is_some_and(Pod::is_selectable);
-        let (old, new) = (usable_addresses(old_pod, self.ipv6), usable_addresses(new_pod, self.ipv6));
+        let old = usable_addresses(old_pod, self.ipv6);
+        let new = usable_addresses(new_pod, self.ipv6);
         let mut changed: BTreeSet<_> = old.union(&new).copied().collect();
+
         for address in old.difference(&new) {
             let key = self.reporters(*address).find(|(_, pod)| *pod == name).map(|(key, _)| *key);
             if let Some(key) = key {
@@ -119,23 +130,29 @@ impl Addresses {
             self.reported.insert((*address, order), name.clone());
             self.announced.remove(address);
         }
+
         let other_sources = self.attached.iter().chain(&self.announced);
         changed.extend(other_sources.filter(|(_, pod)| *pod == name).map(|(address, _)| address));
-        // The pod's announcements end when it stops or reports other addresses. A report of the same addresses is not enough:
-        // a pod that was attached again keeps its old address in the API until the kubelet reports the new one.
+
+        // The pod's announcements end when it stops or reports other addresses. A report of the same
+        // addresses is not enough: a pod that was attached again keeps its old address in the API until the
+        // kubelet reports the new one.
         if !is_running || (!new.is_empty() && new != old) {
             self.announced.retain(|_, pod| pod != name);
         }
         changed
     }
 
-    /// Treats an address as announced if its pod has it in the `old` list, and has no address in the `new` one.
+    /// Treats an address as announced if its pod has it in the `old` list, and has no address in the `new`
+    /// one.
     ///
-    /// This happens after a restart. The old list is then the saved one, which includes addresses that were only announced.
+    /// This happens after a restart. The old list is then the saved one, which includes addresses that were
+    /// only announced.
     pub(super) fn keep_unreported(&mut self, old: &Pods, new: &Pods) {
         let reported: BTreeSet<_> =
             new.values().flat_map(|pod| usable_addresses(Some(pod), self.ipv6)).collect();
         self.announced.retain(|address, name| !reported.contains(address) && new.contains_key(name));
+
         for (name, pod) in new.iter().filter(|(_, pod)| pod.is_selectable() && pod.addresses.is_empty()) {
             // A pod with the same name on another node is a new one.
             let same = old.get(name).map(Arc::as_ref).filter(|old| old.node == pod.node);
@@ -150,12 +167,13 @@ impl Addresses {
         self.reported.clear();
         self.announced
             .retain(|_, name| usable_addresses(pods.get(name).map(Arc::as_ref), self.ipv6).is_empty());
-        let reports = pods.iter().zip(0..).flat_map(|((name, pod), order)| {
-            usable_addresses(Some(pod), self.ipv6)
-                .into_iter()
-                .map(move |address| ((address, order), name.clone()))
-        });
-        let mut reports: Vec<_> = reports.collect();
+
+        let mut reports = Vec::new();
+        for (order, (name, pod)) in (0..).zip(pods) {
+            for address in usable_addresses(Some(pod), self.ipv6) {
+                reports.push(((address, order), name.clone()));
+            }
+        }
         // The map would sort them with a buffer of the same size.
         reports.sort_unstable();
         self.reported = BTreeMap::from_iter(reports);
@@ -175,8 +193,9 @@ fn usable_addresses(pod: Option<&Pod>, range: Option<Ipv6Range>) -> BTreeSet<Ipv
     }
 }
 
-/// Returns the IPv4 addresses of a pod. If it reports only IPv6, these are the last four bytes of its addresses in `range`.
-/// Without a `range`, any IPv6 address counts, because other nodes may have enabled IPv6 before this one.
+/// Returns the IPv4 addresses of a pod. If it reports only IPv6, these are the last four bytes of its
+/// addresses in `range`. Without a `range`, any IPv6 address counts, because other nodes may have enabled
+/// IPv6 before this one.
 fn ipv4_addresses(pod: &Pod, range: Option<Ipv6Range>) -> impl Iterator<Item = Ipv4Addr> {
     let is_ipv6_only = pod.addresses.iter().all(IpAddr::is_ipv6);
     pod.addresses.iter().filter_map(move |&address| match address {

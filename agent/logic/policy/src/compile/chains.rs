@@ -1,16 +1,17 @@
 //! Translates the policies that apply to a pod into chains, for one direction at a time.
 //!
-//! Policies of the tier Admin make a first chain. If none of its rules decides, it continues with a second chain. That one has
-//! the pod's NetworkPolicies or, if there are none, the tier Baseline. A *peer* is here the other end of a connection.
+//! Policies of the tier Admin make a first chain. If none of its rules decides, it continues with a second
+//! chain. That one has the pod's NetworkPolicies or, if there are none, the tier Baseline. A *peer* is here
+//! the other end of a connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 
-use super::sets::{PortRanges, SetKey, hashed_name};
+use super::sets::{PortNames, PortRanges, SetKey, hashed_name};
 use crate::model::{Action, Direction, IpBlock, NamedPort, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
-use crate::ports::Ports;
+use crate::ports::{PortRange, Ports};
 use crate::ruleset::{Chain, ChainRule, ChainVerdict, Condition};
 use crate::selector::Selector;
 
@@ -36,7 +37,7 @@ pub(super) struct Side<'a> {
 struct RulePorts {
     numbers: PortRanges,
     /// The port names of an egress rule. Each destination pod has its own numbers for them.
-    names: BTreeSet<(Option<crate::Protocol>, String)>,
+    names: PortNames,
 }
 
 impl Chains {
@@ -44,7 +45,9 @@ impl Chains {
     ///
     /// The policies are in the order in which they decide. [`crate::evaluate()`] specifies their effect.
     pub(super) fn add_pod(&mut self, side: Side<'_>, policies: &[&Policy]) -> String {
-        let (mut admin, mut namespaced, mut baseline) = (Vec::new(), Vec::new(), Vec::new());
+        let mut admin = Vec::new();
+        let mut namespaced = Vec::new();
+        let mut baseline = Vec::new();
         for &policy in policies {
             match policy.tier {
                 Tier::Admin(_) => admin.push(policy),
@@ -52,6 +55,7 @@ impl Chains {
                 Tier::Baseline(_) => baseline.push(policy),
             }
         }
+
         // A NetworkPolicy isolates the pod, so no connection reaches the tier Baseline then.
         let mut lower_rules = Vec::new();
         if namespaced.is_empty() {
@@ -65,6 +69,7 @@ impl Chains {
         if admin.is_empty() {
             return lower_chain;
         }
+
         let pass = ChainVerdict::Goto(lower_chain);
         let mut admin_rules = self.rules(side, &admin, &pass);
         admin_rules.push(ChainRule { conditions: Vec::new(), verdict: pass });
@@ -96,18 +101,24 @@ impl Chains {
                 Action::Deny => &ChainVerdict::Deny,
                 Action::Pass => pass,
             };
-            let unlabelled = self.unlabelled_conditions(side, rule);
-            rules.extend(unlabelled.map(|conditions| ChainRule { conditions, verdict: ChainVerdict::Deny }));
-            let alternatives = self.alternatives(side, rule).into_iter();
-            rules.extend(alternatives.map(|conditions| ChainRule { conditions, verdict: verdict.clone() }));
+            if let Some(conditions) = self.unlabelled_conditions(side, rule) {
+                rules.push(ChainRule { conditions, verdict: ChainVerdict::Deny });
+            }
+            for conditions in self.alternatives(side, rule) {
+                rules.push(ChainRule { conditions, verdict: verdict.clone() });
+            }
         }
         rules
     }
 
-    /// Returns the conditions for the containers that would escape a Deny or Pass rule, because their labels have not arrived.
-    /// `None` if there can be none.
+    /// Returns the conditions for the containers that would escape a Deny or Pass rule, because their labels
+    /// have not arrived. `None` if there can be none.
     fn unlabelled_conditions(&mut self, side: Side<'_>, rule: &Rule) -> Option<Vec<Condition>> {
-        let ranges = side.container_ranges.filter(|ranges| !ranges.is_empty() && rule.restricts_pods())?;
+        let ranges = side.container_ranges?;
+        if ranges.is_empty() || !rule.restricts_pods() {
+            return None;
+        }
+
         let blocks = ranges.iter().map(|&cidr| IpBlock { cidr, except: Vec::new() }).collect();
         let mut conditions = vec![
             Condition::OtherPeer(self.add_set(SetKey::Pods(PodSelector::default()))),
@@ -120,15 +131,15 @@ impl Chains {
         Some(conditions)
     }
 
-    /// Returns the conditions of a rule. A connection matches if it meets all conditions of one of these lists.
+    /// Returns the conditions of a rule. A connection matches if it meets all conditions of one of these
+    /// lists.
     fn alternatives(&mut self, side: Side<'_>, rule: &Rule) -> Vec<Vec<Condition>> {
         let ports = rule.ports.as_ref().map(|ports| RulePorts::new(side, ports));
         let Some(peers) = &rule.peers else {
             let Some(ports) = ports else { return vec![Vec::new()] };
-            let numbers = self.port_condition(&ports.numbers).map(|condition| vec![condition]);
-            let names = self.name_condition(None, &ports.names).map(|condition| vec![condition]);
-            return numbers.into_iter().chain(names).collect();
+            return self.port_alternatives(&ports).into_iter().map(|condition| vec![condition]).collect();
         };
+
         let mut found = Vec::new();
         let mut blocks = BTreeSet::new();
         for peer in peers {
@@ -148,33 +159,37 @@ impl Chains {
             if let Some(numbers) = self.port_condition(&ports.numbers) {
                 found.push(vec![Condition::Peer(self.add_set(set)), numbers]);
             }
-            // Only pods have named ports. A set of named ports includes the pods' addresses, so one condition is enough.
+            // Only pods have named ports. A set of named ports includes the pods' addresses, so one condition
+            // is enough.
             if let Peer::Pods(selector) = peer
                 && let Some(named) = self.name_condition(Some(selector), &ports.names)
             {
                 found.push(vec![named]);
             }
         }
+
         found.extend(self.domain_conditions(rule, ports.as_ref()));
         if let Some(translated) = rule.translated_dns_rule(side.direction) {
             found.extend(self.alternatives(side, &translated));
         }
+
         // All blocks of a rule share one set.
         if !blocks.is_empty() {
             let block = Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks)));
             match ports {
                 None => found.push(vec![block]),
                 Some(ports) => {
-                    let ports =
-                        [self.port_condition(&ports.numbers), self.name_condition(None, &ports.names)];
-                    found.extend(ports.into_iter().flatten().map(|port| vec![block.clone(), port]));
+                    for port in self.port_alternatives(&ports) {
+                        found.push(vec![block.clone(), port]);
+                    }
                 }
             }
         }
         found
     }
 
-    /// Returns the conditions for the domain names of a rule, which share one set. `None` if they can match nothing.
+    /// Returns the conditions for the domain names of a rule, which share one set. `None` if they can match
+    /// nothing.
     fn domain_conditions(&mut self, rule: &Rule, ports: Option<&RulePorts>) -> Option<Vec<Condition>> {
         let patterns: BTreeSet<_> = rule.domains().cloned().collect();
         if patterns.is_empty() {
@@ -187,17 +202,28 @@ impl Chains {
         Some(conditions)
     }
 
-    fn port_condition(&mut self, numbers: &PortRanges) -> Option<Condition> {
-        (!numbers.is_empty()).then(|| Condition::Port(self.add_set(SetKey::Ports(numbers.clone()))))
+    /// Returns one condition for the numbered ports, and one for the named ports of any pod, if there are
+    /// such ports.
+    fn port_alternatives(&mut self, ports: &RulePorts) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        conditions.extend(self.port_condition(&ports.numbers));
+        conditions.extend(self.name_condition(None, &ports.names));
+        conditions
     }
 
-    fn name_condition(
-        &mut self,
-        selector: Option<&PodSelector>,
-        names: &BTreeSet<(Option<crate::Protocol>, String)>,
-    ) -> Option<Condition> {
+    fn port_condition(&mut self, numbers: &PortRanges) -> Option<Condition> {
+        if numbers.is_empty() {
+            return None;
+        }
+        Some(Condition::Port(self.add_set(SetKey::Ports(numbers.clone()))))
+    }
+
+    fn name_condition(&mut self, selector: Option<&PodSelector>, names: &PortNames) -> Option<Condition> {
+        if names.is_empty() {
+            return None;
+        }
         let set = SetKey::NamedPorts(selector.cloned(), names.clone());
-        (!names.is_empty()).then(|| Condition::PeerAndPort(self.add_set(set)))
+        Some(Condition::PeerAndPort(self.add_set(set)))
     }
 
     fn add_set(&mut self, key: SetKey) -> String {
@@ -214,7 +240,9 @@ impl RulePorts {
         let mut numbers = Vec::new();
         for port in ports {
             match (port, side.direction) {
-                (PortMatch::Numbers { protocol, first, last }, _) => numbers.push((*protocol, *first, *last)),
+                (&PortMatch::Numbers { protocol, first, last }, _) => {
+                    numbers.push(PortRange { protocol, first, last })
+                }
                 (PortMatch::Name { protocol, name }, Direction::Egress) => {
                     names.insert((*protocol, name.clone()));
                 }
@@ -223,10 +251,11 @@ impl RulePorts {
                         port.name == *name && protocol.is_none_or(|protocol| protocol == port.protocol)
                     };
                     let named = side.ports.iter().filter(is_named);
-                    numbers.extend(named.map(|port| (port.protocol, port.number, port.number)));
+                    numbers.extend(named.map(|port| PortRange::single(port.protocol, port.number)));
                 }
             }
         }
+
         let mut merged = Ports::default();
         merged.extend(numbers);
         Self { numbers: merged.ranges().collect(), names }

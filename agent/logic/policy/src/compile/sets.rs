@@ -1,7 +1,8 @@
 //! Computes the sets of addresses and ports to which compiled rules refer.
 //!
-//! A `SetKey` defines a set, for example as "the pods with these labels". The elements follow from it and from the cluster's
-//! objects. A *block* is a range of addresses with exceptions, such as the `ipBlock` of a NetworkPolicy.
+//! A `SetKey` defines a set, for example as "the pods with these labels". The elements follow from it and
+//! from the cluster's objects. A *block* is a range of addresses with exceptions, such as the `ipBlock` of a
+//! NetworkPolicy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,15 +15,18 @@ use weave_proto::Ipv6Range;
 use weave_proto::addr::position;
 
 use crate::model::{ClusterState, IpBlock, NamedPort, Pod, PodSelector};
-use crate::ports::Protocol;
-use crate::ruleset::{DomainPatterns, Elements, Ipv6Ranges};
+use crate::ports::{PortRange, Protocol};
+use crate::ruleset::{DomainPatterns, Elements, Ipv6Ranges, PodPort};
 use crate::selector::Selector;
 
 /// The number of bytes of the hash in a name.
 const HASH_LEN: usize = 10;
 
-/// Ranges of ports: protocol, first and last port. They do not overlap.
-pub(super) type PortRanges = BTreeSet<(Protocol, u16, u16)>;
+/// Ranges of ports that do not overlap.
+pub(super) type PortRanges = BTreeSet<PortRange>;
+
+/// Names of ports, each with its protocol. `None` matches every protocol.
+pub(super) type PortNames = BTreeSet<(Option<Protocol>, String)>;
 
 /// The pods of each namespace, with their addresses.
 pub(super) type PodIndex<'a> = BTreeMap<&'a str, Vec<(Ipv4Addr, &'a Pod)>>;
@@ -37,7 +41,7 @@ pub(super) enum SetKey {
     /// These ports.
     Ports(PortRanges),
     /// The ports to which pods give one of these names. `None` for all pods.
-    NamedPorts(Option<PodSelector>, BTreeSet<(Option<Protocol>, String)>),
+    NamedPorts(Option<PodSelector>, PortNames),
     /// These ranges of addresses.
     Blocks(BTreeSet<IpBlock>),
     /// The addresses that pods have got for these names.
@@ -75,17 +79,12 @@ impl SetKey {
             }
             Self::Domains(patterns) => Elements::Domains(Arc::clone(patterns)),
             Self::Ports(ports) => Elements::Ports(Arc::new(ports.clone())),
-            Self::Blocks(blocks) => {
-                let address = |position| u32::try_from(position).ok().map(Ipv4Addr::from);
-                let ranges = ranges(blocks, IpNetwork::is_ipv4).into_iter();
-                Elements::Blocks(Arc::new(
-                    ranges.filter_map(|(first, last)| address(first).zip(address(last))).collect(),
-                ))
-            }
+            Self::Blocks(blocks) => Elements::Blocks(Arc::new(ipv4_ranges(blocks))),
         }
     }
 
-    /// Returns the IPv6 addresses that do not follow from IPv4 addresses. `None` for sets that never have any.
+    /// Returns the IPv6 addresses that do not follow from IPv4 addresses. `None` for sets that never have
+    /// any.
     pub(super) fn ipv6_elements(&self, cluster: &ClusterState, pods: Ipv6Range) -> Option<Ipv6Ranges> {
         let ranges = match self {
             Self::Nodes(selector) => {
@@ -117,11 +116,17 @@ impl SetKey {
                 }
             }
             (Self::NamedPorts(selector, names), Elements::PodPorts(ports)) => {
-                let is_selected = |pod: &&Pod| selector.as_ref().is_none_or(|it| cluster.selects(it, pod));
-                let pod = pod.filter(is_selected).into_iter();
-                let new: BTreeSet<_> = pod.flat_map(|pod| named_ports(address, pod, names)).collect();
+                let mut new = BTreeSet::new();
+                if let Some(pod) = pod
+                    && selector.as_ref().is_none_or(|selector| cluster.selects(selector, pod))
+                {
+                    new.extend(named_ports(address, pod, names));
+                }
+
                 // All elements with this address: `Sctp` sorts first among the protocols, and `Other` last.
-                let all = (address, Protocol::Sctp, 0)..=(address, Protocol::Other, u16::MAX);
+                let first = PodPort { address, protocol: Protocol::Sctp, port: 0 };
+                let last = PodPort { address, protocol: Protocol::Other, port: u16::MAX };
+                let all = first..=last;
                 if !ports.range(all.clone()).eq(&new) {
                     let ports = Arc::make_mut(ports);
                     ports.retain(|port| !all.contains(port));
@@ -133,7 +138,8 @@ impl SetKey {
     }
 }
 
-/// Returns `KIND_HASH`. Nobody can find other contents with the same hash, so no policy can change the sets of another.
+/// Returns `KIND_HASH`. Nobody can find other contents with the same hash, so no policy can change the sets
+/// of another.
 pub(super) fn hashed_name(kind: &str, content: &impl Serialize) -> String {
     let text = serde_json::to_vec(content).unwrap_or_default();
     let hash = digest(&SHA256, &text);
@@ -147,8 +153,9 @@ fn selected<'a>(
     selector: Option<&'a PodSelector>,
     pods: &'a PodIndex<'_>,
 ) -> impl Iterator<Item = (Ipv4Addr, &'a Pod)> {
-    let matches_namespace =
-        move |namespace: &str| selector.is_none_or(|it| cluster.selects_namespace(&it.namespaces, namespace));
+    let matches_namespace = move |namespace: &str| {
+        selector.is_none_or(|selector| cluster.selects_namespace(&selector.namespaces, namespace))
+    };
     let matches_pod =
         move |pod: &Pod| selector.is_none_or(|selector| selector.pods.matches(|key| pod.labels.get(key)));
     let pods = pods.iter().filter(move |(namespace, _)| matches_namespace(namespace));
@@ -156,22 +163,35 @@ fn selected<'a>(
 }
 
 /// Returns the ports of a pod that have one of these names.
-fn named_ports(
-    address: Ipv4Addr,
-    pod: &Pod,
-    names: &BTreeSet<(Option<Protocol>, String)>,
-) -> impl Iterator<Item = (Ipv4Addr, Protocol, u16)> {
+fn named_ports(address: Ipv4Addr, pod: &Pod, names: &PortNames) -> impl Iterator<Item = PodPort> {
     let is_named = |port: &&NamedPort| {
-        names
-            .iter()
-            .any(|(protocol, name)| *name == port.name && protocol.is_none_or(|it| it == port.protocol))
+        names.iter().any(|(protocol, name)| {
+            *name == port.name && protocol.is_none_or(|protocol| protocol == port.protocol)
+        })
     };
-    pod.ports.iter().filter(is_named).map(move |port| (address, port.protocol, port.number))
+    pod.ports.iter().filter(is_named).map(move |port| PodPort {
+        address,
+        protocol: port.protocol,
+        port: port.number,
+    })
 }
 
 fn node_addresses<'a>(cluster: &'a ClusterState, selector: &'a Selector) -> impl Iterator<Item = IpAddr> {
     let selected = cluster.nodes.values().filter(|node| selector.matches(|key| node.labels.get(key)));
     selected.flat_map(|node| &node.addresses).copied()
+}
+
+/// Returns the first and the last address of each IPv4 range of the blocks.
+fn ipv4_ranges(blocks: &BTreeSet<IpBlock>) -> BTreeSet<(Ipv4Addr, Ipv4Addr)> {
+    let mut found = BTreeSet::new();
+    for (first, last) in ranges(blocks, IpNetwork::is_ipv4) {
+        if let Ok(first) = u32::try_from(first)
+            && let Ok(last) = u32::try_from(last)
+        {
+            found.insert((first.into(), last.into()));
+        }
+    }
+    found
 }
 
 /// Returns the addresses of the blocks of one family, as ranges that do not overlap.
@@ -196,6 +216,7 @@ fn block_ranges(block: &IpBlock) -> Vec<(u128, u128)> {
     let of_family = block.except.iter().filter(|part| part.is_ipv4() == block.cidr.is_ipv4());
     let mut excepted: Vec<_> = of_family.map(bounds).collect();
     excepted.sort_unstable();
+
     let mut ranges = Vec::new();
     // The next address that may belong to the block. `None` after the last address of all.
     let mut next = Some(first);
@@ -208,7 +229,11 @@ fn block_ranges(block: &IpBlock) -> Vec<(u128, u128)> {
             next = to.checked_add(1);
         }
     }
-    ranges.extend(next.filter(|start| *start <= last).map(|start| (start, last)));
+    if let Some(start) = next
+        && start <= last
+    {
+        ranges.push((start, last));
+    }
     ranges
 }
 

@@ -1,25 +1,24 @@
 //! Finds the pairs of ends that policies may allow, without trying all pairs.
 //!
-//! An *end* is a pod or an external range, as the source or the destination of a connection. Each rule that does not deny gives
-//! its pods *grants*: the other ends and the ports that the rule allows at most. An end that no NetworkPolicy isolates also has a
-//! grant for everything that its rules do not deny on all ports.
+//! An *end* is a pod or an external range, as the source or the destination of a connection. Each rule that
+//! does not deny gives its pods *grants*: the other ends and the ports that the rule allows at most. An end
+//! that no NetworkPolicy isolates also has a grant for everything that its rules do not deny on all ports.
 //!
-//! A pair is a candidate if each of its ends has a grant for the other, and the two grants share a port. The caller evaluates
-//! each candidate exactly, so a grant that is too wide costs only time.
+//! A pair is a candidate if each of its ends has a grant for the other, and the two grants share a port. The
+//! caller evaluates each candidate exactly, so a grant that is too wide costs only time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::End;
 use super::index::EndIndex;
 use crate::model::{Action, ClusterState, Direction, Peer, PortMatch, Tier};
-use crate::ports::Protocol;
+use crate::ports::PortRange;
 
 /// The ports that a grant allows at most.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum GrantedPorts {
     Any,
-    /// The protocol, the first and the last port of each range.
-    Ranges(Vec<(Protocol, u16, u16)>),
+    Ranges(Vec<PortRange>),
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -50,8 +49,10 @@ pub(super) fn candidates<'a>(
     let destination_index = index(destinations);
     let egress_grants = shared_grants(sources, Direction::Egress, &destination_index);
     let ingress_grants = shared_grants(destinations, Direction::Ingress, &index(sources));
+
     let held_by = grants_by_source(&egress_grants, |grant| &grant.holders, sources.len());
     let matching = grants_by_source(&ingress_grants, |grant| &grant.matched, sources.len());
+
     sources.iter().enumerate().flat_map(move |(position, source)| {
         // A NetworkPolicy does not separate an address from itself.
         let mut found: BTreeSet<usize> =
@@ -75,7 +76,9 @@ fn grants_by_source(
 ) -> Vec<Vec<usize>> {
     let mut by_source = vec![Vec::new(); count];
     for (position, grant) in grants.iter().enumerate() {
-        sources_of(grant).iter().for_each(|&source| by_source[source].push(position));
+        for &source in sources_of(grant) {
+            by_source[source].push(position);
+        }
     }
     by_source
 }
@@ -90,8 +93,11 @@ fn intersection<'a>(one: &'a [usize], other: &'a [usize]) -> impl Iterator<Item 
 fn shared_grants(ends: &[End<'_>], direction: Direction, others: &EndIndex<'_>) -> Vec<SharedGrant> {
     let mut holders: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (position, end) in ends.iter().enumerate() {
-        grants(end, direction).into_iter().for_each(|grant| holders.entry(grant).or_default().push(position));
+        for grant in grants(end, direction) {
+            holders.entry(grant).or_default().push(position);
+        }
     }
+
     let shared = holders.into_iter().map(|(Grant { allowed, denied, ports }, holders)| SharedGrant {
         holders,
         matched: others.matching(allowed, &denied),
@@ -102,10 +108,13 @@ fn shared_grants(ends: &[End<'_>], direction: Direction, others: &EndIndex<'_>) 
 
 fn grants<'a>(end: &End<'a>, direction: Direction) -> Vec<Grant<'a>> {
     let policies = if direction == Direction::Egress { &end.egress } else { &end.ingress };
-    // A NetworkPolicy denies all that it does not allow, so no connection of an isolated end reaches a later tier.
+    // A NetworkPolicy denies all that it does not allow, so no connection of an isolated end reaches a later
+    // tier.
     let is_isolated = policies.iter().any(|policy| policy.tier == Tier::NetworkPolicy);
     let deciding = policies.iter().filter(|policy| !is_isolated || policy.tier <= Tier::NetworkPolicy);
-    let (mut grants, mut denied) = (Vec::new(), Vec::new());
+
+    let mut grants = Vec::new();
+    let mut denied = Vec::new();
     for rule in deciding.flat_map(|&policy| policy.rules(direction).unwrap_or_default()) {
         if rule.action == Action::Deny {
             if rule.ports.is_none() {
@@ -121,6 +130,7 @@ fn grants<'a>(end: &End<'a>, direction: Direction) -> Vec<Grant<'a>> {
             None => grants.push(grant(None)),
         }
     }
+
     // Without a NetworkPolicy, a connection that no rule matches is allowed.
     if !is_isolated {
         grants.push(Grant { allowed: None, denied, ports: GrantedPorts::Any });
@@ -132,13 +142,13 @@ fn granted_ports(ports: &[PortMatch], end: &End<'_>, direction: Direction) -> Gr
     let mut ranges = Vec::new();
     for port in ports {
         match port {
-            PortMatch::Numbers { protocol, first, last } => ranges.push((*protocol, *first, *last)),
+            &PortMatch::Numbers { protocol, first, last } => ranges.push(PortRange { protocol, first, last }),
             // Each destination has its own number for the name.
             PortMatch::Name { .. } if direction == Direction::Egress => return GrantedPorts::Any,
             PortMatch::Name { name, .. } => {
-                let named =
-                    end.endpoint.pod.iter().flat_map(|pod| pod.ports.iter()).filter(|it| it.name == *name);
-                ranges.extend(named.map(|port| (port.protocol, port.number, port.number)));
+                let Some(pod) = end.endpoint.pod else { continue };
+                let named = pod.ports.iter().filter(|port| port.name == *name);
+                ranges.extend(named.map(|port| PortRange::single(port.protocol, port.number)));
             }
         }
     }
@@ -147,7 +157,5 @@ fn granted_ports(ports: &[PortMatch], end: &End<'_>, direction: Direction) -> Gr
 
 fn share_port(one: &GrantedPorts, other: &GrantedPorts) -> bool {
     let (GrantedPorts::Ranges(one), GrantedPorts::Ranges(other)) = (one, other) else { return true };
-    one.iter().any(|&(protocol, first, last)| {
-        other.iter().any(|&(its_protocol, from, to)| protocol == its_protocol && first <= to && from <= last)
-    })
+    one.iter().any(|range| other.iter().any(|&other| range.overlaps(other)))
 }

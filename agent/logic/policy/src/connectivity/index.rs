@@ -1,7 +1,8 @@
 //! Finds the ends that a peer of a rule matches, without trying all of them.
 //!
-//! An *end* is a pod or an external address. A *peer* is here an entry of a rule's `from` or `to`: a selector or a block of
-//! addresses. Lookups by label or address give a short list of ends, and only these are compared with the peer.
+//! An *end* is a pod or an external address. A *peer* is here an entry of a rule's `from` or `to`: a selector
+//! or a block of addresses. Lookups by label or address give a short list of ends, and only these are
+//! compared with the peer.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,12 +25,18 @@ pub(super) struct EndIndex<'a> {
 
 impl<'a> EndIndex<'a> {
     pub(super) fn new(cluster: &'a ClusterState, ends: Vec<Endpoint<'a>>) -> Self {
-        let (mut by_pod_label, mut by_namespace_label) = (ByLabel::new(), ByLabel::new());
+        let mut by_pod_label = ByLabel::new();
+        let mut by_namespace_label = ByLabel::new();
         let mut by_address: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (at, end) in ends.iter().enumerate() {
-            end.address.into_iter().for_each(|address| by_address.entry(address).or_default().push(at));
+            if let Some(address) = end.address {
+                by_address.entry(address).or_default().push(at);
+            }
+
             let Some(pod) = end.pod else { continue };
-            pod.labels.iter().for_each(|label| by_pod_label.entry(label).or_default().push(at));
+            for label in pod.labels.iter() {
+                by_pod_label.entry(label).or_default().push(at);
+            }
             let labels = cluster.namespaces.get(&*pod.namespace).into_iter().flat_map(Labels::iter);
             for label in labels.chain([(NAMESPACE_NAME, &*pod.namespace)]) {
                 by_namespace_label.entry(label).or_default().push(at);
@@ -42,7 +49,8 @@ impl<'a> EndIndex<'a> {
         address.and_then(|address| self.by_address.get(&address)).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the sorted positions of the ends that match `peer` and no peer in `except`. `None` matches all ends.
+    /// Returns the sorted positions of the ends that match `peer` and no peer in `except`. `None` matches all
+    /// ends.
     pub(super) fn matching(&self, peer: Option<&Peer>, except: &[&Peer]) -> Vec<usize> {
         let mut found = match peer.and_then(|peer| self.shortlist(peer)) {
             Some(lists) => lists.concat(),
@@ -50,6 +58,7 @@ impl<'a> EndIndex<'a> {
         };
         found.sort_unstable();
         found.dedup();
+
         found.retain(|&at| {
             let matches = |peer: &Peer| peer.matches(self.cluster, self.ends[at]);
             peer.is_none_or(matches) && !except.iter().copied().any(matches)
@@ -57,7 +66,8 @@ impl<'a> EndIndex<'a> {
         found
     }
 
-    /// Returns lists that together contain every end that `peer` matches, and possibly others. `None` if any end may match.
+    /// Returns lists that together contain every end that `peer` matches, and possibly others. `None` if any
+    /// end may match.
     fn shortlist<'b>(&'b self, peer: &'b Peer) -> Option<Vec<&'b [usize]>> {
         match peer {
             Peer::Pods(selector) => shortlists_by_label(&self.by_pod_label, &selector.pods)

@@ -5,6 +5,10 @@ use std::fmt;
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+const HEX_DIGITS: usize = 32;
+/// The bytes before which the text of a UUID has a dash (RFC 9562).
+const DASH_POSITIONS: [usize; 4] = [4, 6, 8, 10];
+
 /// The UID of a pod, for comparisons. The default value is an unknown UID, which is written as an empty text.
 ///
 /// The API server and the kubelet make UIDs of 32 hexadecimal digits. Any other text is replaced by its hash.
@@ -27,7 +31,7 @@ impl From<&str> for PodUid {
         let digits = text.replace('-', "");
         match u128::from_str_radix(&digits, 16) {
             // Zero stands for an unknown UID.
-            Ok(number) if digits.len() == 32 && number != 0 => Self(number.to_be_bytes()),
+            Ok(number) if digits.len() == HEX_DIGITS && number != 0 => Self(number.to_be_bytes()),
             _ => Self(digest(&SHA256, text.as_bytes()).as_ref().first_chunk().copied().unwrap_or_default()),
         }
     }
@@ -51,7 +55,7 @@ impl fmt::Display for PodUid {
             return Ok(());
         }
         for (at, byte) in self.0.iter().enumerate() {
-            let dash = if [4, 6, 8, 10].contains(&at) { "-" } else { "" };
+            let dash = if DASH_POSITIONS.contains(&at) { "-" } else { "" };
             write!(f, "{dash}{byte:02x}")?;
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! The transactions that create and change the tables `weave_policy`. Each is a list of netlink messages.
 //!
-//! *Fixed* sets and chains have constant names. *Compiled* ones come from the policies, and their names are hashes. With IPv6,
-//! each set of addresses has a *twin* for that family.
+//! *Fixed* sets and chains have constant names. *Compiled* ones come from the policies, and their names are
+//! hashes. With IPv6, each set of addresses has a *twin* for that family.
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
@@ -10,9 +10,10 @@ use std::sync::Arc;
 use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, TableFamily};
 use weave_proto::{Ipv6Range, Names};
 
+use super::compiled::{kernel_chain, kernel_sets};
 use super::{
-    PRIORITY, TABLE, all_elements, domains, elements, families, fixed_elements, ipv6_prefix, kernel_chain,
-    kernel_sets, multicast, new_table, set_id, set_name, table, table_families,
+    PRIORITY, TABLE, all_elements, domains, elements, families, fixed_elements, ipv6_prefix, multicast,
+    new_table, set_id, set_name, table, table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
 
@@ -42,14 +43,14 @@ pub fn drop_all_multicast(names: &Names) -> Vec<Vec<u8>> {
 
 /// Returns the transaction that makes an existing table drop all IPv6 packets of pods, until it is replaced.
 pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
-    let drop = |address: Field| {
+    let drop_rule = |address: Field| {
         let (field, prefix) = ipv6_prefix(address, range);
         Rule::new().ipv6().equals(field, prefix).differs(Field::INPUT_NAME, "lo\0").drop()
     };
     let chain = |name: &'static str, hook| Chain {
         name: name.into(),
         hook: Some(BaseHook::filter(hook, PRIORITY)),
-        rules: vec![drop(Field::IPV6_SOURCE), drop(Field::IPV6_DESTINATION)],
+        rules: vec![drop_rule(Field::IPV6_SOURCE), drop_rule(Field::IPV6_DESTINATION)],
     };
     let chains = vec![chain("closed_forward", Hook::Forward), chain("closed_input", Hook::Input)];
     let mut batch = Batch::new();
@@ -57,7 +58,8 @@ pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
     batch.finish()
 }
 
-/// Returns the transaction that changes the tables from one ruleset to another. `None` if they must be replaced.
+/// Returns the transaction that changes the tables from one ruleset to another. `None` if they must be
+/// replaced.
 pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     // The kernel cannot change the type of a set's key.
     let changes_type = |(name, set): (&String, &Elements)| {
@@ -67,9 +69,11 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     if !keeps_fixed_chains || new.sets.iter().any(changes_type) {
         return None;
     }
+
     let mut batch = Batch::new();
     if new.watches_dns() && !old.watches_dns() {
-        // A replacement would delete base chains. The kernel then drops all queued packets, such as a new container's first.
+        // A replacement would delete base chains. The kernel then drops all queued packets, such as a new
+        // container's first.
         let added = new_table(TableFamily::Inet, domains::fixed_sets(new), domains::fixed_chains(new).into());
         batch.extend_table(&added, no_elements);
         domains::add_first_heartbeat(&mut batch);
@@ -77,6 +81,7 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
             batch.add_elements(set_id(TableFamily::Inet, &set), &elements);
         }
     }
+
     for &table_family in table_families(new) {
         // The kernel requires that an object exists before another refers to it, and as long as one does.
         let change = TableChange { table_family, old, new };
@@ -86,6 +91,7 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
         change.update_openings(&mut batch);
         change.delete_sets_and_chains(&mut batch);
     }
+
     if old.watches_dns() && !new.watches_dns() {
         // A replacement would delete the counters of denied connections.
         let chains = domains::fixed_chains(old);
@@ -97,8 +103,8 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     Some(batch.finish())
 }
 
-/// The steps that take one table from the old ruleset to the new one. No step changes a chain, because a chain with other
-/// rules has another name.
+/// The steps that take one table from the old ruleset to the new one. No step changes a chain, because a
+/// chain with other rules has another name.
 struct TableChange<'a> {
     table_family: TableFamily,
     old: &'a Ruleset,
@@ -116,12 +122,7 @@ impl TableChange<'_> {
     }
 
     fn update_compiled_sets(&self, batch: &mut Batch) {
-        let &Self { table_family, old, new } = self;
-        let mut update = |set: &str, removed, added| {
-            let id = set_id(table_family, set);
-            batch.remove_elements(id, &multicast::for_table(table_family, new, removed));
-            batch.add_elements(id, &multicast::for_table(table_family, new, added));
-        };
+        let &Self { old, new, .. } = self;
         let no_ranges = Arc::new(Ipv6Ranges::new());
         for (name, set) in &new.sets {
             let (removed, added) = removed_and_added(old.sets.get(name), set);
@@ -130,15 +131,22 @@ impl TableChange<'_> {
                 let new_ipv6 = new.ipv6_sets.get(name).unwrap_or(&no_ranges);
                 let removed_ipv6 = elements::of_twin(set, range, &removed, old_ipv6.difference(new_ipv6));
                 let added_ipv6 = elements::of_twin(set, range, &added, new_ipv6.difference(old_ipv6));
-                update(&set_name(name, IpFamily::V6), removed_ipv6, added_ipv6);
+                self.update_set(batch, &set_name(name, IpFamily::V6), removed_ipv6, added_ipv6);
             }
-            update(name, removed, added);
+            self.update_set(batch, name, removed, added);
         }
+    }
+
+    fn update_set(&self, batch: &mut Batch, set: &str, removed: Vec<Element>, added: Vec<Element>) {
+        let id = set_id(self.table_family, set);
+        batch.remove_elements(id, &multicast::for_table(self.table_family, self.new, removed));
+        batch.add_elements(id, &multicast::for_table(self.table_family, self.new, added));
     }
 
     fn update_fixed_sets(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
-        // Both lists begin with the same sets in the same order, because both rulesets have the same families.
+        // Both lists begin with the same sets in the same order, because both rulesets have the same
+        // families.
         let pairs = fixed_elements(old, table_family).into_iter().zip(fixed_elements(new, table_family));
         for ((name, old_elements), (_, new_elements)) in pairs {
             let before = BTreeSet::from_iter(old_elements);
@@ -177,14 +185,17 @@ fn no_elements(_set: &str) -> std::iter::Empty<&'static Element> {
     std::iter::empty()
 }
 
-/// Returns the elements that a compiled set has lost, and those that it has gained. `old` is `None` for a new set.
+/// Returns the elements that a compiled set has lost, and those that it has gained. `old` is `None` for a new
+/// set.
 fn removed_and_added(old: Option<&Elements>, new: &Elements) -> (Vec<Element>, Vec<Element>) {
     use Elements::{Addresses, Blocks, PodPorts, Ports};
     match (old, new) {
-        (Some(Addresses(old)), Addresses(new)) => compare(old, new, |it| Some(elements::address(it))),
+        (Some(Addresses(old)), Addresses(new)) => {
+            compare(old, new, |address| Some(elements::address(address)))
+        }
         (Some(Ports(old)), Ports(new)) => compare(old, new, elements::ports),
         (Some(PodPorts(old)), PodPorts(new)) => compare(old, new, elements::pod_port),
-        (Some(Blocks(old)), Blocks(new)) => compare(old, new, |it| Some(elements::block(it))),
+        (Some(Blocks(old)), Blocks(new)) => compare(old, new, |range| Some(elements::block(range))),
         _ => (Vec::new(), elements::of_compiled_set(new)),
     }
 }

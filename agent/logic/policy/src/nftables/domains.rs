@@ -1,12 +1,14 @@
-//! The parts of `inet weave_policy` for policies with domain names. They exist only while such a policy applies to a local pod.
+//! The parts of `inet weave_policy` for policies with domain names. They exist only while such a policy
+//! applies to a local pod.
 //!
-//! Two chains pass the DNS packets between these pods and the trusted resolvers to the agent, by a *queue* of netfilter. The
-//! kernel holds each packet until the agent has read it. For an answer, the agent first adds [`Opening`]s to the sets of the
-//! rules.
+//! Two chains pass the DNS packets between these pods and the trusted resolvers to the agent, by a *queue* of
+//! netfilter. The kernel holds each packet until the agent has read it. For an answer, the agent first adds
+//! [`Opening`]s to the sets of the rules.
 //!
-//! DNS must work without the agent. The kernel skips a queue that has no reader, but not one whose reader is paused or stuck.
-//! So the agent sends a *heartbeat* to itself, and the chains use the queue only while heartbeats arrive. A heartbeat is a
-//! packet, because each transaction makes other programs read their rules again.
+//! DNS must work without the agent. The kernel skips a queue that has no reader, but not one whose reader is
+//! paused or stuck. So the agent sends a *heartbeat* to itself, and the chains use the queue only while
+//! heartbeats arrive. A heartbeat is a packet, because each transaction makes other programs read their rules
+//! again.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -26,7 +28,8 @@ pub const DNS_QUEUE: u16 = 6783;
 pub const DNS_PORT: u16 = weave_proto::ports::DNS_PORT;
 /// Where the agent sends its heartbeats. The chain [`heartbeats`] drops them before they get there.
 pub const HEARTBEAT_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 67, 83, 1), DNS_PORT);
-/// How long the queue is used after a heartbeat. A client whose packet was held repeats its question after five seconds.
+/// How long the queue is used after a heartbeat. A client whose packet was held repeats its question after
+/// five seconds.
 pub const HEARTBEAT_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The set that has [`DNS_PORT`] while heartbeats arrive.
@@ -35,12 +38,15 @@ const WATCHED_PORTS: &str = "watched_ports";
 const LOOKUPS: &str = "lookups";
 /// The set that measures the rate of each pod's DNS packets.
 const DNS_RATES: &str = "dns_rates";
-/// The most DNS packets of one pod that the agent reads per second, so that one pod cannot fill the queue of all.
+/// The most DNS packets of one pod that the agent reads per second, so that one pod cannot fill the queue of
+/// all.
 const MAX_DNS_RATE: u32 = 10_000;
-/// The size of the sets that rules fill. An expired element keeps its place for a while, so even one port needs several.
+/// The size of the sets that rules fill. An expired element keeps its place for a while, so even one port
+/// needs several.
 const DYNAMIC_SET_SIZE: u32 = 4096;
 
-/// Questions are read after the guard, and before connection tracking and the translation of Service addresses.
+/// Questions are read after the guard, and before connection tracking and the translation of Service
+/// addresses.
 const QUESTIONS_PRIORITY: i32 = -250;
 /// Answers are read after their source has been translated back to the address that the pod has asked.
 const ANSWERS_PRIORITY: i32 = 300;
@@ -67,13 +73,14 @@ pub fn queue_probe() -> Vec<Vec<u8>> {
     batch.finish()
 }
 
-/// Returns the transaction that adds openings to a table with this IPv6 range. `None` if it has no set for any of them.
+/// Returns the transaction that adds openings to a table with this IPv6 range. `None` if it has no set for
+/// any of them.
 pub fn opening(openings: &BTreeSet<Opening>, ipv6: Option<Ipv6Range>) -> Option<Vec<Vec<u8>>> {
     let mut batch = Batch::new();
     for (set, element) in openings.iter().filter_map(|opening| opening_element(opening, ipv6)) {
         batch.add_elements(set_id(TableFamily::Inet, &set), [&element]);
     }
-    (!batch.is_empty()).then(|| batch.finish())
+    if batch.is_empty() { None } else { Some(batch.finish()) }
 }
 
 /// Returns the kernel's set and element for an opening. `None` for an IPv6 address if pods have no IPv6.
@@ -100,8 +107,8 @@ pub(super) fn fixed_sets(ruleset: &Ruleset) -> Vec<Set> {
     sets
 }
 
-/// Adds a heartbeat to the transaction that creates [`fixed_sets`]. Without it, answers would bypass the agent until the next one
-/// arrives, and their addresses would stay closed.
+/// Adds a heartbeat to the transaction that creates [`fixed_sets`]. Without it, answers would bypass the
+/// agent until the next one arrives, and their addresses would stay closed.
 pub(super) fn add_first_heartbeat(batch: &mut Batch) {
     let port = Element::new(DNS_PORT.to_be_bytes().to_vec());
     batch.add_elements(set_id(TableFamily::Inet, WATCHED_PORTS), [&port]);
@@ -121,7 +128,8 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> [Chain; 3] {
     [questions(families(ruleset)), answers(families(ruleset)), heartbeats()]
 }
 
-/// Returns the chain that queues questions by UDP. On a TCP connection, every answer belongs to a question of its client.
+/// Returns the chain that queues questions by UDP. On a TCP connection, every answer belongs to a question of
+/// its client.
 fn questions(families: &[IpFamily]) -> Chain {
     let ends = |family: IpFamily| [family.source(), family.destination()];
     Chain {
@@ -131,8 +139,8 @@ fn questions(families: &[IpFamily]) -> Chain {
     }
 }
 
-/// Returns the chain that queues the replies on a pod's connections to a resolver. It also queues untracked packets, because
-/// node-local DNS switches the tracking off.
+/// Returns the chain that queues the replies on a pod's connections to a resolver. It also queues untracked
+/// packets, because node-local DNS switches the tracking off.
 fn answers(families: &[IpFamily]) -> Chain {
     let ends = |family: IpFamily| [family.destination(), family.source()];
     let exceptions = vec![
@@ -155,10 +163,11 @@ fn heartbeats() -> Chain {
     }
 }
 
-/// Returns the rules that queue DNS packets while heartbeats arrive, up to each pod's rate. `port` is that of the resolver, and
-/// `ends` returns the addresses of the pod and the resolver.
+/// Returns the rules that queue DNS packets while heartbeats arrive, up to each pod's rate. `port` is that of
+/// the resolver, and `ends` returns the addresses of the pod and the resolver.
 ///
-/// Other packets leave as early as possible: most at the first rule, and the DNS of other pods after one lookup.
+/// Other packets leave as early as possible: most at the first rule, and the DNS of other pods after one
+/// lookup.
 fn queue_rules(
     families: &[IpFamily],
     port: Field,
@@ -171,8 +180,10 @@ fn queue_rules(
     }
     rules.push(Rule::new().outside([port], WATCHED_PORTS).accept());
     rules.extend(exceptions);
+
     for &family in families {
-        let ([pod, _], rates) = (ends(family), set_name(DNS_RATES, family));
+        let [pod, _resolver] = ends(family);
+        let rates = set_name(DNS_RATES, family);
         rules.push(Rule::new().ip(family).rate_above(pod, &rates, MAX_DNS_RATE, MAX_DNS_RATE).accept());
     }
     rules.push(Rule::new().queue(DNS_QUEUE));

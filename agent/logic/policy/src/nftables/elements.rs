@@ -1,16 +1,16 @@
 //! Encodes the elements of the sets of `weave_policy` for the kernel.
 //!
-//! A key is the concatenation of its fields, each padded to four bytes. *Fixed* sets have constant names, and *compiled* ones
-//! come from the policies. With IPv6, each set of addresses has a *twin* for that family.
+//! A key is the concatenation of its fields, each padded to four bytes. *Fixed* sets have constant names, and
+//! *compiled* ones come from the policies. With IPv6, each set of addresses has a *twin* for that family.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_nftables::{Element, IpFamily, Verdict, address_from, octets};
 use weave_proto::Ipv6Range;
 
 use super::{EGRESS, INGRESS, IPV6_RANGE, ITSELF, PROTOCOLS, PROTOCOLS_WITH_PORTS, families, set_name};
-use crate::{Elements, Protocol, Ruleset};
+use crate::{Elements, PodPort, PortRange, Protocol, Ruleset};
 
 /// The length of a protocol and a port in a key.
 const PORT_KEY_LEN: usize = 8;
@@ -19,24 +19,39 @@ const PORT_KEY_LEN: usize = 8;
 pub(super) fn of_fixed_sets(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
     let protocols = PROTOCOLS.iter().map(|&(_, number)| Element::new(vec![number])).collect();
     let mut sets = vec![(PROTOCOLS_WITH_PORTS.to_owned(), protocols)];
+
     let pods: BTreeSet<&Ipv4Addr> = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect();
     for &family in families(ruleset) {
-        let key = |pod: &Ipv4Addr| match family {
-            IpFamily::V4 => Some(pod.octets().to_vec()),
-            IpFamily::V6 => Some(ruleset.ipv6?.address(*pod)?.octets().to_vec()),
-        };
-        let jumps = |chains: &BTreeMap<Ipv4Addr, String>| {
-            chains.iter().filter_map(|(pod, chain)| Some(jump(key(pod)?, chain))).collect()
-        };
-        let itself = pods.iter().filter_map(|pod| Some(Element::new(key(pod)?.repeat(2))));
-        sets.push((set_name(EGRESS, family), jumps(&ruleset.egress)));
-        sets.push((set_name(INGRESS, family), jumps(&ruleset.ingress)));
-        sets.push((set_name(ITSELF, family), itself.collect()));
+        let mut egress = Vec::new();
+        let mut ingress = Vec::new();
+        let mut itself = Vec::new();
+        for &pod in &pods {
+            let Some(key) = pod_key(*pod, family, ruleset.ipv6) else { continue };
+            if let Some(chain) = ruleset.egress.get(pod) {
+                egress.push(jump(key.clone(), chain));
+            }
+            if let Some(chain) = ruleset.ingress.get(pod) {
+                ingress.push(jump(key.clone(), chain));
+            }
+            itself.push(Element::new(key.repeat(2)));
+        }
+        sets.push((set_name(EGRESS, family), egress));
+        sets.push((set_name(INGRESS, family), ingress));
+        sets.push((set_name(ITSELF, family), itself));
     }
+
     if let Some(range) = ruleset.ipv6 {
         sets.push((IPV6_RANGE.to_owned(), vec![range_element(range)]));
     }
     sets
+}
+
+/// Returns a pod's address in one family. `None` if it has none in that family.
+fn pod_key(pod: Ipv4Addr, family: IpFamily, ipv6: Option<Ipv6Range>) -> Option<Vec<u8>> {
+    match family {
+        IpFamily::V4 => Some(pod.octets().to_vec()),
+        IpFamily::V6 => Some(ipv6?.address(pod)?.octets().to_vec()),
+    }
 }
 
 /// Returns the elements of a compiled set.
@@ -51,8 +66,8 @@ pub(super) fn of_compiled_set(set: &Elements) -> Vec<Element> {
     }
 }
 
-/// Returns elements for the IPv6 twin of the compiled `set`. Those of pods follow from the elements `ipv4`. Nodes and blocks
-/// have IPv6 addresses of their own, which are in `ipv6`.
+/// Returns elements for the IPv6 twin of the compiled `set`. Those of pods follow from the elements `ipv4`.
+/// Nodes and blocks have IPv6 addresses of their own, which are in `ipv6`.
 pub(super) fn of_twin<'a>(
     set: &Elements,
     range: Ipv6Range,
@@ -86,12 +101,12 @@ pub(super) fn address<A: Into<IpAddr> + Copy>(address: &A) -> Element {
     Element::new(octets((*address).into()))
 }
 
-pub(super) fn ports(&(protocol, first, last): &(Protocol, u16, u16)) -> Option<Element> {
+pub(super) fn ports(&PortRange { protocol, first, last }: &PortRange) -> Option<Element> {
     let protocol = protocol_number(protocol)?;
     Some(Element { end: port_key(protocol, last), ..Element::new(port_key(protocol, first)) })
 }
 
-pub(super) fn pod_port(&(address, protocol, port): &(Ipv4Addr, Protocol, u16)) -> Option<Element> {
+pub(super) fn pod_port(&PodPort { address, protocol, port }: &PodPort) -> Option<Element> {
     Some(Element::new([address.octets().to_vec(), port_key(protocol_number(protocol)?, port)].concat()))
 }
 

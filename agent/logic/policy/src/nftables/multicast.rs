@@ -1,8 +1,8 @@
 //! The table `bridge weave_policy`, which applies the policies to multicast and broadcast.
 //!
-//! The bridge makes one copy per receiver, and only its own hook knows the receiver's port. So this table repeats the chains and
-//! sets of `inet weave_policy`. It judges each copy without connection tracking: the sender's chain sees the group as the
-//! destination, and the receiver's chain sees the sender.
+//! The bridge makes one copy per receiver, and only its own hook knows the receiver's port. So this table
+//! repeats the chains and sets of `inet weave_policy`. It judges each copy without connection tracking: the
+//! sender's chain sees the group as the destination, and the receiver's chain sees the sender.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use weave_proto::addr::{address_at, position};
 use weave_proto::{Cidr, Ipv6Range, Names};
 
 use super::{
-    PORT, deny_chain, elements, families, ipv6_prefix, jump_to_sender, list_and_drop, new_table, set_name,
+    PORT, deny_chain, elements, families, ipv6_prefix, jump_to_sender, list_and_drop, new_table, padded_name,
+    set_name,
 };
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 
@@ -32,6 +33,12 @@ const COPIES: &str = "copies";
 const PRIORITY: i32 = -200;
 /// The bit of a MAC address that marks multicast and broadcast.
 const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
+/// Where the IPv4 header has its flags and the fragment offset (RFC 791).
+const IPV4_FRAGMENT_AT: u32 = 6;
+/// Where the IPv6 header has the type of the next header (RFC 8200).
+const IPV6_NEXT_HEADER_AT: u32 = 6;
+/// Where IPv6 has the fragment offset and the flags: at byte 2 of the header after the 40 fixed bytes.
+const IPV6_FRAGMENT_AT: u32 = 40 + 2;
 /// The type of IPv6's fragment header (RFC 8200).
 const FRAGMENT_HEADER: u8 = 44;
 
@@ -51,12 +58,14 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
     let families = families(ruleset);
     let receiver_and_sender = |family: IpFamily| [Field::OUTPUT_NAME, family.source()];
     let mut rules = Vec::new();
-    // Only the first fragment has the ports. The others pass if a first fragment has just passed between the same pods.
+    // Only the first fragment has the ports. The others pass if a first fragment has just passed between the
+    // same pods.
     for &family in families {
         let is_later = fragments(family, FragmentField::Offset);
         rules.push(is_later.within(receiver_and_sender(family), &set_name(FRAGMENTED, family)).accept());
     }
     rules.extend(families.iter().map(|&family| jump_to_sender(family)));
+
     // No policy would apply to an IPv6 sender outside the range of pods.
     let mut uncovered = Rule::new().ipv6();
     if let Some(range) = ruleset.ipv6 {
@@ -65,11 +74,13 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
     }
     rules.push(uncovered.drop());
     rules.push(Rule::new().map(Field::OUTPUT_NAME, RECEIVERS));
+
     // Both ends have allowed a packet that gets this far.
     for &family in families {
         let has_more = fragments(family, FragmentField::MoreFragments);
         rules.push(has_more.add_to_set(receiver_and_sender(family), &set_name(FRAGMENTED, family)));
     }
+
     vec![
         base_chain(ruleset.names, &Verdict::Goto(COPIES.to_owned())),
         Chain { name: COPIES.into(), hook: None, rules },
@@ -92,19 +103,19 @@ fn fragments(family: IpFamily, part: FragmentField) -> Rule {
     };
     let field = |offset, length| Field::payload(Layer::Network, offset, length);
     match family {
-        IpFamily::V4 => Rule::new().ipv4().differs(field(6, 2).masked(ipv4_mask), [0; 2]),
-        // Byte 6 names the next header. That one begins at byte 40, and has the two bytes after its first two.
+        IpFamily::V4 => Rule::new().ipv4().differs(field(IPV4_FRAGMENT_AT, 2).masked(ipv4_mask), [0; 2]),
         IpFamily::V6 => Rule::new()
             .ipv6()
-            .equals(field(6, 1), [FRAGMENT_HEADER])
-            .differs(field(42, 2).masked(ipv6_mask), [0; 2]),
+            .equals(field(IPV6_NEXT_HEADER_AT, 1), [FRAGMENT_HEADER])
+            .differs(field(IPV6_FRAGMENT_AT, 2).masked(ipv6_mask), [0; 2]),
     }
 }
 
 /// Returns the additional rules that this table has after a rule of an egress chain.
 ///
-/// The sender's node does not know which pods on other nodes receive a group. So a rule with the action Deny or Pass for some
-/// pods must apply to every group. The additional rules repeat it without its condition on the destination.
+/// The sender's node does not know which pods on other nodes receive a group. So a rule with the action Deny
+/// or Pass for some pods must apply to every group. The additional rules repeat it without its condition on
+/// the destination.
 pub(super) fn rules_for_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule> {
     let verdict = match &rule.verdict {
         ChainVerdict::Allow => return Vec::new(),
@@ -112,37 +123,43 @@ pub(super) fn rules_for_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule>
         // If that chain allows the packet, the next rules decide for the other receivers.
         ChainVerdict::Goto(chain) => Verdict::Jump(chain.clone()),
     };
-    // A rule for containers without labels precedes one for selected pods, which already applies to every group.
+    // A rule for containers without labels precedes one for selected pods, which already applies to every
+    // group.
     if rule.conditions.iter().any(|condition| matches!(condition, Condition::OtherPeer(_))) {
         return Vec::new();
     }
+
     let set_of_peers = |condition: &Condition| match condition {
         Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get_key_value(set),
         Condition::OtherPeer(_) | Condition::Port(_) | Condition::Domain(_) | Condition::Itself => None,
     };
     let Some((name, peers)) = rule.conditions.iter().find_map(set_of_peers) else { return Vec::new() };
-    let on_same_ports = |mut added: Rule| {
-        for condition in &rule.conditions {
-            if let Condition::Port(set) = condition {
-                added = added.within([Field::PROTOCOL, PORT], set);
-            }
-        }
-        added.verdict(verdict.clone())
-    };
-    let Elements::Blocks(ipv4) = peers else { return vec![on_same_ports(Rule::new())] };
+
+    let Elements::Blocks(ipv4) = peers else { return vec![on_ports_of(rule, Rule::new()).verdict(verdict)] };
     let mut rules = Vec::new();
     if ipv4.iter().any(|&(first, last)| covers_groups(first.into(), last.into(), ruleset.multicast_range)) {
-        rules.push(on_same_ports(Rule::new().ipv4()));
+        rules.push(on_ports_of(rule, Rule::new().ipv4()).verdict(verdict.clone()));
     }
+
     let ipv6_pods = ruleset.ipv6.map(Ipv6Range::cidr);
     if ruleset.ipv6_ranges(name).any(|&(first, last)| covers_groups(first.into(), last.into(), ipv6_pods)) {
-        rules.push(on_same_ports(Rule::new().ipv6()));
+        rules.push(on_ports_of(rule, Rule::new().ipv6()).verdict(verdict));
     }
     rules
 }
 
-/// Returns whether a Deny or Pass for this range of addresses must apply to every group. That is so if the range overlaps
-/// `pods`, or reaches from unicast into multicast addresses, which [`for_table`] cuts off.
+/// Adds the conditions that a compiled rule has for ports to a kernel's rule.
+fn on_ports_of(compiled: &ChainRule, mut rule: Rule) -> Rule {
+    for condition in &compiled.conditions {
+        if let Condition::Port(set) = condition {
+            rule = rule.within([Field::PROTOCOL, PORT], set);
+        }
+    }
+    rule
+}
+
+/// Returns whether a Deny or Pass for this range of addresses must apply to every group. That is so if the
+/// range overlaps `pods`, or reaches from unicast into multicast addresses, which [`for_table`] cuts off.
 fn covers_groups(first: IpAddr, last: IpAddr, pods: Option<Cidr>) -> bool {
     let has_pods = pods.is_some_and(|pods| first <= pods.last() && pods.first() <= last);
     has_pods || (first < first_group(first) && first_group(first) <= last)
@@ -155,9 +172,9 @@ fn first_group(address: IpAddr) -> IpAddr {
 
 /// Returns the elements of a compiled set as one of the two tables has them.
 ///
-/// A block such as "all but the cluster's networks" must not let a pod reach other pods by a group. So in the table for
-/// multicast, a range that begins with unicast addresses ends before the first group. For example, 128.0.0.0/1 ends at
-/// 223.255.255.255. Only the range of all addresses stays whole.
+/// A block such as "all but the cluster's networks" must not let a pod reach other pods by a group. So in the
+/// table for multicast, a range that begins with unicast addresses ends before the first group. For example,
+/// 128.0.0.0/1 ends at 223.255.255.255. Only the range of all addresses stays whole.
 pub(super) fn for_table(table_family: TableFamily, ruleset: &Ruleset, set: Vec<Element>) -> Vec<Element> {
     let (TableFamily::Bridge, Some(pods)) = (table_family, ruleset.multicast_range) else { return set };
     let mut kept = Vec::new();
@@ -176,8 +193,8 @@ pub(super) fn for_table(table_family: TableFamily, ruleset: &Ruleset, set: Vec<E
     kept
 }
 
-/// Cuts the broadcast address of `pods` out of a range that has only some pods, because that address reaches all of them.
-/// A range that consists of only this address stays.
+/// Cuts the broadcast address of `pods` out of a range that has only some pods, because that address reaches
+/// all of them. A range that consists of only this address stays.
 fn without_broadcast(first: IpAddr, last: IpAddr, pods: Cidr) -> Vec<(IpAddr, IpAddr)> {
     let broadcast = pods.last();
     if first <= pods.first() || first == last || !(first..=last).contains(&broadcast) {
@@ -204,21 +221,22 @@ fn base_chain(names: &Names, verdict: &Verdict) -> Chain {
     let to_group = Rule::new().equals(destination_mac.masked(GROUP_BIT), GROUP_BIT);
     // Multicast comes from the ports of pods, and from the one that leads to other nodes.
     let senders = [names.port_prefix, "weave-mc\0"];
-    let rules = senders.map(|port| to_group.clone().equals(Field::INPUT_NAME, port).verdict(verdict.clone()));
-    Chain {
-        name: "forward".into(),
-        hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)),
-        rules: rules.into(),
+    let mut rules = Vec::new();
+    for port in senders {
+        rules.push(to_group.clone().equals(Field::INPUT_NAME, port).verdict(verdict.clone()));
     }
+    Chain { name: "forward".into(), hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)), rules }
 }
 
 /// Returns the elements of [`RECEIVERS`].
 pub(super) fn receivers(ruleset: &Ruleset) -> Vec<Element> {
-    let element = |(address, port): (_, &String)| {
-        let padded_port = format!("{port:\0<16}").into_bytes();
-        Some(elements::jump(padded_port, ruleset.ingress.get(address)?))
-    };
-    ruleset.ports.iter().filter_map(element).collect()
+    let mut receivers = Vec::new();
+    for (address, port) in &ruleset.ports {
+        if let Some(chain) = ruleset.ingress.get(address) {
+            receivers.push(elements::jump(padded_name(port).into_bytes(), chain));
+        }
+    }
+    receivers
 }
 
 #[cfg(test)]

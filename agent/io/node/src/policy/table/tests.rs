@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_policy::{
-    Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, Packet, Protocol, Ruleset,
+    Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, Packet, PodPort, PortRange, Protocol,
+    Ruleset,
 };
 use weave_proto::names::USUAL;
 
@@ -71,7 +72,13 @@ fn only_port_80() -> Ruleset {
     Ruleset {
         egress: [(CLIENT, "client".to_owned())].into(),
         chains: [("client".to_owned(), chain(Direction::Egress, rules))].into(),
-        sets: [("web".to_owned(), Elements::PodPorts(Arc::new([(SERVER, Protocol::Tcp, 80)].into())))].into(),
+        sets: [(
+            "web".to_owned(),
+            Elements::PodPorts(Arc::new(
+                [PodPort { address: SERVER, protocol: Protocol::Tcp, port: 80 }].into(),
+            )),
+        )]
+        .into(),
         ..Ruleset::default()
     }
 }
@@ -261,13 +268,21 @@ fn reset_removes_the_table() {
 fn nft_lists_the_table_as_in_the_golden_file() {
     let _lab = lab();
     let network = network();
-    let ports = [(Protocol::Tcp, 80, 90), (Protocol::Udp, 53, 53)];
+    let ports = [
+        PortRange { protocol: Protocol::Tcp, first: 80, last: 90 },
+        PortRange { protocol: Protocol::Udp, first: 53, last: 53 },
+    ];
     let first = Ipv4Addr::new(192, 0, 2, 0);
     let blocks = [(first, Ipv4Addr::new(192, 0, 2, 127)), (SERVER, SERVER)];
     let sets = [
         ("pods", addresses([CLIENT])),
         ("ports", Elements::Ports(Arc::new(ports.into()))),
-        ("pod_ports", Elements::PodPorts(Arc::new([(SERVER, Protocol::Sctp, 9)].into()))),
+        (
+            "pod_ports",
+            Elements::PodPorts(Arc::new(
+                [PodPort { address: SERVER, protocol: Protocol::Sctp, port: 9 }].into(),
+            )),
+        ),
         ("blocks", Elements::Blocks(Arc::new(blocks.into()))),
     ];
     let from_pods = [Condition::Port("ports".to_owned()), Condition::Peer("pods".to_owned())];

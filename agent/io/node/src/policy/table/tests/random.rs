@@ -24,10 +24,10 @@ impl Random {
         list.iter().filter(|_| self.below(3) == 0).cloned().collect()
     }
 
-    fn port_range(&mut self) -> (Protocol, u16, u16) {
+    fn port_range(&mut self) -> PortRange {
         let first = 4999 + u16::try_from(self.below(5)).unwrap();
         let last = first + u16::try_from(self.below(3)).unwrap();
-        (self.one_of(&[Protocol::Udp, Protocol::Udp, Protocol::Tcp]), first, last)
+        PortRange { protocol: self.one_of(&[Protocol::Udp, Protocol::Udp, Protocol::Tcp]), first, last }
     }
 
     fn elements(&mut self, set: usize) -> Elements {
@@ -38,7 +38,9 @@ impl Random {
             4 | 5 => {
                 let all: Vec<_> = hosts
                     .iter()
-                    .flat_map(|&host| PORTS.map(move |port| (host, Protocol::Udp, port)))
+                    .flat_map(|&host| {
+                        PORTS.map(move |port| PodPort { address: host, protocol: Protocol::Udp, port })
+                    })
                     .collect();
                 Elements::PodPorts(Arc::new(self.some_of(&all)))
             }

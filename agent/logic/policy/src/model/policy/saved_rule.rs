@@ -1,7 +1,8 @@
 //! The form in which a rule is serialised.
 //!
-//! Version 0.1.0 refuses the whole file of saved policies if a rule has an unknown kind of peer, but it skips an unknown field.
-//! So domain names have a field of their own. After going back to that version, they match nothing, and all other rules apply.
+//! Version 0.1.0 refuses the whole file of saved policies if a rule has an unknown kind of peer, but it skips
+//! an unknown field. So domain names have a field of their own. After going back to that version, they match
+//! nothing, and all other rules apply.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,0 +1,72 @@
+//! The changes of objects that the API server reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+
+use super::{ClusterState, Node, ObjectName, Pod, Policy};
+use crate::labels::Labels;
+
+/// A change that the API server reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// Pods.
+    Pods(Update<ObjectName, Arc<Pod>>),
+    /// Labels of namespaces.
+    Namespaces(Update<String, Labels>),
+    /// Nodes.
+    Nodes(Update<String, Node>),
+    /// NetworkPolicies.
+    NetworkPolicies(Update<ObjectName, Policy>),
+    /// ClusterNetworkPolicies.
+    ClusterNetworkPolicies(Update<ObjectName, Policy>),
+    /// The cluster has ClusterNetworkPolicies only in an unknown version. The last known ones stay.
+    UnreadableClusterNetworkPolicies,
+    /// All of [`ClusterState::resolvers`].
+    Resolvers(BTreeSet<IpAddr>),
+    /// All of [`ClusterState::container_ranges`].
+    ContainerRanges(Option<BTreeSet<IpNetwork>>),
+}
+
+/// A change of the objects of one kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Update<K, V> {
+    /// These are all objects. Others no longer exist.
+    All(BTreeMap<K, V>),
+    /// An object is new or has changed. `None` if it no longer exists.
+    One(K, Option<V>),
+}
+
+impl Change {
+    /// Returns the changes that replace all objects by those of `cluster`.
+    pub fn to_reach(cluster: ClusterState) -> [Self; 7] {
+        let (cluster_wide, namespaced) =
+            cluster.policies.into_iter().partition(|(name, _)| name.namespace.is_empty());
+        [
+            Self::Pods(Update::All(cluster.pods)),
+            Self::Namespaces(Update::All(cluster.namespaces)),
+            Self::Nodes(Update::All(cluster.nodes)),
+            Self::Resolvers(cluster.resolvers),
+            Self::ContainerRanges(cluster.container_ranges),
+            Self::NetworkPolicies(Update::All(namespaced)),
+            Self::ClusterNetworkPolicies(Update::All(cluster_wide)),
+        ]
+    }
+}
+
+impl<K: Ord, V: PartialEq> Update<K, V> {
+    /// Applies the change to the known objects. Returns whether anything has changed.
+    pub fn apply_to(self, objects: &mut BTreeMap<K, V>) -> bool {
+        match self {
+            Self::All(new) => std::mem::replace(objects, new) != *objects,
+            Self::One(name, None) => objects.remove(&name).is_some(),
+            Self::One(name, Some(object)) => {
+                let is_changed = objects.get(&name) != Some(&object);
+                objects.insert(name, object);
+                is_changed
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Translates the compiled sets and chains of a ruleset into those of the kernel, for each family.
+
+use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Rule, Set, TableFamily, Verdict};
+
+use super::{ITSELF, PORT, deny_chain, elements, families, multicast, set_name};
+use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
+
+/// Returns the name and the elements of a compiled set, and then those of its twin if it has one.
+pub(super) fn compiled_elements(
+    ruleset: &Ruleset,
+    table_family: TableFamily,
+    name: &str,
+    set: &Elements,
+) -> Vec<(String, Vec<Element>)> {
+    let ipv4 = elements::of_compiled_set(set);
+    let mut twin = None;
+    if let Some(range) = ruleset.ipv6
+        && has_addresses(set)
+    {
+        let ipv6 = elements::of_twin(set, range, &ipv4, ruleset.ipv6_ranges(name));
+        twin = Some((set_name(name, IpFamily::V6), multicast::for_table(table_family, ruleset, ipv6)));
+    }
+
+    let mut sets = vec![(name.to_owned(), multicast::for_table(table_family, ruleset, ipv4))];
+    sets.extend(twin);
+    sets
+}
+
+const fn has_addresses(set: &Elements) -> bool {
+    !matches!(set, Elements::Ports(_))
+}
+
+/// Returns the kernel's sets for a compiled one: one per family, or only one if it has no addresses.
+pub(super) fn kernel_sets(name: &str, set: &Elements, families: &[IpFamily]) -> Vec<Set> {
+    if has_addresses(set) {
+        families.iter().map(|&family| kernel_set(name, set, family)).collect()
+    } else {
+        vec![kernel_set(name, set, IpFamily::V4)]
+    }
+}
+
+fn kernel_set(name: &str, set: &Elements, family: IpFamily) -> Set {
+    let address = KeyField::address(family);
+    let key = match set {
+        Elements::Addresses(_) => vec![address],
+        Elements::Ports(_) => vec![KeyField::Protocol, KeyField::Port],
+        Elements::PodPorts(_) | Elements::Blocks(_) => vec![address, KeyField::Protocol, KeyField::Port],
+        Elements::Domains(_) => vec![address, address],
+    };
+    let has_ranges = matches!(set, Elements::Ports(_) | Elements::Blocks(_));
+    Set { has_ranges, ..Set::new(set_name(name, family), key) }
+}
+
+/// Returns the kernel's chain for a compiled one.
+pub(super) fn kernel_chain(
+    name: &str,
+    chain: &crate::Chain,
+    ruleset: &Ruleset,
+    table_family: TableFamily,
+) -> Chain {
+    let mut rules = Vec::new();
+    for rule in &chain.rules {
+        rules.extend(kernel_rules(rule, chain.direction, families(ruleset)));
+        if table_family == TableFamily::Bridge && chain.direction == Direction::Egress {
+            rules.extend(multicast::rules_for_groups(rule, ruleset));
+        }
+    }
+    Chain { name: name.to_owned().into(), hook: None, rules }
+}
+
+/// Returns the kernel's rules for a compiled one: one per family, or only one if it compares no addresses.
+fn kernel_rules(compiled: &ChainRule, direction: Direction, families: &[IpFamily]) -> Vec<Rule> {
+    let verdict = match &compiled.verdict {
+        ChainVerdict::Allow => Verdict::Return,
+        ChainVerdict::Deny => Verdict::Goto(deny_chain(direction).to_owned()),
+        ChainVerdict::Goto(chain) => Verdict::Goto(chain.clone()),
+    };
+    let compares_addresses =
+        compiled.conditions.iter().any(|condition| !matches!(condition, Condition::Port(_)));
+    let families = if compares_addresses { families } else { &[IpFamily::V4] };
+
+    let mut rules = Vec::new();
+    for &family in families {
+        rules.push(matching(&compiled.conditions, direction, family).verdict(verdict.clone()));
+    }
+    rules
+}
+
+/// Returns a rule without a verdict that matches the packets which meet all conditions.
+fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) -> Rule {
+    let peer = match direction {
+        Direction::Egress => family.destination(),
+        Direction::Ingress => family.source(),
+    };
+
+    let mut rule = Rule::new();
+    let mut checks_family = false;
+    for condition in conditions {
+        let (fields, set) = match condition {
+            Condition::Port(set) => {
+                rule = rule.within([Field::PROTOCOL, PORT], set);
+                continue;
+            }
+            Condition::Peer(set) | Condition::OtherPeer(set) => (vec![peer.clone()], set.as_str()),
+            Condition::PeerAndPort(set) => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
+            Condition::Domain(set) => (vec![family.source(), family.destination()], set.as_str()),
+            Condition::Itself => (vec![family.source(), family.destination()], ITSELF),
+        };
+
+        // The place of an address in the packet depends on the family. So the rule checks that before its
+        // first address.
+        if !checks_family {
+            rule = rule.ip(family);
+            checks_family = true;
+        }
+        let set = set_name(set, family);
+        let is_negated = matches!(condition, Condition::OtherPeer(_));
+        rule = if is_negated { rule.outside(fields, &set) } else { rule.within(fields, &set) };
+    }
+    rule
+}
