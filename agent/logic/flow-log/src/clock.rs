@@ -43,7 +43,7 @@ impl ClockShift {
         Self(if from.abs_diff(to) <= MAX_ROUNDING { 0 } else { to.wrapping_sub(from).cast_signed() })
     }
 
-    /// Converts seconds. The result is never 0, which stands for no time.
+    /// Converts seconds. The result is never 0, which earlier releases read as no time.
     pub(crate) fn apply(self, time: u64) -> u64 {
         time.saturating_add_signed(self.0).max(1)
     }

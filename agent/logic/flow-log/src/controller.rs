@@ -8,7 +8,8 @@ use std::ops::Range;
 
 use weave_policy::{Labels, Pod};
 
-/// The label with the name of a container that belongs to no service of Compose and no job of Nomad. The agent adds it.
+/// The label with the name of a container that belongs to no service of Compose and no job of Nomad. The
+/// agent adds it.
 pub const CONTAINER_NAME_LABEL: &str = "works.weave.name";
 /// Stands in the log for a label's value that differs in each run. Kubernetes allows no such value.
 pub const VARYING_VALUE: &str = "*";
@@ -16,7 +17,8 @@ pub const VARYING_VALUE: &str = "*";
 /// The labels with the suffix of a ReplicaSet's name, and the kind of controller that sets each.
 const TEMPLATE_HASHES: [(&str, &str); 2] =
     [("pod-template-hash", "Deployment"), ("rollouts-pod-template-hash", "Rollout")];
-/// How the keys end whose values change with each rollout or run. With them, each run of a workload would be another end.
+/// How the keys end whose values change with each rollout or run. With them, each run of a workload would be
+/// another end.
 const VOLATILE_ENDINGS: [&str; 5] = [
     "pod-template-hash",
     "controller-revision-hash",
@@ -32,11 +34,12 @@ const PIPELINE_RUN: &str = "tekton.dev/pipelineRun";
 /// The labels that name one run of a Tekton pipeline.
 const PIPELINE_RUN_LABELS: [&str; 3] =
     [PIPELINE_RUN, "tekton.dev/taskRun", "triggers.tekton.dev/triggers-eventid"];
-/// Airflow's pods have no owner. Their names end in eight random characters, and their label `run_id` names the run.
+/// Airflow's pods have no owner. Their names end in eight random characters, and their label `run_id` names
+/// the run.
 const AIRFLOW_KIND: &str = "AirflowTask";
 const AIRFLOW_SUFFIX_LEN: usize = 8;
-/// A CronJob appends the minutes since 1970 to the names of its Jobs. These are the years 2019 to 2046. A date such as
-/// 20261231 is a smaller number.
+/// A CronJob appends the minutes since 1970 to the names of its Jobs. These are the years 2019 to 2046. A
+/// date such as 20261231 is a smaller number.
 const CRON_MINUTES: Range<u32> = 26_000_000..40_000_000;
 /// The characters of the suffixes that Kubernetes generates, and the length of the shortest suffix.
 const RANDOM_CHARACTERS: &str = "bcdfghjklmnpqrstvwxz2456789";
@@ -147,15 +150,16 @@ fn is_cron_time(suffix: &str) -> bool {
     suffix.parse::<u32>().is_ok_and(|minutes| CRON_MINUTES.contains(&minutes))
 }
 
-/// Returns whether a part of a name is a time, a hash or a random suffix. It must have a digit, because `pgsql` is a word.
+/// Returns whether a part of a name is a time, a hash or a random suffix. It must have a digit, because
+/// `pgsql` is a word.
 pub fn is_generated(part: &str) -> bool {
-    let is_hash = part.len() >= MIN_SUFFIX_LEN && part.chars().all(|it| it.is_ascii_hexdigit());
-    (is_hash || may_be_random(part)) && part.contains(|it: char| it.is_ascii_digit())
+    let is_hash = part.len() >= MIN_SUFFIX_LEN && part.chars().all(|letter| letter.is_ascii_hexdigit());
+    (is_hash || may_be_random(part)) && part.contains(|letter: char| letter.is_ascii_digit())
 }
 
 /// Returns whether Kubernetes may have generated this part of a name.
 pub fn may_be_random(part: &str) -> bool {
-    part.len() >= MIN_SUFFIX_LEN && part.chars().all(|it| RANDOM_CHARACTERS.contains(it))
+    part.len() >= MIN_SUFFIX_LEN && part.chars().all(|letter| RANDOM_CHARACTERS.contains(letter))
 }
 
 /// Returns the labels of a pod without those that tell its revision or run from the next one.

@@ -10,8 +10,11 @@ use crate::clock::{ClockShift, DAY};
 
 /// For how many seconds the log keeps a connection.
 pub const RETENTION: u64 = 7 * DAY;
-/// The longest pause between two readings in which no counter expires unread, in seconds. It leaves time for the reading.
-pub(crate) const MAX_PAUSE: u64 = LIFETIME.as_secs() - 5;
+/// The longest pause between two readings in which no counter expires unread, in seconds. It leaves time for
+/// the reading.
+pub(crate) const MAX_PAUSE: u64 = LIFETIME.as_secs() - READING_TIME;
+/// How long a reading of all counters may take, in seconds.
+const READING_TIME: u64 = 5;
 /// Limits the records of one kind of loss. Beyond it, the oldest two become one.
 const MAX_RECORDS: usize = 64;
 
@@ -64,7 +67,8 @@ impl LossRecord {
 /// The losses of a log, and what is needed to notice further ones.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Coverage {
-    /// The end of the time in which version 0.2.0 kept the log. Its losses are unknown, so the log does not claim that time.
+    /// The end of the time in which version 0.2.0 kept the log. Its losses are unknown, so the log does not
+    /// claim that time.
     pub(crate) known_since: Option<u64>,
     /// The oldest first.
     losses: Vec<LossRecord>,
@@ -81,12 +85,20 @@ impl Coverage {
 
     pub(crate) fn add(&mut self, record: LossRecord) {
         let loss = record.loss;
+        // The new record replaces an older one about the same subject, unless that one has a downtime to add
+        // up.
         self.losses.retain(|old| old.downtime > 0 || old.loss != loss || old.subject != record.subject);
         self.losses.push(record);
-        let positions: Vec<_> = (0..self.losses.len()).filter(|&it| self.losses[it].loss == loss).collect();
-        if positions.len() > MAX_RECORDS {
-            let oldest = self.losses.remove(positions[0]);
-            let next = &mut self.losses[positions[1] - 1];
+        if self.losses.iter().filter(|record| record.loss == loss).count() > MAX_RECORDS {
+            self.merge_oldest(loss);
+        }
+    }
+
+    /// Merges the oldest record of a kind of loss into the next one.
+    fn merge_oldest(&mut self, loss: Loss) {
+        let Some(position) = self.losses.iter().position(|record| record.loss == loss) else { return };
+        let oldest = self.losses.remove(position);
+        if let Some(next) = self.losses.iter_mut().find(|record| record.loss == loss) {
             next.subject = None;
             next.downtime = next.downtime.saturating_add(oldest.downtime);
         }
@@ -100,7 +112,8 @@ impl Coverage {
     }
 
     pub(crate) fn note_reboot(&mut self, written: u64, now: u64) {
-        let downtime = now.saturating_sub(self.last_reading.replace(now).unwrap_or(written));
+        let downtime = now.saturating_sub(self.last_reading.unwrap_or(written));
+        self.last_reading = Some(now);
         self.add(LossRecord { downtime, ..LossRecord::new(Loss::Reboot, now) });
     }
 
@@ -109,16 +122,20 @@ impl Coverage {
         if owners.is_empty() {
             return;
         }
+
         // Most calls change nothing. One pass shows that, and saves two lookups per node.
         let mut names = self.nodes.values().zip(owners.values());
-        if self.nodes.keys().eq(owners.keys()) && names.all(|(known, name)| name.is_none_or(|it| it == known))
+        if self.nodes.keys().eq(owners.keys())
+            && names.all(|(known, name)| name.is_none_or(|name| name == known))
         {
             return;
         }
+
         let removed: Vec<_> = self.nodes.extract_if(.., |peer, _| !owners.contains_key(peer)).collect();
         for (_, name) in removed {
             self.add(LossRecord { subject: Some(name), ..LossRecord::new(Loss::RemovedNode, now) });
         }
+
         for (peer, name) in owners {
             let known = self.nodes.entry(*peer).or_insert_with(|| peer.to_string());
             if let Some(name) = *name {
@@ -130,13 +147,19 @@ impl Coverage {
     /// Returns the time since the last reading as a loss, if counters may have expired in it.
     fn current_stop(&self, now: u64) -> Option<LossRecord> {
         let downtime = now.saturating_sub(self.last_reading?);
-        (downtime > MAX_PAUSE).then(|| LossRecord { downtime, ..LossRecord::new(Loss::Stop, now) })
+        if downtime <= MAX_PAUSE {
+            return None;
+        }
+        Some(LossRecord { downtime, ..LossRecord::new(Loss::Stop, now) })
     }
 
     /// Returns the losses since a time that may affect a namespace, or any namespace.
     pub(crate) fn losses(&self, since: u64, namespace: Option<&str>, now: u64) -> Vec<LossRecord> {
         let all = self.losses.iter().cloned().chain(self.current_stop(now));
-        all.filter(|record| record.until >= since && namespace.is_none_or(|it| record.affects(it))).collect()
+        all.filter(|record| {
+            record.until >= since && namespace.is_none_or(|namespace| record.affects(namespace))
+        })
+        .collect()
     }
 
     /// Returns for how many seconds the log has seen nothing since a time.
@@ -145,8 +168,8 @@ impl Coverage {
         losses.map(|record| record.downtime.min(record.until - since)).fold(0, u64::saturating_add)
     }
 
-    /// Returns the time before which connections are forgotten. Reboots do not count towards [`RETENTION`], because a clock
-    /// that is wrong after one must not delete flows.
+    /// Returns the time before which connections are forgotten. Reboots do not count towards [`RETENTION`],
+    /// because a clock that is wrong after one must not delete flows.
     pub(crate) fn retained_since(&self, now: u64) -> u64 {
         let mut since = now.saturating_sub(RETENTION);
         for record in self.losses.iter().rev() {
@@ -162,9 +185,10 @@ impl Coverage {
     }
 
     pub(crate) fn shift(&mut self, shift: ClockShift) {
-        let of_losses = self.losses.iter_mut().map(|record| &mut record.until);
-        for time in of_losses.chain(&mut self.known_since).chain(&mut self.last_reading) {
-            *time = shift.apply(*time);
+        for record in &mut self.losses {
+            record.until = shift.apply(record.until);
         }
+        self.known_since = self.known_since.map(|time| shift.apply(time));
+        self.last_reading = self.last_reading.map(|time| shift.apply(time));
     }
 }

@@ -47,7 +47,8 @@ pub enum End {
         /// Further such names. All names are in alphabetical order.
         #[serde(default, skip_serializing_if = "is_default")]
         other_domains: Vec<String>,
-        /// The node through which this source has reached a pod of another node. Policies see that node as the source.
+        /// The node through which this source has reached a pod of another node. Policies see that node as
+        /// the source.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gateway: Option<String>,
     },
@@ -84,7 +85,8 @@ pub struct Workload {
     /// Empty without details.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ports: Vec<NamedPort>,
-    /// Whether labels and ports are missing, because the API server did not report the pod or they are too long.
+    /// Whether labels and ports are missing, because the API server did not report the pod or they are too
+    /// long.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_partial: bool,
 }
@@ -182,13 +184,14 @@ impl End {
         Some(&self.workload()?.namespace)
     }
 
-    /// Returns the end without what only policies need. A workload is then one end, whatever labels its pods have.
+    /// Returns the end without what only policies need. A workload is then one end, whatever labels its pods
+    /// have.
     pub(crate) fn without_details(&self) -> Self {
         match self {
             Self::Workload(workload) => Self::Workload(workload.without_details()),
             Self::Node { name, .. } => Self::Node { name: name.clone(), address: None },
             Self::Container { name, workload } => {
-                let workload = workload.as_ref().map(|it| Box::new(it.without_details()));
+                let workload = workload.as_ref().map(|workload| Box::new(workload.without_details()));
                 Self::Container { name: name.clone(), workload }
             }
             Self::Outside { .. } | Self::Hosts { .. } | Self::Unnamed { .. } | Self::Many => self.clone(),
@@ -198,9 +201,9 @@ impl End {
     /// Returns about how much memory the end takes.
     pub(crate) fn bytes(&self) -> usize {
         let texts = match self {
-            Self::Workload(it) => it.text_bytes(),
-            Self::Container { name, workload: Some(it) } => {
-                name.len() + size_of::<Workload>() + it.text_bytes()
+            Self::Workload(workload) => workload.text_bytes(),
+            Self::Container { name, workload: Some(workload) } => {
+                name.len() + size_of::<Workload>() + workload.text_bytes()
             }
             Self::Container { name, workload: None } | Self::Node { name, .. } => name.len(),
             Self::Outside { gateway, .. } | Self::Hosts { gateway, .. } => {
@@ -217,7 +220,9 @@ impl fmt::Display for End {
         let domains = Vec::from_iter(self.domains()).join(", ");
         match self {
             Self::Workload(Workload { namespace, name, .. }) => write!(f, "{namespace}/{name}"),
-            Self::Container { workload: Some(it), .. } => write!(f, "{}/{}", it.namespace, it.name),
+            Self::Container { workload: Some(workload), .. } => {
+                write!(f, "{}/{}", workload.namespace, workload.name)
+            }
             Self::Container { name, workload: None } => f.write_str(name),
             Self::Node { name, .. } => write!(f, "node {name}"),
             Self::Outside { address, gateway: Some(node), .. } => write!(f, "{address} via {node}"),

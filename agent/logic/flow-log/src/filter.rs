@@ -12,14 +12,29 @@ use crate::flow::FlowKey;
 
 /// Returns whether a flow meets all conditions of the filter, apart from its period.
 pub(crate) fn selects(filter: &FlowFilter, key: &FlowKey) -> bool {
-    filter
-        .namespace
-        .as_deref()
-        .is_none_or(|namespace| may_be_in(&key.source, namespace) || may_be_in(&key.destination, namespace))
-        && filter.from.as_deref().is_none_or(|text| may_be(&key.source, text))
-        && filter.to.as_deref().is_none_or(|text| may_be(&key.destination, text))
-        && filter.port.is_none_or(|port| port == key.port || key.is_plain_remainder())
-        && (!filter.denied || key.denied_by.is_some())
+    if let Some(namespace) = &filter.namespace
+        && !may_be_in(&key.source, namespace)
+        && !may_be_in(&key.destination, namespace)
+    {
+        return false;
+    }
+    if let Some(text) = &filter.from
+        && !may_be(&key.source, text)
+    {
+        return false;
+    }
+    if let Some(text) = &filter.to
+        && !may_be(&key.destination, text)
+    {
+        return false;
+    }
+    if let Some(port) = filter.port
+        && port != key.port
+        && !key.is_plain_remainder()
+    {
+        return false;
+    }
+    !filter.denied || key.denied_by.is_some()
 }
 
 fn may_be_in(end: &End, namespace: &str) -> bool {

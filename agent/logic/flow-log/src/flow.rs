@@ -8,6 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::end::End;
 
+// The numbers of the protocols in the IP header, as IANA has assigned them.
+const IPPROTO_ICMP: u8 = 1;
+const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
+const IPPROTO_ICMPV6: u8 = 58;
+const IPPROTO_SCTP: u8 = 132;
+
 /// The protocol of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -30,10 +37,10 @@ impl Protocol {
     /// Returns the protocol with this number in the IP header.
     pub const fn from_number(number: u8) -> Self {
         match number {
-            6 => Self::Tcp,
-            17 => Self::Udp,
-            132 => Self::Sctp,
-            1 | 58 => Self::Icmp,
+            IPPROTO_TCP => Self::Tcp,
+            IPPROTO_UDP => Self::Udp,
+            IPPROTO_SCTP => Self::Sctp,
+            IPPROTO_ICMP | IPPROTO_ICMPV6 => Self::Icmp,
             _ => Self::Other,
         }
     }
@@ -78,9 +85,10 @@ pub struct FlowKey {
 }
 
 impl FlowKey {
-    /// Returns a key without a protocol, a port and the name of a policy. If an end is [`End::Many`], it is that of a remainder.
+    /// Returns a key without a protocol, a port and the name of a policy. If an end is [`End::Many`], it is
+    /// that of a remainder.
     pub fn between(source: Arc<End>, destination: Arc<End>, is_denied: bool) -> Self {
-        let denied_by = is_denied.then(|| "network policies".to_owned());
+        let denied_by = if is_denied { Some("network policies".to_owned()) } else { None };
         Self { source, destination, protocol: Protocol::Any, port: 0, denied_by }
     }
 
@@ -91,9 +99,9 @@ impl FlowKey {
 
     /// Returns whether an end stands for many addresses, as a remainder or as a group of outside hosts.
     pub fn is_folded(&self) -> bool {
-        [&self.source, &self.destination]
-            .into_iter()
-            .any(|end| matches!(**end, End::Hosts { .. } | End::Many))
+        self.is_remainder()
+            || matches!(*self.source, End::Hosts { .. })
+            || matches!(*self.destination, End::Hosts { .. })
     }
 
     /// Returns whether the flow is a remainder of all protocols and ports.
@@ -116,7 +124,8 @@ pub struct Flow {
     pub last: u64,
     /// The nodes that have counted the connections, or eight of them.
     pub nodes: BTreeSet<String>,
-    /// Whether a UDP reply came after the kernel had forgotten its request. Network policies take it for a new connection.
+    /// Whether a UDP reply came after the kernel had forgotten its request. Network policies take it for a
+    /// new connection.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_late_replies: bool,
 }

@@ -1,4 +1,5 @@
-//! Finds the ends that can become one without changing what a policy must allow: outside hosts, and the runs of a job.
+//! Finds the ends that can become one without changing what a policy must allow: outside hosts, and the runs
+//! of a job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,22 +18,24 @@ const MAX_STABLE_VALUES: usize = 16;
 /// The kinds of workloads whose names are the same in each run.
 const STABLE_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Compose"];
 
-/// Returns the key with [`End::Hosts`] in place of its outside host. `None` if it has none, or has no other end.
+/// Returns the key with [`End::Hosts`] in place of its outside host. `None` if it has none, or has no other
+/// end.
 pub(crate) fn host_group(key: &FlowKey) -> Option<FlowKey> {
-    let hosts = |end: &End| {
-        let End::Outside { gateway, .. } = end else { return None };
-        Some(Arc::new(End::Hosts {
-            domains: end.domains().map(str::to_owned).collect(),
-            gateway: gateway.clone(),
-        }))
-    };
     if key.is_remainder() {
         return None;
     }
-    match hosts(&key.source) {
+    match as_hosts(&key.source) {
         Some(source) => Some(FlowKey { source, ..key.clone() }),
-        None => Some(FlowKey { destination: hosts(&key.destination)?, ..key.clone() }),
+        None => Some(FlowKey { destination: as_hosts(&key.destination)?, ..key.clone() }),
     }
+}
+
+/// Returns the end for all hosts with the names and the gateway of this one. `None` unless it is an outside
+/// host.
+fn as_hosts(end: &End) -> Option<Arc<End>> {
+    let End::Outside { gateway, .. } = end else { return None };
+    let domains = end.domains().map(str::to_owned).collect();
+    Some(Arc::new(End::Hosts { domains, gateway: gateway.clone() }))
 }
 
 /// Returns whether `key` is that of a single host of the group.
@@ -44,43 +47,68 @@ pub(crate) fn is_in_group(key: &FlowKey, group: &FlowKey) -> bool {
 }
 
 /// Returns how many hosts of a group the log lists one by one.
-pub(crate) fn max_hosts(group: &FlowKey, lacks_room: bool) -> usize {
-    let has_name = group.destination.domains().next().is_some();
-    match (has_name, lacks_room) {
-        (true, false) => MAX_NAMED_HOSTS,
-        (true, true) => 1,
-        (false, false) => MAX_NAMELESS_HOSTS,
-        (false, true) => MAX_NAMED_HOSTS,
-    }
+pub(crate) fn max_hosts(group: &FlowKey) -> usize {
+    if has_domain(group) { MAX_NAMED_HOSTS } else { MAX_NAMELESS_HOSTS }
+}
+
+/// Like [`max_hosts`], for a share that lacks room.
+pub(crate) fn max_hosts_when_full(group: &FlowKey) -> usize {
+    if has_domain(group) { 1 } else { MAX_NAMED_HOSTS }
+}
+
+fn has_domain(group: &FlowKey) -> bool {
+    group.destination.domains().next().is_some()
 }
 
 /// Returns those of the ends that are runs of a job, each with the end that stands for all runs.
 pub(crate) fn jobs_of_runs<'a>(ends: impl Iterator<Item = &'a Arc<End>>) -> BTreeMap<Arc<End>, Arc<End>> {
-    let mut families = BTreeMap::<_, BTreeMap<&Arc<End>, &Workload>>::new();
+    let mut candidates = BTreeMap::<JobKey<'_>, Runs<'_>>::new();
     for end in ends {
         if let Some(run) = end.workload() {
-            families.entry((&run.namespace, &run.kind, name_stem(run))).or_default().insert(end, run);
+            let key = JobKey { namespace: &run.namespace, kind: &run.kind, name_stem: name_stem(run) };
+            candidates.entry(key).or_default().insert(end, run);
         }
     }
+
     let mut jobs = BTreeMap::new();
-    for runs in families.into_values().filter(|runs| runs.len() > MAX_RUNS) {
-        let names: BTreeSet<_> = runs.values().map(|run| &run.name).collect();
-        let mut values = BTreeMap::<_, BTreeSet<_>>::new();
-        for (key, value) in runs.values().flat_map(|run| run.labels.iter()) {
-            values.entry(key).or_default().insert(value);
-        }
-        for (&end, &run) in &runs {
-            let labels = run.labels.iter().filter(|(key, _)| values[key].len() <= MAX_STABLE_VALUES);
-            let mut job = Workload { labels: labels.collect(), ..run.clone() };
-            if names.len() > MAX_STABLE_VALUES {
-                job.name = format!("{}-*", name_stem(run));
-            }
-            job.is_partial |= job != *run && job.labels.iter().next().is_none();
-            jobs.insert(Arc::clone(end), Arc::new(End::Workload(job)));
+    for runs in candidates.values() {
+        if runs.len() > MAX_RUNS {
+            add_jobs(runs, &mut jobs);
         }
     }
     jobs.retain(|run, job| run != job);
     jobs
+}
+
+/// What all runs of one job have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct JobKey<'a> {
+    namespace: &'a str,
+    kind: &'a str,
+    name_stem: &'a str,
+}
+
+/// The ends that may be runs of one job, each with its workload.
+type Runs<'a> = BTreeMap<&'a Arc<End>, &'a Workload>;
+
+/// Maps each run to an end without the name and the labels that identify that run.
+fn add_jobs(runs: &Runs<'_>, jobs: &mut BTreeMap<Arc<End>, Arc<End>>) {
+    let names: BTreeSet<_> = runs.values().map(|run| &run.name).collect();
+    let mut values = BTreeMap::<_, BTreeSet<_>>::new();
+    for (key, value) in runs.values().flat_map(|run| run.labels.iter()) {
+        values.entry(key).or_default().insert(value);
+    }
+
+    for (&end, &run) in runs {
+        let labels = run.labels.iter().filter(|(key, _)| values[key].len() <= MAX_STABLE_VALUES);
+        let mut job = Workload { labels: labels.collect(), ..run.clone() };
+        if names.len() > MAX_STABLE_VALUES {
+            job.name = format!("{}-*", name_stem(run));
+        }
+        // No policy can be judged for a job that has lost all its labels.
+        job.is_partial |= job != *run && job.labels.iter().next().is_none();
+        jobs.insert(Arc::clone(end), Arc::new(End::Workload(job)));
+    }
 }
 
 /// Returns the name of a workload without a last part that may identify a run.

@@ -1,10 +1,12 @@
-//! The numbers of a flow's connections over time: by minute for an hour, by hour for a day, and by day after that.
+//! The numbers of a flow's connections over time: by minute for an hour, by hour for a day, and by day after
+//! that.
 
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{ClockShift, DAY, HOUR, MINUTE};
 
-/// Limits the buckets of a flow. Seven days need fewer, but the log of a node that is often switched off spans more days.
+/// Limits the buckets of a flow. Seven days need fewer, but the log of a node that is often switched off
+/// spans more days.
 const MAX_BUCKETS: usize = 99;
 
 /// When the connections of a flow began.
@@ -61,6 +63,7 @@ impl History {
             }
             is_joined
         });
+
         while self.buckets.len() > MAX_BUCKETS {
             let oldest = self.buckets.remove(0);
             self.buckets[0].connections = self.buckets[0].connections.saturating_add(oldest.connections);
@@ -80,12 +83,13 @@ impl History {
         self.buckets.retain(|bucket| u64::from(bucket.last) >= time);
     }
 
-    /// Returns the time of the latest connection. 0 if all are forgotten.
-    pub(crate) fn last(&self) -> u64 {
-        self.buckets.last().map_or(0, |bucket| bucket.last.into())
+    /// Returns the time of the latest connection. `None` if all are forgotten.
+    pub(crate) fn last(&self) -> Option<u64> {
+        self.buckets.last().map(|bucket| bucket.last.into())
     }
 
-    /// Returns the number of connections since `time`. The bucket into which that time falls counts as a whole.
+    /// Returns the number of connections since `time`. The bucket into which that time falls counts as a
+    /// whole.
     pub(crate) fn connections_since(&self, time: u64) -> u64 {
         let recent = self.buckets.iter().filter(|bucket| u64::from(bucket.last) >= time);
         recent.map(|bucket| u64::from(bucket.connections)).sum()

@@ -1,7 +1,8 @@
 //! The flow log: who has connected to whom in the last seven days.
 //!
-//! A *flow* is all connections with the same two [`End`]s, protocol, destination port and verdict. An end is a workload, a
-//! container, a node or an address. Only one node counts a connection, so the logs of all nodes are merged by adding them.
+//! A *flow* is all connections with the same two [`End`]s, protocol, destination port and verdict. An end is
+//! a workload, a container, a node or an address. Only one node counts a connection, so the logs of all nodes
+//! are merged by adding them.
 //!
 //! ```text
 //!   the kernel's counters ── Baseline ──▶ Sighting: addresses, and how many connections are new
@@ -9,11 +10,13 @@
 //!                                         FlowLog ── select ──▶ NodeFlows ── ReportBuilder ──▶ FlowReport
 //! ```
 //!
-//! The log's memory is bounded. Connections that do not fit are added to a *remainder*: a flow of which only one end is known.
-//! What the log has not seen at all is a [`Loss`], which a report names as a [`Gap`].
+//! The log's memory is bounded. Connections that do not fit are added to a *remainder*: a flow of which only
+//! one end is known. What the log has not seen at all is a [`Loss`], which a report names as a [`Gap`].
 //!
-//! Times of flows are seconds since 1970. Times of sightings and holders are milliseconds, and their names end in `_ms`.
+//! Times of flows are seconds since 1970. Times of sightings and holders are milliseconds, and their names
+//! end in `_ms`.
 
+mod baseline;
 mod clock;
 mod controller;
 mod coverage;
@@ -24,6 +27,7 @@ mod groups;
 mod history;
 mod holders;
 mod log;
+mod open_connections;
 mod report;
 mod saved;
 mod sighting;
@@ -32,6 +36,7 @@ mod table;
 mod tests;
 mod totals;
 
+pub use baseline::{Baseline, Verdict};
 pub use clock::{ClockShift, Clocks, Uptime, period};
 pub use controller::{
     CONTAINER_NAME_LABEL, Controller, VARYING_VALUE, controller, is_generated, may_be_random,
@@ -42,7 +47,8 @@ pub use filter::is_called;
 pub use flow::{Flow, FlowKey, Protocol};
 pub use holders::{Holder, Holders, HoldersAnswer, Naming, Occupant, RemoteHolders};
 pub use log::FlowLog;
+pub use open_connections::{OpenConnections, Origin};
 pub use report::{FlowReport, Gap, GapKind, NodeFlows, ReportBuilder};
 pub use saved::SavedLog;
-pub use sighting::{Baseline, Observation, OpenConnections, Origin, Sighting, SightingKey};
+pub use sighting::{Observation, ObservationKind, Sighting, SightingKey};
 pub use totals::NamespaceTotals;

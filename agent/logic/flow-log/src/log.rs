@@ -1,30 +1,30 @@
 //! The flows of one node, in bounded memory that is shared fairly.
 //!
-//! Each flow belongs to a *share*: that of its source, or that of its destination if the source is outside the mesh. To *fold* a
-//! flow is to add it to the remainder of its share. So no connection is lost before it is seven days old, only its details.
+//! Each flow belongs to a *share*: that of its source, or that of its destination if the source is outside
+//! the mesh. To *fold* a flow is to add it to the remainder of its share. So no connection is lost before it
+//! is seven days old, only its details.
 //!
-//! - Before a flow goes to a remainder, outside hosts and the runs of a job are joined into groups, which keep port and name.
-//! - A share that gets too many new flows is *flooded*, as by a scan. Its recent flows are folded, and so are the following
-//!   ones. Sustained flows are exempt, so the scanner's ordinary connections stay visible.
+//! - Before a flow goes to a remainder, outside hosts and the runs of a job are joined into groups, which
+//!   keep port and name.
+//! - A share that gets too many new flows is *flooded*, as by a scan. Its recent flows are folded, and so are
+//!   the following ones. Sustained flows are exempt, so the scanner's ordinary connections stay visible.
 //! - If the whole log is full, the namespace with the most flows makes room.
 
 mod folding;
+mod query;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use weave_proto::PeerName;
-use weave_proto::peer::flows::FlowFilter;
 
 use crate::coverage::{Coverage, Loss, LossRecord};
 use crate::end::{End, EndPool};
-use crate::filter::{is_address, lacks_namespace, selects};
 use crate::flow::FlowKey;
 use crate::groups::{host_group, is_in_group, max_hosts};
 use crate::history::History;
-use crate::report::{NodeFlows, Sum};
 use crate::saved::SavedLog;
-use crate::sighting::{MIN_REPEATS, Observation};
+use crate::sighting::{MIN_REPEATS, Observation, ObservationKind};
 
 /// Limits the log's memory, in bytes.
 pub(crate) const MAX_BYTES: usize = 5 << 20;
@@ -36,7 +36,8 @@ const FREED_PART: usize = 16;
 pub(crate) const MAX_SHARE_FLOWS: usize = 512;
 /// In a full log, a share with more flows than this gives up single ones before any other share is dropped.
 const LARGE_SHARE_FLOWS: usize = 32;
-/// A share is flooded if connections did not fit while it has more recent flows than this that are not sustained.
+/// A share is flooded if connections did not fit while it has more recent flows than this that are not
+/// sustained.
 const MAX_UNSUSTAINED_FLOWS: usize = 32;
 /// For how many seconds a flow counts as recent when a flood begins.
 const RECENT: u64 = 15 * 60;
@@ -65,7 +66,8 @@ enum ShareId {
 #[derive(Debug, Default)]
 struct Share {
     flows: Vec<LoggedFlow>,
-    flooded_until: u64,
+    /// `None` if the share has never been flooded.
+    flooded_until: Option<u64>,
     /// For how many further new flows the full share is not searched for groups.
     skipped_searches: usize,
 }
@@ -116,8 +118,8 @@ impl Share {
         self.flows.iter().filter(|flow| flow.looks_like_scan(now)).count() > MAX_UNSUSTAINED_FLOWS
     }
 
-    fn last(&self) -> u64 {
-        self.flows.iter().map(|flow| flow.history.last()).max().unwrap_or(0)
+    fn last(&self) -> Option<u64> {
+        self.flows.iter().filter_map(|flow| flow.history.last()).max()
     }
 }
 
@@ -176,15 +178,16 @@ impl FlowLog {
         self.coverage.note_reading(now);
     }
 
-    /// Notes the peers that own addresses, with their host names if known. A former owner is a loss, because its log is gone.
+    /// Notes the peers that own addresses, with their host names if known. A former owner is a loss, because
+    /// its log is gone.
     pub fn note_nodes(&mut self, owners: &BTreeMap<PeerName, Option<&str>>, now: u64) {
         self.coverage.note_nodes(owners, now);
     }
 
-    /// Adds connections. Open ones count only if the log cannot have counted them before. An unknown source with a known
-    /// protocol and destination stands for outside hosts.
+    /// Adds connections. Open ones count only if the log cannot have counted them before. An unknown source
+    /// with a known protocol and destination stands for outside hosts.
     pub fn add(&mut self, key: &FlowKey, observation: Observation, now: u64) {
-        if observation.is_late_reply {
+        if observation.kind == ObservationKind::LateReply {
             // The nodes of both ends see the reply, and one of them has the flow.
             if self.has(key) {
                 self.flow(key, now).history.late_reply = Some(observation.time_ms / 1000);
@@ -195,26 +198,9 @@ impl FlowLog {
             let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None });
             return self.add(&FlowKey { source, ..key.clone() }, observation, now);
         }
+
         let id = ShareId::of(key);
-        let is_new_flow = !self.has(key);
-        if key.is_plain_remainder() {
-            self.count(key, observation, now);
-        } else if is_new_flow
-            && self.is_flooded(&id, now)
-            && !observation.is_sustained
-            && !self.has_group_of(key)
-        {
-            self.count(&id.remainder(key), observation, now);
-            self.share(&id).flooded_until = now + FLOOD_LIFETIME;
-        } else {
-            self.count(key, observation, now);
-            if is_new_flow && let Some(group) = host_group(key) {
-                let hosts = self.share(&id).flows.iter().filter(|flow| is_in_group(&flow.key, &group));
-                if hosts.count() > max_hosts(&group, false) {
-                    self.join_hosts(&group, now);
-                }
-            }
-        }
+        self.count_in_share(&id, key, observation, now);
         if self.share(&id).flows.len() > MAX_SHARE_FLOWS {
             self.join_full_share(&id, now);
         }
@@ -225,6 +211,27 @@ impl FlowLog {
         self.make_room(now);
     }
 
+    /// Counts connections in their own flow, or in the remainder if their share is flooded.
+    fn count_in_share(&mut self, id: &ShareId, key: &FlowKey, observation: Observation, now: u64) {
+        if key.is_plain_remainder() || self.has(key) {
+            self.count(key, observation, now);
+            return;
+        }
+        if self.is_flooded(id, now) && !observation.is_sustained && !self.has_group_of(key) {
+            self.count(&id.remainder(key), observation, now);
+            self.share(id).flooded_until = Some(now + FLOOD_LIFETIME);
+            return;
+        }
+
+        self.count(key, observation, now);
+        if let Some(group) = host_group(key) {
+            let hosts = self.share(id).flows.iter().filter(|flow| is_in_group(&flow.key, &group));
+            if hosts.count() > max_hosts(&group) {
+                self.join_hosts(&group, now);
+            }
+        }
+    }
+
     /// Forgets the connections that are older than [`RETENTION`](crate::RETENTION).
     pub fn expire(&mut self, now: u64) {
         let since = self.coverage.retained_since(now);
@@ -232,58 +239,11 @@ impl FlowLog {
         self.shares.retain(|_, share| {
             share.flows.retain_mut(|flow| {
                 flow.history.forget_before(since);
-                flow.history.last() > 0
+                flow.history.last().is_some()
             });
             !share.flows.is_empty()
         });
         self.recount();
-    }
-
-    /// Returns the flows that a filter selects, and the losses that may hide further ones.
-    pub fn select(&self, filter: &FlowFilter, now: u64) -> NodeFlows {
-        let retained_since = self.coverage.retained_since(now);
-        let since = filter.since_seconds.map_or(0, |seconds| now.saturating_sub(seconds)).max(retained_since);
-        let recent = || self.flows().filter(|flow| flow.history.last() >= since);
-        // The hosts that came after a group was joined are shown as a part of it, unless the filter asks for addresses.
-        let lists_hosts = filter.from.iter().chain(&filter.to).any(|text| is_address(text));
-        let groups: BTreeSet<_> =
-            recent().map(|flow| &flow.key).filter(|key| !lists_hosts && key.is_folded()).collect();
-        let shown = |end: Arc<End>| if filter.details { end } else { Arc::new(end.without_details()) };
-        let mut flows = Vec::new();
-        let mut late_replies = BTreeSet::new();
-        for LoggedFlow { key, history, .. } in recent() {
-            let key = host_group(key).filter(|group| groups.contains(group)).unwrap_or_else(|| key.clone());
-            if !selects(filter, &key) {
-                continue;
-            }
-            let key = FlowKey { source: shown(key.source), destination: shown(key.destination), ..key };
-            if history.late_reply >= Some(since) {
-                late_replies.insert(flows.len());
-            }
-            let sum = Sum {
-                connections: history.connections_since(since),
-                first: history.first,
-                last: history.last(),
-            };
-            flows.push((key, sum));
-        }
-
-        let mut losses = self.coverage.losses(since, filter.namespace.as_deref(), now);
-        let in_any_namespace = FlowFilter { namespace: None, ..filter.clone() };
-        let is_hidden =
-            |key: &FlowKey| lacks_namespace(key) && selects(&in_any_namespace, key) && !selects(filter, key);
-        let last_hidden = recent().filter(|flow| is_hidden(&flow.key)).map(|flow| flow.history.last()).max();
-        losses.extend(last_hidden.map(|time| LossRecord::new(Loss::Unlabelled, time)));
-
-        let start = self.coverage.known_since.unwrap_or(self.started).max(retained_since);
-        NodeFlows {
-            started: start.saturating_add(self.coverage.downtime(start, now)).min(now),
-            flows: flows.into_iter().collect(),
-            late_replies,
-            pending: 0,
-            now: Some(now),
-            losses,
-        }
     }
 
     /// Returns the number of flows.
@@ -319,7 +279,7 @@ impl FlowLog {
     }
 
     fn is_flooded(&self, id: &ShareId, now: u64) -> bool {
-        self.shares.get(id).is_some_and(|share| now < share.flooded_until)
+        self.shares.get(id).is_some_and(|share| share.flooded_until.is_some_and(|until| now < until))
     }
 
     /// Returns a share. Creates it if it is new.
@@ -344,7 +304,7 @@ impl FlowLog {
 
     fn count(&mut self, key: &FlowKey, observation: Observation, now: u64) {
         let connections =
-            if observation.is_new || !self.may_have_counted(key) { observation.connections } else { 0 };
+            if observation.is_new() || !self.may_have_counted(key) { observation.connections } else { 0 };
         if key.is_remainder() {
             self.unlisted += connections;
         }

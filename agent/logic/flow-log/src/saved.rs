@@ -1,4 +1,4 @@
-//! The log as it is written to the disk, and its way from one agent's clock to the next one's.
+//! The log as it is written to the disk, and the conversion of its times between the clocks of two runs.
 
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,8 @@ impl SavedLog {
         self.shift(ClockShift::between(clocks.steady, clocks.wall))
     }
 
-    /// Moves all times to the steady clock, after the log is read, and notes a reboot as a loss. Returns the shift.
+    /// Moves all times to the steady clock, after the log is read, and notes a reboot as a loss. Returns the
+    /// shift.
     pub fn move_to_steady_clock(&mut self, clocks: &Clocks) -> ClockShift {
         let by_wall_clock = clocks.wall.saturating_sub(self.written).min(MAX_DOWNTIME);
         let (elapsed, may_have_rebooted) = match &self.uptime {
@@ -54,7 +55,9 @@ impl SavedLog {
     fn shift(&mut self, shift: ClockShift) -> ClockShift {
         self.started = shift.apply(self.started);
         self.written = shift.apply(self.written);
-        self.flows.values_mut().for_each(|history| history.shift(shift));
+        for history in self.flows.values_mut() {
+            history.shift(shift);
+        }
         if let Some(coverage) = &mut self.coverage {
             coverage.shift(shift);
         }

@@ -36,13 +36,7 @@ fn tcp(source: &Arc<End>, destination: &Arc<End>, port: u16) -> FlowKey {
 fn add(log: &mut FlowLog, key: &FlowKey, connections: u64, now: u64) {
     log.add(
         key,
-        Observation {
-            connections,
-            time_ms: now * 1000,
-            is_new: true,
-            is_sustained: false,
-            is_late_reply: false,
-        },
+        Observation { connections, time_ms: now * 1000, kind: ObservationKind::New, is_sustained: false },
         now,
     );
 }
@@ -119,7 +113,7 @@ proptest! {
                 if let Some((connections, last)) = counter {
                     let idle = Duration::from_secs(now - last);
                     let listed = FlowCounter { source: None, destination: None, protocol: None, port: 0, connections, idle };
-                    read += baseline.update(&listed, false, now * 1000).map_or(0, |it| it.observation.connections);
+                    read += baseline.update(&listed, Verdict::Allowed, now * 1000).map_or(0, |it| it.observation.connections);
                 }
                 baseline.end_reading();
             }
@@ -136,9 +130,8 @@ fn connections_are_forgotten_after_seven_days_unless_they_stay_open() {
     let open = |now| Observation {
         connections: 2,
         time_ms: now * 1000,
-        is_new: false,
+        kind: ObservationKind::Open,
         is_sustained: true,
-        is_late_reply: false,
     };
     for port in [5432, 6379] {
         log.add(&tcp(&web, &db, port), open(START + 86_400), START + 86_400);
@@ -174,9 +167,8 @@ fn scan_becomes_one_flow_and_displaces_nothing() {
     let repeated = Observation {
         connections: 3,
         time_ms: (now + 200) * 1000,
-        is_new: true,
+        kind: ObservationKind::New,
         is_sustained: true,
-        is_late_reply: false,
     };
     log.add(&tcp(&scanner, &web, 80), repeated, now + 200);
     let expected = [
@@ -370,13 +362,8 @@ fn open_connections_of_folded_flows_do_not_count_again() {
     let keys: Vec<_> = (0..600).map(|number| tcp(&crawler, &outside(number), number as u16)).collect();
     keys.iter().for_each(|key| add(&mut log, key, 3, START));
     let now = START + 60;
-    let open = Observation {
-        connections: 3,
-        time_ms: now * 1000,
-        is_new: false,
-        is_sustained: true,
-        is_late_reply: false,
-    };
+    let open =
+        Observation { connections: 3, time_ms: now * 1000, kind: ObservationKind::Open, is_sustained: true };
     keys.iter().for_each(|key| log.add(key, open, now));
     let flows = report(&[&log], &FlowFilter::default(), now).flows;
     assert_eq!(flows.iter().map(|flow| flow.connections).sum::<u64>(), 600 * 3);
@@ -429,9 +416,8 @@ fn late_reply_marks_only_its_flow_and_survives_a_restart() {
     let reply = Observation {
         connections: 0,
         time_ms: START * 1000,
-        is_new: false,
+        kind: ObservationKind::LateReply,
         is_sustained: false,
-        is_late_reply: true,
     };
     let mut log = FlowLog::new(START);
     add(&mut log, &key(1), 1, START);

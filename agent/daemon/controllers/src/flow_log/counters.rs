@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
-use weave_flow_log::{Baseline, Loss, Sighting, SightingKey};
+use weave_flow_log::{Baseline, Loss, Sighting, SightingKey, Verdict};
 use weave_kernel::nftables::{for_each_element_list, list};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::flow_counters::{CROWDED_KEYS, CounterSet, FlowCounter, MAX_SHARES};
@@ -172,19 +172,19 @@ impl CounterReader {
         let Self { baseline: Some(baseline), findings, policies, handles, inherited, .. } = self else {
             return Ok(());
         };
-        let is_denied = table == POLICY_TABLE;
+        let verdict = if table == POLICY_TABLE { Verdict::Denied } else { Verdict::Allowed };
         let handle = table_handle(netfilter, table)?;
 
         if let Some(replaced) = inherited.remove(table).filter(|found| found.handle != handle) {
             for counter in &replaced.counters {
-                if let Some(sighting) = baseline.update(counter, is_denied, replaced.read_at_ms) {
+                if let Some(sighting) = baseline.update(counter, verdict, replaced.read_at_ms) {
                     findings.push(sighting, policies);
                 }
             }
-            baseline.forget_table(is_denied);
+            baseline.forget_table(verdict);
         }
         if handles.remove(table).is_some_and(|earlier| earlier != handle) {
-            baseline.forget_table(is_denied);
+            baseline.forget_table(verdict);
             findings.losses.insert(Loss::Counters);
         }
 
@@ -193,7 +193,7 @@ impl CounterReader {
                 let mut counters = 0;
                 for_each_counter(netfilter, table, set, family, |counter| {
                     counters += 1;
-                    if let Some(sighting) = baseline.update(&counter, is_denied, now_ms()) {
+                    if let Some(sighting) = baseline.update(&counter, verdict, now_ms()) {
                         findings.push(sighting, policies);
                     }
                 })?;
@@ -203,7 +203,7 @@ impl CounterReader {
                 if set == CounterSet::Keys && counters >= CROWDED_KEYS {
                     // All pods can add keys again. The connections since the reading are lost.
                     clear_set(netfilter, table, &set.name(family))?;
-                    baseline.forget_keys(family, is_denied);
+                    baseline.forget_keys(family, verdict);
                     findings.losses.insert(Loss::Overflow);
                 }
                 if matches!(set, CounterSet::SourceExcess | CounterSet::DestinationExcess)

@@ -239,7 +239,7 @@ impl Namer {
             let name = |time_ms| self.name(network, to_ipv4(network.snapshot.ipv6, address), time_ms);
             name(observation.time_ms) != name(observation.time_ms.saturating_sub(OPEN_PRECISION_MS))
         };
-        !observation.is_new && known_addresses(key).any(has_changed)
+        !observation.is_new() && known_addresses(key).any(has_changed)
     }
 
     /// Returns the flow of a sighting, without the name of a policy. `None` if it should wait for a name.
@@ -334,7 +334,7 @@ fn known_addresses(key: SightingKey) -> impl Iterator<Item = IpAddr> {
 fn is_abandoned(key: &FlowKey, observation: Observation, now_ms: u64) -> bool {
     let has_unnamed_end =
         matches!(*key.source, End::Unnamed { .. }) || matches!(*key.destination, End::Unnamed { .. });
-    has_unnamed_end && !observation.is_new && now_ms.saturating_sub(observation.time_ms) > NAME_LIFETIME_MS
+    has_unnamed_end && !observation.is_new() && now_ms.saturating_sub(observation.time_ms) > NAME_LIFETIME_MS
 }
 
 /// Returns whether neither end is a pod or a container, as in the tests of `weave check`.

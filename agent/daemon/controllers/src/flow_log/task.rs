@@ -272,11 +272,11 @@ impl FlowLogger {
         let naming = self.namer.name_pending(snapshot, |key, mut observation| {
             // The time of its last packet names the ends of an open connection. But it is in use until it is
             // closed.
-            if !observation.is_new && key.protocol != Protocol::Udp {
+            if !observation.is_new() && key.protocol != Protocol::Udp {
                 observation.time_ms = now * clock::MS_PER_SECOND;
             }
             log.add(key, observation, now);
-            if observation.is_new {
+            if observation.is_new() {
                 totals.add(key, observation.connections);
             }
         });

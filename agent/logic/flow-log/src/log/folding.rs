@@ -8,9 +8,10 @@ use super::{
 };
 use crate::end::End;
 use crate::flow::FlowKey;
-use crate::groups::{host_group, is_in_group, jobs_of_runs, max_hosts};
+use crate::groups::{host_group, is_in_group, jobs_of_runs, max_hosts_when_full};
 
-/// After a search for groups has left a share full, this many new flows cause no search. It would slow each of them down.
+/// After a search for groups has left a share full, this many new flows cause no search. It would slow each
+/// of them down.
 const SKIPPED_SEARCHES: usize = 32;
 
 impl FlowLog {
@@ -38,6 +39,7 @@ impl FlowLog {
             share.skipped_searches -= 1;
             return;
         }
+
         let jobs = jobs_of_runs(share.flows.iter().map(|flow| &flow.key.destination));
         self.join_runs(&jobs, now);
         self.join_large_groups(id, now);
@@ -58,8 +60,9 @@ impl FlowLog {
                 joined.insert(key.clone());
             }
         }
+
         for (group, hosts) in sizes {
-            if hosts > max_hosts(&group, true) || joined.contains(&group) {
+            if hosts > max_hosts_when_full(&group) || joined.contains(&group) {
                 self.join_hosts(&group, now);
             }
         }
@@ -70,6 +73,7 @@ impl FlowLog {
         if jobs.is_empty() {
             return;
         }
+
         let has_run = |key: &FlowKey| jobs.contains_key(&key.source) || jobs.contains_key(&key.destination);
         let mut flows = Vec::new();
         self.shares.retain(|_, share| {
@@ -77,6 +81,7 @@ impl FlowLog {
             share.flows.shrink_to_fit();
             !share.flows.is_empty()
         });
+
         for flow in flows {
             let source = Arc::clone(jobs.get(&flow.key.source).unwrap_or(&flow.key.source));
             let destination = Arc::clone(jobs.get(&flow.key.destination).unwrap_or(&flow.key.destination));
@@ -90,7 +95,8 @@ impl FlowLog {
         }
     }
 
-    /// Folds flows until the share is within its limit. The first fold may only replace a flow by a new remainder.
+    /// Folds flows until the share is within its limit. The first fold may only replace a flow by a new
+    /// remainder.
     pub(super) fn trim(&mut self, id: &ShareId, now: u64) {
         while self.share(id).flows.len() > MAX_SHARE_FLOWS {
             self.fold_stalest(id, now);
@@ -106,7 +112,8 @@ impl FlowLog {
         if !share.has_scan(now) {
             return;
         }
-        share.flooded_until = now + FLOOD_LIFETIME;
+
+        share.flooded_until = Some(now + FLOOD_LIFETIME);
         let folded: Vec<_> = share.flows.extract_if(.., |flow| flow.looks_like_scan(now)).collect();
         share.flows.shrink_to_fit();
         for flow in folded {
@@ -139,6 +146,7 @@ impl FlowLog {
             return;
         }
         self.recount();
+
         let target_bytes = MAX_BYTES - MAX_BYTES / FREED_PART;
         if self.bytes() > target_bytes
             && let Some(crowded) = self.share_to_shrink()
@@ -146,6 +154,7 @@ impl FlowLog {
             self.join_namespace(crowded.end().namespace(), now);
             self.recount();
         }
+
         while self.bytes() > target_bytes {
             let wanted = self.flow_count() - self.flow_count().div_ceil(FREED_PART);
             while self.flow_count() > wanted {
@@ -162,6 +171,7 @@ impl FlowLog {
         let flows = shares.flat_map(|(_, share)| &share.flows);
         let jobs = jobs_of_runs(flows.flat_map(|flow| [&flow.key.source, &flow.key.destination]));
         self.join_runs(&jobs, now);
+
         let ids: Vec<_> =
             self.shares.keys().filter(|id| id.end().namespace() == namespace).cloned().collect();
         for id in ids {
@@ -169,8 +179,9 @@ impl FlowLog {
         }
     }
 
-    /// Returns the share that must make room. It is in the namespace with the most flows: the largest share if that is large,
-    /// and otherwise the one that has been idle longest among the most frequent kind of workload.
+    /// Returns the share that must make room. It is in the namespace with the most flows: the largest share
+    /// if that is large, and otherwise the one that has been idle longest among the most frequent kind of
+    /// workload.
     fn share_to_shrink(&self) -> Option<ShareId> {
         let shares = || self.shares.iter().filter(|(id, _)| *id.end() != End::Many);
         let mut sizes = BTreeMap::<_, usize>::new();
@@ -178,11 +189,13 @@ impl FlowLog {
             *sizes.entry(id.end().namespace()).or_default() += share.flows.len();
         }
         let (namespace, _) = sizes.into_iter().max_by_key(|(_, flows)| *flows)?;
+
         let candidates = || shares().filter(|(id, _)| id.end().namespace() == namespace);
         let (largest, share) = candidates().max_by_key(|(_, share)| share.flows.len())?;
         if share.flows.len() > LARGE_SHARE_FLOWS {
             return Some(largest.clone());
         }
+
         let mut kinds = BTreeMap::<_, usize>::new();
         for (id, _) in candidates() {
             *kinds.entry(id.kind()).or_default() += 1;
@@ -194,7 +207,8 @@ impl FlowLog {
             .map(|(id, _)| id.clone())
     }
 
-    /// Folds one flow of a large share. Moves a small share as a whole into the remainder of which no end is known.
+    /// Folds one flow of a large share. Moves a small share as a whole into the remainder of which no end is
+    /// known.
     fn shrink(&mut self, id: &ShareId, now: u64) {
         if self.share(id).flows.len() > LARGE_SHARE_FLOWS {
             return self.fold_stalest(id, now);

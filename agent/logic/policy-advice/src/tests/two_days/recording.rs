@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use weave_flow_log::{End, FlowKey, FlowLog, FlowReport, Loss, Observation, ReportBuilder, Workload};
+use weave_flow_log::{
+    End, FlowKey, FlowLog, FlowReport, Loss, Observation, ObservationKind, ReportBuilder, Workload,
+};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::flows::FlowFilter;
@@ -73,13 +75,8 @@ pub(super) fn record(day: &Day<'_>, fault: Option<Fault>) -> FlowReport {
 /// Returns the log of a node that has seen each of these connections once, at noon.
 fn keep_log(keys: &[FlowKey], fault: Option<Fault>) -> FlowLog {
     let mut log = FlowLog::new(MORNING);
-    let once = Observation {
-        connections: 1,
-        time_ms: NOON * 1000,
-        is_new: true,
-        is_sustained: false,
-        is_late_reply: false,
-    };
+    let once =
+        Observation { connections: 1, time_ms: NOON * 1000, kind: ObservationKind::New, is_sustained: false };
     let is_running = |now: &u64| fault != Some(Fault::StoppedAgent) || now.abs_diff(NOON) > 600;
     for now in (MORNING..=EVENING).step_by(READING_INTERVAL).filter(is_running) {
         match (now, fault) {

@@ -1,0 +1,93 @@
+//! Answers a query for flows from the log of this node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use weave_proto::peer::flows::FlowFilter;
+
+use super::{FlowLog, LoggedFlow};
+use crate::coverage::{Loss, LossRecord};
+use crate::filter::{is_address, lacks_namespace, selects};
+use crate::flow::FlowKey;
+use crate::groups::host_group;
+use crate::report::{NodeFlows, Sum};
+
+impl FlowLog {
+    /// Returns the flows that a filter selects, and the losses that may hide further ones.
+    pub fn select(&self, filter: &FlowFilter, now: u64) -> NodeFlows {
+        let retained_since = self.coverage.retained_since(now);
+        let since = match filter.since_seconds {
+            Some(seconds) => now.saturating_sub(seconds).max(retained_since),
+            None => retained_since,
+        };
+
+        let groups = self.shown_groups(filter, since);
+        let mut flows = Vec::new();
+        let mut late_replies = BTreeSet::new();
+        for (LoggedFlow { key, history, .. }, last) in self.flows_since(since) {
+            let mut key = match host_group(key) {
+                Some(group) if groups.contains(&group) => group,
+                Some(_) | None => key.clone(),
+            };
+            if !selects(filter, &key) {
+                continue;
+            }
+            if !filter.details {
+                key.source = Arc::new(key.source.without_details());
+                key.destination = Arc::new(key.destination.without_details());
+            }
+            if history.late_reply >= Some(since) {
+                late_replies.insert(flows.len());
+            }
+            flows.push((
+                key,
+                Sum { connections: history.connections_since(since), first: history.first, last },
+            ));
+        }
+
+        let mut losses = self.coverage.losses(since, filter.namespace.as_deref(), now);
+        if let Some(time) = self.last_unlabelled(filter, since) {
+            losses.push(LossRecord::new(Loss::Unlabelled, time));
+        }
+
+        let start = self.coverage.known_since.unwrap_or(self.started).max(retained_since);
+        NodeFlows {
+            started: start.saturating_add(self.coverage.downtime(start, now)).min(now),
+            flows: flows.into_iter().collect(),
+            late_replies,
+            pending: 0,
+            now: Some(now),
+            losses,
+        }
+    }
+
+    /// Returns the flows that were in use at or after `since`, each with the time of its latest connection.
+    fn flows_since(&self, since: u64) -> impl Iterator<Item = (&LoggedFlow, u64)> {
+        self.flows().filter_map(move |flow| match flow.history.last() {
+            Some(last) if last >= since => Some((flow, last)),
+            Some(_) | None => None,
+        })
+    }
+
+    /// Returns the groups that also stand for the hosts which came after the group was joined. A filter by
+    /// address needs the single hosts instead.
+    fn shown_groups(&self, filter: &FlowFilter, since: u64) -> BTreeSet<&FlowKey> {
+        if filter.from.as_deref().is_some_and(is_address) || filter.to.as_deref().is_some_and(is_address) {
+            return BTreeSet::new();
+        }
+        self.flows_since(since).map(|(flow, _)| &flow.key).filter(|key| key.is_folded()).collect()
+    }
+
+    /// Returns the latest use of a flow that the filter rejects only because the namespace of an end is
+    /// unknown.
+    fn last_unlabelled(&self, filter: &FlowFilter, since: u64) -> Option<u64> {
+        let in_any_namespace = FlowFilter { namespace: None, ..filter.clone() };
+        let mut latest = None;
+        for (LoggedFlow { key, .. }, last) in self.flows_since(since) {
+            if lacks_namespace(key) && selects(&in_any_namespace, key) && !selects(filter, key) {
+                latest = latest.max(Some(last));
+            }
+        }
+        latest
+    }
+}

@@ -1,0 +1,172 @@
+//! Merges the answers of all nodes into one report, in bounded memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_proto::local::control::{Failure, FailureCode};
+
+use super::node_flows::{NodeFlows, Sum};
+use super::{FlowReport, Gap, GapKind, MAX_NAMED_NODES};
+use crate::clock::period;
+use crate::coverage::{Loss, LossRecord};
+use crate::end::EndPool;
+use crate::flow::{Flow, FlowKey};
+
+/// The memory of a flow in a report with all its nodes, without its ends and texts.
+const FLOW_BYTES: usize = 800;
+
+/// Collects the answers of nodes, in bounded memory.
+#[derive(Debug)]
+pub struct ReportBuilder {
+    /// The report without its flows.
+    report: FlowReport,
+    flows: BTreeMap<FlowKey, MergedFlow>,
+    ends: EndPool,
+    flow_bytes: usize,
+    max_bytes: usize,
+    /// Number of the nodes' flows for which there was no room.
+    left_out: usize,
+    /// For each kind of loss, the affected nodes and the seconds since their last such loss.
+    losses: BTreeMap<Loss, BTreeMap<String, u64>>,
+}
+
+#[derive(Debug)]
+struct MergedFlow {
+    sum: Sum,
+    nodes: Vec<String>,
+    has_late_replies: bool,
+}
+
+impl ReportBuilder {
+    /// Begins a report that takes at most about `max_bytes` of memory.
+    pub fn new(max_bytes: usize) -> Self {
+        Self {
+            report: FlowReport::default(),
+            flows: BTreeMap::new(),
+            ends: EndPool::default(),
+            flow_bytes: 0,
+            max_bytes,
+            left_out: 0,
+            losses: BTreeMap::new(),
+        }
+    }
+
+    /// Adds the answer of a node, or the reason why there is none.
+    pub fn add(&mut self, node: &str, answer: Result<NodeFlows, Failure>) {
+        let NodeFlows { started, flows, late_replies, pending, now, losses } = match answer {
+            Ok(answer) => answer,
+            Err(Failure { code: FailureCode::Unsupported, message }) => {
+                return self.add_gap(node, GapKind::NoLog, message);
+            }
+            Err(Failure { code: FailureCode::Denied, message }) => {
+                return self.add_gap(node, GapKind::NoAccess, message);
+            }
+            Err(failure) => return self.add_gap(node, GapKind::NoAnswer, failure.message),
+        };
+        let Some(flows) = flows.into_flows() else {
+            return self.add_gap(node, GapKind::NoAnswer, "its answer is invalid".to_owned());
+        };
+
+        let report = &mut self.report;
+        report.answered += 1;
+        report.oldest_start = Some(report.oldest_start.map_or(started, |oldest| oldest.min(started)));
+        report.newest_start = report.newest_start.max(Some(started));
+
+        if pending > 0 {
+            let message = "recent connections still wait for the name of an end, for up to a minute";
+            self.add_gap(node, GapKind::Incomplete, message.to_owned());
+        }
+        if let Some(now) = now {
+            for record in losses {
+                self.add_loss(node, record, now);
+            }
+        } else {
+            let message = "version 0.2.0 does not note what it misses, and knows the namespaces of containers only with \
+                           --policy-dir: update the agent";
+            self.add_gap(node, GapKind::OldAgent, message.to_owned());
+        }
+
+        for (position, (key, sum)) in flows.into_iter().enumerate() {
+            self.add_flow(node, key, sum, late_replies.contains(&position));
+        }
+    }
+
+    fn add_loss(&mut self, reporter: &str, record: LossRecord, now: u64) {
+        let node = if record.loss == Loss::RemovedNode {
+            record.subject.as_deref().unwrap_or("further nodes")
+        } else {
+            reporter
+        };
+        let age = now.saturating_sub(record.until);
+        let least_age = self.losses.entry(record.loss).or_default().entry(node.to_owned()).or_insert(age);
+        *least_age = age.min(*least_age);
+    }
+
+    fn add_gap(&mut self, node: &str, kind: GapKind, message: String) {
+        self.report.gaps.push(Gap { node: Some(node.to_owned()), kind, message });
+    }
+
+    fn add_flow(&mut self, node: &str, key: FlowKey, sum: Sum, has_late_replies: bool) {
+        if let Some(flow) = self.flows.get_mut(&key) {
+            flow.sum.merge(sum);
+            flow.has_late_replies |= has_late_replies;
+            if flow.nodes.len() < MAX_NAMED_NODES && !flow.nodes.iter().any(|named| named == node) {
+                flow.nodes.push(node.to_owned());
+            }
+        } else if self.flow_bytes + self.ends.bytes() < self.max_bytes {
+            self.flow_bytes += FLOW_BYTES + key.denied_by.as_ref().map_or(0, String::len);
+            let source = self.ends.share(&key.source);
+            let destination = self.ends.share(&key.destination);
+            self.flows.insert(
+                FlowKey { source, destination, ..key },
+                MergedFlow { sum, nodes: vec![node.to_owned()], has_late_replies },
+            );
+        } else {
+            self.left_out += 1;
+        }
+    }
+
+    /// Returns the report.
+    pub fn finish(self) -> FlowReport {
+        let mut report = self.report;
+        for (loss, nodes) in self.losses {
+            // All nodes get the same message, so that they share one warning.
+            let (kind, message) = describe(loss, nodes.values().copied().min().unwrap_or(0));
+            for node in nodes.into_keys() {
+                report.gaps.push(Gap { node: Some(node), kind, message: message.clone() });
+            }
+        }
+        report.gaps.sort();
+        if self.left_out > 0 {
+            let message =
+                format!("up to {} further flows are left out: select fewer with a filter", self.left_out);
+            report.gaps.push(Gap { node: None, kind: GapKind::Incomplete, message });
+        }
+
+        let flows = self.flows.into_iter().map(|(key, merged)| {
+            let MergedFlow { sum: Sum { connections, first, last }, nodes, has_late_replies } = merged;
+            Flow { key, connections, first, last, nodes: BTreeSet::from_iter(nodes), has_late_replies }
+        });
+        FlowReport { flows: flows.collect(), ..report }
+    }
+}
+
+/// Returns the kind and the message of the gap that a loss has left `age` seconds ago.
+fn describe(loss: Loss, age: u64) -> (GapKind, String) {
+    let (kind, reason) = match loss {
+        Loss::Overflow => (GapKind::Missed, "there were more connections than could be counted"),
+        Loss::Untracked => (GapKind::Missed, "packets were exempt from connection tracking"),
+        Loss::Counters => (GapKind::Missed, "the kernel's counters were lost or could not be read"),
+        Loss::File => (GapKind::Missed, "the saved log could not be read"),
+        Loss::Stop => (GapKind::Missed, "the agent was stopped, or did not count, for two minutes or more"),
+        Loss::Reboot => (GapKind::Missed, "the node or its agent was down"),
+        Loss::Unknown => {
+            (GapKind::Missed, "connections were missed for a reason that only a later version can show")
+        }
+        Loss::RemovedNode => (GapKind::Removed, "removed from the mesh"),
+        Loss::Unlabelled => (
+            GapKind::Unlabelled,
+            "flows whose namespace is unknown are left out, and `weave flows` shows them",
+        ),
+    };
+    (kind, format!("{reason} (last {} ago)", period(age)))
+}
