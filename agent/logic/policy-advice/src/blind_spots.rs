@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use weave_flow_log::Flow;
-use weave_policy::{ClusterState, Policy};
+use weave_policy::{ClusterState, Pod, Policy};
 use weave_proto::text::abridged;
 
 use crate::cluster::{Cluster, has_rules};
@@ -45,13 +45,18 @@ pub(crate) fn policies_without_pods(
 ) -> Option<String> {
     let ends: BTreeSet<_> = flows.iter().flat_map(|flow| [&flow.key.source, &flow.key.destination]).collect();
     let logged: Vec<_> = ends.into_iter().filter_map(|end| after.pod_of(end, None)).collect();
-    let pods = || after.state.pods.values().map(|pod| &**pod).chain(&logged);
-    // `silent_namespaces` reports the policies of other namespaces.
+    let pods: Vec<&Pod> = after.state.pods.values().map(|pod| &**pod).chain(&logged).collect();
     let active = active_namespaces(flows);
-    let unused = Vec::from_iter(manifests.policies.values().filter(|policy| {
-        active.iter().any(|namespace| policy.namespace.is_empty() || policy.namespace == *namespace)
-            && !pods().any(|pod| matches_labels(&policy.subject, pod, &after.state))
-    }));
+
+    let mut unused = Vec::new();
+    for policy in manifests.policies.values() {
+        // `silent_namespaces` reports the policies of other namespaces.
+        let is_active =
+            active.iter().any(|namespace| policy.namespace.is_empty() || policy.namespace == *namespace);
+        if is_active && !pods.iter().any(|pod| matches_labels(&policy.subject, pod, &after.state)) {
+            unused.push(policy);
+        }
+    }
     if unused.is_empty() {
         return None;
     }
@@ -75,7 +80,8 @@ pub(crate) fn multicast(cluster: &Cluster, manifests: &ClusterState) -> Option<S
     )
 }
 
-/// Names the flows that need policies which the manifests lack. In a folder of policies, a new file can replace theirs.
+/// Names the flows that need policies which the manifests lack. In a folder of policies, a new file can
+/// replace theirs.
 pub(crate) fn replaced_policies(flows: &[Flow], after: &Cluster, manifests: &ClusterState) -> Option<String> {
     if after.is_kubernetes() {
         return None;

@@ -1,75 +1,40 @@
 //! Decides on a flow of the log as the cluster's policies would decide on its next connection.
 //!
-//! The log has the labels that a workload had at the time. Its next connection comes from today's pods, so their labels count.
-//! The labels in the log count for a workload without a running pod, such as a CronJob between two runs.
+//! The log has the labels that a workload had at the time. Its next connection comes from today's pods, so
+//! their labels count. The labels in the log count for a workload without a running pod, such as a CronJob
+//! between two runs.
+
+mod flows;
+mod variants;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::LazyLock;
 
 use weave_flow_log::{End, Flow, Workload};
 use weave_policy::{
-    ClusterState, Connection, Direction, DomainName, Endpoint, Node, ObjectName, Peer, Pod, Policy, Verdict,
+    ClusterState, Connection, Direction, Endpoint, Node, ObjectName, Peer, Pod, Policy, Verdict,
     allowing_domains, evaluate,
 };
 use weave_proto::Cidr;
 use weave_proto::addr::{address_at, position};
 use weave_proto::ipv6::Ipv6Range;
 
-/// The labels that tell the pods of a StatefulSet apart. The template of its pods lacks them.
-const PER_POD_LABELS: [&str; 2] = ["statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"];
+use self::variants::{PER_POD_LABELS, running_variants, variant_of};
+
+pub(crate) use self::flows::{domains_of, is_behind_gateway, is_from_own_node, is_subject_to_policies};
+pub(crate) use self::variants::{Variants, WorkloadName, group_variants};
+
 /// The label with the name of a namespace, which Kubernetes adds.
 pub(crate) const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 /// A public address that stands for many outside hosts.
-const PUBLIC_HOST: [u8; 4] = [192, 88, 99, 254];
+const PUBLIC_HOST: Ipv4Addr = Ipv4Addr::new(192, 88, 99, 254);
+/// Without Kubernetes, a node without labels stands for a removed or future one.
+static UNKNOWN_NODE: LazyLock<Node> = LazyLock::new(Node::default);
 
-/// The TCP ports of each pod to which its kubelet connects, for probes and hooks. Each has the connections per hour that the
-/// probes of that pod and its replicas make.
+/// The TCP ports of each pod to which its kubelet connects, for probes and hooks. Each has the connections
+/// per hour that the probes of that pod and its replicas make.
 pub type ProbePorts = BTreeMap<ObjectName, BTreeMap<u16, u64>>;
-
-/// Identifies a workload, whatever its labels are.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct WorkloadName {
-    pub(crate) namespace: String,
-    pub(crate) name: String,
-    pub(crate) kind: String,
-}
-
-impl From<&Workload> for WorkloadName {
-    fn from(Workload { namespace, name, kind, .. }: &Workload) -> Self {
-        Self { namespace: namespace.clone(), name: name.clone(), kind: kind.clone() }
-    }
-}
-
-impl fmt::Display for WorkloadName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}[{}]", self.namespace, self.name, self.kind)
-    }
-}
-
-/// The variants of each workload.
-pub(crate) type Variants = BTreeMap<WorkloadName, BTreeSet<Workload>>;
-
-/// Groups pods by workload and variant. Pods that differ only in [`PER_POD_LABELS`] are one variant. Pods whose
-/// labels are missing are left out.
-pub(crate) fn group_variants(pods: impl Iterator<Item = Workload>) -> Variants {
-    let mut variants = Variants::new();
-    for pod in pods.filter(|pod| !pod.is_partial) {
-        variants.entry((&pod).into()).or_default().insert(variant_of(&pod));
-    }
-    variants
-}
-
-fn variant_of(pod: &Workload) -> Workload {
-    let labels = pod.labels.iter().filter(|(key, _)| !PER_POD_LABELS.contains(key)).collect();
-    Workload { labels, ..pod.clone() }
-}
-
-/// Returns the variants of the pods that policies can select.
-fn running_variants(state: &ClusterState) -> Variants {
-    let pods = state.pods.values().filter(|pod| !pod.host_network && !pod.finished);
-    group_variants(pods.map(|pod| Workload::from(&**pod)))
-}
 
 /// The objects of a cluster that decide on flows.
 #[derive(Debug, Clone)]
@@ -85,7 +50,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates the cluster from its objects and the ranges of its pods. `state` needs only one pod of each variant.
+    /// Creates the cluster from its objects and the ranges of its pods. `state` needs only one pod of each
+    /// variant.
     pub fn new(state: ClusterState, ipv4_range: Option<Cidr>, ipv6_range: Option<Ipv6Range>) -> Self {
         Self {
             running: running_variants(&state),
@@ -125,12 +91,14 @@ impl Cluster {
         &self.state.resolvers
     }
 
-    /// Returns the pods' range of each family, IPv4 first. The log does not tell the families apart, so the first one decides.
+    /// Returns the pods' range of each family, IPv4 first. The log does not tell the families apart, so the
+    /// first one decides.
     pub(crate) fn pod_ranges(&self) -> impl Iterator<Item = Cidr> {
         self.ipv4_range.into_iter().chain(self.ipv6_range.map(Ipv6Range::cidr))
     }
 
-    /// Returns a node's address as policies see it. In the pods' range, the log has that of IPv4 even if pods have only IPv6.
+    /// Returns a node's address as policies see it. In the pods' range, the log has that of IPv4 even if pods
+    /// have only IPv6.
     fn node_address(&self, logged: IpAddr) -> IpAddr {
         let twin = self.ipv6_range.and_then(|range| range.address(logged));
         match twin {
@@ -143,7 +111,8 @@ impl Cluster {
         self.pod_ranges().any(|range| range.contains(self.node_address(logged)))
     }
 
-    /// Returns the cluster after manifests are applied. Each of their objects replaces the one with the same name.
+    /// Returns the cluster after manifests are applied. Each of their objects replaces the one with the same
+    /// name.
     pub fn with_manifests(&self, manifests: &ClusterState) -> Self {
         let mut changed = self.clone();
         changed.state.pods.extend(manifests.pods.clone());
@@ -161,13 +130,9 @@ impl Cluster {
 
     /// Returns the policies that are new since `before`, or whose effect in this direction may have changed.
     pub(crate) fn changed_policies(&self, before: &Self, direction: Direction) -> Vec<&Policy> {
-        let is_changed = |new: &&Policy| {
-            let old = before.state.policies.get(&new.object_name());
-            let has_other_rules = old.and_then(|old| old.rules(direction)) != new.rules(direction);
-            let has_other_scope = old.is_some_and(|old| old.subject != new.subject || old.tier != new.tier);
-            has_other_rules || (has_other_scope && new.rules(direction).is_some())
-        };
-        self.policies().filter(is_changed).collect()
+        self.policies()
+            .filter(|new| has_changed(before.state.policies.get(&new.object_name()), new, direction))
+            .collect()
     }
 
     /// Returns whether the end is not known, and may be a pod to which the policy applies.
@@ -181,16 +146,21 @@ impl Cluster {
         }
     }
 
-    /// Returns whether an `ipBlock` of the policy has some addresses of the pods' range, but not all. The log has no addresses
-    /// of pods, so it cannot tell which pods such a block matches.
+    /// Returns whether an `ipBlock` of the policy has some addresses of the pods' range, but not all. The log
+    /// has no addresses of pods, so it cannot tell which pods such a block matches.
     pub(crate) fn divides_pod_range(&self, policy: &Policy) -> bool {
-        peers_of(policy).any(|peer| {
-            let Peer::Block(block) = peer else { return false };
-            block.except.iter().chain([&block.cidr]).any(|network| {
-                self.pod_ranges()
+        for peer in policy.peers() {
+            let Peer::Block(block) = peer else { continue };
+            for network in block.except.iter().chain([&block.cidr]) {
+                if self
+                    .pod_ranges()
                     .any(|range| range.contains(network.network()) && network.prefix() > range.prefix())
-            })
-        })
+                {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Returns whether policies can be judged for this end: its labels or its address are known.
@@ -208,7 +178,8 @@ impl Cluster {
         self.with_connection(flow, |connection| evaluate(&self.state, connection))
     }
 
-    /// Returns whether a domain name in the policies may allow a flow to an outside host whose name the log lacks.
+    /// Returns whether a domain name in the policies may allow a flow to an outside host whose name the log
+    /// lacks.
     pub(crate) fn may_allow_by_name(&self, flow: &Flow) -> bool {
         matches!(*flow.key.destination, End::Outside { .. } | End::Hosts { .. })
             && flow.key.destination.domains().next().is_none()
@@ -218,8 +189,8 @@ impl Cluster {
     /// Calls `judge` with the next connection of a flow.
     fn with_connection<T>(&self, flow: &Flow, judge: impl FnOnce(&Connection<'_>) -> T) -> T {
         let domains = domains_of(&flow.key.destination);
-        // The log has no addresses of pods, so the two ends of their range stand for them. A workload may have several pods,
-        // so a flow to itself counts as one between two of them.
+        // The log has no addresses of pods, so the two ends of their range stand for them. A workload may
+        // have several pods, so a flow to itself counts as one between two of them.
         let range = self.pod_ranges().next();
         let source_pod = self.pod_of(&flow.key.source, range.map(Cidr::first));
         let destination_pod = self.pod_of(&flow.key.destination, range.map(Cidr::last));
@@ -258,12 +229,7 @@ impl Cluster {
         match end {
             End::Workload(_) => pod.map(Endpoint::from).unwrap_or_default(),
             End::Node { name, address } => {
-                // The log has the host name, which can differ from the name of the Node.
-                let node = self.state.nodes.get(name).or_else(|| self.node_at((*address)?));
-                // Without Kubernetes, a node without labels stands for a removed or future one.
-                static UNKNOWN_NODE: std::sync::LazyLock<Node> = std::sync::LazyLock::new(Node::default);
-                let is_in_mesh = address.is_some_and(|address| self.is_agent_dns(address));
-                let node = node.or_else(|| is_in_mesh.then(|| &*UNKNOWN_NODE));
+                let node = self.logged_node(name, *address);
                 let address = address.map(|logged| self.node_address(logged));
                 Endpoint { node, address, ..Endpoint::default() }
             }
@@ -273,6 +239,20 @@ impl Cluster {
             }
             End::Hosts { .. } => Endpoint { address: Some(PUBLIC_HOST.into()), ..Endpoint::default() },
             End::Container { .. } | End::Many => Endpoint::default(),
+        }
+    }
+
+    /// Finds a node of the log. Its host name can differ from the name of the Node, so the address counts
+    /// too.
+    fn logged_node(&self, host_name: &str, address: Option<IpAddr>) -> Option<&Node> {
+        if let Some(node) = self.state.nodes.get(host_name) {
+            return Some(node);
+        }
+        let address = address?;
+        match self.node_at(address) {
+            Some(node) => Some(node),
+            None if self.is_agent_dns(address) => Some(&UNKNOWN_NODE),
+            None => None,
         }
     }
 
@@ -308,34 +288,14 @@ impl Cluster {
     }
 }
 
+/// Returns whether a policy may have another effect in this direction than its `old` version.
+fn has_changed(old: Option<&Policy>, new: &Policy, direction: Direction) -> bool {
+    let has_other_rules = old.and_then(|old| old.rules(direction)) != new.rules(direction);
+    let has_other_scope = old.is_some_and(|old| old.subject != new.subject || old.tier != new.tier);
+    has_other_rules || (has_other_scope && new.rules(direction).is_some())
+}
+
 /// Returns whether a policy does more than isolate its pods.
 pub(crate) fn has_rules(policy: &Policy) -> bool {
     policy.ingress.iter().chain(&policy.egress).any(|rules| !rules.is_empty())
-}
-
-/// Returns the peers in all rules of a policy.
-pub(crate) fn peers_of(policy: &Policy) -> impl Iterator<Item = &Peer> {
-    policy.ingress.iter().chain(&policy.egress).flatten().flat_map(|rule| rule.peers.iter().flatten())
-}
-
-/// Returns the names of an outside host. Other agents have sent them, so they are checked again.
-pub(crate) fn domains_of(end: &End) -> Vec<DomainName> {
-    end.domains().filter_map(|domain| domain.parse().ok()).collect()
-}
-
-/// Returns whether policies decide on a flow.
-pub(crate) fn is_subject_to_policies(flow: &Flow) -> bool {
-    !is_from_own_node(flow) && !is_behind_gateway(flow)
-}
-
-/// Returns whether the source has routed through a node. Policies decide on that node's own flow instead.
-pub(crate) fn is_behind_gateway(flow: &Flow) -> bool {
-    matches!(*flow.key.source, End::Outside { gateway: Some(_), .. } | End::Hosts { gateway: Some(_), .. })
-}
-
-/// Returns whether a flow goes only from a node to its own pods, as the kubelet's probes do. No policy denies those.
-pub(crate) fn is_from_own_node(flow: &Flow) -> bool {
-    // The node of the destination counts a connection.
-    let End::Node { name, .. } = &*flow.key.source else { return false };
-    flow.nodes.len() == 1 && flow.nodes.contains(name)
 }

@@ -1,4 +1,5 @@
-//! Tells the names and labels that describe an application from those that describe one release, run or replica of it.
+//! Tells the names and labels that describe an application from those that describe one release, run or
+//! replica of it.
 
 use weave_flow_log::{CONTAINER_NAME_LABEL, VARYING_VALUE, Workload, is_generated, may_be_random};
 use weave_proto::identity::{COMPOSE_SERVICE, NOMAD_GROUP, NOMAD_JOB};
@@ -24,13 +25,17 @@ const NAMING_KEYS: [&str; 18] = [
     "dag_id",
     "task_id",
 ];
-/// These keys name a workload only if its name has their value. Otherwise they may change with a failover or a release.
+/// These keys name a workload only if its name has their value. Otherwise they may change with a failover or
+/// a release.
 const AMBIGUOUS_KEYS: [&str; 2] = ["role", "release"];
 /// The value of a key with one of these words changes with a release or a run.
 const VOLATILE_WORDS: [&str; 10] =
     ["version", "revision", "chart", "hash", "checksum", "commit", "created", "digest", "job-name", "-uid"];
-/// The kinds of workloads that keep their names. Each object of another kind may be one of many runs or replicas.
+/// The kinds of workloads that keep their names. Each object of another kind may be one of many runs or
+/// replicas.
 const LASTING_KINDS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Rollout", "Compose"];
+/// The shortest word in a name that Docker or podman generates.
+const MIN_WORD_LEN: usize = 3;
 
 /// Returns whether the key is known to change its value with a release or a run.
 pub(crate) fn is_volatile(key: &str) -> bool {
@@ -47,30 +52,44 @@ pub(crate) fn is_single(workload: &Workload) -> bool {
     matches!(workload.kind.as_str(), "Pod" | "Container")
 }
 
-/// Returns the labels that name a workload's application, the best first. Only these may appear in a suggested selector.
+/// Returns the labels that name a workload's application, the best first. Only these may appear in a
+/// suggested selector.
 pub(crate) fn naming_labels(workload: &Workload, is_running: bool) -> Vec<(&str, &str)> {
-    let label = |key: &'static str| workload.labels.get(key).map(|value| (key, value));
-    let mut labels: Vec<_> = match workload.kind.as_str() {
-        "Compose" => label(COMPOSE_SERVICE).into_iter().collect(),
-        // Each run of a periodic or dispatched job has an ID such as `backup/periodic-1798675200`.
-        "Nomad" => [NOMAD_JOB, NOMAD_GROUP]
-            .into_iter()
-            .filter_map(label)
-            .filter(|(_, id)| !id.contains('/'))
-            .collect(),
-        // A container has the labels of its image, and some base images set `name`.
-        "Container" => NAMING_KEYS.into_iter().filter(|key| *key != "name").filter_map(label).collect(),
-        _ => {
-            let others = workload.labels.iter().filter(|(key, value)| repeats_name(workload, key, value));
-            NAMING_KEYS.into_iter().filter_map(label).chain(others).collect()
-        }
-    };
+    let mut labels = candidate_labels(workload);
     labels.retain(|(_, value)| !names_run(workload, value));
+
     let may_return = !has_random_name(workload) && !is_numbered(&workload.name);
     if labels.is_empty() && workload.kind == "Container" && (is_running || may_return) {
         labels.push((CONTAINER_NAME_LABEL, workload.name.as_str()));
     }
     labels
+}
+
+/// Returns the labels that usually name a workload of this kind, the best first.
+fn candidate_labels(workload: &Workload) -> Vec<(&str, &str)> {
+    let mut labels;
+    match workload.kind.as_str() {
+        "Compose" => labels = labels_with_keys(workload, &[COMPOSE_SERVICE]),
+        "Nomad" => {
+            labels = labels_with_keys(workload, &[NOMAD_JOB, NOMAD_GROUP]);
+            // Each run of a periodic or dispatched job has an ID such as `backup/periodic-1798675200`.
+            labels.retain(|(_, id)| !id.contains('/'));
+        }
+        "Container" => {
+            labels = labels_with_keys(workload, &NAMING_KEYS);
+            // A container has the labels of its image, and some base images set `name`.
+            labels.retain(|(key, _)| *key != "name");
+        }
+        _ => {
+            labels = labels_with_keys(workload, &NAMING_KEYS);
+            labels.extend(workload.labels.iter().filter(|(key, value)| repeats_name(workload, key, value)));
+        }
+    }
+    labels
+}
+
+fn labels_with_keys<'a>(workload: &'a Workload, keys: &[&'static str]) -> Vec<(&'a str, &'a str)> {
+    keys.iter().filter_map(|&key| Some((key, workload.labels.get(key)?))).collect()
 }
 
 /// Returns whether a label with an unusual key names the workload.
@@ -87,14 +106,17 @@ fn names_run(workload: &Workload, value: &str) -> bool {
         return value.split('-').any(|part| is_generated(part) && !workload.name.contains(part));
     }
     // If a label varies, the log has already cut the suffix of the run from the workload's name.
-    let is_whole_name = !is_single(workload) && workload.labels.iter().all(|(_, it)| it != VARYING_VALUE);
+    let is_whole_name =
+        !is_single(workload) && workload.labels.iter().all(|(_, value)| value != VARYING_VALUE);
     let is_numbered_run = is_whole_name && value == workload.name && is_numbered(value);
     value == VARYING_VALUE || is_numbered_run || value.split('-').any(is_generated)
 }
 
-/// Returns whether a container's name looks generated: an ID, or two words as in `eager_turing` from Docker and podman.
+/// Returns whether a container's name looks generated: an ID, or two words as in `eager_turing` from Docker
+/// and podman.
 pub(crate) fn has_random_name(workload: &Workload) -> bool {
-    let is_word = |word: &str| word.len() > 2 && word.chars().all(|it| it.is_ascii_lowercase());
+    let is_word =
+        |word: &str| word.len() >= MIN_WORD_LEN && word.chars().all(|letter| letter.is_ascii_lowercase());
     let is_two_words =
         workload.name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second));
     workload.kind == "Container" && (is_two_words || workload.name.split('-').any(is_generated))
@@ -115,16 +137,20 @@ pub(crate) fn shared_name(workload: &Workload) -> &str {
     if is_lasting(workload) {
         return name;
     }
-    // Only Kubernetes generates suffixes without a digit.
-    let is_suffix = |part: &str| {
-        is_run_suffix(part) && (workload.kind != "Container" || !part.chars().all(char::is_alphabetic))
-    };
-    let mut hyphens = name.match_indices('-').map(|(index, _)| index);
-    let end = hyphens.find(|index| name[index + 1..].split('-').next().is_some_and(is_suffix));
-    end.map_or(name, |end| &name[..end])
+
+    for (index, _) in name.match_indices('-') {
+        let part = name[index + 1..].split('-').next().unwrap_or_default();
+        // Only Kubernetes generates suffixes without a digit.
+        let is_word_of_container = workload.kind == "Container" && part.chars().all(char::is_alphabetic);
+        if is_run_suffix(part) && !is_word_of_container {
+            return &name[..index];
+        }
+    }
+    name
 }
 
-/// Returns a workload's name with `*` in the place of each generated part, so that its runs share a line of output.
+/// Returns a workload's name with `*` in the place of each generated part, so that its runs share a line of
+/// output.
 pub(crate) fn name_of_runs(workload: &Workload) -> String {
     if is_lasting(workload) || is_generated(&workload.name) {
         return workload.name.clone();

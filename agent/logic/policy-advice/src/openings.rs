@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use weave_policy::{
-    ClusterState, Connection, Direction, Endpoint, Peer, Pod, Policy, PortMatch, Protocol, evaluate,
+    ClusterState, Connection, Direction, Endpoint, Peer, Pod, Policy, PortMatch, PortRange, Protocol,
+    evaluate,
 };
 use weave_proto::text::abridged;
 
@@ -31,6 +32,7 @@ pub fn openings(before: &ClusterState, after: &ClusterState) -> BTreeSet<String>
             found.extend(change.openings());
         }
     }
+
     for (name, policy) in &before.policies {
         let has_pods = before.pods.values().any(|pod| before.selects(&policy.subject, pod));
         if !has_pods && after.policies.get(name) != Some(policy) {
@@ -52,14 +54,6 @@ struct PodChange<'a> {
     policies: Vec<&'a Policy>,
 }
 
-/// Ports that all rules treat alike.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct PortSpan {
-    protocol: Protocol,
-    first: u16,
-    last: u16,
-}
-
 impl PodChange<'_> {
     fn openings(&self) -> Vec<String> {
         let patterns = BTreeSet::from_iter(self.policies.iter().flat_map(|policy| policy.domains()));
@@ -70,6 +64,7 @@ impl PodChange<'_> {
                 ends.push((pattern.to_string(), Endpoint { names, ..Endpoint::default() }));
             }
         }
+
         let spans = self.port_spans();
         let mut names_by_ports = BTreeMap::<String, Vec<String>>::new();
         for (name, end) in ends {
@@ -83,6 +78,7 @@ impl PodChange<'_> {
                 names.push(name);
             }
         }
+
         let mut sentences = Vec::new();
         for (ports, names) in names_by_ports {
             let names = abridged(names, MAX_NAMED);
@@ -121,33 +117,36 @@ impl PodChange<'_> {
         ends
     }
 
-    fn port_spans(&self) -> Vec<PortSpan> {
-        let mut starts =
-            BTreeSet::from([Protocol::Tcp, Protocol::Udp, Protocol::Sctp].map(|protocol| (protocol, 1)));
+    /// Divides all ports into ranges that each rule treats alike.
+    fn port_spans(&self) -> Vec<PortRange> {
+        let mut starts = BTreeSet::from([(Protocol::Tcp, 1), (Protocol::Udp, 1), (Protocol::Sctp, 1)]);
         let rules = self.policies.iter().flat_map(|policy| policy.rules(self.direction).unwrap_or_default());
         for port in rules.flat_map(|rule| rule.ports.iter().flatten()) {
             if let PortMatch::Numbers { protocol, first, last } = *port {
                 starts.insert((protocol, first));
-                starts.extend(last.checked_add(1).map(|next| (protocol, next)));
+                if let Some(next) = last.checked_add(1) {
+                    starts.insert((protocol, next));
+                }
             }
         }
-        let mut spans = Vec::<PortSpan>::new();
+
+        let mut spans = Vec::<PortRange>::new();
         for (protocol, first) in starts {
             if let Some(previous) = spans.last_mut()
                 && previous.protocol == protocol
             {
                 previous.last = first - 1;
             }
-            spans.push(PortSpan { protocol, first, last: u16::MAX });
+            spans.push(PortRange { protocol, first, last: u16::MAX });
         }
         spans
     }
 
-    fn is_opened(&self, other: Endpoint<'_>, span: PortSpan) -> bool {
+    fn is_opened(&self, other: Endpoint<'_>, span: PortRange) -> bool {
         self.is_allowed(self.after, other, span) && !self.is_allowed(self.before, other, span)
     }
 
-    fn is_allowed(&self, cluster: &ClusterState, other: Endpoint<'_>, span: PortSpan) -> bool {
+    fn is_allowed(&self, cluster: &ClusterState, other: Endpoint<'_>, span: PortRange) -> bool {
         // The labels of a node can differ between the two states.
         let other = Endpoint { node: other.node.and_then(|node| cluster.nodes.get(&node.name)), ..other };
         let own = Endpoint::from(self.pod);
@@ -164,9 +163,9 @@ impl PodChange<'_> {
     }
 }
 
-fn describe(spans: &[PortSpan]) -> String {
+fn describe(spans: &[PortRange]) -> String {
     let mut parts = Vec::new();
-    for PortSpan { protocol, first, last } in spans {
+    for PortRange { protocol, first, last } in spans {
         parts.push(if first == last {
             format!("{protocol} {first}")
         } else {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_flow_log::{End, Flow, Protocol};
 use weave_policy::{Decision, Direction, Peer, Policy, Verdict};
 
-use crate::cluster::{Cluster, is_subject_to_policies, peers_of};
+use crate::cluster::{Cluster, is_subject_to_policies};
 use crate::naming::name_of_runs;
 
 /// A flow as the operator reads it. The flows of a workload's variants and runs have the same name.
@@ -72,8 +72,11 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
     let allowed: Vec<_> = flows.iter().filter(|flow| flow.key.denied_by.is_none()).collect();
     let names: BTreeSet<_> = allowed.iter().map(|&flow| FlowName::from(flow)).collect();
     let mut replay = Replay { flows: names.len(), ..Replay::default() };
-    let changes = [Direction::Egress, Direction::Ingress]
-        .map(|direction| (direction, after.changed_policies(before, direction)));
+
+    let changes = [
+        (Direction::Egress, after.changed_policies(before, Direction::Egress)),
+        (Direction::Ingress, after.changed_policies(before, Direction::Ingress)),
+    ];
     for flow in allowed.into_iter().filter(|flow| is_subject_to_policies(flow)) {
         let old = before.decide(flow);
         let new = after.decide(flow);
@@ -85,10 +88,11 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
             }
             continue;
         }
+
         let is_known = before.knows(&flow.key.source) && before.knows(&flow.key.destination);
         // The log lacks the addresses of many outside hosts, so an `ipBlock` may match them all.
-        let has_hosts =
-            [&flow.key.source, &flow.key.destination].iter().any(|end| matches!(***end, End::Hosts { .. }));
+        let has_hosts = matches!(*flow.key.source, End::Hosts { .. })
+            || matches!(*flow.key.destination, End::Hosts { .. });
         if !is_known || (has_hosts && (has_blocks(&old) || has_blocks(&new))) || after.may_allow_by_name(flow)
         {
             add_denial(&mut replay.uncertain, flow, deniers(&new));
@@ -96,6 +100,7 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
             add_denial(&mut replay.denied, flow, deniers(&new));
         }
     }
+
     for flow in flows.iter().filter(|flow| flow.key.denied_by.is_some()) {
         let old = before.decide(flow);
         if !old.is_allowed() && after.decide(flow).is_allowed() {
@@ -107,10 +112,14 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
 
 /// Returns whether a policy that denies the connection has a rule for addresses.
 fn has_blocks(verdict: &Verdict<'_>) -> bool {
-    [&verdict.egress, &verdict.ingress].into_iter().any(|decision| {
-        let Decision::Isolated(policies) = decision else { return false };
-        policies.iter().flat_map(|policy| peers_of(policy)).any(|peer| matches!(peer, Peer::Block(_)))
-    })
+    for decision in [&verdict.egress, &verdict.ingress] {
+        if let Decision::Isolated(policies) = decision
+            && policies.iter().flat_map(|policy| policy.peers()).any(|peer| matches!(peer, Peer::Block(_)))
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the changed policies that may apply to an unknown end of the flow.
@@ -142,7 +151,9 @@ fn add_denial(denials: &mut BTreeMap<FlowName, Denial>, flow: &Flow, denied_by: 
 /// Returns the policies or rules that deny a connection.
 pub(crate) fn deniers(verdict: &Verdict<'_>) -> Vec<String> {
     let mut deniers = Vec::new();
-    for (direction, decision) in [("egress", &verdict.egress), ("ingress", &verdict.ingress)] {
+    for (direction, decision) in
+        [(Direction::Egress, &verdict.egress), (Direction::Ingress, &verdict.ingress)]
+    {
         match decision {
             Decision::Denied(rule) | Decision::Unlabelled(rule) => deniers.push(rule.to_string()),
             Decision::Isolated(policies) => {

@@ -1,4 +1,5 @@
-//! Says which nodes and addresses of a flow may be others tomorrow, and which DNS servers a workload may need.
+//! Says which nodes and addresses of a flow may be others tomorrow, and which DNS servers a workload may
+//! need.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,10 +15,13 @@ pub(crate) const DNS_NAMESPACE: &str = "kube-system";
 pub(crate) const USUAL_DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 /// The ports of Kubernetes' API servers. Pods find them without DNS, and a managed one changes its addresses.
 const API_SERVER_PORTS: [u16; 2] = [443, 6443];
-/// Probes explain so many times the connections that their periods give, because of rollouts, redirects and former replicas.
+/// By which factor probes may exceed the connections that their periods give. Rollouts, redirects and former
+/// replicas add some.
 const PROBE_TOLERANCE: u64 = 3;
-/// They explain so many more, because hooks have no period, and the kubelet probes a starting pod more often.
+/// How many further connections count as probes. Hooks have no period, and the kubelet probes a starting pod
+/// more often.
 const MAX_EXTRA_PROBES: u64 = 200;
+const SECONDS_PER_HOUR: u64 = 3600;
 /// The networks of RFC 1918, RFC 6598 and RFC 4193.
 const PRIVATE_NETWORKS: [&str; 5] =
     ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
@@ -59,7 +63,8 @@ pub(crate) fn usual_dns_server() -> End {
 pub(crate) enum NodeRole {
     /// It checks its own pod. That needs no rule, wherever the pod runs.
     Prober,
-    /// It has connected only to its own pods, whose probes are not known, or do not explain so many connections.
+    /// It has connected only to its own pods, whose probes are not known, or do not explain so many
+    /// connections.
     PossibleProber,
     /// It forwards a NodePort, calls a webhook, or runs another client.
     Client,
@@ -74,6 +79,7 @@ pub(crate) fn node_role(flow: &Flow, cluster: &Cluster) -> Option<NodeRole> {
     if !cluster.is_kubernetes() || flow.key.port == 0 {
         return Some(NodeRole::Prober);
     }
+
     let Some(ports) =
         flow.key.destination.workload().and_then(|workload| cluster.probes.get(&workload.into()))
     else {
@@ -85,7 +91,8 @@ pub(crate) fn node_role(flow: &Flow, cluster: &Cluster) -> Option<NodeRole> {
     let Some(per_hour) = ports.get(&flow.key.port) else {
         return Some(NodeRole::Client);
     };
-    let expected = per_hour.saturating_mul(flow.last.saturating_sub(flow.first)) / 3600;
+
+    let expected = per_hour.saturating_mul(flow.last.saturating_sub(flow.first)) / SECONDS_PER_HOUR;
     let is_explained = flow.connections <= expected * PROBE_TOLERANCE + MAX_EXTRA_PROBES;
     Some(if is_explained { NodeRole::Prober } else { NodeRole::PossibleProber })
 }
@@ -125,8 +132,8 @@ impl<'a> Lookups<'a> {
         self.clients.contains(&workload.into())
     }
 
-    /// Returns the servers for a workload without a lookup. It may have found its names before the log began, and its next
-    /// pod asks again.
+    /// Returns the servers for a workload without a lookup. It may have found its names before the log began,
+    /// and its next pod asks again.
     pub(crate) fn presumed_servers(&self, namespace: &str) -> PresumedServers {
         let asked = self.default_servers.iter().filter(|(asking, _)| *asking == namespace);
         let mut servers: Vec<End> = asked.map(|&(_, server)| server.clone()).collect();
@@ -141,7 +148,8 @@ impl<'a> Lookups<'a> {
         PresumedServers { servers, is_guess }
     }
 
-    /// Returns whether the source of a flow will use the same destination address tomorrow, on whichever node it runs.
+    /// Returns whether the source of a flow will use the same destination address tomorrow, on whichever node
+    /// it runs.
     pub(crate) fn is_fixed_destination(&self, flow: &Flow, address: IpAddr) -> bool {
         if is_link_local(address) {
             return true;
@@ -149,6 +157,7 @@ impl<'a> Lookups<'a> {
         if is_lookup(flow) {
             return !self.cluster.belongs_to_one_node(address);
         }
+
         let may_be_resolved = flow.key.source.workload().is_some_and(|source| self.has_client(source));
         let may_be_api_server = self.cluster.is_kubernetes() && API_SERVER_PORTS.contains(&flow.key.port);
         let may_change = may_be_resolved || may_be_api_server || self.cluster.is_node(&flow.key.destination);

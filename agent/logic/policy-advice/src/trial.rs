@@ -28,7 +28,8 @@ pub enum Outcome {
 pub struct Trial {
     /// What the policies would do to the flows of the log.
     pub replay: Replay,
-    /// What the operator should know, one sentence each. The doubts in the text of a suggestion are not repeated.
+    /// What the operator should know, one sentence each. The doubts in the text of a suggestion are not
+    /// repeated.
     pub notes: Vec<String>,
     /// Whether the log has all flows that the policies could deny, with both ends.
     pub is_complete: bool,
@@ -42,7 +43,8 @@ impl Trial {
         Self::of_change(report, cluster, &cluster.with_manifests(manifests), manifests)
     }
 
-    /// Tries manifests whose policies and namespaces replace all present ones. Their other objects have no effect.
+    /// Tries manifests whose policies and namespaces replace all present ones. Their other objects have no
+    /// effect.
     pub fn of_replacement(report: &FlowReport, cluster: &Cluster, manifests: &ClusterState) -> Self {
         let mut after = cluster.clone();
         after.state.policies.clone_from(&manifests.policies);
@@ -53,11 +55,12 @@ impl Trial {
 
     fn of_change(report: &FlowReport, cluster: &Cluster, after: &Cluster, manifests: &ClusterState) -> Self {
         let mut trial = Self::new(report, cluster, after, manifests);
-        trial.add_doubts(Mark::Unsure, blind_spots::replaced_policies(&report.flows, after, manifests));
-        trial.add_doubts(Mark::Unsure, doubts_about_flows(&report.flows, cluster, after));
+        trial.add_doubts(blind_spots::replaced_policies(&report.flows, after, manifests));
+        trial.add_doubts(doubts_about_flows(&report.flows, cluster, after));
         for policy in manifests.policies.values() {
-            trial.add_doubts(Mark::Unsure, doubts_about_policy(policy, cluster));
+            trial.add_doubts(doubts_about_policy(policy, cluster));
         }
+
         trial.notes.extend(host_network_notes(manifests.policies.values(), &after.state));
         // This is no doubt: such a policy denies nothing, and may be meant for a future workload.
         trial.notes.extend(blind_spots::policies_without_pods(&report.flows, after, manifests));
@@ -73,6 +76,7 @@ impl Trial {
     ) -> Self {
         let mut trial = Self::new(report, cluster, &cluster.with_manifests(parsed), parsed);
         trial.doubt = suggestion.doubts.iter().map(|doubt| doubt.mark).max().max(trial.doubt);
+
         let remaining = cluster.policies().filter(|policy| {
             has_rules(policy)
                 && policy.namespace == suggestion.namespace
@@ -80,7 +84,8 @@ impl Trial {
         });
         for policy in remaining {
             trial.notes.push(format!("{policy} stays in force, and may allow more"));
-            // The log has domain names only under such a policy, so every suggestion by name has one next to it.
+            // The log has domain names only under such a policy, so every suggestion by name has one next to
+            // it.
             let collects_names =
                 policy.domains().next().is_some() && policy.ingress.iter().all(Vec::is_empty);
             if !collects_names {
@@ -90,14 +95,15 @@ impl Trial {
         trial
     }
 
-    /// Adds a doubt if the manifests would deny flows of `whole_log` that are older than the period of the trial.
+    /// Adds a doubt if the manifests would deny flows of `whole_log` that are older than the period of the
+    /// trial.
     pub fn try_older_flows(&mut self, whole_log: &[Flow], cluster: &Cluster, manifests: &ClusterState) {
         let mut denied = replay(whole_log, cluster, &cluster.with_manifests(manifests)).denied;
         denied.retain(|name, _| !self.replay.denied.contains_key(name));
         if !denied.is_empty() {
             let doubt =
                 format!("--since hides older flows that would be denied: {}", examples(denied.keys()));
-            self.add_doubts(Mark::Unsure, [doubt]);
+            self.add_doubts([doubt]);
         }
     }
 
@@ -105,23 +111,25 @@ impl Trial {
         let replay = replay(&report.flows, before, after);
         let is_complete = report.is_complete() && replay.uncertain.is_empty();
         let mut trial = Self { replay, notes: report.warnings(), is_complete, doubt: None };
-        trial.add_doubts(Mark::Unsure, blind_spots::silent_namespaces(&report.flows, manifests));
-        trial.add_doubts(Mark::Unsure, blind_spots::multicast(before, manifests));
-        trial.add_doubts(Mark::Unsure, doubt_about_late_replies(&report.flows, before, after));
+        trial.add_doubts(blind_spots::silent_namespaces(&report.flows, manifests));
+        trial.add_doubts(blind_spots::multicast(before, manifests));
+        trial.add_doubts(doubt_about_late_replies(&report.flows, before, after));
         trial
     }
 
-    fn add_doubts(&mut self, mark: Mark, doubts: impl IntoIterator<Item = String>) {
+    fn add_doubts(&mut self, doubts: impl IntoIterator<Item = String>) {
         for doubt in doubts {
             self.notes.push(doubt);
-            self.doubt = self.doubt.max(Some(mark));
+            self.doubt = self.doubt.max(Some(Mark::Unsure));
         }
     }
 
     /// Returns the most serious finding.
     pub fn outcome(&self) -> Outcome {
+        if !self.replay.denied.is_empty() {
+            return Outcome::Denies;
+        }
         match self.doubt {
-            _ if !self.replay.denied.is_empty() => Outcome::Denies,
             Some(Mark::Widened) => Outcome::Widened,
             None if self.is_complete => Outcome::Safe,
             Some(Mark::Unsure) | None => Outcome::Uncertain,

@@ -1,11 +1,13 @@
 //! Groups workloads into *applications*: the workloads of a namespace that have the same naming labels.
 //!
-//! No lasting selector tells these workloads apart, so they share one policy. Usually they are runs or replicas of one thing.
+//! No lasting selector tells these workloads apart, so they share one policy. Usually they are runs or
+//! replicas of one thing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use weave_flow_log::{End, Flow, Workload};
+use weave_flow_log::{End, Flow, Protocol, Workload};
+use weave_policy::Direction;
 
 use crate::cluster::{Cluster, Variants, WorkloadName, group_variants, is_subject_to_policies};
 use crate::naming::{has_random_name, is_lasting, is_single, naming_labels, shared_name};
@@ -20,7 +22,8 @@ pub(super) fn known_variants(flows: &[Flow], cluster: &Cluster) -> Variants {
     let mut variants = group_variants(ends.filter_map(|end| end.workload().cloned()));
     for (name, running) in &cluster.running {
         let known = variants.entry(name.clone()).or_default();
-        // Today's labels replace those in the log. But the pods of a run can be steps, which never run together.
+        // Today's labels replace those in the log. But the pods of a run can be steps, which never run
+        // together.
         known.retain(|logged| !is_lasting(logged) && !is_single(logged));
         known.extend(running.iter().cloned());
     }
@@ -36,7 +39,8 @@ pub(super) struct Application<'a> {
     pub(super) workloads: Vec<&'a Workload>,
     pub(super) variants: Vec<&'a Workload>,
     pub(super) is_running: bool,
-    /// Whether its workloads have different flows. Their common policy then allows each more than it has done.
+    /// Whether its workloads have different flows. Their common policy then allows each more than it has
+    /// done.
     pub(super) has_mixed_traffic: bool,
 }
 
@@ -57,10 +61,12 @@ impl<'a> Applications<'a> {
             let mut labels = naming_labels(first, is_running);
             labels
                 .retain(|label| own.iter().all(|variant| naming_labels(variant, is_running).contains(label)));
+
             let id = *by_labels.entry((namespace, labels.clone())).or_insert(applications.all.len());
             if id == applications.all.len() {
                 applications.all.push(Application { namespace, labels, ..Application::default() });
             }
+
             let application = &mut applications.all[id];
             application.workloads.push(first);
             application.variants.extend(own);
@@ -72,27 +78,25 @@ impl<'a> Applications<'a> {
     }
 
     fn find_mixed_traffic(&mut self, flows: &[&Flow]) {
-        let mut traffic = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut traffic = BTreeMap::<Member<'_>, BTreeSet<Contact>>::new();
         for Flow { key, .. } in flows.iter().filter(|flow| is_subject_to_policies(flow) && !is_lookup(flow)) {
-            for (own, peer, is_egress) in
-                [(&key.source, &key.destination, true), (&key.destination, &key.source, false)]
-            {
-                if let Some(own) = own.workload() {
-                    let member = (self.of(own), shared_name(own), own.kind.as_str());
-                    traffic.entry(member).or_default().insert((
-                        is_egress,
-                        peer_name(peer),
-                        key.protocol,
-                        key.port,
-                    ));
-                }
+            for direction in [Direction::Egress, Direction::Ingress] {
+                let (own, peer) = match direction {
+                    Direction::Egress => (&key.source, &key.destination),
+                    Direction::Ingress => (&key.destination, &key.source),
+                };
+                let Some(own) = own.workload() else { continue };
+                let Some(id) = self.of(own) else { continue };
+                let contact =
+                    Contact { direction, peer: peer_name(peer), protocol: key.protocol, port: key.port };
+                traffic.entry(Member::new(id, own)).or_default().insert(contact);
             }
         }
+
         for (id, application) in self.all.iter_mut().enumerate() {
-            let members =
-                application.workloads.iter().map(|it| (Some(id), shared_name(it), it.kind.as_str()));
-            application.has_mixed_traffic =
-                BTreeSet::from_iter(members.map(|member| traffic.get(&member))).len() > 1;
+            let members = application.workloads.iter().map(|workload| Member::new(id, workload));
+            let distinct: BTreeSet<_> = members.map(|member| traffic.get(&member)).collect();
+            application.has_mixed_traffic = distinct.len() > 1;
         }
     }
 
@@ -100,6 +104,29 @@ impl<'a> Applications<'a> {
     pub(super) fn of(&self, workload: &Workload) -> Option<ApplicationId> {
         self.by_workload.get(&WorkloadName::from(workload)).copied()
     }
+}
+
+/// A workload of an application, with all its runs.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Member<'a> {
+    application: ApplicationId,
+    name: &'a str,
+    kind: &'a str,
+}
+
+impl<'a> Member<'a> {
+    fn new(application: ApplicationId, workload: &'a Workload) -> Self {
+        Self { application, name: shared_name(workload), kind: &workload.kind }
+    }
+}
+
+/// A flow as one of its ends sees it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Contact {
+    direction: Direction,
+    peer: String,
+    protocol: Protocol,
+    port: u16,
 }
 
 /// Returns a name for the other end of a flow that is the same for all its runs and addresses.

@@ -1,7 +1,9 @@
-//! Chooses few labels that select all pods of an application, also tomorrow's, and no other pods of its namespace.
+//! Chooses few labels that select all pods of an application, also tomorrow's, and no other pods of its
+//! namespace.
 //!
-//! The selector starts with the label that best names the application. For each other application that it still selects, it gets
-//! one more condition. All conditions are about naming labels: any other label may differ only today.
+//! The selector starts with the label that best names the application. For each other application that it
+//! still selects, it gets one more condition. All conditions are about naming labels: any other label may
+//! differ only today.
 
 use weave_flow_log::{CONTAINER_NAME_LABEL, Workload};
 use weave_proto::text::abridged;
@@ -30,29 +32,46 @@ pub(super) struct Selection<'a> {
 
 /// Returns the selector for one of the applications.
 pub(super) fn select<'a>(own: &Application<'a>, applications: &Applications<'a>) -> Selection<'a> {
-    let own_labels = || own.labels.iter().map(|&(key, value)| Condition::Has { key, value });
-    let selects = |conditions: &[Condition<'_>], other: &Application<'_>| {
-        other.variants.iter().any(|variant| conditions.iter().all(|it| it.is_met_by(variant)))
-    };
-    let neighbours =
-        || applications.all.iter().filter(|it| it.namespace == own.namespace && it.labels != own.labels);
-    let mut conditions: Vec<_> = own_labels().take(1).collect();
-    for other in neighbours() {
-        if selects(&conditions, other) {
-            let lacking = other.labels.iter().map(|&(key, _)| Condition::Lacks { key });
-            let differing = other.labels.iter().map(|&(key, value)| Condition::Differs { key, value });
-            conditions.extend(own_labels().chain(lacking).chain(differing).find(|&condition| {
-                own.variants.iter().all(|variant| condition.is_met_by(variant))
-                    && !selects(&[condition], other)
-            }));
+    let neighbours: Vec<_> = applications
+        .all
+        .iter()
+        .filter(|other| other.namespace == own.namespace && other.labels != own.labels)
+        .collect();
+
+    let mut conditions = Vec::new();
+    if let Some(&(key, value)) = own.labels.first() {
+        conditions.push(Condition::Has { key, value });
+    }
+    for other in &neighbours {
+        if selects(&conditions, other)
+            && let Some(condition) = separating_condition(own, other)
+        {
+            conditions.push(condition);
         }
     }
+
     let others: Vec<_> =
-        neighbours().filter(|other| selects(&conditions, other)).map(Application::name).collect();
+        neighbours.into_iter().filter(|other| selects(&conditions, other)).map(Application::name).collect();
     Selection { conditions, doubt: doubt(own, &others) }
 }
 
-/// Returns what is wrong with the selector for an application. `others` names the other applications that it selects.
+/// Returns whether any pod of the application meets all conditions.
+fn selects(conditions: &[Condition<'_>], application: &Application<'_>) -> bool {
+    application.variants.iter().any(|variant| conditions.iter().all(|condition| condition.is_met_by(variant)))
+}
+
+/// Returns the best condition that all pods of `own` meet, and no pod of `other`.
+fn separating_condition<'a>(own: &Application<'a>, other: &Application<'a>) -> Option<Condition<'a>> {
+    let having = own.labels.iter().map(|&(key, value)| Condition::Has { key, value });
+    let lacking = other.labels.iter().map(|&(key, _)| Condition::Lacks { key });
+    let differing = other.labels.iter().map(|&(key, value)| Condition::Differs { key, value });
+    having.chain(lacking).chain(differing).find(|&condition| {
+        own.variants.iter().all(|variant| condition.is_met_by(variant)) && !selects(&[condition], other)
+    })
+}
+
+/// Returns what is wrong with the selector for an application. `others` names the other applications that it
+/// selects.
 fn doubt(application: &Application<'_>, others: &[&str]) -> Option<(Mark, String)> {
     let names = abridged(application.distinct_names().iter().chain(others), MAX_NAMED_WORKLOADS);
     let (mark, text) = match application.labels[..] {
@@ -72,14 +91,18 @@ fn doubt(application: &Application<'_>, others: &[&str]) -> Option<(Mark, String
 
 impl Condition<'_> {
     fn is_met_by(self, variant: &Workload) -> bool {
-        let label = |key: &str| {
-            let is_name = key == CONTAINER_NAME_LABEL && variant.kind == "Container";
-            if is_name { Some(variant.name.as_str()) } else { variant.labels.get(key) }
-        };
         match self {
-            Self::Has { key, value } => label(key) == Some(value),
-            Self::Lacks { key } => label(key).is_none(),
-            Self::Differs { key, value } => label(key) != Some(value),
+            Self::Has { key, value } => label(variant, key) == Some(value),
+            Self::Lacks { key } => label(variant, key).is_none(),
+            Self::Differs { key, value } => label(variant, key) != Some(value),
         }
     }
+}
+
+/// Returns the value of a label as policies see it. The log omits the one with a container's name.
+fn label<'a>(variant: &'a Workload, key: &str) -> Option<&'a str> {
+    if key == CONTAINER_NAME_LABEL && variant.kind == "Container" {
+        return Some(&variant.name);
+    }
+    variant.labels.get(key)
 }

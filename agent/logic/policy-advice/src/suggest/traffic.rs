@@ -1,4 +1,5 @@
-//! Collects the peers and ports that each application of a namespace needs. These are the *subjects* of the policies.
+//! Collects the peers and ports that each application of a namespace needs. These are the *subjects* of the
+//! policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -107,32 +108,37 @@ pub(super) fn collect(
     applications: &Applications<'_>,
     cluster: &Cluster,
 ) -> BTreeMap<ApplicationId, Traffic> {
-    let subjects = applications.all.iter().enumerate().filter(|(_, it)| it.namespace == namespace);
+    let subjects =
+        applications.all.iter().enumerate().filter(|(_, application)| application.namespace == namespace);
     let traffic = subjects.map(|(id, _)| (id, Traffic::default())).collect();
     let mut collector = Collector { applications, cluster, lookups: Lookups::new(flows, cluster), traffic };
+
     // One flow of each subject that opens connections.
     let mut clients = BTreeMap::new();
     for &flow in flows.iter().filter(|flow| !is_behind_gateway(flow)) {
         collector.add(flow, None);
-        clients.extend(collector.subject(&flow.key.source).map(|id| (id, flow)));
-    }
-    clients
-        .retain(|&id, _| !applications.all[id].workloads.iter().any(|it| collector.lookups.has_client(it)));
-    let presumed = collector.lookups.presumed_servers(namespace);
-    for flow in clients.into_values() {
-        for server in &presumed.servers {
-            let destination = Arc::new(server.clone());
-            let protocol = weave_flow_log::Protocol::Udp;
-            let key = FlowKey { destination, protocol, port: DNS_PORT, ..flow.key.clone() };
-            collector.add(
-                &Flow { key, has_late_replies: false, ..flow.clone() },
-                presumed.is_guess.then_some(Reason::GuessedDns),
-            );
+        if let Some(id) = collector.subject(&flow.key.source) {
+            clients.insert(id, flow);
         }
     }
+    for (id, flow) in clients {
+        collector.add_presumed_lookups(id, flow);
+    }
+
     collector.find_changing_ports(flows);
-    collector.traffic.values_mut().for_each(Traffic::drop_doubts_about_open_ports);
+    for traffic in collector.traffic.values_mut() {
+        traffic.drop_doubts_about_open_ports();
+    }
     collector.traffic
+}
+
+/// The two ends and the protocol of some flows, and the subject that gets a doubt about them.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Pair {
+    subject: ApplicationId,
+    source: String,
+    destination: String,
+    protocol: weave_flow_log::Protocol,
 }
 
 struct Collector<'a> {
@@ -151,13 +157,15 @@ impl Collector<'_> {
         self.application(end).filter(|id| self.traffic.contains_key(id))
     }
 
-    /// Adds a flow to the traffic of those of its ends that are subjects. `doubt` says why the flow itself is in doubt.
+    /// Adds a flow to the traffic of those of its ends that are subjects. `doubt` says why the flow itself is
+    /// in doubt.
     fn add(&mut self, flow: &Flow, doubt: Option<Reason>) {
         let port = Port { protocol: flow.key.protocol.for_policies(), number: flow.key.port };
         // Only a rule without ports would match such a flow, and that would open all ports.
         if port.protocol == Protocol::Other || port.number == 0 {
             return;
         }
+
         let ports = if is_lookup(flow) { DNS_PORTS.to_vec() } else { vec![port] };
         if let Some(id) = self.subject(&flow.key.source) {
             let (reason, servers) = self.servers(flow);
@@ -180,7 +188,25 @@ impl Collector<'_> {
         }
     }
 
-    /// Finds the pairs that have used several ephemeral ports once each, as FTP does. One subject of a pair gets the doubt.
+    /// Adds DNS to the traffic of a subject that has made no lookup. `flow` is one that the subject has
+    /// opened.
+    fn add_presumed_lookups(&mut self, id: ApplicationId, flow: &Flow) {
+        let application = &self.applications.all[id];
+        if application.workloads.iter().any(|workload| self.lookups.has_client(workload)) {
+            return;
+        }
+
+        let presumed = self.lookups.presumed_servers(application.namespace);
+        let doubt = if presumed.is_guess { Some(Reason::GuessedDns) } else { None };
+        for server in presumed.servers {
+            let protocol = weave_flow_log::Protocol::Udp;
+            let key = FlowKey { destination: Arc::new(server), protocol, port: DNS_PORT, ..flow.key.clone() };
+            self.add(&Flow { key, has_late_replies: false, ..flow.clone() }, doubt);
+        }
+    }
+
+    /// Finds the pairs that have used several ephemeral ports once each, as FTP does. One subject of a pair
+    /// gets the doubt.
     fn find_changing_ports(&mut self, flows: &[&Flow]) {
         let mut pairs = BTreeMap::<_, BTreeMap<FlowName, u64>>::new();
         for &flow in flows {
@@ -190,25 +216,33 @@ impl Collector<'_> {
                     self.subject(&flow.key.destination).or_else(|| self.subject(&flow.key.source))
             {
                 let name = FlowName::from(flow);
-                let pair = (id, name.source.clone(), name.destination.clone(), name.protocol);
+                let pair = Pair {
+                    subject: id,
+                    source: name.source.clone(),
+                    destination: name.destination.clone(),
+                    protocol: name.protocol,
+                };
                 let connections = pairs.entry(pair).or_default().entry(name).or_default();
                 *connections = connections.saturating_add(flow.connections);
             }
         }
-        for ((id, ..), mut used) in pairs {
+
+        for (pair, mut used) in pairs {
             used.retain(|_, connections| *connections <= 1);
             if used.len() > 1 {
-                self.traffic.entry(id).or_default().with_changing_ports.extend(used.into_keys());
+                self.traffic.entry(pair.subject).or_default().with_changing_ports.extend(used.into_keys());
             }
         }
     }
 
-    /// Returns the peer that stands for the source of a flow. `None` if it needs no rule, or no rule can name it.
+    /// Returns the peer that stands for the source of a flow. `None` if it needs no rule, or no rule can name
+    /// it.
     fn client(&self, flow: &Flow) -> Option<(Option<Reason>, Peer)> {
         // Nodes connect from addresses in the pods' range, so no block has all future nodes without the pods.
         let anyone = (Some(Reason::ChangingClients), Peer::Anyone);
         match (node_role(flow, self.cluster), &*flow.key.source) {
-            (Some(role), _) => (role == NodeRole::Client).then_some(anyone),
+            (Some(NodeRole::Client), _) => Some(anyone),
+            (Some(NodeRole::Prober | NodeRole::PossibleProber), _) => None,
             (None, End::Outside { address, .. }) if private_network(*address).is_some() => {
                 Some((Some(Reason::PrivateClients), Peer::Address(*address)))
             }
@@ -217,11 +251,13 @@ impl Collector<'_> {
         }
     }
 
-    /// Returns the peers that stand for the destination of a flow. A destination with a domain name needs none.
+    /// Returns the peers that stand for the destination of a flow. A destination with a domain name needs
+    /// none.
     fn servers(&self, flow: &Flow) -> (Option<Reason>, Vec<Peer>) {
         let end = &*flow.key.destination;
         if let Some(id) = self.application(end) {
-            return (flow.has_late_replies.then_some(Reason::LateReplies), vec![Peer::Application(id)]);
+            let doubt = if flow.has_late_replies { Some(Reason::LateReplies) } else { None };
+            return (doubt, vec![Peer::Application(id)]);
         }
         match (bare_address(end), end) {
             (Some(address), _) => self.servers_at(flow, address),
@@ -255,7 +291,8 @@ impl Collector<'_> {
 }
 
 impl Traffic {
-    /// Leaves only one doubt about a port that is open to all. Its rules for pods stay, for an operator who narrows that one.
+    /// Leaves only one doubt about a port that is open to all. Its rules for pods stay, for an operator who
+    /// narrows that one.
     fn drop_doubts_about_open_ports(&mut self) {
         let Some(open) = self.ingress.get(&(Some(Reason::ChangingClients), Peer::Anyone)).cloned() else {
             return;

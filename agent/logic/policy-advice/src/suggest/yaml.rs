@@ -1,28 +1,28 @@
-//! Writes an application's NetworkPolicy in YAML, short enough for a review: peers with the same ports share a rule.
+//! Writes an application's NetworkPolicy in YAML, short enough for a review: peers with the same ports share
+//! a rule.
+
+mod syntax;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weave_policy::{DOMAINS_ANNOTATION, MAX_DESTINATIONS};
+use weave_policy::{DOMAINS_ANNOTATION, Direction, MAX_DESTINATIONS};
 use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::ports::DNS_ADDRESS;
 
+use self::syntax::{comment, in_namespace, ip_block, object_name, port_items, scalar, selector};
 use super::applications::{Application, ApplicationId, Applications};
 use super::selectors::{Condition, select};
 use super::traffic::{Peer, Port, PortsByPeer, Reason, Traffic};
 use super::{Doubt, Mark};
-use crate::cluster::{Cluster, NAMESPACE_NAME_LABEL};
+use crate::cluster::Cluster;
 use crate::risks::examples;
 use crate::roles::{DNS_NAMESPACE, USUAL_DNS_LABEL};
 
-/// The most outside addresses of one family in a rule. More are the clients of a public server, or the servers of a cloud.
-/// Tomorrow they are others, so the rule gets one block around them.
+/// The most outside addresses of one family in a rule. More are the clients of a public server, or the
+/// servers of a cloud. Tomorrow they are others, so the rule gets one block around them.
 const MAX_OUTSIDE_ADDRESSES: usize = 16;
-/// The most characters of an application's name in that of its policy. Kubernetes allows 253 in all.
-const MAX_NAME_LEN: usize = 160;
-/// The words that YAML 1.1, which kubectl reads, does not take for text.
-const RESERVED_WORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
 
 /// Writes policies, and collects the doubts about them.
 pub(super) struct PolicyWriter<'a> {
@@ -57,12 +57,14 @@ impl<'a> PolicyWriter<'a> {
         let application = &self.applications.all[subject];
         self.name = self.choose_name(application);
         self.namespace = application.namespace;
+
         self.lines = vec!["apiVersion: networking.k8s.io/v1".to_owned(), "kind: NetworkPolicy".to_owned()];
         self.write_metadata(traffic);
         self.lines.push("spec:".to_owned());
         self.explain_selector("  ", subject);
         self.lines.push(format!("  {}", self.pod_selector(subject)));
         self.lines.push("  policyTypes: [Ingress, Egress]".to_owned());
+
         if !traffic.possible_probes.is_empty() {
             let ports = port_items(&traffic.possible_probes).join(", ");
             let text = format!(
@@ -77,12 +79,13 @@ impl<'a> PolicyWriter<'a> {
             );
             self.write_doubt("  ", Mark::Unsure, text);
         }
-        self.write_rules("ingress", "from", &traffic.ingress);
+
+        self.write_rules(Direction::Ingress, &traffic.ingress);
         if traffic.ingress.is_empty() && !self.cluster.is_kubernetes() {
             self.lines
                 .push("  # Ports that Docker publishes stay open, because they pass no policy.".to_owned());
         }
-        self.write_rules("egress", "to", &traffic.egress);
+        self.write_rules(Direction::Egress, &traffic.egress);
         self.lines.join("\n") + "\n"
     }
 
@@ -110,7 +113,8 @@ impl<'a> PolicyWriter<'a> {
         }
     }
 
-    /// Returns a name that a policy written by hand is unlikely to have, because `kubectl apply` would replace that one.
+    /// Returns a name that a policy written by hand is unlikely to have, because `kubectl apply` would
+    /// replace that one.
     fn choose_name(&mut self, application: &Application<'_>) -> String {
         let has_namesake = self.applications.all.iter().any(|other| {
             other.namespace == application.namespace
@@ -121,6 +125,7 @@ impl<'a> PolicyWriter<'a> {
         if has_namesake {
             stem = format!("{stem}.{}", object_name(application.kind()));
         }
+
         let mut name = format!("{stem}-observed");
         let mut number = 1;
         while !self.used_names.insert(name.clone()) {
@@ -147,16 +152,22 @@ impl<'a> PolicyWriter<'a> {
         format!("podSelector: {}{}", selector(&conditions), comment(&format!("{application}{state}")))
     }
 
-    /// Writes the rules of a direction. `field` is the key of their peers.
-    fn write_rules(&mut self, direction: &str, field: &str, peers: &PortsByPeer) {
+    /// Writes the rules of a direction.
+    fn write_rules(&mut self, direction: Direction, peers: &PortsByPeer) {
         if peers.is_empty() {
             return self.lines.push(format!("  # No {direction} needs a rule, so all of it is denied."));
         }
+
+        let field = match direction {
+            Direction::Ingress => "from",
+            Direction::Egress => "to",
+        };
         self.lines.push(format!("  {direction}:"));
         let mut rules = BTreeMap::<_, Vec<Peer>>::new();
         for (&(reason, peer), ports) in peers {
             rules.entry((reason, ports)).or_default().push(peer);
         }
+
         for ((reason, ports), mut peers) in rules {
             let folded = fold_addresses(&mut peers);
             if folded > 0 {
@@ -169,7 +180,9 @@ impl<'a> PolicyWriter<'a> {
                 self.write_doubt("  ", mark, text.to_owned());
             }
             self.lines.push(format!("  - {field}:{}", if peers == [Peer::Anyone] { " []" } else { "" }));
-            peers.into_iter().for_each(|peer| self.write_peer(peer));
+            for peer in peers {
+                self.write_peer(peer);
+            }
             self.lines.push(format!("    ports: [{}]", port_items(ports).join(", ")));
         }
     }
@@ -224,105 +237,10 @@ fn fold_addresses(peers: &mut Vec<Peer>) -> usize {
     folded
 }
 
-/// Returns a text as a name that Kubernetes accepts (RFC 1123). Names of containers can have capital letters and underscores.
-fn object_name(text: &str) -> String {
-    let convert =
-        |it: char| if it.is_ascii_alphanumeric() || it == '.' { it.to_ascii_lowercase() } else { '-' };
-    let text: String = text.chars().take(MAX_NAME_LEN).map(convert).collect();
-    let parts: Vec<_> =
-        text.split('.').map(|part| part.trim_matches('-')).filter(|part| !part.is_empty()).collect();
-    if parts.is_empty() { "workload".to_owned() } else { parts.join(".") }
-}
-
-/// Returns the items of a rule's list of ports. Consecutive ports share one.
-fn port_items(ports: &BTreeSet<Port>) -> Vec<String> {
-    let sorted: Vec<_> = ports.iter().collect();
-    let runs = sorted.chunk_by(|one, next| one.protocol == next.protocol && one.number == next.number - 1);
-    let items = runs.map(|run| {
-        let Port { protocol, number } = run[0];
-        match run {
-            [_, .., last] => format!("{{protocol: {protocol}, port: {number}, endPort: {}}}", last.number),
-            _ => format!("{{protocol: {protocol}, port: {number}}}"),
-        }
-    });
-    items.collect()
-}
-
 /// Returns the smallest block that has all these addresses of one family. There must be at least one.
 fn block_around(addresses: &[IpAddr]) -> Cidr {
     let first = addresses[0];
     let mut blocks = (0..=family_bits(first)).rev().filter_map(|prefix| Cidr::containing(first, prefix));
     let smallest = blocks.find(|block| addresses.iter().all(|&address| block.contains(address)));
     smallest.unwrap_or_else(|| Cidr::host(first))
-}
-
-fn ip_block(block: Cidr, except: Option<Cidr>) -> String {
-    match except {
-        Some(except) => format!("ipBlock: {{cidr: \"{block}\", except: [\"{except}\"]}}"),
-        None => format!("ipBlock: {{cidr: \"{block}\"}}"),
-    }
-}
-
-/// Returns the two lines of a peer in another namespace.
-fn in_namespace(namespace: &str, pod_selector: &str) -> String {
-    let name = Condition::Has { key: NAMESPACE_NAME_LABEL, value: namespace };
-    format!("namespaceSelector: {}\n      {pod_selector}", selector(&[name]))
-}
-
-fn selector(conditions: &[Condition<'_>]) -> String {
-    let mut labels = Vec::new();
-    let mut expressions = Vec::new();
-    for condition in conditions {
-        match condition {
-            Condition::Has { key, value } => labels.push(format!("{}: {}", scalar(key), scalar(value))),
-            Condition::Differs { key, value } => {
-                expressions.push(format!(
-                    "{{key: {}, operator: NotIn, values: [{}]}}",
-                    scalar(key),
-                    scalar(value)
-                ));
-            }
-            Condition::Lacks { key } => {
-                expressions.push(format!("{{key: {}, operator: DoesNotExist}}", scalar(key)));
-            }
-        }
-    }
-    let mut fields = Vec::new();
-    if !labels.is_empty() {
-        fields.push(format!("matchLabels: {{{}}}", labels.join(", ")));
-    }
-    if !expressions.is_empty() {
-        fields.push(format!("matchExpressions: [{}]", expressions.join(", ")));
-    }
-    format!("{{{}}}", fields.join(", "))
-}
-
-/// Returns a text as a YAML scalar. Other agents have sent the text, so it may contain anything.
-fn scalar(text: &str) -> String {
-    let is_plain = text.starts_with(|letter: char| letter.is_ascii_alphabetic())
-        && text.chars().all(is_simple)
-        && !RESERVED_WORDS.iter().any(|word| word.eq_ignore_ascii_case(text));
-    if is_plain {
-        return text.to_owned();
-    }
-
-    let mut escaped = String::new();
-    for letter in text.chars() {
-        if is_simple(letter) {
-            escaped.push(letter);
-        } else {
-            escaped += &format!("\\U{:08x}", u32::from(letter));
-        }
-    }
-    format!("\"{escaped}\"")
-}
-
-/// Returns whether a character needs no escape in YAML.
-fn is_simple(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || "._/-".contains(letter)
-}
-
-/// Returns a comment for the end of a line. No character of the text can end it.
-fn comment(text: &str) -> String {
-    format!("  # {}", text.escape_default())
 }
