@@ -1,8 +1,8 @@
 //! The access key, which a browser needs to read the flow log.
 //!
-//! Every user of a node can connect to the HTTP port, but only root may see who talks to whom. So `weave ui` writes a random
-//! key into a file that only root can read, and prints it. The server reads that file at each request. Without the file, it
-//! refuses all requests, so deleting the file revokes the key.
+//! Every user of a node can connect to the HTTP port, but only root may see who talks to whom. So `weave ui`
+//! writes a random key into a file that only root can read, and prints it. The server reads that file at each
+//! request. Without the file, it refuses all requests, so deleting the file revokes the key.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -51,6 +51,6 @@ impl AccessKeyFile {
     fn read(&self) -> Option<String> {
         let text = fs::read_to_string(&self.0).ok()?;
         let is_key = text.len() == KEY_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_key.then_some(text)
+        if is_key { Some(text) } else { None }
     }
 }

@@ -1,25 +1,23 @@
-//! Says how to start the agent and how to change its settings on this node. All advice about a setting comes from here.
+//! Says how to start the agent and how to change its settings on this node. All advice about a setting comes
+//! from here.
 //!
-//! `weave launch` does not read the unit's settings. So advice to run it would take encryption and policies from such a node.
+//! `weave launch` does not read the unit's settings. So advice to run it would take encryption and policies
+//! from such a node.
 
-use std::path::Path;
+mod unit;
 
+use self::unit::is_unit_active;
 use crate::sources::{Decision, Source};
 use crate::table::{LOCKED, NO_GATEWAY, RANGE, SECOND_NAMES, Setting, Sharing};
+
+pub(crate) use self::unit::is_hidden_from_unit;
+pub use self::unit::{has_unit, has_unit_below, is_service};
 
 /// The unit's `EnvironmentFile`.
 pub const SETTINGS_FILE: &str = "/etc/weave/weave.env";
 
 /// The steps that replace an agent that the operator has started with one of the unit.
 pub const MOVE_TO_UNIT: &str = "write the agent's present options into that file as variables, and run `weave stop; systemctl enable --now weave`";
-
-/// The folders in which operators and packages install units (systemd.unit(5)).
-const UNIT_FOLDERS: [&str; 4] = [
-    "/etc/systemd/system",
-    "/usr/local/lib/systemd/system",
-    "/usr/lib/systemd/system",
-    "/lib/systemd/system",
-];
 
 /// The options outside the table for which the chart has a key.
 const OTHER_CHART_KEYS: [(&str, &str); 4] = [
@@ -30,7 +28,20 @@ const OTHER_CHART_KEYS: [(&str, &str); 4] = [
 ];
 
 /// The options that the DaemonSet decides, or that an agent in Kubernetes refuses.
-const FIXED_IN_KUBERNETES: &str = "kubernetes handover node-name proc-sys peers token token-file locked open-to-anyone outside-cluster policy-dir no-policies";
+const FIXED_IN_KUBERNETES: &[&str] = &[
+    "kubernetes",
+    "handover",
+    "node-name",
+    "proc-sys",
+    "peers",
+    "token",
+    "token-file",
+    "locked",
+    "open-to-anyone",
+    "outside-cluster",
+    "policy-dir",
+    "no-policies",
+];
 
 /// What starts the agent on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +80,8 @@ impl Deployment {
         matches!(self, Self::Unit | Self::InactiveUnit)
     }
 
-    /// Returns what the operator applies to restore weave's objects in Kubernetes. The plain manifest would reset a chart's values.
+    /// Returns what the operator applies to restore weave's objects in Kubernetes. The plain manifest would
+    /// reset a chart's values.
     pub fn manifest(self) -> &'static str {
         match self {
             Self::Helm => "the chart (`helm upgrade` with the same values)",
@@ -85,7 +97,6 @@ impl Deployment {
 
     /// Returns the steps that change an option, whichever source has decided it.
     pub fn how_to_change(self, name: &str, decision: &Decision, is_locked: bool) -> String {
-        let row = Setting::named(name);
         let source = decision.chosen.source;
         if source == Source::Password {
             return "give the secret with --secret-file instead of --password".to_owned();
@@ -93,7 +104,7 @@ impl Deployment {
         if source == Source::Cluster || [RANGE.name, SECOND_NAMES.name].contains(&name) {
             return "only a new mesh can have another value, after `weave reset`".to_owned();
         }
-        if self.is_in_kubernetes() && FIXED_IN_KUBERNETES.split(' ').any(|fixed| fixed == name) {
+        if self.is_in_kubernetes() && FIXED_IN_KUBERNETES.contains(&name) {
             return "it is fixed in Kubernetes".to_owned();
         }
         if name == LOCKED.name {
@@ -103,9 +114,13 @@ impl Deployment {
             let place = if self == Self::Unit { "WEAVE_PEERS" } else { "the PEERs of `weave launch`" };
             return format!("run `weave connect` or `weave forget`, and change {place} for the next start");
         }
-        if let Some(setting) = row.filter(|setting| is_locked && setting.sharing != Sharing::Never) {
+        if let Some(setting) = Setting::named(name)
+            && is_locked
+            && setting.sharing != Sharing::Never
+        {
             return setting.advice_for_member("VALUE");
         }
+
         // A variable would not overrule the option.
         let variable = if source == Source::Option { None } else { decision.variable.as_deref() };
         match (decision.is_flag, source) {
@@ -162,7 +177,8 @@ impl Deployment {
     }
 }
 
-/// Returns the options of Helm that give an agent a value, whether the release has used the chart's key or `env` so far.
+/// Returns the options of Helm that give an agent a value, whether the release has used the chart's key or
+/// `env` so far.
 fn helm_options(name: &str, variable: &str, value: &str) -> String {
     let row = Setting::named(name);
     let other_key = OTHER_CHART_KEYS.iter().find(|(option, _)| *option == name).map(|(_, key)| *key);
@@ -170,6 +186,7 @@ fn helm_options(name: &str, variable: &str, value: &str) -> String {
         // `--set` would split a list at its commas.
         return format!("--set-literal env.{variable}={value}");
     };
+
     // The chart passes no default on, and only an explicit value confirms the end of a protection.
     let ends_protection = row.is_some_and(|setting| setting.protection.is_some() && setting.default == value);
     let in_env = if ends_protection { value } else { "null" };
@@ -215,44 +232,17 @@ impl Setting {
     }
 }
 
-/// Returns whether the agent's unit is installed, and not masked.
-pub fn has_unit() -> bool {
-    // Unit tests do not depend on the machine on which they run.
-    !cfg!(any(test, feature = "testing")) && has_unit_below(Path::new("/"))
-}
-
-/// Like [`has_unit`], for the files below `root`.
-pub fn has_unit_below(root: &Path) -> bool {
-    let mut units = UNIT_FOLDERS.into_iter().map(|folder| root.join(format!(".{folder}/weave.service")));
-    // A masked unit is a link to /dev/null.
-    units.find(|unit| unit.exists()).is_some_and(|unit| unit.is_file())
-}
-
-/// Returns whether the unit cannot read a path because of `ProtectHome` or `PrivateTmp`.
-pub(crate) fn is_hidden_from_unit(path: &str) -> bool {
-    ["/root", "/home", "/tmp", "/var/tmp"].iter().any(|folder| Path::new(path).starts_with(folder))
-}
-
 /// Returns the command that starts the agent.
 pub fn start_command() -> &'static str {
     if has_unit() { "systemctl start weave" } else { "weave launch" }
 }
 
-/// Returns whether systemd runs the agent. It keeps this link while the unit is active.
-fn is_unit_active() -> bool {
-    Path::new("/run/systemd/units/invocation:weave.service").is_symlink()
-}
-
-/// Returns whether the unit has started this process. systemd sets the variable for its `RuntimeDirectory`.
-pub fn is_service() -> bool {
-    std::env::var_os("RUNTIME_DIRECTORY").is_some()
-}
-
 /// Returns a note for an agent that the operator starts by hand, although the unit is installed.
 pub fn manual_start_note() -> Option<String> {
-    (has_unit() && !is_service()).then(|| {
-        format!(
-            "this agent ignores {SETTINGS_FILE}, and does not start again after a reboot; to let systemd run it, {MOVE_TO_UNIT}"
-        )
-    })
+    if !has_unit() || is_service() {
+        return None;
+    }
+    Some(format!(
+        "this agent ignores {SETTINGS_FILE}, and does not start again after a reboot; to let systemd run it, {MOVE_TO_UNIT}"
+    ))
 }

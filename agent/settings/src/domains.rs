@@ -8,6 +8,9 @@ use weave_policy::PodNetwork;
 
 use super::values::{List, ListOf, TimeError, parse_seconds_in, parse_trimmed};
 
+/// One day, which is also the longest TTL of a DNS record that counts.
+const MAX_MIN_TTL: u32 = 86_400;
+
 /// Network policies with domain names.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Domain names in network policies")]
@@ -37,5 +40,5 @@ impl DomainSettings {
 }
 
 fn parse_min_ttl(text: &str) -> Result<u32, TimeError> {
-    parse_seconds_in(text, 1..=86_400)
+    parse_seconds_in(text, 1..=MAX_MIN_TTL)
 }

@@ -21,44 +21,67 @@ pub enum IpallocInit {
     Observer,
 }
 
+/// A text that is no [`IpallocInit`].
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is no valid mode: {reason}; write consensus, consensus=3, seed=NAME,NAME or observer")]
+pub struct IpallocInitError {
+    text: String,
+    reason: Reason,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Reason {
+    #[error("there is no such mode")]
+    UnknownMode,
+    #[error("the number of founders must be from 1 to 65535")]
+    Founders,
+    #[error("{0}; write the name that `weave status --verbose` prints on that node, not its host name")]
+    InvalidName(<PeerName as FromStr>::Err),
+    #[error("{0} is listed twice")]
+    RepeatedName(PeerName),
+    #[error("the names of the seed peers are missing")]
+    NoNames,
+}
+
 impl FromStr for IpallocInit {
-    type Err = String;
+    type Err = IpallocInitError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refused = |reason: String| {
-            format!(
-                "{text:?} is no valid mode: {reason}; write consensus, consensus=3, seed=NAME,NAME or observer"
-            )
-        };
-        let text = trim(text).to_ascii_lowercase();
-        match text.split_once('=').map(|(mode, rest)| (mode.trim(), rest.trim())) {
-            None if text == "consensus" => Ok(Self::Consensus(None)),
-            None if text == "observer" => Ok(Self::Observer),
-            None if text == "seed" => parse_names("").map(Self::Seed).map_err(refused),
-            Some(("consensus", founders)) => founders
-                .parse()
-                .map(|founders| Self::Consensus(Some(founders)))
-                .map_err(|_| refused("the number of founders must be from 1 to 65535".to_owned())),
-            Some(("seed", names)) => parse_names(names).map(Self::Seed).map_err(refused),
-            Some(_) | None => Err(refused("there is no such mode".to_owned())),
-        }
+        parse_mode(&trim(text).to_ascii_lowercase())
+            .map_err(|reason| IpallocInitError { text: text.to_owned(), reason })
     }
 }
 
-fn parse_names(text: &str) -> Result<BTreeSet<PeerName>, String> {
+fn parse_mode(text: &str) -> Result<IpallocInit, Reason> {
+    let Some((mode, argument)) = text.split_once('=') else {
+        return match text {
+            "consensus" => Ok(IpallocInit::Consensus(None)),
+            "observer" => Ok(IpallocInit::Observer),
+            "seed" => Err(Reason::NoNames),
+            _ => Err(Reason::UnknownMode),
+        };
+    };
+
+    match mode.trim() {
+        "consensus" => {
+            let founders = argument.trim().parse().map_err(|_| Reason::Founders)?;
+            Ok(IpallocInit::Consensus(Some(founders)))
+        }
+        "seed" => Ok(IpallocInit::Seed(parse_names(argument.trim())?)),
+        _ => Err(Reason::UnknownMode),
+    }
+}
+
+fn parse_names(text: &str) -> Result<BTreeSet<PeerName>, Reason> {
     let mut names = BTreeSet::new();
     for name in list_items(text) {
-        let name = name.parse::<PeerName>().map_err(|error| {
-            format!(
-                "{error}; write the name that `weave status --verbose` prints on that node, not its host name"
-            )
-        })?;
+        let name = name.parse().map_err(Reason::InvalidName)?;
         if !names.insert(name) {
-            return Err(format!("{name} is listed twice"));
+            return Err(Reason::RepeatedName(name));
         }
     }
     if names.is_empty() {
-        return Err("the names of the seed peers are missing".to_owned());
+        return Err(Reason::NoNames);
     }
     Ok(names)
 }
@@ -102,7 +125,7 @@ mod tests {
             ("seed=node1", "is not a peer name"),
             ("seed=02:00:00:00:00:01,02:00:00:00:00:01", "twice"),
         ] {
-            let error = text.parse::<IpallocInit>().unwrap_err();
+            let error = text.parse::<IpallocInit>().unwrap_err().to_string();
             assert!(error.contains(reason), "{text:?} gave {error:?}");
         }
     }

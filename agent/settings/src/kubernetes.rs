@@ -16,6 +16,7 @@ use super::values::{
 
 /// The directory of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const HTTPS_PORT: u16 = 443;
 
 /// Settings for Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -32,8 +33,9 @@ pub struct KubernetesSettings {
 
     /// Join the mesh of a Kubernetes cluster as an external node
     ///
-    /// The machine keeps its addresses while it is offline, until `weave rmpeer` on a Node removes it. In a cluster, `weave token` prints
-    /// this option, and its token implies it. The machine remembers it until `weave reset`.
+    /// The machine keeps its addresses while it is offline, until `weave rmpeer` on a Node removes it. In a
+    /// cluster, `weave token` prints this option, and its token implies it. The machine remembers it until
+    /// `weave reset`.
     #[arg(long, env = "WEAVE_OUTSIDE_CLUSTER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
     pub outside_cluster: bool,
 
@@ -122,7 +124,7 @@ impl KubernetesSettings {
             return self.api_server.clone();
         }
         let host = self.kubernetes_service_host.as_deref()?;
-        let port = self.kubernetes_service_port.map_or(443, NonZeroU16::get);
+        let port = self.kubernetes_service_port.map_or(HTTPS_PORT, NonZeroU16::get);
         Some(match host.parse::<IpAddr>() {
             Ok(address) => format!("https://{}", SocketAddr::new(address, port)),
             Err(_) => format!("https://{host}:{port}"),

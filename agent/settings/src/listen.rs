@@ -18,8 +18,13 @@ pub enum ListenAddress {
     Unix(PathBuf),
 }
 
+/// A text that is no [`ListenAddress`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is no address to listen on: write IP:PORT, :PORT, the absolute path of a unix socket, or off")]
+pub struct ListenAddressError(String);
+
 impl FromStr for ListenAddress {
-    type Err = String;
+    type Err = ListenAddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = trim(text);
@@ -29,14 +34,16 @@ impl FromStr for ListenAddress {
         if text.starts_with('/') {
             return Ok(Self::Unix(text.into()));
         }
-        let text = Url::parse(text).filter(|url| url.scheme == "http").map_or(text, |url| url.authority);
+
+        let text = match Url::parse(text) {
+            Some(url) if url.scheme == "http" => url.authority,
+            Some(_) | None => text,
+        };
         let address = match text.strip_prefix(':') {
             Some(port) => port.parse().ok().map(|port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))),
             None => text.parse().ok(),
         };
-        address.map(Self::Tcp).ok_or_else(|| {
-            format!("{text:?} is no address to listen on: write IP:PORT, :PORT, the absolute path of a unix socket, or off")
-        })
+        address.map(Self::Tcp).ok_or_else(|| ListenAddressError(text.to_owned()))
     }
 }
 
@@ -67,7 +74,7 @@ mod tests {
     #[test]
     fn error_names_the_invalid_address() {
         for text in ["6784", "localhost:6784", "127.0.0.1", ":x", "run/weave", "127.0.0.1:70000"] {
-            let error = text.parse::<ListenAddress>().unwrap_err();
+            let error = text.parse::<ListenAddress>().unwrap_err().to_string();
             assert!(error.contains(text), "{error}");
         }
     }

@@ -4,16 +4,17 @@
 //! INFO: 2026/11/21 08:32:28.123456 [ipalloc] range split founders=3 range=10.32.0.0/12
 //! ```
 //!
-//! A line has the level, the time in UTC, the module and the message, as `grep ipalloc` of Weave Net's users expects. Fields of
-//! the event come next, then those of its spans, such as the connection. Values can come from other machines, so line ends and
-//! other control characters are escaped.
+//! A line has the level, the time in UTC, the module and the message, as `grep ipalloc` of Weave Net's users
+//! expects. Fields of the event come next, then those of its spans, such as the connection. Values can come
+//! from other machines, so line ends and other control characters are escaped.
 
 mod recent;
 
 use std::fmt::{self, Write as _};
 
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Subscriber};
@@ -51,21 +52,24 @@ fn filter(level: LogLevel) -> Targets {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Trace => LevelFilter::TRACE,
     };
+    // The module `kube` reports failed requests to the API server itself, if they matter.
+    let kube = if own >= LevelFilter::DEBUG { LevelFilter::WARN } else { LevelFilter::OFF };
+
     Targets::new()
         .with_default(own.min(LevelFilter::WARN))
         // quinn warns of each packet that it cannot send. The link reports such a failure itself.
         .with_target("quinn_udp", own.min(LevelFilter::ERROR))
-        // The module `kube` reports failed requests to the API server itself, if they matter.
-        .with_targets(["kube_client", "kube_runtime"].map(|target| {
-            (target, if own >= LevelFilter::DEBUG { LevelFilter::WARN } else { LevelFilter::OFF })
-        }))
-        // This module logs whole answers of the API server that it cannot parse. They can contain the cluster secret.
+        .with_target("kube_client", kube)
+        .with_target("kube_runtime", kube)
+        // This module logs whole answers of the API server that it cannot parse. They can contain the cluster
+        // secret.
         .with_target("kube_client::client", LevelFilter::OFF)
         .with_target("weave", own)
         .with_target("ipalloc", own)
 }
 
-/// The names in the log, by the start of a module's path. The first match counts, so `weave` gets all our other modules.
+/// The names in the log, by the start of a module's path. The first match counts, so `weave` gets all our
+/// other modules.
 const MODULE_NAMES: [(&str, &str); 15] = [
     ("weave_ipam", "ipalloc"),
     ("weave_topology", "mesh"),
@@ -133,6 +137,7 @@ where
                 fields.values.extend(kept.0.iter().cloned());
             }
         }
+
         let now = Timestamp::try_from(std::time::SystemTime::now()).unwrap_or_default();
         let metadata = event.metadata();
         let line = match self.format {
@@ -211,22 +216,35 @@ fn text_line(now: Timestamp, level: Level, module: &str, fields: &Fields) -> Str
     line
 }
 
+/// A line of the log as JSON. Its keys are in alphabetical order.
+#[derive(Serialize)]
+struct JsonLine<'a> {
+    fields: Map<String, Value>,
+    level: String,
+    message: String,
+    module: &'a str,
+    /// The name of `module` in an earlier release.
+    room: &'a str,
+    time: String,
+}
+
 fn json_line(now: Timestamp, level: Level, module: &str, fields: Fields) -> String {
     // The event's own fields come first. Fields of spans do not replace them.
     let mut values = Map::new();
     for (name, value) in fields.values {
         values.entry(name).or_insert(value);
     }
-    let line = json!({
-        "time": format!("{now:.6}"),
-        "level": level.as_str().to_ascii_lowercase(),
-        "module": module,
-        // An earlier release called the field `room`, so that key stays.
-        "room": module,
-        "message": fields.message,
-        "fields": values,
-    });
-    format!("{line}\n")
+
+    let line = JsonLine {
+        fields: values,
+        level: level.as_str().to_ascii_lowercase(),
+        message: fields.message,
+        module,
+        room: module,
+        time: format!("{now:.6}"),
+    };
+    // Texts and JSON values can always be serialised.
+    serde_json::to_string(&line).unwrap_or_default() + "\n"
 }
 
 fn escaped(text: &str) -> String {

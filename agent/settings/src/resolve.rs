@@ -154,8 +154,10 @@ impl Resolved {
     }
 
     pub fn chosen(&self, setting: &Setting) -> SourcedValue {
-        let decision = self.decisions.get(setting.name);
-        decision.map_or_else(|| SourcedValue::new(setting.default, Source::Default), |it| it.chosen.clone())
+        match self.decisions.get(setting.name) {
+            Some(decision) => decision.chosen.clone(),
+            None => SourcedValue::new(setting.default, Source::Default),
+        }
     }
 
     /// Returns the values that the node has from a source, whether they are overruled or not.
@@ -173,7 +175,8 @@ impl Resolved {
 
     /// Returns the values for a new node.
     ///
-    /// Of the values of `weave set`, it gets only the protections. The member list brings the others, and can take them back.
+    /// Of the values of `weave set`, it gets only the protections. The member list brings the others, and can
+    /// take them back.
     pub fn token_values(&self) -> Values {
         let mut values = Values::new();
         for setting in TABLE.iter().filter(|setting| setting.must_agree) {
@@ -200,8 +203,9 @@ impl Resolved {
         lacks_engine || shared.any(|setting| self.chosen(setting).value != wanted.chosen(setting).value)
     }
 
-    /// Returns the changes of the member list with which this node locks its mesh. They keep this node's options, and no value that opens a node.
-    /// `shared` are the values from an earlier lock. An empty value removes a key.
+    /// Returns the changes of the member list with which this node locks its mesh. They keep this node's
+    /// options, and no value that opens a node. `shared` are the values from an earlier lock. An empty value
+    /// removes a key.
     pub fn changes_for_lock(&self, shared: Values, all_nodes_encrypt: bool) -> Values {
         let mut changes = shared;
         changes.retain(|name, value| {
@@ -211,7 +215,10 @@ impl Resolved {
             let opens_nodes = name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != value);
             opens_nodes || (own.source > Source::UnlockedMesh && own.value != *value)
         });
-        changes.values_mut().for_each(String::clear);
+        for value in changes.values_mut() {
+            value.clear();
+        }
+
         if all_nodes_encrypt {
             changes.insert(ENCRYPT.name.to_owned(), "true".to_owned());
         }

@@ -6,7 +6,10 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args};
 use weave_os::text::trim;
 
-use super::values::{parse_seconds_in, parse_switch};
+use super::values::{MAX_MULTICAST_RATE, ValueError, parse_seconds_in, parse_switch};
+
+/// One day. Resolvers usually cut longer TTLs to it.
+const MAX_DNS_TTL: u32 = 86_400;
 
 /// The names of containers, and Docker. Both are off in Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -19,13 +22,14 @@ pub struct DnsSettings {
 
     /// Let the processes of this node resolve the mesh's names, too
     ///
-    /// The agent gives systemd-resolved a routing domain. Without that service, it adds a server to /etc/resolv.conf.
+    /// The agent gives systemd-resolved a routing domain. Without that service, it adds a server to
+    /// /etc/resolv.conf.
     #[arg(long, value_name = "SWITCH", env = "WEAVE_HOST_DNS", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
     pub host_dns: bool,
 
     /// The TTL of DNS responses
-    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = |text: &str| parse_seconds_in(text, 0..=86_400))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = |text: &str| parse_seconds_in(text, 0..=MAX_DNS_TTL))]
     pub dns_ttl: u32,
 
     /// File with the upstream resolvers for all other names
@@ -63,16 +67,18 @@ pub struct MulticastSettings {
     pub(super) multicast_rate: NonZeroU32,
 }
 
-fn parse_rate(text: &str) -> Result<NonZeroU32, &'static str> {
-    let rate = trim(text).parse::<NonZeroU32>().ok().filter(|rate| rate.get() <= 10_000_000);
-    rate.ok_or("write a number from 1 to 10000000")
+fn parse_rate(text: &str) -> Result<NonZeroU32, ValueError> {
+    match trim(text).parse::<NonZeroU32>() {
+        Ok(rate) if rate.get() <= MAX_MULTICAST_RATE => Ok(rate),
+        Ok(_) | Err(_) => Err(ValueError::MulticastRate),
+    }
 }
 
 /// Parses a socket. As in Weave Net, an empty text switches Docker's API off.
-fn parse_docker_api(text: &str) -> Result<DockerApi, &'static str> {
+fn parse_docker_api(text: &str) -> Result<DockerApi, ValueError> {
     match trim(text).trim_start_matches("unix://") {
         "" => Ok(DockerApi(None)),
         path if path.starts_with('/') => Ok(DockerApi(Some(path.into()))),
-        _ => Err("write the path of a unix socket, such as unix:///var/run/docker.sock"),
+        _ => Err(ValueError::SocketPath),
     }
 }

@@ -1,4 +1,8 @@
+use std::num::{NonZeroU16, NonZeroU32};
+use std::path::Path;
+
 use clap::Parser;
+use weave_node::spec::ForwardAccept;
 use weave_paths::Method;
 
 use super::*;

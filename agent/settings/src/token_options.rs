@@ -1,4 +1,5 @@
-//! The settings in a join token, which has them as words of a command line. A node that joins saves these words.
+//! The settings in a join token, which has them as words of a command line. A node that joins saves these
+//! words.
 
 use std::path::Path;
 
@@ -11,14 +12,20 @@ use crate::table::{DNS_DOMAIN, SECOND_NAMES, TABLE, Values};
 
 /// Returns values as options.
 pub fn line(values: &Values) -> String {
-    let option = |(name, value): (&String, &String)| match value.as_str() {
-        // A domain may begin with a hyphen.
-        _ if name == DNS_DOMAIN.name => format!("--{name}={value}"),
-        "true" => format!("--{name}"),
-        _ => format!("--{name} {value}"),
-    };
-    let in_order = TABLE.iter().filter_map(|setting| values.get_key_value(setting.name));
-    Vec::from_iter(in_order.map(option)).join(" ")
+    let mut options = Vec::new();
+    for setting in TABLE {
+        let name = setting.name;
+        let Some(value) = values.get(name) else { continue };
+        if name == DNS_DOMAIN.name {
+            // A domain may begin with a hyphen.
+            options.push(format!("--{name}={value}"));
+        } else if value == "true" {
+            options.push(format!("--{name}"));
+        } else {
+            options.push(format!("--{name} {value}"));
+        }
+    }
+    options.join(" ")
 }
 
 /// Returns the last value of each option in `--switch --name value --name=value`.
@@ -27,9 +34,10 @@ pub fn parse(line: &str) -> Result<Values> {
     let mut words = line.split_whitespace().peekable();
     while let Some(word) = words.next() {
         let option = word.strip_prefix("--").context("a word is neither an option nor its value")?;
-        let (name, value) = option
-            .split_once('=')
-            .unwrap_or_else(|| (option, words.next_if(|next| !next.starts_with("--")).unwrap_or("true")));
+        let (name, value) = match option.split_once('=') {
+            Some(parts) => parts,
+            None => (option, words.next_if(|next| !next.starts_with("--")).unwrap_or("true")),
+        };
         values.insert(name.to_owned(), value.to_owned());
     }
     Ok(values)
@@ -42,9 +50,13 @@ pub fn load(data_dir: &Path) -> Result<Option<Values>> {
     line.as_deref().map(parse).transpose().with_context(|| file.path().display().to_string())
 }
 
-/// Returns whether the agent gets `--second-names` from the token in this process's environment, or from an earlier one.
+/// Returns whether the agent gets `--second-names` from the token in this process's environment, or from an
+/// earlier one.
 pub fn inherits_second_names(data_dir: &Path) -> bool {
     let token = std::env::var_os("WEAVE_TOKEN").and_then(|text| text.to_str()?.parse::<JoinToken>().ok());
-    let values = token.map_or_else(|| load(data_dir).ok().flatten(), |token| parse(&token.options).ok());
+    let values = match token {
+        Some(token) => parse(&token.options).ok(),
+        None => load(data_dir).unwrap_or_default(),
+    };
     values.unwrap_or_default().get(SECOND_NAMES.name).is_some_and(|value| value == "true")
 }

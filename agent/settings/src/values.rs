@@ -1,7 +1,8 @@
-//! Has one parser for each kind of value in commands, options and variables. Blanks and a byte order mark around a value have no
-//! meaning.
+//! Has one parser for each kind of value in commands, options and variables. Blanks and a byte order mark
+//! around a value have no meaning.
 
 mod error;
+mod limits;
 mod list;
 mod name;
 mod port;
@@ -21,6 +22,8 @@ use weave_proto::local::control::{Failure, FailureCode};
 use weave_topology::Target;
 
 pub use self::error::ValueError;
+pub(crate) use self::limits::MAX_MULTICAST_RATE;
+pub use self::limits::{Mtu, Networks};
 pub use self::list::{List, ListOf, list_items};
 pub use self::name::{Url, did_you_mean, plain_name};
 pub use self::port::PortArg;
@@ -42,14 +45,14 @@ pub fn parse_lenient_switch(text: &str) -> Result<bool, Infallible> {
     Ok(parse_switch(text).unwrap_or(!text.is_empty()))
 }
 
-/// Returns the path without blanks around it. If the path exists with the blanks, it is kept, because it may hold an agent's
-/// state.
-pub fn trim_path(path: PathBuf) -> Result<PathBuf, &'static str> {
+/// Returns the path without blanks around it. If the path exists with the blanks, it is kept, because it may
+/// hold an agent's state.
+pub fn trim_path(path: PathBuf) -> Result<PathBuf, ValueError> {
     let Some(trimmed) = path.to_str().map(trim) else { return Ok(path) };
     if path.as_os_str() == trimmed || path.exists() {
         return Ok(path);
     }
-    if trimmed.is_empty() { Err("write a path") } else { Ok(trimmed.into()) }
+    if trimmed.is_empty() { Err(ValueError::EmptyPath) } else { Ok(trimmed.into()) }
 }
 
 /// Parses the name of a host or Node. Kubernetes has such names only in lower case.
@@ -57,8 +60,8 @@ pub(super) fn parse_host_name(text: &str) -> Result<String, Infallible> {
     Ok(trim(text).to_ascii_lowercase())
 }
 
-/// Parses a peer's address. Refuses a text that begins like a join token, because its secret would reach the log and name
-/// servers.
+/// Parses a peer's address. Refuses a text that begins like a join token, because its secret would reach the
+/// log and name servers.
 pub fn parse_peer(text: &str) -> Result<Target, ValueError> {
     if TOKEN_PREFIXES.iter().any(|prefix| trim(text).to_ascii_lowercase().starts_with(prefix)) {
         return Err(ValueError::TokenAsPeer);
@@ -93,9 +96,12 @@ pub(super) fn or_off<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Resul
 
 /// Returns the parser of `--forward-accept`.
 pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
-    let auto = "Add accept rules to the iptables FORWARD chain if a probe shows that they are needed";
-    let names = [("auto", auto), ("never", "Only warn, and remove such rules of an earlier start")];
-    PossibleValuesParser::new(names.map(|(name, help)| PossibleValue::new(name).help(help))).map(|name| {
+    let values = [
+        PossibleValue::new("auto")
+            .help("Add accept rules to the iptables FORWARD chain if a probe shows that they are needed"),
+        PossibleValue::new("never").help("Only warn, and remove such rules of an earlier start"),
+    ];
+    PossibleValuesParser::new(values).map(|name| {
         if name.eq_ignore_ascii_case("auto") { ForwardAccept::Auto } else { ForwardAccept::Never }
     })
 }

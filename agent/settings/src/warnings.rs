@@ -1,12 +1,16 @@
 //! Names the options that have no effect, and the values that a node has lost.
 //!
-//! The agent *expects* a value with a [`Setting::loss`] once it has run with it. It warns until it has the value again, or until
-//! an option or `weave set` chooses another.
+//! The agent *expects* a value with a [`Setting::loss`] once it has run with it. It warns until it has the
+//! value again, or until an option or `weave set` chooses another.
+
+mod mesh_change;
 
 use crate::advice::{self, Deployment};
 use crate::resolve::{MESH_POLICIES, Resolved};
 use crate::sources::{Decision, Source, SourcedValue};
 use crate::table::{NO_POLICIES, POLICY_DIR, Setting, Sharing, TABLE, Values};
+
+pub use self::mesh_change::MeshChange;
 
 /// The expected value of a switch that only the store of 0.2.0 suggests.
 pub const GUESSED: &str = "guessed";
@@ -14,15 +18,21 @@ pub const GUESSED: &str = "guessed";
 /// A folder for policies that the unit can read.
 const READABLE_FOLDER: &str = "/etc/weave/policies";
 
-/// Options that have an effect only while another one has a certain value.
-const CONDITIONS: [(&str, &str, &str); 7] = [
-    ("multicast-rate", "multicast", "true"),
-    ("no-policies", "policy-dir", "off"),
-    ("kube-peers", "kubernetes", "true"),
-    ("reclaim-after", "kubernetes", "true"),
-    ("api-server", "kubernetes", "true"),
-    ("dns-ttl", "no-dns", "false"),
-    ("dns-ttl", "kubernetes", "false"),
+/// An option that has an effect only while another one has a certain value.
+struct Condition {
+    name: &'static str,
+    other: &'static str,
+    needed: &'static str,
+}
+
+const CONDITIONS: [Condition; 7] = [
+    Condition { name: "multicast-rate", other: "multicast", needed: "true" },
+    Condition { name: "no-policies", other: "policy-dir", needed: "off" },
+    Condition { name: "kube-peers", other: "kubernetes", needed: "true" },
+    Condition { name: "reclaim-after", other: "kubernetes", needed: "true" },
+    Condition { name: "api-server", other: "kubernetes", needed: "true" },
+    Condition { name: "dns-ttl", other: "no-dns", needed: "false" },
+    Condition { name: "dns-ttl", other: "kubernetes", needed: "false" },
 ];
 
 impl Resolved {
@@ -33,12 +43,14 @@ impl Resolved {
             let ignored = decision.overruled.iter().filter(|own| is_ignored(name, decision, own));
             warnings.extend(ignored.map(|own| overruled_warning(name, decision, own)));
         }
-        for (name, other, needed) in CONDITIONS {
-            if let Some(decision) = self.decisions.get(name).filter(|it| it.chosen.source.is_explicit())
-                && decision.overruled.last().is_some_and(|default| default.value != decision.chosen.value)
-                && let Some(found) = self.decisions.get(other).map(|it| it.chosen.value.as_str())
-                && ![needed, MESH_POLICIES].contains(&found)
-            {
+
+        for Condition { name, other, needed } in CONDITIONS {
+            let Some(decision) = self.decisions.get(name) else { continue };
+            let Some(other_decision) = self.decisions.get(other) else { continue };
+            let found = other_decision.chosen.value.as_str();
+            let is_set = decision.chosen.source.is_explicit()
+                && decision.overruled.last().is_some_and(|default| default.value != decision.chosen.value);
+            if is_set && found != needed && found != MESH_POLICIES {
                 warnings.push(format!("--{name} has no effect, because {other} is {found}: remove it"));
             }
         }
@@ -51,24 +63,38 @@ impl Resolved {
         for setting in TABLE {
             let Some(effect) = setting.loss else { continue };
             let SourcedValue { value, source } = self.chosen(setting);
-            let is_from_list = source.is_locked_mesh() || source == Source::UnlockedMesh;
-            // A manifest or the member list remembers the other values, and the operator removes them there.
-            let is_watched = setting.protection.map_or(
-                value != setting.default && !is_from_list && !self.settings.kubernetes.kubernetes,
-                |protection| value == protection && value != setting.default,
-            );
-            let is_other = |last: &&String| **last != value && (*last != GUESSED || !is_watched);
-            match expected.get(setting.name).filter(is_other) {
-                _ if source == Source::Joining => {}
-                Some(last) if source <= Source::Token => {
-                    warnings
-                        .push(format!("{effect}, because {}", self.describe_loss(setting, last, deployment)));
-                }
-                _ if is_watched => drop(expected.insert(setting.name.to_owned(), value)),
-                _ => drop(expected.remove(setting.name)),
+            if source == Source::Joining {
+                continue;
+            }
+
+            let is_watched = self.is_watched(setting, &value, source);
+            if source <= Source::Token
+                && let Some(last) = expected.get(setting.name)
+                && *last != value
+                && (last != GUESSED || !is_watched)
+            {
+                warnings.push(format!("{effect}, because {}", self.describe_loss(setting, last, deployment)));
+            } else if is_watched {
+                expected.insert(setting.name.to_owned(), value);
+            } else {
+                expected.remove(setting.name);
             }
         }
         warnings
+    }
+
+    /// Returns whether later starts must expect this value.
+    fn is_watched(&self, setting: &Setting, value: &str, source: Source) -> bool {
+        if value == setting.default {
+            return false;
+        }
+        if let Some(protection) = setting.protection {
+            return value == protection;
+        }
+
+        // A manifest or the member list remembers the other values, and the operator removes them there.
+        let is_from_list = source.is_locked_mesh() || source == Source::UnlockedMesh;
+        !is_from_list && !self.settings.kubernetes.kubernetes
     }
 
     /// Says why a value is lost, how to restore it, and how to confirm the loss.
@@ -85,6 +111,7 @@ impl Resolved {
             }
             _ => (last, format!("this start lacks --{name}, which an earlier one had")),
         };
+
         let restore = if self.settings.is_locked && setting.is_shared() {
             setting.advice(last, true)
         } else if deployment.has_unit() && advice::is_hidden_from_unit(last) {
@@ -95,6 +122,7 @@ impl Resolved {
         } else {
             deployment.how_to_set(setting, last)
         };
+
         let confirmation = if setting.sharing == Sharing::Policies {
             deployment.spell(&NO_POLICIES, "true")
         } else {
@@ -130,52 +158,4 @@ fn overruled_warning(name: &str, decision: &Decision, own: &SourcedValue) -> Str
         source.description(),
         alternative.unwrap_or_default()
     )
-}
-
-/// A planned change of the value that a locked mesh has for one node. `None` leaves the setting to the node.
-#[derive(Debug, Clone, Copy)]
-pub struct MeshChange<'a> {
-    pub before: Option<&'a str>,
-    pub after: Option<&'a str>,
-    /// [`Source::UnlockedMesh`] if the change unlocks the mesh, and otherwise [`Source::Mesh`].
-    pub source: Source,
-}
-
-impl MeshChange<'_> {
-    /// Says whether a protection ends on the node, and whether its own value counts. `present` is `None` if it does not answer.
-    pub fn notes(self, setting: &Setting, present: Option<&Decision>) -> Vec<String> {
-        if self.before == self.after && (self.source == Source::Mesh || self.before.is_none()) {
-            return Vec::new();
-        }
-        let name = setting.name;
-        let is_safe =
-            |value: &str| setting.protection.map_or(value != POLICY_DIR.default, |safe| value == safe);
-        let protects = setting.protection.is_some() || setting.sharing == Sharing::Policies;
-        let loss = if protects { setting.loss } else { None };
-        let Some(present) = present else {
-            let shared = if self.source == Source::Mesh { self.after } else { None };
-            let note = match shared {
-                Some(value) if is_safe(value) => None,
-                Some(_) => loss.map(str::to_owned),
-                None => loss.map(|loss| format!("settings unknown; depending on the node's options, {loss}")),
-            };
-            return Vec::from_iter(note);
-        };
-        let own = present.without_mesh();
-        let shared = if self.source > own.source { self.after } else { None };
-        let value = shared.unwrap_or(&own.value);
-        let ends = !is_safe(value) && value != present.chosen.value;
-
-        let mut notes = Vec::new();
-        if ends && let Some(loss) = loss {
-            notes.push(loss.to_owned());
-        }
-        let origin = own.source.description();
-        if shared.is_none() && self.after != Some(value) {
-            notes.push(format!("{name}={value} applies, from {origin}"));
-        } else if own.source.is_explicit() && own.value != value {
-            notes.push(format!("{origin} with {name}={} has no effect any more, so remove it", own.value));
-        }
-        notes
-    }
 }

@@ -7,7 +7,7 @@ use weave_proto::ports::DEFAULT_PORT;
 use weave_proto::{CidrError, Nickname};
 use weave_topology::TargetError;
 
-use crate::{Mtu, Networks};
+use super::limits::{MAX_MULTICAST_RATE, Mtu, Networks};
 
 /// Why a value is refused. The text says what to write instead, and the caller names the option.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -16,6 +16,14 @@ pub enum ValueError {
     Switch,
     #[error("write a number from {} to {}, or 0 to derive it", Mtu::MIN, Mtu::MAX_JUMBO)]
     Mtu,
+    #[error("write a number of connections, or 0 for no limit")]
+    ConnLimit,
+    #[error("write a number from 1 to {MAX_MULTICAST_RATE}")]
+    MulticastRate,
+    #[error("write a path")]
+    EmptyPath,
+    #[error("write the path of a unix socket, such as unix:///var/run/docker.sock")]
+    SocketPath,
 
     #[error(transparent)]
     Cidr(CidrError),
@@ -40,6 +48,8 @@ pub enum ValueError {
 
     #[error("this is a {0} port: write a number from 1 to 65535")]
     Port(Protocol),
+    #[error("write a number from 1 to 65535, then /TCP, /UDP or /SCTP if needed")]
+    PortWithProtocol,
     #[error("{}, or off", Self::Port(*.0))]
     PortOrOff(Protocol),
     #[error("packets of pods use UDP {0}: choose another port, such as {DEFAULT_PORT}")]

@@ -18,19 +18,29 @@ pub struct PortArg {
     pub has_protocol: bool,
 }
 
+impl PortArg {
+    fn from_parts(number: &str, protocol_name: Option<&str>) -> Option<Self> {
+        let number = number.parse::<NonZeroU16>().ok()?.get();
+        let protocol = match protocol_name {
+            Some(name) => Protocol::from_name(name)?,
+            None => Protocol::Tcp,
+        };
+        Some(Self { protocol, number, has_protocol: protocol_name.is_some() })
+    }
+}
+
 impl FromStr for PortArg {
-    type Err = &'static str;
+    type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = trim(text).to_ascii_uppercase();
-        let parts = text.split_once(['/', ' ']);
-        let parse = |number: &str, protocol: &str| {
-            let number = number.parse::<NonZeroU16>().ok()?.get();
-            Some(Self { protocol: Protocol::from_name(protocol)?, number, has_protocol: parts.is_some() })
+        let port = match text.split_once(['/', ' ']) {
+            Some((first, second)) => {
+                Self::from_parts(first, Some(second)).or_else(|| Self::from_parts(second, Some(first)))
+            }
+            None => Self::from_parts(&text, None),
         };
-        let (first, second) = parts.unwrap_or((&text, "TCP"));
-        let port = parse(first, second).or_else(|| parse(second, first));
-        port.ok_or("write a number from 1 to 65535, then /TCP, /UDP or /SCTP if needed")
+        port.ok_or(ValueError::PortWithProtocol)
     }
 }
 

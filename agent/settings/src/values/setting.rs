@@ -1,16 +1,23 @@
 //! The types of the values in the table of settings, with their limits.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use weave_dns::Domain;
 use weave_os::text::trim;
 use weave_policy::Protocol;
 use weave_proto::{Cidr, Ipv6Prefix};
 
+use super::limits::{Mtu, Networks};
 use super::{List, OFF, OrOff, ValueError, list_items, or_off, parse_port_of, parse_switch, parse_trimmed};
-use crate::Mtu;
+
+/// The prefix lengths of the largest and the smallest pod CIDR.
+const RANGE_PREFIXES: RangeInclusive<u8> = 8..=29;
+/// The first address of class E, which is reserved (RFC 1112).
+const CLASS_E_START: Ipv4Addr = Ipv4Addr::new(240, 0, 0, 0);
 
 /// A value that options, tokens and the member list have as text.
 pub(crate) trait SettingValue: Sized {
@@ -90,13 +97,13 @@ impl SettingValue for Cidr {
         let IpAddr::V4(first) = range.first() else {
             return Err(ValueError::Ipv6Range);
         };
-        if range.prefix() < 8 || range.prefix() > 29 {
+        if !RANGE_PREFIXES.contains(&range.prefix()) {
             return Err(ValueError::RangeSize);
         }
         if first.is_loopback() || first.is_multicast() || first.is_link_local() || first.octets()[0] == 0 {
             return Err(ValueError::ReservedRange);
         }
-        if first.octets()[0] >= 240 {
+        if first >= CLASS_E_START {
             return Err(ValueError::ClassERange);
         }
         Ok(range)
@@ -148,5 +155,17 @@ impl SettingValue for Option<PathBuf> {
     fn text(&self) -> String {
         let absolute = self.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         text_or_off(absolute.as_ref().map(|path| path.display()))
+    }
+}
+
+impl FromStr for Networks {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let networks = List::<Cidr>::parse_value(text)?;
+        if networks.len() > Self::MAX {
+            return Err(ValueError::TooManyNetworks);
+        }
+        Ok(Self(networks))
     }
 }

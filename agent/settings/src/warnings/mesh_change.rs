@@ -1,0 +1,67 @@
+//! Predicts what a change of a locked mesh's settings means for one node, before the operator confirms it.
+
+use crate::sources::{Decision, Source};
+use crate::table::{POLICY_DIR, Setting, Sharing};
+
+/// A planned change of the value that a locked mesh has for one node. `None` leaves the setting to the node.
+#[derive(Debug, Clone, Copy)]
+pub struct MeshChange<'a> {
+    pub before: Option<&'a str>,
+    pub after: Option<&'a str>,
+    /// [`Source::UnlockedMesh`] if the change unlocks the mesh, and otherwise [`Source::Mesh`].
+    pub source: Source,
+}
+
+impl MeshChange<'_> {
+    /// Says whether a protection ends on the node, and whether its own value counts. `present` is `None` if
+    /// it does not answer.
+    pub fn notes(self, setting: &Setting, present: Option<&Decision>) -> Vec<String> {
+        if self.before == self.after && (self.source == Source::Mesh || self.before.is_none()) {
+            return Vec::new();
+        }
+        let Some(present) = present else { return Vec::from_iter(self.note_for_unknown_node(setting)) };
+
+        let own = present.without_mesh();
+        let shared = if self.source > own.source { self.after } else { None };
+        let value = shared.unwrap_or(&own.value);
+        let ends = !is_safe(setting, value) && value != present.chosen.value;
+
+        let mut notes = Vec::new();
+        if ends && let Some(loss) = lost_protection(setting) {
+            notes.push(loss.to_owned());
+        }
+
+        let name = setting.name;
+        let origin = own.source.description();
+        if shared.is_none() && self.after != Some(value) {
+            notes.push(format!("{name}={value} applies, from {origin}"));
+        } else if own.source.is_explicit() && own.value != value {
+            notes.push(format!("{origin} with {name}={} has no effect any more, so remove it", own.value));
+        }
+        notes
+    }
+
+    /// Says which protection may end on a node whose own settings are unknown.
+    fn note_for_unknown_node(self, setting: &Setting) -> Option<String> {
+        let loss = lost_protection(setting)?;
+        let shared = if self.source == Source::Mesh { self.after } else { None };
+        match shared {
+            Some(value) if is_safe(setting, value) => None,
+            Some(_) => Some(loss.to_owned()),
+            None => Some(format!("settings unknown; depending on the node's options, {loss}")),
+        }
+    }
+}
+
+/// Returns what happens if a setting stops protecting containers. `None` if it is no protection.
+fn lost_protection(setting: &Setting) -> Option<&'static str> {
+    let protects = setting.protection.is_some() || setting.sharing == Sharing::Policies;
+    if protects { setting.loss } else { None }
+}
+
+fn is_safe(setting: &Setting, value: &str) -> bool {
+    match setting.protection {
+        Some(protection) => value == protection,
+        None => value != POLICY_DIR.default,
+    }
+}
