@@ -97,7 +97,9 @@ pub(super) fn run(agent: &AgentClient, args: &ReportArgs, terminal: &mut Termina
     let status = agent.status()?;
     let text = match &args.format {
         None => render::json(&status, View::Summary)?,
-        Some(pointer) => render::value_at(&status, pointer).map_err(CommandError::failed)?,
+        Some(pointer) => {
+            render::value_at(&status, pointer).map_err(|error| CommandError::failed(error.to_string()))?
+        }
     };
     Ok(terminal.out.write_all(text.as_bytes())?)
 }

@@ -9,7 +9,8 @@ use weave_proto::local::members::AbsenceMark;
 use weave_proto::local::status::{InvitationState, MembershipStatus, Status};
 use weave_settings::table::{OFTEN_OFF, Setting, TEMPORARY, Values};
 
-/// The shortest absence after which a temporary node is revoked. An agent repeats a failed dial after at most 38 s.
+/// The shortest absence after which a temporary node is revoked. An agent repeats a failed dial after at most
+/// 38 s.
 pub const MIN_ABSENCE_SECS: u32 = 60;
 
 fn items<'a>(mesh: &'a MembershipStatus, setting: &Setting) -> Vec<&'a str> {
@@ -24,7 +25,9 @@ pub fn marks(mesh: &MembershipStatus) -> BTreeMap<PeerName, AbsenceMark> {
 
     let often_off = BTreeSet::from_iter(items(mesh, &OFTEN_OFF));
     let named: BTreeSet<PeerName> = often_off.iter().filter_map(|item| item.parse().ok()).collect();
-    let limits = BTreeMap::from_iter(items(mesh, &TEMPORARY).into_iter().filter_map(|it| it.split_once(':')));
+    let limits =
+        BTreeMap::from_iter(items(mesh, &TEMPORARY).into_iter().filter_map(|item| item.split_once(':')));
+
     let mut marks = BTreeMap::new();
     for member in &mesh.members {
         let invitation = member.invitation.as_deref().unwrap_or_default();
@@ -43,10 +46,12 @@ pub fn with_mark(mesh: &MembershipStatus, invitation: &str, mark: AbsenceMark) -
         AbsenceMark::OftenOff => (OFTEN_OFF, invitation.to_owned()),
         AbsenceMark::Temporary(seconds) => (TEMPORARY, format!("{invitation}:{seconds}")),
     };
-    let open = mesh.invitations.iter().filter(|it| it.state == InvitationState::Open);
-    let mut in_use = BTreeSet::from_iter(open.map(|it| it.id.clone()));
+
+    let open = mesh.invitations.iter().filter(|invitation| invitation.state == InvitationState::Open);
+    let mut in_use = BTreeSet::from_iter(open.map(|invitation| invitation.id.clone()));
     in_use.extend(mesh.members.iter().filter_map(|member| member.invitation.clone()));
     in_use.extend(mesh.members.iter().map(|member| member.name.to_string()));
+
     let mut kept = items(mesh, &setting);
     kept.retain(|item| {
         in_use.contains(*item) || item.split_once(':').is_some_and(|(id, _)| in_use.contains(id))
@@ -64,6 +69,7 @@ pub fn excused(status: &Status) -> BTreeMap<PeerName, &'static str> {
         }
         excused.extend(mesh.revoked.iter().map(|peer| (peer.name, "revoked")));
     }
+
     // A brief status has only the shares.
     for share in status.ipam.iter().flat_map(|ipam| &ipam.shares) {
         if share.reachable {

@@ -1,4 +1,5 @@
-//! Says whether this node has applied the settings and policies of a member list, and lets new containers wait for that.
+//! Says whether this node has applied the settings and policies of a member list, and lets new containers
+//! wait for that.
 
 use std::time::Duration;
 
@@ -9,10 +10,12 @@ use weave_proto::peer::members::{MemberList, PolicyHash};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::table::{Setting, Values};
 
-/// How long a new container waits. It covers the comparison with a peer, and the delay of a restart in a large mesh.
+/// How long a new container waits. It covers the comparison with a peer, and the delay of a restart in a
+/// large mesh.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The problems that hold new containers. The addresses of a node that is not admitted may belong to others by now.
+/// The problems that hold new containers. The addresses of a node that is not admitted may belong to others
+/// by now.
 const HOLDS: [ProblemKind; 2] = [ProblemKind::NotAdmitted, ProblemKind::AwaitedSettings];
 
 /// Whether a node works with the settings and policies of a list.
@@ -25,6 +28,11 @@ pub enum Applied {
     /// The operator must remove this cause.
     Failed(String),
 }
+
+/// Why new containers must still wait.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct HoldError(String);
 
 /// The parts of a list that a node must apply.
 #[derive(Debug, PartialEq)]
@@ -66,14 +74,19 @@ impl AppliedHandle {
     }
 
     /// Waits until containers may be attached. After a time limit, returns why they may not.
-    pub async fn wait_for_release(&self) -> Result<(), String> {
+    pub async fn wait_for_release(&self) -> Result<(), HoldError> {
         let mut notes = self.notes.subscribe();
         let released = notes.wait_for(|notes| !HOLDS.iter().any(|kind| notes.contains_key(kind)));
         drop(tokio::time::timeout(HOLD_TIMEOUT, released).await);
-        HOLDS.into_iter().find_map(|kind| self.note(kind)).map_or(Ok(()), Err)
+
+        match HOLDS.into_iter().find_map(|kind| self.note(kind)) {
+            Some(reason) => Err(HoldError(reason)),
+            None => Ok(()),
+        }
     }
 
-    /// Returns how far the node is with a list. It has applied the list when the kernel has the settings and the policies.
+    /// Returns how far the node is with a list. It has applied the list when the kernel has the settings and
+    /// the policies.
     pub fn state(&self, list: &MemberList, node: &NodeStatus) -> Applied {
         if let Some(reason) = self.note(ProblemKind::AwaitedSettings) {
             return Applied::Pending(reason);
@@ -85,6 +98,7 @@ impl AppliedHandle {
         if result != Applied::Yes {
             return result;
         }
+
         if node.mtu.is_none() || !node.problems.is_empty() {
             let reason = node.problems.first().map_or("the agent is starting", String::as_str);
             return Applied::Pending(reason.to_owned());

@@ -3,6 +3,11 @@
 use weave_policy::Pod;
 use weave_proto::local::status::{AllocationStatus, Status};
 
+/// The length of a container's ID.
+const FULL_ID_LEN: usize = 64;
+/// How many digits of an ID the runtimes show.
+const SHORT_ID_LEN: usize = 12;
+
 /// Returns the ID that the container's runtime shows.
 pub fn id(allocation: &AllocationStatus) -> &str {
     allocation.runtime_id.as_deref().unwrap_or(&allocation.container)
@@ -11,13 +16,16 @@ pub fn id(allocation: &AllocationStatus) -> &str {
 /// Returns the ID as `weave ps` shows it.
 pub fn short_id(allocation: &AllocationStatus) -> String {
     let id = id(allocation);
-    // Runtimes show 12 of the 64 digits of an ID. The agent's own IDs, such as weave:expose, stay whole.
-    id.chars().take(if id.starts_with("weave:") { 64 } else { 12 }).collect()
+    // The agent's own IDs, such as weave:expose, stay whole.
+    id.chars().take(if id.starts_with("weave:") { FULL_ID_LEN } else { SHORT_ID_LEN }).collect()
 }
 
 /// Returns the name of the pod, or else the container's DNS names. `None` if it has neither.
 pub fn label(allocation: &AllocationStatus) -> Option<String> {
-    allocation.pod.clone().or_else(|| (!allocation.names.is_empty()).then(|| allocation.names.join(",")))
+    if let Some(pod) = &allocation.pod {
+        return Some(pod.clone());
+    }
+    if allocation.names.is_empty() { None } else { Some(allocation.names.join(",")) }
 }
 
 /// Returns whether `name` is a whole ID or name of the container.
@@ -37,8 +45,8 @@ pub fn all(status: &Status) -> impl Iterator<Item = &AllocationStatus> + Clone {
 
 /// Returns the IDs, as in [`AllocationStatus::container`], of the containers that match `name` best.
 pub fn find<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
-    let found = best_matches(all(status), |it| match_allocation(it, name));
-    found.into_iter().map(|it| it.container.as_str()).collect()
+    let found = best_matches(all(status), |allocation| match_allocation(allocation, name));
+    found.into_iter().map(|allocation| allocation.container.as_str()).collect()
 }
 
 /// How well a text fits. Only the best matches count, so the name `db` does not also select the ID `db41…`.
@@ -83,7 +91,7 @@ pub fn match_names(text: &str, namespace: &str, names: &[&str]) -> Option<Match>
     {
         return Some(Match::Qualified);
     }
-    is_name(text).then_some(Match::Short)
+    if is_name(text) { Some(Match::Short) } else { None }
 }
 
 /// Rates a text for a pod as network policies know it.
@@ -99,7 +107,8 @@ pub fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
     match_names(if has_own_kind { without_kind(text) } else { text }, &pod.namespace, &names)
 }
 
-/// Returns a test for the pods that a text matches. It rejects most pods by the beginning of their names, which is cheap.
+/// Returns a test for the pods that a text matches. It rejects most pods by the beginning of their names,
+/// which is cheap.
 pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
     let stem = split_name(text).1.split(['.', '[']).next().unwrap_or_default();
     let has_stem =
@@ -125,16 +134,27 @@ pub fn match_allocation(allocation: &AllocationStatus, text: &str) -> Option<Mat
     if short_id(allocation).eq_ignore_ascii_case(text) {
         return Some(Match::Qualified);
     }
+
     let by_pod = pod.and_then(|(namespace, name)| match_names(without_kind(text), namespace, &[name]));
-    let by_identity = allocation.identity.as_ref().and_then(|identity| {
-        let mut names = vec![identity.name.as_str(), identity.workload.as_str()];
-        names.extend(allocation.names.iter().map(String::as_str));
-        // Policies print a pod's direct owner, whose name is the pod's without the last part.
-        if text.ends_with("[ReplicaSet]") || text.ends_with("[Job]") {
-            names.extend(identity.name.rsplit_once('-').map(|(owner, _)| owner));
-        }
-        match_names(without_kind(text), &identity.namespace, &names)
-    });
+    let by_name = by_pod.max(match_identity(allocation, text));
+    if by_name.is_some() {
+        return by_name;
+    }
+
     let is_id_prefix = !text.is_empty() && ids.iter().any(|id| id.starts_with(text));
-    by_pod.max(by_identity).max(is_id_prefix.then_some(Match::IdPrefix))
+    if is_id_prefix { Some(Match::IdPrefix) } else { None }
+}
+
+/// Rates a text for the names that the runtime has reported for a container.
+fn match_identity(allocation: &AllocationStatus, text: &str) -> Option<Match> {
+    let identity = allocation.identity.as_ref()?;
+    let mut names = vec![identity.name.as_str(), identity.workload.as_str()];
+    names.extend(allocation.names.iter().map(String::as_str));
+
+    // Policies print a pod's direct owner, whose name is the pod's without the last part.
+    let names_owner = text.ends_with("[ReplicaSet]") || text.ends_with("[Job]");
+    if names_owner && let Some((owner, _)) = identity.name.rsplit_once('-') {
+        names.push(owner);
+    }
+    match_names(without_kind(text), &identity.namespace, &names)
 }

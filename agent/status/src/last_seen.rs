@@ -41,12 +41,18 @@ impl LastSeen {
         Self { reachable: BTreeSet::new(), times, _saving: Some(task::spawn("last seen", saving)) }
     }
 
-    /// Records the time for owners that have become unreachable. Forgets those that are back or own nothing any more.
+    /// Records the time for owners that have become unreachable. Forgets those that are back or own nothing
+    /// any more.
     pub fn update(&mut self, shares: &[ShareStatus], now: u64) {
-        let last_seen = |peer| if self.reachable.contains(&peer) { Some(now) } else { self.of(peer) };
-        let absent = shares.iter().filter(|share| !share.reachable);
-        let times: BTreeMap<_, _> =
-            absent.filter_map(|share| Some((share.peer, last_seen(share.peer)?))).collect();
+        let mut times = BTreeMap::new();
+        for share in shares.iter().filter(|share| !share.reachable) {
+            if self.reachable.contains(&share.peer) {
+                times.insert(share.peer, now);
+            } else if let Some(time) = self.of(share.peer) {
+                times.insert(share.peer, time);
+            }
+        }
+
         if times != *self.times.borrow() {
             self.times.send_replace(times);
         }

@@ -1,4 +1,5 @@
-//! Reads how long the agent has gone without a processor, and warns while that slows the packets that it carries.
+//! Reads how long the agent has gone without a processor, and warns while that slows the packets that it
+//! carries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,8 +11,15 @@ use weave_settings::advice;
 
 /// The time between two readings.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a warning stays after the last shortage, so that it does not come and go with each burst of traffic.
+/// How long a warning stays after the last shortage, so that it does not come and go with each burst of
+/// traffic.
 const WARNING_DURATION: Duration = Duration::from_mins(2);
+/// A CPU limit is a problem if it stops the agent for more than one part in this many of the time.
+const THROTTLED_DIVISOR: u32 = 10;
+/// The packet threads have traffic if they run for more than one part in this many of the time.
+const TRAFFIC_DIVISOR: u32 = 200;
+/// They lack a CPU if they wait for half of the time, and for more than this multiple of their running time.
+const WAITING_FACTOR: u32 = 3;
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// Sums since the agent's start. Those that the kernel does not report are zero.
@@ -50,14 +58,16 @@ impl ProcessorTimes {
     }
 
     fn shortage_since(self, earlier: Self, elapsed: Duration) -> Option<Shortage> {
-        if self.throttled.saturating_sub(earlier.throttled) > elapsed / 10 {
+        if self.throttled.saturating_sub(earlier.throttled) > elapsed / THROTTLED_DIVISOR {
             return Some(Shortage::Limit);
         }
+
         // At full speed, the threads also wait on an idle node: for the pods that send and read the packets.
         let waiting = self.waiting.saturating_sub(earlier.waiting);
         let running = self.running.saturating_sub(earlier.running);
-        let has_traffic = running > elapsed / 200;
-        (has_traffic && waiting > elapsed / 2 && waiting > running * 3).then_some(Shortage::OtherPrograms)
+        let has_traffic = running > elapsed / TRAFFIC_DIVISOR;
+        let is_starved = waiting > elapsed / 2 && waiting > running * WAITING_FACTOR;
+        if has_traffic && is_starved { Some(Shortage::OtherPrograms) } else { None }
     }
 }
 
@@ -113,19 +123,31 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// Returns the folders that can be the agent's control group for processors, given the text of /proc/self/cgroup.
+/// Returns the folders that can be the agent's control group for processors, given the text of
+/// /proc/self/cgroup.
 fn cgroup_folders(memberships: &str) -> Vec<PathBuf> {
-    let group_of = |controller: &str| {
-        memberships.lines().find_map(|line| {
-            let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-            controllers.split(',').any(|name| name == controller).then_some(group)
-        })
-    };
     // Version 1 has a hierarchy for each controller. The only hierarchy of version 2 has no name.
-    let found =
-        ["cpu", ""].into_iter().find_map(|name| Some((Path::new(CGROUP_ROOT).join(name), group_of(name)?)));
-    // A container can have its own group mounted in the place of the hierarchy.
-    found.map(|(hierarchy, group)| vec![hierarchy.join(group), hierarchy]).unwrap_or_default()
+    for controller in ["cpu", ""] {
+        if let Some(group) = group_of(memberships, controller) {
+            let hierarchy = Path::new(CGROUP_ROOT).join(controller);
+            // A container can have its own group mounted in the place of the hierarchy.
+            return vec![hierarchy.join(group), hierarchy];
+        }
+    }
+    Vec::new()
+}
+
+/// Returns the group for one controller, from lines of the form `ID:CONTROLLERS:/GROUP`.
+fn group_of<'a>(memberships: &'a str, controller: &str) -> Option<&'a str> {
+    for line in memberships.lines() {
+        if let Some((_, rest)) = line.split_once(':')
+            && let Some((controllers, group)) = rest.split_once(":/")
+            && controllers.split(',').any(|name| name == controller)
+        {
+            return Some(group);
+        }
+    }
+    None
 }
 
 /// Reads the text of `cpu.stat`, in version 1 or 2 of control groups.

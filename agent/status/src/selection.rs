@@ -1,7 +1,7 @@
 //! Shortens the status of a mesh with more than 200 nodes.
 //!
-//! Metrics, `weave report --bundle` (the *bundle*) and answers to other agents then describe only a selection of the peers. The
-//! web page gets all peers, but with fewer details.
+//! Metrics, `weave report --bundle` (the *bundle*) and answers to other agents then describe only a selection
+//! of the peers. The web page gets all peers, but with fewer details.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,13 +11,15 @@ use std::sync::Arc;
 use weave_proto::PeerName;
 use weave_proto::local::status::{MethodStatus, PeerStatus, Status};
 
-/// The most nodes for which metrics, `weave check` and the bundle cover all pairs. 200 nodes have 39,800 paths.
+/// The most nodes for which metrics, `weave check` and the bundle cover all pairs. 200 nodes have 39,800
+/// paths.
 pub const MAX_ALL_PAIRS: usize = 200;
 
 /// The most peers in each list of a [`PeerSelection`].
 pub const MAX_SELECTED: usize = 32;
 
-/// The peers that matter most to this node. Each list has its own limit, so one kind of fault does not hide another.
+/// The peers that matter most to this node. Each list has its own limit, so one kind of fault does not hide
+/// another.
 #[derive(Debug)]
 pub struct PeerSelection {
     /// The first unreachable peers by name, so that all nodes select the same ones.
@@ -34,16 +36,19 @@ impl PeerSelection {
         if !has_many_nodes(status) {
             return None;
         }
+
         let shares = || status.ipam.iter().flat_map(|ipam| &ipam.shares);
         let others = || status.router.peers.iter().filter(|peer| peer.name != status.name);
         let owners: BTreeSet<_> = shares().map(|share| share.peer).collect();
         let connections = status.router.connections.iter();
         let linked: BTreeSet<_> = connections.filter_map(|connection| connection.peer).collect();
+
         let lost = shares().filter(|share| !share.reachable).map(|share| share.peer);
         let mut unreachable: BTreeSet<_> =
             lost.chain(others().filter(|peer| !peer.reachable).map(|peer| peer.name)).collect();
         let excused = crate::absence::excused(status);
         unreachable.retain(|peer| !excused.contains_key(peer));
+
         let mut impaired = Vec::new();
         let mut active = Vec::new();
         for peer in others().filter(|peer| peer.reachable) {
@@ -58,6 +63,7 @@ impl PeerSelection {
                 active.push((Reverse((is_linked, bytes)), peer.name));
             }
         }
+
         Some(Self {
             unreachable: unreachable.into_iter().take(MAX_SELECTED).collect(),
             impaired: first(impaired),
@@ -83,7 +89,7 @@ fn is_slow(method: &MethodStatus) -> bool {
 fn received_bytes(status: &Status, peer: PeerName) -> u64 {
     let by_tunnel = status.tunnels.as_ref().and_then(|tunnels| tunnels.peers.get(&peer));
     let transports = status.node.vxlan_peers.get(&peer).into_iter().chain(by_tunnel);
-    let counts = transports.flat_map(|it| it.drops.values().chain([&it.received_bytes]));
+    let counts = transports.flat_map(|traffic| traffic.drops.values().chain([&traffic.received_bytes]));
     counts.copied().fold(0, u64::saturating_add)
 }
 
@@ -93,10 +99,11 @@ fn first<R: Ord>(mut ranked: Vec<(R, PeerName)>) -> Vec<PeerName> {
     ranked.into_iter().take(MAX_SELECTED).map(|(_, peer)| peer).collect()
 }
 
-/// Returns the status for another agent. It omits the links of other peers, because each peer reports its own.
+/// Returns the status for another agent. It omits the links of other peers, because each peer reports its
+/// own.
 ///
-/// Above `MAX_ALL_PAIRS` nodes, it keeps only this peer, the selected peers, and the peer with the overlay address `traced`. It
-/// then also omits the targets that have no problem.
+/// Above `MAX_ALL_PAIRS` nodes, it keeps only this peer, the selected peers, and the peer with the overlay
+/// address `traced`. It then also omits the targets that have no problem.
 pub fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
     let mut excerpt = status.clone();
     // The asking agent has the member list itself.
@@ -104,9 +111,11 @@ pub fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
     for peer in excerpt.router.peers.iter_mut().filter(|peer| peer.name != status.name) {
         peer.links = Arc::default();
     }
+
     let Some(mut selected) = PeerSelection::new(status).map(PeerSelection::into_set) else { return excerpt };
     let is_traced = |peer: &&PeerStatus| traced.is_some() && peer.overlay == traced;
     selected.extend(status.router.peers.iter().find(is_traced).map(|peer| peer.name));
+
     let is_listed = |peer: &PeerName| *peer == status.name || selected.contains(peer);
     excerpt.router.peers.retain(|peer| is_listed(&peer.name));
     excerpt.router.absent_peers.retain(|peer| is_listed(&peer.name));
@@ -125,17 +134,20 @@ pub fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
 
 /// Returns the status for the web page. `open` is the peer whose details the page shows.
 ///
-/// Above `MAX_ALL_PAIRS` nodes, all peers stay listed, but only this peer and `open` keep their links and unused methods.
+/// Above `MAX_ALL_PAIRS` nodes, all peers stay listed, but only this peer and `open` keep their links and
+/// unused methods.
 pub fn overview(status: &Status, open: Option<PeerName>) -> Status {
     let mut overview = status.clone();
     if !has_many_nodes(status) {
         return overview;
     }
+
     let is_detailed = |peer: PeerName| peer == status.name || Some(peer) == open;
     for peer in overview.router.peers.iter_mut().filter(|peer| !is_detailed(peer.name)) {
         peer.links = Arc::default();
         if let Some(method) = &mut peer.method {
-            (method.reason, method.rejected) = (String::new(), Vec::new());
+            method.reason = String::new();
+            method.rejected = Vec::new();
         }
     }
     overview.router.targets.clear();

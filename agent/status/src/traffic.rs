@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use weave_proto::PeerName;
 use weave_proto::local::status::{PeerTraffic, ReceivedTraffic};
 
-/// The traffic received by one transport: VXLAN, or the tunnels. It never decreases, although a peer's counters disappear with
-/// it.
+/// The traffic received by one transport: VXLAN, or the tunnels. It never decreases, although a peer's
+/// counters disappear with it.
 #[derive(Debug, Default)]
 pub struct TrafficTotal {
     last: BTreeMap<PeerName, ReceivedTraffic>,
@@ -16,14 +16,15 @@ pub struct TrafficTotal {
 impl TrafficTotal {
     /// Adds what the counters have grown since the last call. Returns the total.
     pub fn update(&mut self, peers: &BTreeMap<PeerName, PeerTraffic>) -> ReceivedTraffic {
-        let active = peers.iter().filter(|(_, it)| it.received_packets > 0).map(|(&peer, it)| {
-            (peer, ReceivedTraffic { packets: it.received_packets, bytes: it.received_bytes })
-        });
-        let before = std::mem::replace(&mut self.last, active.collect());
-        for (peer, now) in &self.last {
-            // A counter that has decreased was reset, so its whole value is new traffic.
-            let last = before.get(peer).filter(|last| last.packets <= now.packets && last.bytes <= now.bytes);
-            let last = last.copied().unwrap_or_default();
+        let before = std::mem::take(&mut self.last);
+        for (&peer, traffic) in peers.iter().filter(|(_, traffic)| traffic.received_packets > 0) {
+            let now = ReceivedTraffic { packets: traffic.received_packets, bytes: traffic.received_bytes };
+            let last = match before.get(&peer) {
+                Some(&last) if last.packets <= now.packets && last.bytes <= now.bytes => last,
+                // A counter that has decreased was reset, so its whole value is new traffic.
+                Some(_) | None => ReceivedTraffic::default(),
+            };
+            self.last.insert(peer, now);
             self.total.packets = self.total.packets.saturating_add(now.packets - last.packets);
             self.total.bytes = self.total.bytes.saturating_add(now.bytes - last.bytes);
         }

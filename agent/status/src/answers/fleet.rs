@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
-use weave_policy::{ClusterState, Direction};
+use weave_policy::{ClusterState, Direction, Pod};
 use weave_proto::PeerName;
 use weave_proto::local::control::Failure;
-use weave_proto::local::status::Status;
+use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
 
 use crate::containers::{label, short_id, split_name};
-use crate::peers::{host_names, member_names};
+use crate::peers::{host_names, locked_membership, member_names};
 
 /// The query whose answer lists a node's containers.
 pub const QUERY: Query = Query::Status { brief: false };
@@ -36,7 +36,8 @@ pub struct FleetContainer {
     pub node: String,
     /// Its IPv4 address.
     pub address: IpAddr,
-    /// The directions in which policies apply to it: `ingress` and `egress`. `None` if this node lacks its labels.
+    /// The directions in which policies apply to it: `ingress` and `egress`. `None` if this node lacks its
+    /// labels.
     pub isolated: Option<Vec<String>>,
 }
 
@@ -55,10 +56,7 @@ impl Fleet {
     /// Starts with the containers of this node.
     pub fn new(own: &Status) -> Self {
         let mut fleet = Self::default();
-        let mut nodes = member_names(own);
-        if !own.membership.as_ref().is_some_and(|mesh| mesh.locked) {
-            nodes = host_names(own);
-        }
+        let nodes = if locked_membership(own).is_some() { member_names(own) } else { host_names(own) };
         for (peer, node) in nodes {
             fleet.unanswered.push(UnansweredNode { node, peer, reason: "it is unreachable".to_owned() });
         }
@@ -80,16 +78,13 @@ impl Fleet {
             // A node that hides its containers from this one says so in its only warning.
             return self.set_reason(peer, status.warnings.first().map_or("it is starting", String::as_str));
         };
+
         self.unanswered.retain(|node| node.peer != peer);
-        for allocation in ipam.allocations.iter().filter(|it| it.host_interface.is_some()) {
-            let of_runtime = allocation.identity.as_ref().map(|it| (it.namespace.as_str(), it.name.as_str()));
-            let (namespace, name) = of_runtime.or_else(|| allocation.pod.as_deref().map(split_name)).unzip();
+        for allocation in ipam.allocations.iter().filter(|allocation| allocation.host_interface.is_some()) {
+            let (namespace, name) = namespace_and_name(allocation);
             self.containers.push(FleetContainer {
-                namespace: namespace.map(str::to_owned),
-                name: name
-                    .map(str::to_owned)
-                    .or_else(|| label(allocation))
-                    .unwrap_or_else(|| short_id(allocation)),
+                namespace,
+                name,
                 node: status.nickname.to_string(),
                 address: allocation.address,
                 isolated: Some(Vec::new()),
@@ -109,18 +104,35 @@ impl Fleet {
         if cluster.policies.is_empty() {
             return;
         }
+
         let mut pods = BTreeMap::new();
         for pod in cluster.pods.values() {
             pods.extend(pod.addresses.iter().map(|&address| (address, pod)));
         }
         for container in &mut self.containers {
-            container.isolated = pods.get(&container.address).map(|pod| {
-                let directions = [Direction::Ingress, Direction::Egress].into_iter();
-                directions
-                    .filter(|&it| !cluster.policies_of(pod, it).is_empty())
-                    .map(|it| it.to_string())
-                    .collect()
-            });
+            container.isolated = pods.get(&container.address).map(|pod| isolated_directions(cluster, pod));
         }
     }
+}
+
+/// Returns the names that the runtime reports for a container, or else those of its pod, or else any name.
+fn namespace_and_name(allocation: &AllocationStatus) -> (Option<String>, String) {
+    if let Some(identity) = &allocation.identity {
+        return (Some(identity.namespace.clone()), identity.name.clone());
+    }
+    if let Some(pod) = &allocation.pod {
+        let (namespace, name) = split_name(pod);
+        return (Some(namespace.to_owned()), name.to_owned());
+    }
+    (None, label(allocation).unwrap_or_else(|| short_id(allocation)))
+}
+
+fn isolated_directions(cluster: &ClusterState, pod: &Pod) -> Vec<String> {
+    let mut directions = Vec::new();
+    for direction in [Direction::Ingress, Direction::Egress] {
+        if !cluster.policies_of(pod, direction).is_empty() {
+            directions.push(direction.to_string());
+        }
+    }
+    directions
 }

@@ -14,7 +14,8 @@ pub const QUERY: Query = Query::Status { brief: true };
 pub const NODE_TIMEOUT: u32 = 3;
 /// The number of nodes that are asked at the same time.
 pub const MAX_PARALLEL: u32 = 32;
-/// How the only warning begins if the asking node may not read the problems. Agents of 0.4.0 compare this text.
+/// How the only warning begins if the asking node may not read the problems. Agents of 0.4.0 compare this
+/// text.
 pub const ONLY_PATHS: &str = "this status has only the paths to other nodes";
 /// Limits what one node can add to a report: its problems, and the characters of each text.
 const MAX_PROBLEMS: usize = 16;
@@ -105,7 +106,7 @@ impl NodeHealth {
 }
 
 fn one_line(text: &str, max_length: usize) -> String {
-    text.chars().take(max_length).map(|it| if it.is_control() { ' ' } else { it }).collect()
+    text.chars().take(max_length).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }
 
 #[cfg(test)]

@@ -20,21 +20,19 @@ pub struct SettingStatus {
     pub change: String,
 }
 
+/// Returns the settings of this node. In a locked mesh, these include those that only `weave set` changes.
 pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Deployment) -> NodeSettings {
     let mut settings = NodeSettings::new();
     for (name, decision) in resolved.decisions.clone() {
         let change = deployment.how_to_change(&name, &decision, resolved.settings.is_locked);
         settings.insert(name, SettingStatus { decision, change });
     }
+
     let Some(list) = list.filter(|list| list.locked.value) else { return settings };
     for setting in TABLE.iter().filter(|setting| !setting.has_option()) {
         let mut decision = Decision::new(setting.default, None);
         if let Some(value) = list.settings.value.get(setting.name) {
-            let names = value.split(',').map(|item| {
-                let member = item.parse().ok().and_then(|peer| list.member(peer));
-                member.map_or(item, |member| member.nickname.as_str())
-            });
-            decision.add(&Vec::from_iter(names).join(","), Source::Mesh);
+            decision.add(&with_host_names(value, list), Source::Mesh);
         }
         // A setting that takes no nodes names its own command.
         let change = match (setting.normalise)("node") {
@@ -44,4 +42,16 @@ pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Depl
         settings.insert(setting.name.to_owned(), SettingStatus { decision, change });
     }
     settings
+}
+
+/// Replaces the peer names in a list of members by their host names.
+fn with_host_names(value: &str, list: &MemberList) -> String {
+    let mut names = Vec::new();
+    for item in value.split(',') {
+        match item.parse().ok().and_then(|peer| list.member(peer)) {
+            Some(member) => names.push(member.nickname.as_str()),
+            None => names.push(item),
+        }
+    }
+    names.join(",")
 }

@@ -6,7 +6,8 @@ use weave_os::time::timestamp;
 use weave_proto::local::status::{ProblemCategory, ProblemStatus, Status};
 use weave_reporting::notes::ProblemKind;
 
-/// A problem shows the time of its first object. An object that follows more than this many seconds later also shows its own.
+/// A problem shows the time of its first object. An object that follows more than this many seconds later
+/// also shows its own.
 const MAX_SAME_TIME: u64 = 60;
 
 /// Something that is wrong now. Its severity follows from its kind.
@@ -30,7 +31,7 @@ impl Problem {
     pub fn sentences(&self) -> Vec<String> {
         if self.kind.category() == ProblemCategory::NodeNotConfigured && !self.affected.is_empty() {
             // Each of these objects comes with its own error.
-            return self.affected.iter().map(|one| one.object.clone()).collect();
+            return self.affected.iter().filter_map(|affected| affected.object.clone()).collect();
         }
         vec![self.summary.clone()]
     }
@@ -43,28 +44,55 @@ impl Problem {
     }
 }
 
+/// Returns the problem unless no object is affected.
+pub(super) fn if_affected(
+    kind: ProblemKind,
+    summary: impl Into<String>,
+    affected: Vec<Affected>,
+    remedy: Option<&str>,
+) -> Option<Problem> {
+    let problem = Problem { kind, summary: summary.into(), affected, remedy: remedy.map(str::to_owned) };
+    if problem.affected.is_empty() { None } else { Some(problem) }
+}
+
 /// An object that a problem affects.
 #[derive(Debug, Clone)]
 pub(super) struct Affected {
-    /// The name of the object. Empty for the node itself.
-    pub(super) object: String,
-    /// Why it is affected. Empty if unknown.
-    pub(super) reason: String,
+    /// The name of the object. `None` for the node itself.
+    pub(super) object: Option<String>,
+    /// Why it is affected. `None` if unknown.
+    reason: Option<String>,
 }
 
 impl Affected {
-    pub(super) fn without_reason(object: impl Into<String>) -> Self {
-        Self { object: object.into(), reason: String::new() }
+    /// Returns a named object. An empty reason, as the status has it for an unknown one, is left out.
+    pub(super) fn new(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self { object: Some(object.into()), ..Self::this_node(reason.into()) }
     }
 
-    /// Returns `OBJECT (since TIME, REASON)`, without the parts that say nothing. `began` is when this object was affected.
+    pub(super) fn without_reason(object: impl Into<String>) -> Self {
+        Self { object: Some(object.into()), reason: None }
+    }
+
+    pub(super) fn this_node(reason: String) -> Self {
+        Self { object: None, reason: if reason.is_empty() { None } else { Some(reason) } }
+    }
+
+    /// Returns `OBJECT (since TIME, REASON)`, without the parts that say nothing. `began` is when this object
+    /// was affected.
     pub(super) fn describe(&self, began: u64, problem_began: u64) -> String {
-        let time = (began > problem_began + MAX_SAME_TIME).then(|| format!("since {}", timestamp(began)));
-        let reason = (!self.reason.is_empty()).then(|| self.reason.clone());
-        let notes = time.into_iter().chain(reason).collect::<Vec<_>>().join(", ");
-        match (self.object.as_str(), notes.as_str()) {
-            (only, "") | ("", only) => only.to_owned(),
-            (object, notes) => format!("{object} ({notes})"),
+        let mut notes = Vec::new();
+        if began > problem_began + MAX_SAME_TIME {
+            notes.push(format!("since {}", timestamp(began)));
+        }
+        if let Some(reason) = &self.reason {
+            notes.push(reason.clone());
+        }
+
+        match &self.object {
+            Some(object) if notes.is_empty() => object.clone(),
+            Some(object) => format!("{object} ({})", notes.join(", ")),
+            None => notes.join(", "),
         }
     }
 }
@@ -107,10 +135,12 @@ impl Problems {
         };
         let mut lines =
             Vec::from_iter(self.iter().filter(has_own_line).cloned().chain(self.not_ready_line()));
+
         // The peers of a revoked node are well, and the advice to remove them would be wrong.
         if self.iter().any(|problem| problem.kind == ProblemKind::NotAdmitted) {
             lines.retain(|line| line.kind != ProblemKind::UnreachablePeers);
         }
+
         lines.sort_by_cached_key(|line| {
             let category = line.kind.category();
             (category.severity(), category, line.summary.clone())
@@ -122,13 +152,15 @@ impl Problems {
     /// Joins all problems of the category `NotReady`. Their causes come first.
     fn not_ready_line(&self) -> Option<Problem> {
         let all = || self.of(ProblemCategory::NotReady);
-        let causes = all().flat_map(|problem| &problem.affected).map(|one| one.reason.as_str());
+        let causes =
+            all().flat_map(|problem| &problem.affected).filter_map(|affected| affected.reason.as_deref());
         let reason = Vec::from_iter(causes.chain(all().map(|problem| problem.summary.as_str()))).join("; ");
         Some(Problem {
             kind: all().next()?.kind,
             summary: "no pod can be attached".to_owned(),
-            // Times are stored by object. With an empty object, the line keeps its time when the reason changes.
-            affected: vec![Affected { object: String::new(), reason }],
+            // Times are stored by object. Without a named object, the line keeps its time when the reason
+            // changes.
+            affected: vec![Affected::this_node(reason)],
             remedy: all().find_map(|problem| problem.remedy.clone()),
         })
     }

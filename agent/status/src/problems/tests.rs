@@ -1,9 +1,14 @@
 //! Breaks a healthy status in one way after the other, and checks the reported problem.
 
+use std::sync::Arc;
+
+use weave_node::firewall::DropReason;
 use weave_proto::local::status::{
-    InvitationStatus, MembershipStatus, Obstacle, RejectedMethod, RevokedStatus, Severity, ShareStatus,
-    TargetStatus,
+    ConnectionState, ConnectionStatus, InvitationState, InvitationStatus, MembershipStatus, MethodName,
+    MethodStatus, Obstacle, PeerStatus, ProblemCategory, ProblemStatus, RejectedMethod, RevokedStatus,
+    Severity, ShareStatus, Status, TargetStatus,
 };
+use weave_reporting::notes::ProblemKind;
 
 use super::*;
 use crate::samples::{connection, nickname, peer, sample};

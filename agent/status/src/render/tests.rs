@@ -1,8 +1,11 @@
 //! Compares the printed texts with expected ones.
 
+use std::sync::Arc;
+
 use weave_proto::PeerUid;
 use weave_proto::local::status::{
-    ConnectionStatus, MembershipStatus, MethodName, MethodStatus, RemovalState, RemovedStatus,
+    AllocationStatus, ConnectionState, ConnectionStatus, MembershipStatus, MethodName, MethodStatus,
+    RemovalState, RemovedStatus, ShareStatus, Status, TunnelStatus,
 };
 
 use super::*;
@@ -408,7 +411,7 @@ fn status_of_a_newer_version_can_be_read() {
 
 #[test]
 fn value_at_finds_a_value_by_json_pointer() {
-    let at = |pointer: &str| value_at(&sample(), pointer);
+    let at = |pointer: &str| value_at(&sample(), pointer).map_err(|error| error.to_string());
     assert_eq!(at("/ipam/range"), Ok("10.32.0.0/12\n".to_owned()));
     assert_eq!(at("/router/connections/0/state"), Ok("established\n".to_owned()));
     assert_eq!(at("/node/mtu"), Ok("1450\n".to_owned()));

@@ -1,0 +1,131 @@
+//! Finds the control connections that fail, unless another problem or a departed peer explains the failure.
+
+use std::collections::BTreeSet;
+
+use weave_proto::local::status::{ConnectionState, ConnectionStatus, InvitationState, MethodName, Status};
+use weave_reporting::notes::ProblemKind;
+
+use super::model::{Affected, Problem, if_affected};
+use super::reachability::OtherPeers;
+use crate::absence::excused;
+use crate::peers::{locked_membership, owns_nothing};
+
+pub(super) fn failed_connections(
+    status: &Status,
+    peers: &OtherPeers<'_>,
+    has_new_targets: bool,
+) -> Option<Problem> {
+    let is_connected = peers.values().any(|peer| peer.is_reachable);
+    // A target of `weave connect` may be mistyped.
+    let may_excuse = is_connected && !has_new_targets && may_all_be_excused(status);
+
+    let mut affected = Vec::new();
+    for connection in &status.router.connections {
+        if !has_error(connection) || is_explained(connection, status, peers) {
+            continue;
+        }
+        if may_excuse && may_lead_to_former_member(connection, status) {
+            continue;
+        }
+        affected.push(describe(connection));
+    }
+
+    let awaits_admission = status.membership.as_ref().is_some_and(|membership| membership.admin.is_none());
+    let has_other_secret =
+        status.router.connections.iter().any(|connection| connection.outbound && connection.other_secret);
+    let remedy = if awaits_admission && has_other_secret {
+        "if the mesh secret has changed, this node needs a new invitation: run `weave invite` on the admin node"
+    } else {
+        "`weave status connections` lists all attempts; `weave forget` ends those to a wrong address"
+    };
+    if_affected(ProblemKind::FailedConnections, "connections fail", affected, Some(remedy))
+}
+
+fn describe(connection: &ConnectionStatus) -> Affected {
+    let ConnectionStatus { address, outbound, info, .. } = connection;
+    if address.ip().is_unspecified() {
+        // The target's host name could not be resolved. `info` names it.
+        return Affected::without_reason(info);
+    }
+    let object = if *outbound { address.to_string() } else { format!("from {}", address.ip()) };
+    Affected::new(object, info)
+}
+
+pub(super) fn secret_mismatch(status: &Status) -> Option<Problem> {
+    let refused = status.router.connections.iter().filter(|connection| connection.other_secret);
+    let texts: Vec<_> =
+        refused.map(|connection| format!("{}: {}", connection.address.ip(), connection.info)).collect();
+    if texts.is_empty() {
+        return None;
+    }
+    Some(Problem::new(ProblemKind::SecretMismatch, texts.join("; ")))
+}
+
+/// Returns whether a connection is down, and its `info` has an error.
+fn has_error(connection: &ConnectionStatus) -> bool {
+    let is_up = matches!(connection.state, ConnectionState::Established | ConnectionState::Pending);
+    // `Failed` means that no attempt follows. For a dial, that happens only if the address is this peer's
+    // own.
+    let is_own_address = connection.outbound && connection.state == ConnectionState::Failed;
+    !is_up && !is_own_address && !connection.info.is_empty()
+}
+
+/// Returns whether a connection fails because its peer is unreachable, which is another problem, or has left
+/// the mesh. NAT or a network without UDP also explains that a dial gets no answer.
+fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPeers<'_>) -> bool {
+    let Some(name) = connection.peer else { return false };
+    // The operator cannot stop a stolen node from dialling.
+    let is_revoked =
+        locked_membership(status).is_some_and(|mesh| mesh.revoked.iter().any(|peer| peer.name == name));
+    if is_revoked || has_met_revoked(connection) {
+        return true;
+    }
+
+    if let Some(peer) = peers.get(&name) {
+        // The method `quic` has the port of links.
+        let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected(MethodName::Quic));
+        return !peer.is_reachable
+            || (cannot_answer && connection.outbound && !connection.tcp && !connection.other_secret);
+    }
+
+    // After a peer has left, the agent still dials it for an hour. At first the peer is still listed, and
+    // `info` is the error of the closed link. Later the dials get no answer, or reach the node in its next
+    // mesh.
+    let is_listed = status.router.peers.iter().any(|peer| peer.name == name);
+    connection.outbound
+        && owns_nothing(status, name)
+        && (is_listed || connection.other_secret || connection.unanswered)
+}
+
+/// Returns whether a dial to an unknown peer gets no answer, or reaches a revoked one. An invitation can have
+/// the addresses of nodes that have left since. A missing member is another problem.
+fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> bool {
+    let is_locked = locked_membership(status).is_some();
+    if !is_locked || !connection.outbound || connection.peer.is_some() || !has_error(connection) {
+        return false;
+    }
+    connection.unanswered || connection.tcp || has_met_revoked(connection)
+}
+
+/// Returns whether this agent has refused the other end as revoked. That node may have a new name, which no
+/// list has.
+fn has_met_revoked(connection: &ConnectionStatus) -> bool {
+    connection.info.ends_with(") was revoked")
+}
+
+/// Returns whether revoked, reset and marked nodes can explain all such dials, while another target is left.
+fn may_all_be_excused(status: &Status) -> bool {
+    let Some(mesh) = &status.membership else { return false };
+    let failing = Vec::from_iter(
+        status.router.connections.iter().filter(|connection| may_lead_to_former_member(connection, status)),
+    );
+    let hosts = BTreeSet::from_iter(failing.iter().map(|connection| connection.address.ip()));
+
+    // Of a node that was reset, the list keeps only the used invitation.
+    let of_members =
+        BTreeSet::from_iter(mesh.members.iter().filter_map(|member| member.invitation.as_deref()));
+    let used = mesh.invitations.iter().filter(|invitation| invitation.state == InvitationState::Used);
+    let departed = used.filter(|invitation| !of_members.contains(invitation.id.as_str())).count();
+    let reset = departed.saturating_sub(mesh.revoked.len());
+    hosts.len() <= excused(status).len() + reset && failing.len() != status.router.targets.len()
+}

@@ -1,0 +1,190 @@
+//! Finds the peers whose pods this node reaches, and the problems of the others: no path, or a slow one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_proto::local::status::{MethodName, MethodStatus, Status};
+use weave_proto::ports::SLEEVE_PORT;
+use weave_proto::{Names, PeerName};
+use weave_reporting::notes::ProblemKind;
+
+use super::model::{Affected, Problem, if_affected};
+use crate::absence::excused;
+use crate::peers::{has_left, locked_membership};
+
+/// Returns the methods from the best to the worst, with their UDP ports.
+pub const fn methods(names: &Names) -> [(MethodName, u16); 3] {
+    [
+        (MethodName::FastDp, names.vxlan_port),
+        (MethodName::Sleeve, SLEEVE_PORT),
+        (MethodName::Quic, names.control_port),
+    ]
+}
+
+/// Another peer that is listed or owns addresses.
+pub(super) struct OtherPeer<'a> {
+    /// The host name, or the name if that is unknown.
+    label: String,
+    pub(super) is_reachable: bool,
+    /// Whether this agent has ever received an advertisement that the peer has signed.
+    has_proved_key: bool,
+    owns_addresses: bool,
+    pub(super) method: Option<&'a MethodStatus>,
+}
+
+pub(super) type OtherPeers<'a> = BTreeMap<PeerName, OtherPeer<'a>>;
+
+/// Returns the other peers that have not left.
+pub(super) fn other_peers(status: &Status) -> OtherPeers<'_> {
+    let mut peers = BTreeMap::new();
+    // An unreachable peer is listed for a minute only, but it keeps its addresses.
+    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+    for share in shares.filter(|share| share.peer != status.name && !share.node_deleted) {
+        let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
+        let owner = OtherPeer {
+            label,
+            is_reachable: share.reachable,
+            has_proved_key: !share.key_unproved,
+            owns_addresses: true,
+            method: None,
+        };
+        peers.insert(share.peer, owner);
+    }
+
+    // A brief status lists no peers, but its connections show some of the methods.
+    if status.router.peers.is_empty() {
+        for connection in &status.router.connections {
+            if let Some(peer) = connection.peer.and_then(|name| peers.get_mut(&name)) {
+                peer.method = connection.method.as_ref();
+            }
+        }
+    }
+
+    for peer in &status.router.peers {
+        if peer.name != status.name && !has_left(status, peer) {
+            let label = peer.nickname.to_string();
+            let method = peer.method.as_ref();
+            let owns_addresses = peers.contains_key(&peer.name);
+            let is_reachable = peer.reachable;
+            peers.insert(
+                peer.name,
+                OtherPeer { label, is_reachable, has_proved_key: true, owns_addresses, method },
+            );
+        }
+    }
+    peers
+}
+
+/// Returns the other peers whose pods this node reaches.
+pub fn reached_peers(status: &Status) -> BTreeSet<PeerName> {
+    let mut peers = other_peers(status);
+    peers.retain(|_, peer| peer.is_reachable);
+    // A brief status has only the methods of linked peers. If all of those lack a path, so do the others.
+    let mut methods = peers.values().filter_map(|peer| peer.method).peekable();
+    let is_path_likely = methods.peek().is_none() || methods.any(MethodStatus::has_path);
+    peers.retain(|_, peer| peer.method.map_or(is_path_likely, MethodStatus::has_path));
+    peers.into_keys().collect()
+}
+
+pub(super) fn no_path(peers: &OtherPeers<'_>) -> Option<Problem> {
+    let mut affected = Vec::new();
+    for peer in peers.values().filter(|peer| peer.is_reachable && peer.owns_addresses) {
+        if let Some(method) = peer.method
+            && !method.has_path()
+        {
+            affected.push(Affected::new(&peer.label, &method.reason));
+        }
+    }
+
+    let summary = format!("packets do not reach the pods of {} of {} peers", affected.len(), peers.len());
+    if_affected(ProblemKind::NoPath, summary, affected, None)
+}
+
+pub(super) fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
+    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+    let outside: BTreeSet<_> = shares.filter(|share| share.outside).map(|share| share.peer).collect();
+    let excused = excused(status);
+
+    let mut affected = Vec::new();
+    for (name, peer) in peers {
+        if peer.is_reachable || excused.contains_key(name) {
+            continue;
+        }
+        if let Some(error) = last_error(status, *name) {
+            affected.push(Affected::new(&peer.label, format!("last error: {error}")));
+            continue;
+        }
+
+        let mut facts = Vec::new();
+        if outside.contains(name) {
+            facts.push("outside the cluster, keeps its addresses");
+        }
+        if !peer.has_proved_key {
+            facts.push("has never proved its key to this agent");
+        }
+        affected.push(Affected::new(&peer.label, facts.join("; ")));
+    }
+
+    let summary = format!("{} of {} peers unreachable", affected.len(), peers.len());
+    // `weave rmpeer` would leave a lost node a member.
+    let is_locked = locked_membership(status).is_some();
+    let command = if is_locked { "`weave revoke` on the admin node" } else { "`weave rmpeer`" };
+    let remedy = format!(
+        "check that an agent runs there and that UDP {} is open; remove peers that will never return with {command}",
+        names.control_port
+    );
+    if_affected(ProblemKind::UnreachablePeers, summary, affected, Some(&remedy))
+}
+
+/// Returns why the last connection to a peer has failed.
+fn last_error(status: &Status, peer: PeerName) -> Option<&str> {
+    let mut connections = status.router.connections.iter();
+    let failed =
+        connections.find(|connection| connection.peer == Some(peer) && !connection.info.is_empty())?;
+    Some(&failed.info)
+}
+
+pub(super) fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
+    // VXLAN gets no reply until this node has an address, even if its port is open.
+    status.node.address?;
+
+    let mut affected = Vec::new();
+    let mut blocked_ports = BTreeSet::new();
+    for peer in peers.values().filter(|peer| peer.is_reachable) {
+        let Some(method) = peer.method else { continue };
+        // Without discovery, the operator chooses which peers are connected directly. A relay alone is then
+        // no problem.
+        let is_relay_unexpected =
+            method.via.is_some() && status.router.discovery && !method.is_silence_expected(MethodName::Quic);
+        let blocked =
+            Vec::from_iter(method.blocked.iter().copied().filter(|&name| !method.is_silence_expected(name)));
+        if blocked.is_empty() && !is_relay_unexpected {
+            continue;
+        }
+
+        let reason = match method.via {
+            Some(relay) => {
+                let label = peers.get(&relay).map_or_else(|| relay.to_string(), |relay| relay.label.clone());
+                format!("relayed by {label}")
+            }
+            None => {
+                let silent = Vec::from_iter(blocked.iter().map(|name| name.as_str()));
+                format!("{}, no reply on {}", method.name, silent.join(" and "))
+            }
+        };
+        affected.push(Affected::new(&peer.label, reason));
+
+        for (name, port) in methods(names) {
+            // A relayed peer may never have been probed directly, so all methods count as blocked for it.
+            if method.via.is_some() || blocked.contains(&name) {
+                blocked_ports.insert(port.to_string());
+            }
+        }
+    }
+
+    let summary = format!("packets to {} of {} peers take a slower path", affected.len(), peers.len());
+    let remedy = format!(
+        "open UDP {} in both directions between these nodes and this one; `weave doctor` on each names its firewall",
+        Vec::from_iter(blocked_ports).join(", ")
+    );
+    if_affected(ProblemKind::SlowPath, summary, affected, Some(&remedy))
+}

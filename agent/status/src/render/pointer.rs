@@ -1,0 +1,71 @@
+//! Prints the part of the status that a JSON pointer (RFC 6901) selects.
+
+use serde_json::Value;
+use weave_proto::local::status::Status;
+
+use super::completed;
+
+/// Why a JSON pointer selects nothing.
+#[derive(Debug, thiserror::Error)]
+pub enum PointerError {
+    #[error("{0:?} is not a JSON pointer: write it like /ipam/range (templates are not supported)")]
+    Syntax(String),
+    #[error("there is nothing at {pointer:?}; {nearest}")]
+    NotFound {
+        pointer: String,
+        /// Describes the longest part of the pointer that exists.
+        nearest: String,
+    },
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// Returns the value at a JSON pointer: a text without quotes, anything else as JSON.
+/// If there is none, the error lists what exists.
+pub fn value_at(status: &Status, pointer: &str) -> Result<String, PointerError> {
+    if !pointer.is_empty() && !pointer.starts_with('/') {
+        return Err(PointerError::Syntax(pointer.to_owned()));
+    }
+
+    let mut status = completed(status);
+    // The lists of a large mesh take many times more memory as JSON values. Drop those that the pointer does
+    // not select.
+    let is_needed = |list: &str| list.starts_with(pointer) || pointer.starts_with(list);
+    if !is_needed("/router/peers") {
+        status.router.peers.clear();
+    }
+    if !is_needed("/ipam/entries")
+        && let Some(ipam) = &mut status.ipam
+    {
+        ipam.entries.clear();
+    }
+
+    let document = serde_json::to_value(status)?;
+    match document.pointer(pointer) {
+        Some(Value::String(text)) => Ok(format!("{text}\n")),
+        Some(value) => Ok(serde_json::to_string_pretty(value)? + "\n"),
+        None => Err(PointerError::NotFound {
+            pointer: pointer.to_owned(),
+            nearest: what_is_there(&document, pointer),
+        }),
+    }
+}
+
+/// Describes the value at the longest part of `pointer` that exists.
+fn what_is_there(document: &Value, pointer: &str) -> String {
+    let mut known = pointer;
+    while let Some((parent, _)) = known.rsplit_once('/') {
+        known = parent;
+        match document.pointer(known) {
+            Some(Value::Object(fields)) => {
+                let names: Vec<_> = fields.keys().map(String::as_str).collect();
+                return format!("at {known:?} there are {}", names.join(", "));
+            }
+            Some(Value::Array(items)) => return format!("the list at {known:?} has {} items", items.len()),
+            Some(Value::Null) => return format!("the value at {known:?} is not set"),
+            Some(_) => return format!("the value at {known:?} has no parts"),
+            None => {}
+        }
+    }
+    "a pointer begins with a slash".to_owned()
+}

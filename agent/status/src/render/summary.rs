@@ -1,0 +1,287 @@
+//! Prints the summary of `weave status`: the problems, and then one section per service, as in Weave Net.
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use weave_os::time::timestamp;
+use weave_proto::local::status::{
+    CacheState, ConnectionState, ConnectionStatus, ControlTrust, FlowCacheStatus, IpamStatus, NatStatus,
+    NodeStatus, PeerStatus, PolicyStatus, ProblemStatus, RemovalState, Severity, Status, TunnelStatus,
+};
+use weave_proto::text::abridged;
+
+use super::table::clean;
+use super::{EXPOSE, named};
+use crate::peers::{has_left, is_revoked, locked_membership};
+
+/// Maximum number of machines outside the cluster that the summary names. `weave status ipam` lists all.
+const MAX_OUTSIDE: usize = 5;
+const BITS_PER_MEGABIT: u64 = 1_000_000;
+
+#[derive(Default)]
+struct Summary(String);
+
+impl Summary {
+    /// The width of labels, as in Weave Net.
+    const LABEL_WIDTH: usize = 15;
+
+    fn line(&mut self, label: &str, value: &str) {
+        let _ = writeln!(self.0, "{label:>width$}: {}", clean(value), width = Self::LABEL_WIDTH);
+    }
+
+    fn empty_line(&mut self) {
+        self.0.push('\n');
+    }
+
+    /// Adds a line such as `Drops: 5 (3 forged_mac, 2 forged_arp)`, unless all counters are 0.
+    fn counters<'a>(&mut self, label: &str, counters: impl IntoIterator<Item = (&'a String, &'a u64)>) {
+        let mut total = 0_u64;
+        let mut kinds = Vec::new();
+        for (kind, count) in counters.into_iter().filter(|(_, count)| **count > 0) {
+            total += count;
+            kinds.push(format!("{count} {kind}"));
+        }
+        if total > 0 {
+            self.line(label, &format!("{total} ({})", kinds.join(", ")));
+        }
+    }
+}
+
+pub(super) fn summary(status: &Status) -> String {
+    let mut out = Summary::default();
+    problems(status, &mut out);
+    out.line("Version", &status.version);
+    out.line("Ready", &readiness(status));
+    out.empty_line();
+    router_summary(status, &mut out);
+    if let Some(ipam) = &status.ipam {
+        out.empty_line();
+        ipam_summary(ipam, &mut out);
+    }
+    out.empty_line();
+    node_summary(&status.node, &mut out);
+    if let Some(tunnels) = &status.tunnels {
+        // Records of an unknown session are no sign of a fault. The JSON counts them.
+        let faults = tunnels.drops.iter().filter(|(kind, _)| *kind != TunnelStatus::UNKNOWN_SESSION);
+        out.counters("TunnelDrops", faults);
+    }
+    out.0
+}
+
+/// Adds one line per problem, or a line that says that there is none. An empty line follows.
+fn problems(status: &Status, out: &mut Summary) {
+    for ProblemStatus { severity, since, summary, detail, remedy, .. } in &status.problems {
+        let label = match severity {
+            Severity::Error => "Error",
+            Severity::Warning => "Warning",
+        };
+        let mut text = format!("{summary} ({})", since_text(status, *since));
+        if let Some(detail) = detail {
+            let _ = write!(text, ": {detail}");
+        }
+        if let Some(remedy) = remedy {
+            let _ = write!(text, "; next: {remedy}");
+        }
+        out.line(label, &text);
+    }
+    if status.problems.is_empty() && status.is_ready() {
+        let _ = writeln!(out.0, "No problems: {}.", health_text(status));
+    }
+    if !out.0.is_empty() {
+        out.empty_line();
+    }
+}
+
+/// Says when a problem began.
+pub fn since_text(status: &Status, since: u64) -> String {
+    if since <= status.started_at {
+        "since the agent started".to_owned()
+    } else {
+        format!("since {} UTC", timestamp(since))
+    }
+}
+
+/// Describes a node without problems.
+pub fn health_text(status: &Status) -> String {
+    let present = status.router.peers.iter().filter(|peer| !has_left(status, peer));
+    let is_one_absent = crate::absence::excused(status).keys().any(|peer| !is_revoked(status, *peer));
+    let peers = match present.count().saturating_sub(1) {
+        _ if is_one_absent => "only peers that may be absent are offline".to_owned(),
+        0 => "no other peer is known".to_owned(),
+        1 => "the other peer is reachable".to_owned(),
+        others => format!("all {others} other peers are reachable"),
+    };
+    format!("pods can be attached, and {peers}")
+}
+
+fn readiness(status: &Status) -> String {
+    if status.is_ready() { "yes".to_owned() } else { format!("no, {}", status.waiting_for.join("; ")) }
+}
+
+fn router_summary(status: &Status, out: &mut Summary) {
+    let router = &status.router;
+    out.line("Service", "router");
+    out.line("Protocol", &format!("weave {}..{}", status.wire.lowest.0, status.wire.highest.0));
+    out.line("Name", &named(status.name, Some(&status.nickname)));
+    out.line("Encryption", &crate::encryption::summary(router));
+    out.line("ControlTrust", trust(router.encryption.control, locked_membership(status).is_some()));
+    if let Some(membership) = &status.membership {
+        out.line("Members", &crate::membership::summary(membership, crate::peers::admin_name(status)));
+    }
+
+    out.line("PeerDiscovery", if router.discovery { "enabled" } else { "disabled" });
+    if let Some(NatStatus { kind, address }) = router.nat {
+        out.line("NAT", &format!("behind {kind}, seen at {address}"));
+    }
+    if let Some(port) = router.tcp_port {
+        out.line("TCPPort", &format!("{port} (for peers without UDP)"));
+    }
+
+    out.line("Targets", &router.targets.len().to_string());
+    out.line("Connections", &connection_counts(&router.connections));
+    out.line("Peers", &peer_counts(&router.peers));
+    let refused: u64 = router.refused.values().sum();
+    if refused > 0 {
+        let kinds: Vec<_> = router.refused.iter().map(|(why, count)| format!("{count} {why}")).collect();
+        out.line("Refused", &format!("{refused} messages ({})", kinds.join(", ")));
+    }
+}
+
+const fn trust(control: ControlTrust, is_locked: bool) -> &'static str {
+    match control {
+        ControlTrust::ClusterSecret if is_locked => {
+            "mesh secret and member list (only invited nodes can join)"
+        }
+        ControlTrust::ClusterSecret => "mesh secret (only nodes that have it can join)",
+        ControlTrust::PublicSecret => "public secret (anybody who reaches the port can join)",
+    }
+}
+
+fn connection_counts(connections: &[ConnectionStatus]) -> String {
+    let mut classes = Vec::new();
+    for state in ConnectionState::ALL {
+        let count = connections.iter().filter(|connection| connection.state == state).count();
+        if count > 0 {
+            classes.push(format!("{count} {}", state.name()));
+        }
+    }
+    if classes.is_empty() {
+        return "0".to_owned();
+    }
+    format!("{} ({})", connections.len(), classes.join(", "))
+}
+
+fn peer_counts(peers: &[PeerStatus]) -> String {
+    // The last advertisement of an unreachable peer does not describe its present links.
+    let links = || peers.iter().filter(|peer| peer.reachable).flat_map(|peer| peer.links.iter());
+    let established = links().filter(|link| link.established).count();
+    let pending = links().count() - established;
+
+    let mut details = Vec::new();
+    if established > 0 {
+        details.push(format!("{established} established"));
+    }
+    if pending > 0 {
+        details.push(format!("{pending} pending"));
+    }
+    match details.as_slice() {
+        [] => peers.len().to_string(),
+        details => format!("{} (with {} connections)", peers.len(), details.join(", ")),
+    }
+}
+
+fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
+    out.line("Service", "ipam");
+    out.line("Status", &ipam.state);
+    out.line("Range", &ipam.range.to_string());
+    out.line("DefaultSubnet", &ipam.range.to_string());
+
+    let outside = ipam.shares.iter().filter(|share| share.outside);
+    let outside: Vec<_> = outside.map(|share| named(share.peer, share.nickname.as_ref())).collect();
+    if !outside.is_empty() {
+        out.line("Outside", &abridged(outside, MAX_OUTSIDE));
+    }
+    for pending in ipam.pending.iter().filter_map(|pending| without_repetition(pending, &ipam.state)) {
+        out.line("Pending", pending);
+    }
+
+    let (done, open): (Vec<_>, Vec<_>) =
+        ipam.removed.iter().partition(|removed| removed.state == RemovalState::Acknowledged);
+    for removed in open {
+        out.line("Removed", &format!("{}, heir {}: {}", removed.peer, removed.heir, removed.state));
+    }
+    match done.as_slice() {
+        [] => {}
+        [one] => out.line("Removed", &format!("{}, its addresses are {}'s", one.peer, one.heir)),
+        many => out.line(
+            "Removed",
+            &format!("{} peers for good; `weave report --format /ipam/removed` lists them", many.len()),
+        ),
+    }
+    for refused in &ipam.refused {
+        out.line("Refused", refused);
+    }
+}
+
+/// Returns the text of a pending request, without its reason if the line `Status` shows the same `state`
+/// already. In that case, returns `None` for the request for the node's own address.
+fn without_repetition<'a>(pending: &'a str, state: &str) -> Option<&'a str> {
+    let Some(object) = pending.strip_suffix(state) else { return Some(pending) };
+    let object = object.trim_end_matches([':', ' ']);
+    if object.contains(EXPOSE) { None } else { Some(object) }
+}
+
+fn node_summary(node: &NodeStatus, out: &mut Summary) {
+    out.line("Service", "node");
+    out.line("Bridge", if node.bridge.is_empty() { "none yet" } else { &node.bridge });
+    let hidden = if node.hidden { " (hidden from containers until `weave expose`)" } else { "" };
+    let address = node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}"));
+    out.line("Address", &address);
+    if let Some(range) = node.ipv6_range {
+        let only = if node.ipv6_only { " (pods have no IPv4)" } else { "" };
+        out.line("IPv6Range", &format!("{range}{only}"));
+    }
+    if !node.extra_addresses.is_empty() {
+        let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();
+        out.line("ExtraAddresses", &addresses.join(", "));
+    }
+
+    out.line("MTU", &node.mtu.map_or_else(|| "not known yet".to_owned(), |mtu| mtu.to_string()));
+    out.line("Pods", &node.pods.to_string());
+    if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {
+        let packets: u64 = denied.iter().map(|denied| denied.packets).sum();
+        out.line("Policies", &format!("{policies}, for {pods} pods of this node ({packets} packets denied)"));
+    }
+
+    if let Some(cache) = &node.flow_cache {
+        flow_cache(out, cache);
+    }
+    if let Some(log) = &node.flow_log {
+        out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
+    }
+    if !node.top_senders.is_empty() {
+        let mut senders = Vec::from_iter(&node.top_senders);
+        senders.sort_by_key(|&(_, rate)| std::cmp::Reverse(rate));
+        let texts = senders.iter().map(|&(pod, rate)| format!("{pod} ({} Mbit/s)", rate / BITS_PER_MEGABIT));
+        out.line("TopSenders", &Vec::from_iter(texts).join(", "));
+    }
+    out.counters("Repairs", &node.repairs);
+    out.counters("Drops", &node.drops);
+}
+
+fn flow_cache(out: &mut Summary, cache: &FlowCacheStatus) {
+    let state = match cache.state {
+        CacheState::On => format!("{} flows ({} packets forwarded)", cache.flows, cache.packets),
+        CacheState::Off => "off (--accelerate=never)".to_owned(),
+        CacheState::Unavailable => "unavailable".to_owned(),
+    };
+    let reason = cache.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    out.line("FlowCache", &format!("{state}{reason}"));
+    if cache.state != CacheState::On {
+        return;
+    }
+
+    let Some(shortcut) = &cache.shortcut else { return out.line("Shortcut", "off (--no-shortcut)") };
+    let reason = shortcut.reason.as_ref().map(|reason| format!("; not taken: {reason}")).unwrap_or_default();
+    out.line("Shortcut", &format!("{} packets sent, {} received{reason}", shortcut.sent, shortcut.received));
+}
