@@ -320,6 +320,10 @@ impl Summary {
     }
 }
 
+fn counted_paths(count: usize) -> String {
+    if count == 1 { "1 path".to_owned() } else { format!("{count} paths") }
+}
+
 const fn problem_of_missing(code: FailureCode, is_silent: bool) -> &'static str {
     if is_silent {
         "no answer from node and agent"
@@ -403,10 +407,11 @@ impl fmt::Display for Summary {
         let tested: usize = self.reports().map(|(_, report)| report.tested).sum();
         let encrypted: usize = self.reports().map(|(_, report)| report.encrypted).sum();
         let nodes = self.reports().count();
-        writeln!(f, "{nodes} of {} nodes tested {tested} paths.", self.answers.len())?;
+        writeln!(f, "{nodes} of {} nodes tested {}.", self.answers.len(), counted_paths(tested))?;
         let ipv6: usize = self.reports().map(|(_, report)| report.ipv6).sum();
         if ipv6 > 0 {
-            writeln!(f, "{ipv6} paths were also tested with IPv6.")?;
+            let verb = if ipv6 == 1 { "was" } else { "were" };
+            writeln!(f, "{} {verb} also tested with IPv6.", counted_paths(ipv6))?;
         }
         self.write_firewall_notes(f)?;
         if self.plan.is_sample {
@@ -414,14 +419,19 @@ impl fmt::Display for Summary {
         }
         let mut findings = self.reports().flat_map(|(_, report)| &report.findings);
         if encrypted > 0 && findings.all(|finding| finding.problem != PathProblem::Readable) {
-            writeln!(f, "{encrypted} paths must be encrypted, and no test packet on them was readable.")?;
+            let paths = counted_paths(encrypted);
+            let pronoun = if encrypted == 1 { "it" } else { "them" };
+            writeln!(f, "{paths} must be encrypted, and no test packet on {pronoun} was readable.")?;
         }
         let has_failed = lines.iter().any(|line| !line.is_warning);
         // This also names the nodes that trust each other's subnets.
         if !has_failed && (1..tested).contains(&encrypted) {
             let ends = self.reports().filter(|(_, report)| report.encrypted < report.tested);
             let ends = self.list(&ends.map(|(peer, _)| peer).collect());
-            writeln!(f, "{} paths do not require encryption. Their ends are {ends}.", tested - encrypted)?;
+            match tested - encrypted {
+                1 => writeln!(f, "1 path does not require encryption. It starts at {ends}.")?,
+                count => writeln!(f, "{count} paths do not require encryption. Their ends are {ends}.")?,
+            }
         }
         let has_warnings = !lines.is_empty();
         let result = match (self.plan.is_sample, has_warnings) {

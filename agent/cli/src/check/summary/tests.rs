@@ -65,6 +65,20 @@ fn healthy_mesh_gets_no_table() {
 }
 
 #[test]
+fn single_path_is_counted_in_the_singular() {
+    let mut summary = summary(2, &[], &[]);
+    let report = CheckReport { tested: 1, encrypted: 1, ipv6: 1, ..CheckReport::default() };
+    summary.answers.insert(peer(1), Ok(report));
+    let text = summary.to_string();
+    assert!(text.contains("\n1 path was also tested with IPv6.\n"), "{text}");
+    assert!(text.contains("\n1 path must be encrypted, and no test packet on it was readable.\n"), "{text}");
+    assert!(text.contains("\n1 path does not require encryption. It starts at node2.\n"), "{text}");
+
+    summary.answers.insert(peer(2), Err(unreachable(2).1));
+    assert!(summary.to_string().contains("1 of 2 nodes tested 1 path.\n"), "{summary}");
+}
+
+#[test]
 fn problem_on_all_paths_of_a_node_is_one_line() {
     let lost = |from, to| (from, finding(to, PathProblem::NoReply, "by fastdp (no reply for 9 s)"));
     let large = (4, finding(5, PathProblem::LargePacketsLost, "packets of 1450 bytes are lost"));
