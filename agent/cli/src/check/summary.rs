@@ -22,7 +22,7 @@ use weave_status::render::Table;
 use weave_status::selection::MAX_ALL_PAIRS;
 
 use super::plan::{CheckPlan, SAMPLE_GROUP};
-use crate::health::{self, MeshHealth};
+use crate::health::{self, MeshHealth, SharedProblem};
 use crate::screen::{Screen, lay_out};
 
 /// The most nodes that one line names.
@@ -135,6 +135,10 @@ impl Summary {
         ];
         let mut groups = health::by_problem(&self.health);
         groups.retain(|problem, _| !tested.contains(&problem.category));
+        for (problem, peers) in &mut groups {
+            peers.retain(|&peer| !self.repeats_firewall_test(peer, problem));
+        }
+        groups.retain(|_, peers| !peers.is_empty());
         let lines = groups.into_iter().take(MAX_LINES).map(|(problem, peers)| Line {
             is_warning: problem.severity == Severity::Warning,
             nodes: self.list(&peers),
@@ -143,6 +147,16 @@ impl Summary {
             help: problem.remedy.unwrap_or_else(|| "see `weave status` there".to_owned()),
         });
         lines.collect()
+    }
+
+    /// Returns whether a warning in a node's status describes a drop that its firewall test has found, too.
+    /// Such a warning has no category of its own, but it quotes the reason of the drop.
+    fn repeats_firewall_test(&self, peer: PeerName, problem: &SharedProblem) -> bool {
+        let Some(Ok(CheckReport { firewall: Some(firewall), .. })) = self.answers.get(&peer) else {
+            return false;
+        };
+        problem.severity == Severity::Warning
+            && firewall.drops.iter().any(|dropped| problem.text.contains(&dropped.reason))
     }
 
     fn unencrypted_pairs(&self) -> Option<Line> {

@@ -212,3 +212,27 @@ fn error_of_a_node_fails_the_check_and_silence_warns() {
     let line = "FAILED  node2, node3 its status has a problem no pod can be attached: the disk is full";
     assert!(!summary.is_ok() && summary.to_string().contains(line), "{summary}");
 }
+
+#[test]
+fn firewall_fault_in_test_and_status_is_one_line() {
+    use weave_status::answers::health::NodeHealth;
+
+    let reason = "forwarded packets of pods, in the chain ip filter FORWARD";
+    let mut status = weave_status::samples::sample();
+    status.node.warnings = vec![format!("another firewall drops {reason}: accept them")];
+    weave_status::problems::ProblemTracker::new(&USUAL).update(&mut status, Vec::new(), 0);
+    let mut problems = status.problems;
+    problems.retain(|problem| problem.summary.contains(reason));
+    let health = NodeHealth { version: None, problems: Some(problems), no_answer: None };
+
+    let mut summary = summary(2, &[], &[]);
+    summary.health.extend([(peer(1), health.clone()), (peer(2), health)]);
+    let dropped =
+        FirewallDrop { separates_pods: true, reason: reason.to_owned(), help: "accept them".to_owned() };
+    let firewall = FirewallCheck { closes_node: false, drops: vec![dropped] };
+    summary.answers.insert(peer(1), Ok(CheckReport { firewall: Some(firewall), ..CheckReport::default() }));
+
+    let lines = summary.lines();
+    let shown = Vec::from_iter(lines.iter().map(|line| (line.nodes.as_str(), line.problem)));
+    assert_eq!(shown, [("node1", "its firewall drops packets"), ("node2", "its status has a problem")]);
+}
