@@ -1,7 +1,7 @@
 //! Tests whether firewalls of other programs on this node let packets of pods pass.
 //!
-//! The tests of paths cannot show that: their packets begin and end at nodes, and only those of pods are forwarded. So the node
-//! sends test packets as a pod would, and the tested peers send some as if to a pod.
+//! The tests of paths cannot show that: their packets begin and end at nodes, and only those of pods are
+//! forwarded. So the node sends test packets as a pod would, and the tested peers send some as if to a pod.
 
 use std::net::Ipv4Addr;
 
@@ -19,12 +19,16 @@ pub(super) struct FirewallTest {
 }
 
 impl FirewallTest {
-    /// Tests the packets of this node's pods, and starts to count those of peers. `None` if the node cannot test.
+    /// Tests the packets of this node's pods, and starts to count those of peers. `None` if the node cannot
+    /// test.
     pub(super) async fn start(node: &NodeNetwork, ipv6: Option<Ipv6Range>) -> Option<Self> {
         let snapshot = node.probe_firewalls().await?;
         let arrivals = match snapshot.test_address {
             Some(address) => {
-                Some(spawn_blocking(move || ArrivalProbe::start(address, ipv6)).await.ok()?.ok()?)
+                let Ok(Ok(probe)) = spawn_blocking(move || ArrivalProbe::start(address, ipv6)).await else {
+                    return None;
+                };
+                Some(probe)
             }
             None => None,
         };
@@ -39,16 +43,21 @@ impl FirewallTest {
     /// Returns the result. `None` if the kernel's counters cannot be read.
     pub(super) async fn finish(mut self) -> Option<FirewallCheck> {
         if let Some(arrivals) = self.arrivals {
-            for family in spawn_blocking(|| arrivals.finish()).await.ok()?.ok()? {
+            let Ok(Ok(dropped_families)) = spawn_blocking(|| arrivals.finish()).await else { return None };
+            for family in dropped_families {
                 self.snapshot.add_dropped_arrival(family);
             }
         }
-        let describe = |it: &Blockage| FirewallDrop {
-            separates_pods: it.separates_pods(),
-            reason: it.reason(),
-            help: it.remedy(),
-        };
+
         let drops = self.snapshot.blockages.iter().map(describe).collect();
         Some(FirewallCheck { closes_node: self.snapshot.closes_node, drops })
+    }
+}
+
+fn describe(blockage: &Blockage) -> FirewallDrop {
+    FirewallDrop {
+        separates_pods: blockage.separates_pods(),
+        reason: blockage.reason(),
+        help: blockage.remedy(),
     }
 }

@@ -1,6 +1,7 @@
 //! Tests the paths from this node to others, for `weave check`.
 //!
-//! The packets go from this node's overlay address to the other node's, so they take the same tunnels as those of pods:
+//! The packets go from this node's overlay address to the other node's, so they take the same tunnels as
+//! those of pods:
 //!
 //! ```text
 //!   weave check ── Query::Check ──> this module, for each peer:
@@ -10,11 +11,14 @@
 //!                                     wire <────────────── looks for readable test packets on the node's network devices
 //! ```
 //!
-//! If pods of this node have IPv6, the pings are sent in both families. [`firewall`] tests the rest of the way of pods' packets.
+//! If pods of this node have IPv6, the pings are sent in both families. [`firewall`] tests the rest of the
+//! way of pods' packets.
 //!
-//! [`schedule`] spreads the tests over time. [`outcome`] says what their results mean. An agent runs one check at a time, opens at
-//! most [`listener::MAX_PORTS`] ports, and leaves nothing behind: sockets close when the query ends.
+//! [`schedule`] spreads the tests over time. [`outcome`] says what their results mean. An agent runs one
+//! check at a time, opens at most [`listener::MAX_PORTS`] ports, and leaves nothing behind: sockets close
+//! when the query ends.
 
+mod connection;
 mod firewall;
 mod listener;
 pub(crate) mod outcome;
@@ -29,7 +33,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::Instant;
 use weave_node::firewall::arrival_probe;
@@ -39,12 +43,13 @@ use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
-use weave_proto::peer::check::{CheckReport, PathProblem, ProbePort};
+use weave_proto::peer::check::{CheckReport, Finding, PathProblem, ProbePort};
 use weave_proto::{Ipv6Range, Names, PeerName};
 use weave_status::{StatusReceiver, complete_status};
 
+use self::connection::ProbeToken;
 use self::firewall::FirewallTest;
-use self::listener::ProbePorts;
+use self::listener::{OpenPort, ProbePorts};
 use self::outcome::{Connection, Outcome, Pings};
 use self::ping::{Pinger, TestPacket};
 use self::wire::WireWatch;
@@ -62,10 +67,12 @@ pub struct Checker {
     ports: ProbePorts,
     /// Locked while a check runs.
     running: tokio::sync::Mutex<()>,
-    /// The earliest start of the next test. It also holds for the next check, so that many short checks cannot flood a peer.
+    /// The earliest start of the next test. It also holds for the next check, so that many short checks
+    /// cannot flood a peer.
     next_test: Mutex<Instant>,
 }
 
+/// A peer to test.
 #[derive(Debug, Clone)]
 struct Target {
     peer: PeerName,
@@ -93,7 +100,8 @@ impl Checker {
         }
     }
 
-    /// Opens a port for a peer's test connection. Sends test packets to `send_to`, if the peer owns that address.
+    /// Opens a port for a peer's test connection. Sends test packets to `send_to`, if the peer owns that
+    /// address.
     pub async fn answer_probe(
         &self,
         peer: PeerName,
@@ -101,25 +109,28 @@ impl Checker {
     ) -> Result<ProbePort, Failure> {
         let status = complete_status(&self.status).await;
         let address = own_address(&status)?;
-        let unknown =
-            "its agent does not know the other node's address in the overlay: try again in a minute";
-        let client =
-            peer_address(&status, peer).ok_or_else(|| Failure::new(FailureCode::NotReady, unknown))?;
-        let (port, token) = self.ports.open(address, client)?;
+        let Some(client) = peer_address(&status, peer) else {
+            let message =
+                "its agent does not know the other node's address in the overlay: try again in a minute";
+            return Err(Failure::new(FailureCode::NotReady, message));
+        };
+        let OpenPort { port, token } = self.ports.open(address, client)?;
+
         if let Some(to) = send_to.and_then(|to| owned_by(&status, peer, to.into()))
             && let Err(error) = arrival_probe::send(address, to, ipv6_range(&status))
         {
             // The peer's pings show a missing path.
             tracing::debug!(%error, %to, "cannot send a test packet");
         }
-        Ok(ProbePort { port, token, mtu: status.node.mtu })
+        Ok(ProbePort { port, token: token.into(), mtu: status.node.mtu })
     }
 
     fn next_test(&self) -> MutexGuard<'_, Instant> {
         lock(&self.next_test)
     }
 
-    /// Tests the paths to `peers`. If `only` is not empty, a path is tested only if this node or the peer is in it.
+    /// Tests the paths to `peers`. If `only` is not empty, a path is tested only if this node or the peer is
+    /// in it.
     pub async fn check(
         &self,
         peers: BTreeSet<PeerName>,
@@ -129,6 +140,7 @@ impl Checker {
             let message = "its agent is testing for another `weave check`: try again when that has ended";
             return Err(Failure::new(FailureCode::Refused, message));
         };
+
         let status = complete_status(&self.status).await;
         let tests = schedule::tests(status.name, &peers, only);
         let (targets, delays): (Vec<_>, Vec<_>) =
@@ -143,38 +155,58 @@ impl Checker {
         };
         // The status of a large mesh takes much memory, and the tests take long.
         drop(status);
+
         let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
-        let watch =
-            if encrypted > 0 { WireWatch::open(self.names, source.packet).map(Some) } else { Ok(None) };
-        let watch = watch.map_err(|error| {
+        let watch = if encrypted > 0 { Some(self.watch_wire(source.packet)?) } else { None };
+        let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
+        let findings = self.findings(&source, &targets, &outcomes, &readable);
+
+        let mut limited = Vec::new();
+        for target in &targets {
+            if findings.iter().all(|finding| finding.peer != target.peer) {
+                limited.extend(outcome::limited_path(target));
+            }
+        }
+        let firewall = match firewall {
+            Some(test) => test.finish().await,
+            None => None,
+        };
+        let tested = targets.iter().filter(|target| target.address.is_some()).count();
+        let ipv6 = if source.ipv6.is_some() { tested } else { 0 };
+        Ok(CheckReport { tested, encrypted, ipv6, findings, limited, firewall })
+    }
+
+    fn watch_wire(&self, packet: TestPacket) -> Result<WireWatch, Failure> {
+        WireWatch::open(self.names, packet).map_err(|error| {
             Failure::new(
                 FailureCode::Internal,
                 format!("its agent cannot watch the network devices: {error}"),
             )
-        })?;
-        let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
+        })
+    }
+
+    /// Returns the problems of all paths. `readable` has the numbers of the tests whose packets were seen
+    /// unencrypted.
+    fn findings(
+        &self,
+        source: &Source,
+        targets: &[Target],
+        outcomes: &[Outcome],
+        readable: &BTreeSet<usize>,
+    ) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (number, (target, outcome)) in targets.iter().zip(outcomes).enumerate() {
             if target.must_encrypt() && readable.contains(&number) {
                 let reason = "a test packet was readable on a network device";
                 findings.push(outcome::finding(target, PathProblem::Readable, reason));
             }
-            findings.extend(outcome::evaluate(self.names, target, source.mtu, &outcome));
+            findings.extend(outcome::evaluate(self.names, target, source.mtu, outcome));
         }
-        let tested = targets.iter().filter(|target| target.address.is_some()).count();
-        let is_sound = |target: &&Target| findings.iter().all(|finding| finding.peer != target.peer);
-        let limited = targets.iter().filter(is_sound).filter_map(outcome::limited_path).collect();
-        Ok(CheckReport {
-            tested,
-            encrypted,
-            ipv6: if source.ipv6.is_some() { tested } else { 0 },
-            findings,
-            limited,
-            firewall: OptionFuture::from(firewall.map(FirewallTest::finish)).await.flatten(),
-        })
+        findings
     }
 
-    /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose packets were readable.
+    /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose
+    /// packets were readable.
     async fn test_all(
         &self,
         source: &Source,
@@ -189,6 +221,7 @@ impl Checker {
             self.test(source, target, number).await
         });
         let mut tests: FuturesOrdered<_> = tests.collect();
+
         let mut outcomes = Vec::new();
         let mut readable = BTreeSet::new();
         loop {
@@ -204,7 +237,8 @@ impl Checker {
         }
     }
 
-    /// Tests the path to one peer. The packets carry `number`, so that a readable one can be traced back to its test.
+    /// Tests the path to one peer. The packets carry `number`, so that a readable one can be traced back to
+    /// its test.
     async fn test(&self, from: &Source, target: &Target, number: usize) -> Outcome {
         let Some(address) = target.address else { return Outcome::Unknown };
         let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
@@ -226,21 +260,20 @@ impl Checker {
     /// Tests a TCP connection with data.
     async fn connect(&self, from: &Source, peer: PeerName, address: Ipv4Addr) -> Connection {
         let query = Query::Probe { send_to: from.unused_address };
-        let answer = (self.ask)(peer, query, schedule::PROBE_TIMEOUT).await;
-        let parsed = answer.and_then(|text| {
-            serde_json::from_str::<ProbePort>(&text)
-                .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
-        });
-        match parsed {
-            Ok(ProbePort { token, .. }) if !listener::is_token(&token) => {
-                Connection::NotTried("its agent sent an invalid token: see its version".to_owned())
-            }
-            Ok(ProbePort { port, token, mtu }) => {
-                let result = listener::connect(from.address, (address, port).into(), &token).await;
-                Connection::Tried { mtu, result }
-            }
-            Err(failure) => Connection::NotTried(failure.message),
-        }
+        let answer = match (self.ask)(peer, query, schedule::PROBE_TIMEOUT).await {
+            Ok(answer) => answer,
+            Err(failure) => return Connection::NotTried(failure.message),
+        };
+        let ProbePort { port, token, mtu } = match serde_json::from_str(&answer) {
+            Ok(probe_port) => probe_port,
+            Err(error) => return Connection::NotTried(error.to_string()),
+        };
+        let Some(token) = ProbeToken::parse(&token) else {
+            return Connection::NotTried("its agent sent an invalid token: see its version".to_owned());
+        };
+
+        let result = connection::test(from.address, (address, port).into(), &token).await;
+        Connection::Tried { mtu, result }
     }
 }
 
@@ -270,7 +303,9 @@ impl Source {
     async fn ipv6_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
         let range = self.ipv6?;
         let size = size.max(IPV6_MIN_MTU);
-        match self.ping(range.address(self.address)?.into(), range.address(to)?.into(), number, size).await {
+        let from = range.address(self.address)?;
+        let to = range.address(to)?;
+        match self.ping(from.into(), to.into(), number, size).await {
             Ok(Pings::AllAnswered) => None,
             Ok(Pings::LargeLost) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
             Ok(Pings::AllLost) => Some(format!("no reply in {range}, although IPv4 works")),
@@ -279,6 +314,7 @@ impl Source {
     }
 }
 
+/// Returns this node's IPv4 address in the overlay.
 pub fn own_address(status: &Status) -> Result<Ipv4Addr, Failure> {
     if let Some(IpAddr::V4(address)) = status.node.address {
         return Ok(address);
@@ -298,8 +334,8 @@ fn target(status: &Status, peer: PeerName) -> Target {
 
 /// Returns another peer's address in the overlay.
 ///
-/// A member can write any address into its advertisement, also that of a service on this node. So the address counts only if
-/// the ring says that the peer owns it.
+/// A member can write any address into its advertisement, also that of a service on this node. So the address
+/// counts only if the ring says that the peer owns it.
 fn peer_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
     let known = status.router.peers.iter().find(|known| known.name == peer)?;
     owned_by(status, peer, known.overlay?)

@@ -1,4 +1,5 @@
-//! Turns the results of the pings and the TCP connection to one peer into the findings that `weave check` shows.
+//! Turns the results of the pings and the TCP connection to one peer into the findings that `weave check`
+//! shows.
 
 use weave_proto::Names;
 use weave_proto::local::status::{MethodName, MethodStatus};
@@ -7,11 +8,12 @@ use weave_status::problems::methods;
 
 use super::Target;
 
-/// A path may carry this many bytes less than the MTU without a finding. The largest packets of `fastdp` and `sleeve` differ,
-/// and the search for the largest packet is inexact.
+/// A path may carry this many bytes less than the MTU without a finding. The largest packets of `fastdp` and
+/// `sleeve` differ, and the search for the largest packet is inexact.
 pub(crate) const MTU_TOLERANCE: u32 = 20;
 
-/// The longest reason in characters. It may contain a text of the other node, and a thousand reasons must fit into a report.
+/// The longest reason in characters. It may contain a text of the other node, and a thousand reasons must fit
+/// into a report.
 const MAX_REASON: usize = 150;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,14 +87,19 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
     if pings == Pings::AllLost && !connection.was_open() {
         return found(PathProblem::NoReply, &path_reason(target));
     }
-    // If all pings are lost although TCP works, the node only ignores pings. Then assume that large packets arrive.
+
+    // If all pings are lost although TCP works, the node only ignores pings. Then assume that large packets
+    // arrive.
     let carries_large = pings != Pings::LargeLost;
-    let mut findings: Vec<_> =
-        ipv6_loss.iter().map(|reason| finding(target, PathProblem::Ipv6Lost, reason)).collect();
+    let mut findings = Vec::new();
+    if let Some(reason) = ipv6_loss {
+        findings.push(finding(target, PathProblem::Ipv6Lost, reason));
+    }
     if !carries_large {
         let reason = format!("packets of {size} bytes are lost, smaller ones arrive");
         findings.push(finding(target, PathProblem::LargePacketsLost, reason));
     }
+
     match connection {
         Connection::NotTried(reason) => findings.push(finding(target, PathProblem::NotTested, reason)),
         // If large packets are lost, that explains a failed connection, so it gets no finding of its own.
@@ -103,6 +110,7 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
         }),
         Connection::Tried { .. } => {}
     }
+
     findings.extend(slow_method(names, target));
     if findings.is_empty()
         && let Connection::Tried { mtu: Some(peer_mtu), .. } = connection
@@ -112,7 +120,8 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
     findings
 }
 
-/// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the `expected` size.
+/// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the
+/// `expected` size.
 fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
     let should_carry_all = target.path.as_ref()?.name.has_full_mtu();
     let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");

@@ -7,10 +7,12 @@
 //!    +---------+--------+----------------------+-------------+------------------------------------------+
 //! ```
 //!
-//! The *run* identifies one `weave check`, and the test number one peer in it. Each packet ends with the 4 bytes of the
-//! filler. So an unencrypted copy ends with them too, whatever headers a tunnel has added. [`super::wire`] looks for them.
+//! The *run* identifies one `weave check`, and the test number one peer in it. Each packet ends with the 4
+//! bytes of the filler. So an unencrypted copy ends with them too, whatever headers a tunnel has added.
+//! [`super::wire`] looks for them.
 //!
-//! The kernel of the other node replies, so this works without an agent there. With IPv6, the headers are 20 bytes longer.
+//! The kernel of the other node replies, so this works without an agent there. With IPv6, the headers are 20
+//! bytes longer.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -33,9 +35,13 @@ pub const SMALL: u32 = 92;
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: u16 = 3;
 
-/// Length of the headers of IPv4 and ICMP in bytes, and of those of IPv6 and ICMPv6.
+/// Length of the IPv4 and ICMP headers in bytes.
 const HEADERS: usize = 28;
+/// Length of the IPv6 and ICMPv6 headers in bytes.
 const HEADERS6: usize = 48;
+
+/// Length of the filler in bytes. A socket filter compares one 32-bit word.
+const FILLER_LEN: usize = 4;
 
 /// The length of the *run*: the random bytes that identify all packets of one check.
 const RUN_LEN: usize = 12;
@@ -44,7 +50,7 @@ const RUN_LEN: usize = 12;
 #[derive(Debug, Clone, Copy)]
 pub struct TestPacket {
     run: [u8; RUN_LEN],
-    filler: [u8; 4],
+    filler: [u8; FILLER_LEN],
 }
 
 impl TestPacket {
@@ -61,13 +67,14 @@ impl TestPacket {
         u16::from_be_bytes([self.run[0], self.run[1]])
     }
 
-    /// Returns the payload behind the ICMP header. The whole packet has `size` bytes, and `headers` of them are headers.
+    /// Returns the payload behind the ICMP header. The whole packet has `size` bytes, and `headers` of them
+    /// are headers.
     fn payload(&self, number: usize, size: u32, headers: usize) -> Vec<u8> {
         let len = usize::try_from(size).unwrap_or(usize::MAX).saturating_sub(headers);
         let number = u32::try_from(number).unwrap_or(u32::MAX);
         let head = [&self.run[..], &number.to_be_bytes()].concat();
         // The filler begins so that its last repetition is whole.
-        let skipped = (4 - len % 4) % 4;
+        let skipped = (FILLER_LEN - len % FILLER_LEN) % FILLER_LEN;
         let filler = self.filler.iter().copied().cycle().skip(skipped).take(len);
         head.iter().copied().chain(filler.skip(head.len())).collect()
     }
@@ -96,6 +103,7 @@ impl Pinger {
         } else {
             (AddressFamily::INET, ipproto::ICMP)
         };
+
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
         rustix::net::bind(&socket, &from)?;
@@ -107,7 +115,8 @@ impl Pinger {
         } else {
             (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER)
         };
-        // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the same value.
+        // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the
+        // same value.
         sys::set_option(socket.as_fd(), level, option, libc::IP_PMTUDISC_PROBE)?;
         Ok(Self { socket: sys::register_for_reading(socket)?, is_ipv6: to.is_ipv6() })
     }
@@ -125,6 +134,7 @@ impl Pinger {
                 Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &payload).to_bytes().to_vec()
             };
             let request = [&header[..], &payload].concat();
+
             // If the kernel refuses the packet, no reply comes.
             let _ = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT);
             let deadline = begun + REPLY_TIMEOUT / u32::from(ATTEMPTS) * u32::from(attempt);
@@ -135,6 +145,7 @@ impl Pinger {
         false
     }
 
+    /// Waits for the echo reply with this identifier and payload.
     async fn reply(&self, id: u16, payload: &[u8]) {
         let is_reply = if self.is_ipv6 { is_reply6 } else { is_reply };
         // The buffer also has room for options in the IP header.

@@ -1,7 +1,8 @@
-//! Spreads the tests of a check over time. A *check* is one run of `weave check`, and has one *test* for each peer.
+//! Spreads the tests of a check over time. A *check* is one run of `weave check`, and has one *test* for each
+//! peer.
 //!
-//! All agents test at the same time. Each begins with the peer that follows it in the order of names, so at any moment they
-//! test different peers.
+//! All agents test at the same time. Each begins with the peer that follows it in the order of names, so at
+//! any moment they test different peers.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 use weave_proto::PeerName;
 
-/// Time between the starts of two tests. A test sends at most six pings per family, and 32 KiB of data in each direction.
+/// Time between the starts of two tests. A test sends at most six pings per family, and 32 KiB of data in
+/// each direction.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest time until a peer has opened a port.
@@ -30,11 +32,11 @@ fn order(own: PeerName, peers: &BTreeSet<PeerName>) -> impl Iterator<Item = Peer
     after.chain(peers.range(..own)).copied()
 }
 
-/// Returns the peers that `own` tests, and when each test begins. If `only` is not empty, `own` or the tested peer must be in
-/// it.
+/// Returns the peers that `own` tests, and when each test begins. If `only` is not empty, `own` or the tested
+/// peer must be in it.
 ///
-/// Skipped tests keep their time slots. Otherwise all agents would test a node of `only` at once, and it would refuse most of
-/// their queries.
+/// Skipped tests keep their time slots. Otherwise all agents would test a node of `only` at once, and it
+/// would refuse most of their queries.
 pub(super) fn tests(
     own: PeerName,
     peers: &BTreeSet<PeerName>,

@@ -148,11 +148,11 @@ fn only_addresses_that_the_peer_owns_are_tested() {
 
 #[test]
 fn token_is_a_fixed_number_of_hexadecimal_digits() {
-    assert!(listener::is_token("0123456789abcdef0123456789abcdef"));
+    assert!(ProbeToken::parse("0123456789abcdef0123456789abcdef").is_some());
     for other in
         ["", "0123456789abcdef", "0123456789abcdef0123456789abcdef0", "GET / HTTP/1.1\r\nHost: a\r\n\r\n123"]
     {
-        assert!(!listener::is_token(other), "{other}");
+        assert!(ProbeToken::parse(other).is_none(), "{other}");
     }
 }
 
@@ -192,13 +192,13 @@ async fn second_check_is_refused_while_one_runs() {
 #[tokio::test]
 async fn test_port_serves_one_connection_of_the_asking_node_with_the_token() {
     let ports = ProbePorts::default();
-    let (port, token) = ports.open(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST).unwrap();
-    let connect_from = |from: Ipv4Addr, token: String| async move {
-        listener::connect(from, (Ipv4Addr::LOCALHOST, port).into(), &token).await
+    let OpenPort { port, token } = ports.open(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST).unwrap();
+    let connect_from = |from: Ipv4Addr, token: ProbeToken| async move {
+        connection::test(from, (Ipv4Addr::LOCALHOST, port).into(), &token).await
     };
     let connect = |token| connect_from(Ipv4Addr::LOCALHOST, token);
     assert!(connect_from(Ipv4Addr::new(127, 0, 0, 2), token.clone()).await.is_err());
-    assert!(connect("0".repeat(32)).await.is_err());
+    assert!(connect(ProbeToken::parse(&"0".repeat(32)).unwrap()).await.is_err());
     connect(token.clone()).await.unwrap();
     assert!(connect(token).await.is_err(), "the port is closed");
 

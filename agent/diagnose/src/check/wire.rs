@@ -1,8 +1,8 @@
 //! Looks for readable test packets on the node's network devices.
 //!
-//! Where packets must be encrypted, none may leave or reach the node in a readable form: by VXLAN, or without any tunnel. A
-//! packet socket sees all devices. Its filter in the kernel compares one word near the end of each packet, so other packets
-//! cost little, and only while a check runs.
+//! Where packets must be encrypted, none may leave or reach the node in a readable form: by VXLAN, or without
+//! any tunnel. A packet socket sees all devices. Its filter in the kernel compares one word near the end of
+//! each packet, so other packets cost little, and only while a check runs.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,9 +19,13 @@ use super::ping::TestPacket;
 /// Number of bytes that are read of a packet: all headers, and the beginning of the test packet.
 const READ_LEN: usize = 256;
 
-/// All types of frames (`ETH_P_ALL`).
-const ALL_TYPES: u16 = 3;
+/// Selects all types of frames (linux/if_ether.h).
+const ETH_P_ALL: u16 = 3;
 
+/// The interface index that binds a packet socket to all devices.
+const ALL_DEVICES: u32 = 0;
+
+/// A packet socket that receives the readable test packets of one check.
 pub(super) struct WireWatch {
     socket: AsyncFd<OwnedFd>,
     packet: TestPacket,
@@ -30,13 +34,12 @@ pub(super) struct WireWatch {
 impl WireWatch {
     /// Starts to look for packets with this content. Needs a tokio runtime.
     pub(super) fn open(names: &Names, packet: TestPacket) -> io::Result<Self> {
-        let socket = sys::packet_socket(0, ALL_TYPES)?;
+        let socket = sys::packet_socket(ALL_DEVICES, ETH_P_ALL)?;
         // Packets are readable on these devices in any case, because they are inside the overlay.
-        let inner: Vec<u32> = ["lo"]
-            .into_iter()
-            .chain(routed_devices(names))
-            .filter_map(|name| sys::device_index(name).ok())
-            .collect();
+        let mut inner_devices = vec!["lo"];
+        inner_devices.extend(routed_devices(names));
+        let inner: Vec<u32> =
+            inner_devices.into_iter().filter_map(|name| sys::device_index(name).ok()).collect();
         sys::accept_packets_with(socket.get_ref().as_fd(), packet.last_word(), &inner)?;
         Ok(Self { socket, packet })
     }

@@ -5,7 +5,8 @@ use std::ops::RangeInclusive;
 use super::{Finding, Node};
 
 const CHECK: &str = "clock";
-/// The largest accepted difference, in seconds. Clocks are read in whole seconds, and NTP keeps them much closer.
+/// The largest accepted difference, in seconds. Clocks are read in whole seconds, and NTP keeps them much
+/// closer.
 pub(super) const TOLERANCE: u64 = 2;
 
 /// A reading of a peer's clock. Times are seconds since 1970.
@@ -15,7 +16,8 @@ pub struct PeerClock {
     pub nickname: String,
     /// The time that the peer reported.
     pub time: u64,
-    /// This node's clock when it sent the query, and when the answer arrived. Any time in between counts as equal.
+    /// This node's clock when it sent the query, and when the answer arrived. Any time in between counts as
+    /// equal.
     pub asked: RangeInclusive<u64>,
 }
 
@@ -46,7 +48,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         "this node is {}. Logs cannot be compared, and certificates and tokens of Kubernetes may be refused",
         differences.join(", ")
     );
-    // If at least half of the peers agree with this node, the clocks of the others are probably the wrong ones.
+    // If at least half of the peers agree with this node, the clocks of the others are probably the wrong
+    // ones.
     let is_in_majority = differences.len() * 2 <= node.clocks.len();
     let place = if is_in_majority {
         "the named nodes"

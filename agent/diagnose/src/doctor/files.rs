@@ -1,4 +1,5 @@
-//! The checks of `weave doctor` that read files: the TUN device, the CNI plugin, the table of tracked connections, and the disk.
+//! The checks of `weave doctor` that read files: the TUN device, the CNI plugin, the table of tracked
+//! connections, and the disk.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -40,6 +41,7 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
             "run `weave setup-cni`. If the container runtime looks in another directory, add --bin-dir";
         return vec![Finding::problem(CHECK, text, remedy)];
     }
+
     let mut found = Vec::new();
     let network = conflist::path(node.names, conf_dir);
     if !network.is_file() && std::env::var_os("WEAVE_MIGRATE_FROM").is_some() {
@@ -50,21 +52,23 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
         let remedy = "run `weave setup-cni`. In Kubernetes, the agent writes it when it is ready";
         found.push(Finding::problem(CHECK, text, remedy));
     }
+
     // The text of the next findings already contains the remedy.
-    let hidden = conflist::hidden_by(node.names, conf_dir);
-    found.extend(hidden.map(|hidden| Finding::problem(CHECK, hidden.to_string(), "")));
+    if let Some(hidden) = conflist::hidden_by(node.names, conf_dir) {
+        found.push(Finding::bare_problem(CHECK, hidden.to_string()));
+    }
     if !has_only_docker(&node.root) {
         if !node.is_container() {
-            found.extend(conflist::broken_links(bin_dir).map(|link| Finding::problem(CHECK, link, "")));
+            found.extend(conflist::broken_links(bin_dir).map(|link| Finding::bare_problem(CHECK, link)));
         }
         let (_, missing) = conflist::find_standard_plugins(bin_dir);
-        found.extend(missing.into_iter().map(|plugin| Finding::warning(CHECK, plugin.to_string(), "")));
+        found.extend(missing.into_iter().map(|plugin| Finding::bare_warning(CHECK, plugin.to_string())));
     }
     or_ok(found, CHECK, format!("containers get the network of {}", network.display()))
 }
 
-/// Returns whether weave's drivers for Docker are installed, and no runtime that needs standard CNI plugins. containerd does not
-/// count as such a runtime, because it is a part of Docker.
+/// Returns whether weave's drivers for Docker are installed, and no runtime that needs standard CNI plugins.
+/// containerd does not count as such a runtime, because it is a part of Docker.
 pub fn has_only_docker(root: &Path) -> bool {
     const DIRS: [&str; 5] = ["usr/bin", "usr/sbin", "usr/local/bin", "usr/local/sbin", "opt/bin"];
     const OTHERS: [&str; 7] = ["podman", "nerdctl", "crio", "kubelet", "k3s", "k0s", "nomad"];
@@ -77,9 +81,11 @@ const FULL_TABLE_PERCENT: u64 = 90;
 
 pub(super) fn connections(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "connections";
-    let setting = |name: &str| node.proc_sys.join("net/netfilter").join(name);
-    let number = |name: &str| read(&setting(name))?.parse::<u64>().ok();
-    let (Some(used), Some(max)) = (number("nf_conntrack_count"), number("nf_conntrack_max")) else {
+    let directory = node.proc_sys.join("net/netfilter");
+    let max_path = directory.join("nf_conntrack_max");
+    let (Some(used), Some(max)) =
+        (read_number(&directory.join("nf_conntrack_count")), read_number(&max_path))
+    else {
         return vec![Finding::ok(CHECK, "the kernel does not track connections")];
     };
     let text = format!("the kernel tracks {used} connections, at most {max}");
@@ -87,23 +93,26 @@ pub(super) fn connections(node: &Node) -> Vec<Finding> {
     if max == 0 || used * 100 < max * FULL_TABLE_PERCENT {
         return vec![Finding::ok(CHECK, text)];
     }
+
     let doubled = (max * 2).to_string();
     let text = format!("{text}. If the table is full, the packets of new ones are dropped");
     let remedy = format!(
         "run `sysctl -w net.netfilter.nf_conntrack_max={doubled}`, and write the setting to /etc/sysctl.d for the next boot"
     );
-    let fix = Fix { path: setting("nf_conntrack_max"), content: doubled, reload: None };
+    let fix = Fix { path: max_path, content: doubled, reload: None };
     vec![Finding::problem(CHECK, text, remedy).fixed_by(fix)]
 }
 
 /// Free space that the agent's state needs: several times the largest store that was seen.
-const MIN_FREE_BYTES: u64 = 32 << 20;
+const MIN_FREE_BYTES: u64 = 32 * MIB;
+const MIB: u64 = 1 << 20;
 
 pub(super) fn disk(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "disk";
     let directory = &node.paths.data_dir;
-    // The agent creates missing directories. If no part of a relative path exists, it creates them in the working directory.
-    let existing = directory.ancestors().find(|it| it.exists()).unwrap_or_else(|| Path::new("."));
+    // The agent creates missing directories. If no part of a relative path exists, it creates them in the
+    // working directory.
+    let existing = directory.ancestors().find(|path| path.exists()).unwrap_or_else(|| Path::new("."));
     let state = match rustix::fs::statvfs(existing) {
         Ok(state) => state,
         Err(error) => {
@@ -111,8 +120,9 @@ pub(super) fn disk(node: &Node) -> Vec<Finding> {
             return vec![Finding::from_error(CHECK, text)];
         }
     };
+
     let free = state.f_bavail * state.f_frsize;
-    let megabytes = free >> 20;
+    let megabytes = free / MIB;
     let text = format!("{megabytes} MiB are free for the agent's state in {}", directory.display());
     if state.f_flag.contains(StatVfsMountFlags::RDONLY) {
         let text =
@@ -128,6 +138,10 @@ pub(super) fn disk(node: &Node) -> Vec<Finding> {
         return vec![Finding::problem(CHECK, text, "delete files that are not needed")];
     }
     vec![Finding::ok(CHECK, text)]
+}
+
+fn read_number(path: &Path) -> Option<u64> {
+    read(path)?.parse().ok()
 }
 
 /// Returns the text of a file without white space at its end. `None` if it cannot be read.

@@ -1,7 +1,7 @@
 //! The check of `weave doctor` for firewalls that keep other nodes away from the agent's ports.
 //!
-//! Test packets show whether this node's firewall accepts the ports. They do not have the addresses of other nodes. So dropped
-//! ones are a problem only if the running agent misses packets, too.
+//! Test packets show whether this node's firewall accepts the ports. They do not have the addresses of other
+//! nodes. So dropped ones are a problem only if the running agent misses packets, too.
 
 use weave_kernel::Netlink;
 use weave_node::firewall::foreign::{self, ForeignChain};
@@ -23,26 +23,29 @@ const BLOCKED: [ProblemCategory; 4] = [
 ];
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
-    vec![match Netlink::open_netfilter().and_then(|it| foreign::input_chains(&it)) {
-        Ok(chains) => examine(node, &chains),
-        Err(error) => Finding::from_error(CHECK, error.to_string()),
-    }]
+    let chains = Netlink::open_netfilter().and_then(|netfilter| foreign::input_chains(&netfilter));
+    match chains {
+        Ok(chains) => vec![examine(node, &chains)],
+        Err(error) => vec![Finding::from_error(CHECK, error.to_string())],
+    }
 }
 
 fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
-    let links = || node.status.iter().flat_map(|status| &status.router.connections);
-    let misses_packets =
-        node.status.iter().flat_map(|it| &it.problems).any(|it| BLOCKED.contains(&it.category));
-    // An agent that no other node has dialled cannot know whether it misses any. Behind NAT or a proxy, it expects none.
-    let only_dials = node.status.iter().any(|it| it.router.nat.is_some()) || links().any(|link| link.tcp);
-    if !misses_packets && links().any(|link| (only_dials || !link.outbound) && link.peer.is_some()) {
+    let status = node.status.as_ref();
+    let misses_packets = status.is_some_and(misses_packets);
+    if !misses_packets && status.is_some_and(receives_expected_connections) {
         return Finding::ok(CHECK, "the agent misses no packets of other nodes");
     }
-    let peers: Vec<_> = links().map(|link| link.address.ip()).collect();
+
+    let mut peers = Vec::new();
+    if let Some(status) = status {
+        peers.extend(status.router.connections.iter().map(|link| link.address.ip()));
+    }
     let uplink = mtu::underlay(node.names, &peers).ok().and_then(|underlay| underlay.device);
     let suspects: Vec<_> = chains.iter().filter(|chain| chain.can_drop()).collect();
     let dropping = dropping_chains(node, uplink.as_deref(), &suspects);
     let ports = node.port_list();
+
     if dropping.is_empty() {
         if !misses_packets {
             return Finding::ok(CHECK, format!("none on this node closes UDP {ports}"));
@@ -57,6 +60,7 @@ fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
         );
         return Finding::warning(CHECK, text, remedy);
     }
+
     let names = chain_names(&dropping);
     let remedy = remedy(node, uplink.as_deref(), &dropping);
     if !misses_packets {
@@ -65,10 +69,22 @@ fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
     }
     let text = format!("{LOST}, and this node's firewall may drop them: {names}");
     // If the ports are open to one node, the other nodes may only be switched off.
-    if node.status.as_ref().is_some_and(has_unblocked_path) {
+    if status.is_some_and(has_unblocked_path) {
         return Finding::warning(CHECK, text, format!("if all nodes run, {remedy}"));
     }
     Finding::problem(CHECK, text, remedy)
+}
+
+fn misses_packets(status: &Status) -> bool {
+    status.problems.iter().any(|problem| BLOCKED.contains(&problem.category))
+}
+
+/// Returns whether another node has dialled this agent. Without that, the agent cannot know whether it misses
+/// packets. Behind NAT or a proxy, it expects no such connection, so an outbound one is enough.
+fn receives_expected_connections(status: &Status) -> bool {
+    let links = &status.router.connections;
+    let only_dials = status.router.nat.is_some() || links.iter().any(|link| link.tcp);
+    links.iter().any(|link| (only_dials || !link.outbound) && link.peer.is_some())
 }
 
 /// Returns those of the `suspects` that probably close the agent's ports.
@@ -95,13 +111,18 @@ fn chain_names(chains: &[&ForeignChain]) -> String {
 
 /// Says how to open the agent's ports in these chains.
 fn remedy(node: &Node, uplink: Option<&str>, chains: &[&ForeignChain]) -> String {
-    let tcp = node.status.as_ref().and_then(|status| status.router.tcp_port).map(|port| ("tcp", port..=port));
-    let mut commands = Vec::new();
-    for (protocol, ports) in node.ports().into_iter().map(|ports| ("udp", ports)).chain(tcp) {
-        commands.extend(
-            chains.iter().map(|it| format!("`{}`", advice::open_ports(it, uplink, protocol, &ports))),
-        );
+    let mut needed: Vec<_> = node.ports().into_iter().map(|ports| ("udp", ports)).collect();
+    if let Some(port) = node.status.as_ref().and_then(|status| status.router.tcp_port) {
+        needed.push(("tcp", port..=port));
     }
+
+    let mut commands = Vec::new();
+    for (protocol, ports) in needed {
+        for chain in chains {
+            commands.push(format!("`{}`", advice::open_ports(chain, uplink, protocol, &ports)));
+        }
+    }
+
     let is_saved = chains.iter().all(|chain| chain.manager().is_some());
     let saving = if is_saved { "" } else { ", and save the rule for the next boot" };
     format!("accept the agent's ports{saving}: {}", commands.join(", "))
@@ -109,7 +130,7 @@ fn remedy(node: &Node, uplink: Option<&str>, chains: &[&ForeignChain]) -> String
 
 /// Returns whether the fastest method works with any neighbour. The last probe of another peer may be old.
 fn has_unblocked_path(status: &Status) -> bool {
-    let is_linked = |name| status.router.connections.iter().any(|it| it.peer == Some(name));
+    let is_linked = |name| status.router.connections.iter().any(|link| link.peer == Some(name));
     let peers = status.router.peers.iter().filter(|peer| peer.reachable && is_linked(peer.name));
     let mut paths = peers.filter_map(|peer| peer.method.as_ref());
     paths.any(|path| path.round_trip_us.is_some() && path.via.is_none() && path.blocked.is_empty())

@@ -1,6 +1,8 @@
-//! The checks of `weave doctor` for the kernel's features. Its version says little, because distributions backport features.
+//! The checks of `weave doctor` for the kernel's features. Its version says little, because distributions
+//! backport features.
 //!
-//! A feature is tested by a request that changes nothing. The kernel loads modules for it as it does for the agent.
+//! A feature is tested by a request that changes nothing. The kernel loads modules for it as it does for the
+//! agent.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -26,47 +28,68 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
         .into_iter()
         .map(|kind| missing(kind, format!("there are no {kind} devices, so no pod gets a network")))
         .collect();
-    let in_inet = |hook, rule| try_chain(TableFamily::Inet, hook, rule);
-    let in_bridge = |hook, rule| try_chain(TableFamily::Bridge, hook, rule);
-    let with_counter = |rule| try_table(TableFamily::Inet, None, rule, vec![CHECK]);
-    let filter = Some(BaseHook::filter(Hook::Prerouting, 0));
-    let nat = Some(BaseHook::nat(Hook::Postrouting, 0));
-    let accept = || Rule::new().accept();
-    let from_port = Rule::new().equals(Field::INPUT_NAME, node.names.port_prefix);
-    let source_nat = Rule::new().source_nat(Ipv4Addr::LOCALHOST.into());
-    let load = |field| in_inet(None, Rule::new().equals(field, [0; 4]));
-    // Each entry has a kernel module, its purpose, and the result of a request that needs it. The agent writes its tables in one
-    // transaction, so it needs all of these.
-    let required = [
-        ("nf_tables", "filter packets (family inet)", in_inet(filter, accept())),
-        ("nf_tables", "guard the pods' ports (family bridge)", in_bridge(filter, accept())),
-        ("nft_meta_bridge", "recognize the pods' ports", in_bridge(None, from_port)),
-        ("nft_fib_inet", "recognize VXLAN packets for this node", load(Field::DESTINATION_TYPE)),
-        // Since Linux 6.2, the next two modules are part of nf_tables.
-        ("nft_counter", "count packets", with_counter(accept())),
-        ("nft_objref", "count dropped packets by reason", with_counter(Rule::new().count(CHECK))),
-        ("nft_ct", "track connections", load(Field::CONNECTION_STATE)),
-        ("nft_chain_nat", "translate addresses", in_inet(nat, accept())),
-        ("nft_nat", "translate the addresses of clients", in_inet(None, source_nat)),
-        (
-            "nft_masq",
-            "masquerade packets to other networks",
-            in_inet(None, Rule::new().masquerade(SourcePorts::Keep)),
-        ),
-    ];
-    for (module, purpose, result) in required {
-        if result.is_err() {
-            found.push(missing(module, format!("nftables cannot {purpose}, so no pod gets a network")));
+    for Feature { modules, text, probe } in required_features(node) {
+        if probe.is_err() {
+            found.push(missing(modules, format!("nftables cannot {text}, so no pod gets a network")));
         }
     }
-    found.extend(missing_optional_features());
+    for Feature { modules, text, probe } in optional_features() {
+        if probe.is_err() {
+            found.push(Finding { severity: Severity::Warning, ..missing(modules, text.to_owned()) });
+        }
+    }
     found.extend(missing_recent_features(check_batch));
+
     let release = read(&node.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
-    or_ok(
-        found,
-        CHECK,
-        format!("it has the devices and firewall features that the agent uses (Linux {release})"),
-    )
+    let text = format!("it has the devices and firewall features that the agent uses (Linux {release})");
+    or_ok(found, CHECK, text)
+}
+
+/// A feature of the kernel, with the result of a request that needs it.
+struct Feature {
+    /// The modules that provide it, separated by spaces.
+    modules: &'static str,
+    /// The purpose of a required feature, or the effect of missing an optional one.
+    text: &'static str,
+    probe: io::Result<()>,
+}
+
+impl Feature {
+    const fn new(modules: &'static str, text: &'static str, probe: io::Result<()>) -> Self {
+        Self { modules, text, probe }
+    }
+}
+
+/// Probes the features of the agent's tables. It writes them in one transaction, so it needs all of these.
+fn required_features(node: &Node) -> Vec<Feature> {
+    use TableFamily::{Bridge, Inet};
+
+    let filter = Some(BaseHook::filter(Hook::Prerouting, 0));
+    let nat = Some(BaseHook::nat(Hook::Postrouting, 0));
+    let from_port = Rule::new().equals(Field::INPUT_NAME, node.names.port_prefix);
+    let source_nat = Rule::new().source_nat(Ipv4Addr::LOCALHOST.into());
+    let masquerade = Rule::new().masquerade(SourcePorts::Keep);
+    vec![
+        Feature::new("nf_tables", "filter packets (family inet)", try_hook(Inet, filter)),
+        Feature::new("nf_tables", "guard the pods' ports (family bridge)", try_hook(Bridge, filter)),
+        Feature::new("nft_meta_bridge", "recognize the pods' ports", try_rule(Bridge, from_port)),
+        Feature::new(
+            "nft_fib_inet",
+            "recognize VXLAN packets for this node",
+            try_field(Field::DESTINATION_TYPE),
+        ),
+        // Since Linux 6.2, the next two modules are part of nf_tables.
+        Feature::new("nft_counter", "count packets", try_with_counter(Rule::new().accept())),
+        Feature::new(
+            "nft_objref",
+            "count dropped packets by reason",
+            try_with_counter(Rule::new().count(CHECK)),
+        ),
+        Feature::new("nft_ct", "track connections", try_field(Field::CONNECTION_STATE)),
+        Feature::new("nft_chain_nat", "translate addresses", try_hook(Inet, nat)),
+        Feature::new("nft_nat", "translate the addresses of clients", try_rule(Inet, source_nat)),
+        Feature::new("nft_masq", "masquerade packets to other networks", try_rule(Inet, masquerade)),
+    ]
 }
 
 /// Returns a finding for each recent feature of nftables that `check` refuses. No module adds these.
@@ -78,11 +101,13 @@ pub(super) fn missing_recent_features(check: impl Fn(Batch) -> io::Result<()>) -
         return Vec::new();
     }
     let mut found = Vec::new();
+
     let set = Set { has_ranges: true, ..Set::new(CHECK, vec![KeyField::Ipv4, KeyField::Port]) };
     if check(batch_for(&Table { sets: vec![set], ..empty() })).is_err() {
         let text = "nftables has no sets with ranges in several fields, so the agent's rules are refused";
         found.push(Finding::problem(CHECK, text, REMEDY));
     }
+
     let mut owned = Batch::new();
     owned.create_owned_table(&empty());
     if check(owned).is_err() {
@@ -92,30 +117,25 @@ pub(super) fn missing_recent_features(check: impl Fn(Batch) -> io::Result<()>) -
     found
 }
 
-/// Returns a warning for each missing feature without which pods still get a network.
-fn missing_optional_features() -> impl Iterator<Item = Finding> {
-    let optional = [
-        (
+/// Probes the features without which pods still get a network.
+fn optional_features() -> Vec<Feature> {
+    vec![
+        Feature::new(
             "nf_conntrack_netlink",
             "connections cannot be listed, so they survive the removal of their pod and a network policy that forbids them",
             Netlink::open(NETLINK_NETFILTER).and_then(|netfilter| conntrack::probe(&netfilter)),
         ),
-        (
+        Feature::new(
             "nft_compat xt_comment",
             "the agent cannot add rules to iptables, so the rules of Docker or ufw may drop packets of pods",
-            try_chain(TableFamily::Ipv4, None, Rule::new().iptables_accept(CHECK)),
+            try_rule(TableFamily::Ipv4, Rule::new().iptables_accept(CHECK)),
         ),
-        (
+        Feature::new(
             "nft_limit",
             "`weave trace` cannot name the firewall rule that drops a packet",
-            try_chain(TableFamily::Ipv4, None, Rule::new().trace(1)),
+            try_rule(TableFamily::Ipv4, Rule::new().trace(1)),
         ),
-    ];
-    let failed = optional.into_iter().filter(|(.., result)| result.is_err());
-    failed.map(|(modules, effect, _)| Finding {
-        severity: Severity::Warning,
-        ..missing(modules, effect.to_owned())
-    })
+    ]
 }
 
 fn missing(modules: &str, text: String) -> Finding {
@@ -125,12 +145,24 @@ fn missing(modules: &str, text: String) -> Finding {
     Finding::problem(CHECK, text, remedy)
 }
 
-/// Lets the kernel check a chain with one rule, as `nft --check` does.
-fn try_chain(table_family: TableFamily, hook: Option<BaseHook>, rule: Rule) -> io::Result<()> {
-    try_table(table_family, hook, rule, Vec::new())
+fn try_hook(table_family: TableFamily, hook: Option<BaseHook>) -> io::Result<()> {
+    try_table(table_family, hook, Rule::new().accept(), Vec::new())
 }
 
-/// Lets the kernel check a chain with one rule, in a table with these counters.
+fn try_rule(table_family: TableFamily, rule: Rule) -> io::Result<()> {
+    try_table(table_family, None, rule, Vec::new())
+}
+
+/// Probes a rule that reads a field of four bytes.
+fn try_field(field: Field) -> io::Result<()> {
+    try_rule(TableFamily::Inet, Rule::new().equals(field, [0; 4]))
+}
+
+fn try_with_counter(rule: Rule) -> io::Result<()> {
+    try_table(TableFamily::Inet, None, rule, vec![CHECK])
+}
+
+/// Lets the kernel check a chain with one rule, in a table with these counters, as `nft --check` does.
 fn try_table(
     table_family: TableFamily,
     hook: Option<BaseHook>,

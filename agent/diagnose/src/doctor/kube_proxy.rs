@@ -1,4 +1,5 @@
-//! The check of `weave doctor` for settings of kube-proxy that do not suit weave. kube-proxy serves them as JSON (`/configz`).
+//! The check of `weave doctor` for settings of kube-proxy that do not suit weave. kube-proxy serves them as
+//! JSON (`/configz`).
 //!
 //! The agent also reports the settings that hide the addresses of pods.
 
@@ -49,17 +50,21 @@ pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, 
         let configuration = running_configuration().await.unwrap_or_default();
         let ipv4 = if status.borrow().node.ipv6_only { None } else { Some(range) };
         let ipv6 = status.borrow().node.ipv6_range;
-        let error = ipv4.into_iter().chain(ipv6).find_map(|range| pod_cidr_error(&configuration, range));
+        let pod_cidrs: Vec<Cidr> = ipv4.into_iter().chain(ipv6).collect();
+        let error = pod_cidrs.into_iter().find_map(|range| pod_cidr_error(&configuration, range));
         notes.set(ProblemKind::HiddenClients, error);
+
         // The operator may have chosen the other settings, and they do little harm without policies.
         let has_policies = policies.status().is_some_and(|status| status.policies > 0);
         let warning = if has_policies { policy_warning(&configuration, range) } else { None };
         notes.set(ProblemKind::KubeProxy, warning);
+
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
-/// Returns the configuration of this node's kube-proxy. `None` if it does not answer, or if the cluster has none.
+/// Returns the configuration of this node's kube-proxy. `None` if it does not answer, or if the cluster has
+/// none.
 pub async fn running_configuration() -> Option<Value> {
     request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok()
 }
@@ -83,8 +88,9 @@ fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
 
 /// Returns a warning if another setting makes kube-proxy masquerade connections of pods to Services.
 fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
-    let remedy =
-        judge(configuration, &[range]).into_iter().find(|it| it.severity == Severity::Problem)?.remedy?;
+    let findings = judge(configuration, &[range]);
+    let problem = findings.into_iter().find(|finding| finding.severity == Severity::Problem)?;
+    let remedy = problem.remedy?;
     Some(format!(
         "network policies deny allowed connections to Services, because kube-proxy hides the addresses of pods: {remedy}"
     ))
@@ -120,11 +126,12 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
         let text = format!("{IPVS_PROBLEM} of network policies");
         found.push(Finding::warning(CHECK, text, "set its mode to nftables or iptables"));
     }
-    if detect_local_mode(configuration) == "NodeCIDR" {
+    if detect_local_mode(configuration) == Some("NodeCIDR") {
         let text = "detectLocalMode is NodeCIDR, but the pods of a node do not have one block of addresses";
         let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {range}");
         found.push(Finding::problem(CHECK, text, remedy));
     }
+
     let cidrs = cluster_cidrs(configuration);
     let is_listed =
         |range: &Cidr| cidrs.iter().any(|text| text.parse().is_ok_and(|cidr| suits(cidr, *range)));
@@ -136,26 +143,34 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
     or_ok(found, CHECK, "its settings suit the range of pods")
 }
 
-fn detect_local_mode(configuration: &Value) -> &str {
-    find(configuration, &["detectlocalmode"]).first().and_then(|mode| mode.as_str()).unwrap_or_default()
+/// Returns how kube-proxy recognises pods. `None` if the setting is missing or empty.
+fn detect_local_mode(configuration: &Value) -> Option<&str> {
+    let mode = find(configuration, &["detectlocalmode"]).first()?.as_str()?;
+    if mode.is_empty() { None } else { Some(mode) }
 }
 
 /// Returns whether kube-proxy recognises pods by clusterCIDR, which is the default.
 fn uses_cluster_cidr(configuration: &Value) -> bool {
-    ["", "ClusterCIDR"].contains(&detect_local_mode(configuration))
+    matches!(detect_local_mode(configuration), None | Some("ClusterCIDR"))
 }
 
 /// Returns the entries of clusterCIDR. Depending on the version, it is a list or a text with commas.
 pub fn cluster_cidrs(configuration: &Value) -> Vec<&str> {
-    let texts = find(configuration, &["clustercidr", "clustercidrs"]).into_iter().flat_map(|value| {
-        let list = value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
-        list.iter().filter_map(Value::as_str)
-    });
-    texts.flat_map(|text| text.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect()
+    let mut cidrs = Vec::new();
+    for field in find(configuration, &["clustercidr", "clustercidrs"]) {
+        let items = match field.as_array() {
+            Some(items) => items.as_slice(),
+            None => std::slice::from_ref(field),
+        };
+        for text in items.iter().filter_map(Value::as_str) {
+            cidrs.extend(text.split(',').map(str::trim).filter(|cidr| !cidr.is_empty()));
+        }
+    }
+    cidrs
 }
 
-/// Returns whether a clusterCIDR is right for a range. For IPv6, a larger one is right too, because kubeadm refuses one as small
-/// as the range.
+/// Returns whether a clusterCIDR is right for a range. For IPv6, a larger one is right too, because kubeadm
+/// refuses one as small as the range.
 fn suits(cidr: Cidr, range: Cidr) -> bool {
     cidr == range || (range.first().is_ipv6() && cidr.contains(range.first()) && cidr.contains(range.last()))
 }
@@ -163,10 +178,15 @@ fn suits(cidr: Cidr, range: Cidr) -> bool {
 /// Returns the values of all fields with one of these names, at any depth. Ignores the case of names.
 fn find<'a>(value: &'a Value, names: &[&str]) -> Vec<&'a Value> {
     let Value::Object(fields) = value else { return Vec::new() };
-    let found = |(name, value): (&'a String, &'a Value)| {
-        if names.contains(&name.to_lowercase().as_str()) { vec![value] } else { find(value, names) }
-    };
-    fields.iter().flat_map(found).collect()
+    let mut found = Vec::new();
+    for (name, field) in fields {
+        if names.contains(&name.to_lowercase().as_str()) {
+            found.push(field);
+        } else {
+            found.extend(find(field, names));
+        }
+    }
+    found
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Examines a node and says what helps, for `weave doctor`.
 //!
-//! The checks also work without a running agent: before the installation, and when the agent does not start. Each check
-//! looks for one kind of fault that has stopped pod networks before:
+//! The checks also work without a running agent: before the installation, and when the agent does not start.
+//! Each check looks for one kind of fault that has stopped pod networks before:
 //!
 //! | check | finds |
 //! |---|---|
@@ -30,6 +30,7 @@ pub mod kube_proxy;
 mod managers;
 mod network;
 mod settings;
+mod systemd;
 #[cfg(test)]
 mod tests;
 
@@ -83,13 +84,15 @@ impl Node {
         if self.status.as_ref().is_some_and(|status| status.ipam.is_none()) {
             return Vec::new();
         }
-        let ipv6 = self.status.as_ref().and_then(|status| status.node.ipv6_range);
-        [self.range].into_iter().chain(ipv6).collect()
+        let mut ranges = vec![self.range];
+        ranges.extend(self.status.as_ref().and_then(|status| status.node.ipv6_range));
+        ranges
     }
 
     /// Returns the agent's UDP ports: control, VXLAN and encrypted packets.
     fn ports(&self) -> Vec<RangeInclusive<u16>> {
-        // The ports of VXLAN and `sleeve` are consecutive. A control port directly before them joins their range.
+        // The ports of VXLAN and `sleeve` are consecutive. A control port directly before them joins their
+        // range.
         let first = self.names.vxlan_port.min(SLEEVE_PORT);
         let last = self.names.vxlan_port.max(SLEEVE_PORT);
         match self.control_port {
@@ -100,8 +103,12 @@ impl Node {
 
     /// Returns [`Self::ports`] in the kernel's notation, such as `7000,6784-6785`.
     fn port_list(&self) -> String {
-        let text = |(first, last)| if first == last { format!("{first}") } else { format!("{first}-{last}") };
-        self.ports().into_iter().map(RangeInclusive::into_inner).map(text).collect::<Vec<_>>().join(",")
+        let mut texts = Vec::new();
+        for ports in self.ports() {
+            let (first, last) = ports.into_inner();
+            texts.push(if first == last { first.to_string() } else { format!("{first}-{last}") });
+        }
+        texts.join(",")
     }
 }
 
@@ -142,7 +149,8 @@ pub struct Fix {
     pub path: PathBuf,
     /// Its new content.
     pub content: String,
-    /// The command by which the other program reads the file. `None` for a kernel setting, which exists and changes at once.
+    /// The command by which the other program reads the file. `None` for a kernel setting, which exists and
+    /// changes at once.
     pub reload: Option<&'static str>,
 }
 
@@ -150,7 +158,8 @@ impl Fix {
     /// Writes the file.
     ///
     /// # Errors
-    /// Returns an error if the file or its directory cannot be written. A configuration file that exists is not replaced.
+    /// Returns an error if the file or its directory cannot be written. A configuration file that exists is
+    /// not replaced.
     pub fn apply(&self) -> io::Result<()> {
         if self.reload.is_none() {
             return std::fs::write(&self.path, &self.content);
@@ -171,20 +180,31 @@ impl Finding {
         Self { severity: Severity::Skipped, ..Self::ok(check, reason) }
     }
 
-    /// Creates a warning. An empty `remedy` means that there is none.
+    /// Creates a warning without a remedy, or one whose text includes it.
+    fn bare_warning(check: &'static str, text: impl Into<String>) -> Self {
+        Self { severity: Severity::Warning, ..Self::ok(check, text) }
+    }
+
+    /// Creates a problem without a remedy, or one whose text includes it.
+    fn bare_problem(check: &'static str, text: impl Into<String>) -> Self {
+        Self { severity: Severity::Problem, ..Self::ok(check, text) }
+    }
+
     fn warning(check: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
-        let remedy = Some(remedy.into()).filter(|remedy| !remedy.is_empty());
-        Self { severity: Severity::Warning, remedy, ..Self::ok(check, text) }
+        Self { remedy: Some(remedy.into()), ..Self::bare_warning(check, text) }
     }
 
     fn problem(check: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { severity: Severity::Problem, ..Self::warning(check, text, remedy) }
+        Self { remedy: Some(remedy.into()), ..Self::bare_problem(check, text) }
     }
 
     /// Creates the finding of a check that failed with an error.
     fn from_error(check: &'static str, error: String) -> Self {
-        let is_root = rustix::process::geteuid().is_root();
-        Self::warning(check, error, if is_root { "" } else { "run this command as root" })
+        if rustix::process::geteuid().is_root() {
+            Self::bare_warning(check, error)
+        } else {
+            Self::warning(check, error, "run this command as root")
+        }
     }
 
     fn fixed_by(self, fix: Fix) -> Self {
@@ -230,6 +250,7 @@ pub fn examine(node: &Node) -> Vec<Finding> {
     [of_agent, of_node].concat()
 }
 
+/// Returns the problems that the agent reports itself, or why it reports none.
 fn agent(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "agent";
     if let Some(error) = &node.agent_error {
@@ -253,11 +274,11 @@ fn agent(node: &Node) -> Vec<Finding> {
             Some(detail) => format!("{}: {detail}", problem.summary),
             None => problem.summary.clone(),
         };
-        let remedy = problem.remedy.clone().unwrap_or_default();
-        found.push(match problem.severity {
-            status::Severity::Error => Finding::problem(CHECK, text, remedy),
-            status::Severity::Warning => Finding::warning(CHECK, text, remedy),
-        });
+        let finding = match problem.severity {
+            status::Severity::Error => Finding::bare_problem(CHECK, text),
+            status::Severity::Warning => Finding::bare_warning(CHECK, text),
+        };
+        found.push(Finding { remedy: problem.remedy.clone(), ..finding });
     }
     or_ok(found, CHECK, format!("it is ready and reports no problem ({})", status.version))
 }

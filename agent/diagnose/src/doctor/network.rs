@@ -1,4 +1,5 @@
-//! The checks of `weave doctor` for the node's network: ports, routes, iptables, the MTU, and what other networks have left.
+//! The checks of `weave doctor` for the node's network: ports, routes, iptables, the MTU, and what other
+//! networks have left.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -28,25 +29,29 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
         Ok(devices) => devices,
         Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
-    let is_taken = |port: u16| {
-        let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
-        bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-    };
-    // The agent's own VXLAN device stays when the agent stops, and keeps its port.
-    let is_own = |port: u16| port == node.names.vxlan_port && devices.iter().any(|it| it == names::VXLAN);
-    let taken = node.ports().into_iter().flatten().filter(|&port| !is_own(port) && is_taken(port));
-    let found: Vec<_> = taken
-        .map(|port| {
-            let text = format!("another program uses UDP port {port}, which the agent needs");
-            let other_port = if port == node.control_port { ", or choose another port with --port" } else { "" };
-            let remedy = format!(
-                "`ss --udp --listening --processes 'sport = :{port}'` shows the program, and `ip -d link show type vxlan` a \
-                 device of the kernel. Stop it{other_port}"
-            );
-            Finding::problem(CHECK, text, remedy)
-        })
-        .collect();
+    let has_own_vxlan = devices.iter().any(|device| device == names::VXLAN);
+
+    let mut found = Vec::new();
+    for port in node.ports().into_iter().flatten() {
+        // The agent's own VXLAN device stays when the agent stops, and keeps its port.
+        let is_own = has_own_vxlan && port == node.names.vxlan_port;
+        if is_own || !is_taken(port) {
+            continue;
+        }
+        let text = format!("another program uses UDP port {port}, which the agent needs");
+        let other_port = if port == node.control_port { ", or choose another port with --port" } else { "" };
+        let remedy = format!(
+            "`ss --udp --listening --processes 'sport = :{port}'` shows the program, and \
+             `ip -d link show type vxlan` a device of the kernel. Stop it{other_port}"
+        );
+        found.push(Finding::problem(CHECK, text, remedy));
+    }
     or_ok(found, CHECK, format!("UDP {} are free", node.port_list()))
+}
+
+fn is_taken(udp_port: u16) -> bool {
+    let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, udp_port));
+    bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 pub(super) fn range(node: &Node) -> Vec<Finding> {
@@ -98,7 +103,10 @@ pub(super) fn nat(node: &Node) -> Vec<Finding> {
         let path = peer.method.as_ref().filter(|path| path.via.is_some() && path.obstacle.is_some())?;
         Some(format!("packets to {} take a relay: {}", peer.nickname, path.reason))
     });
-    [own].into_iter().chain(relayed.take(MAX_RELAYED)).map(|text| Finding::ok(CHECK, text)).collect()
+
+    let mut found = vec![Finding::ok(CHECK, own)];
+    found.extend(relayed.take(MAX_RELAYED).map(|text| Finding::ok(CHECK, text)));
+    found
 }
 
 pub(super) fn iptables(node: &Node) -> Vec<Finding> {
@@ -107,10 +115,12 @@ pub(super) fn iptables(node: &Node) -> Vec<Finding> {
 
 fn iptables_variants(family: IpFamily) -> Finding {
     const CHECK: &str = "iptables";
-    let chains = match Netlink::open_netfilter().and_then(|it| foreign::forward_chains(&it, family)) {
-        Ok(chains) => chains,
-        Err(error) => return Finding::from_error(CHECK, error.to_string()),
-    };
+    let chains =
+        match Netlink::open_netfilter().and_then(|netfilter| foreign::forward_chains(&netfilter, family)) {
+            Ok(chains) => chains,
+            Err(error) => return Finding::from_error(CHECK, error.to_string()),
+        };
+
     let (of_legacy, of_nft): (Vec<_>, Vec<_>) =
         chains.into_iter().filter(ForeignChain::is_iptables).partition(ForeignChain::is_legacy);
     let can_drop = |chains: &[ForeignChain]| chains.iter().any(ForeignChain::can_drop);
@@ -129,21 +139,25 @@ fn iptables_variants(family: IpFamily) -> Finding {
     Finding::ok(CHECK, format!("at most one of {legacy} and {nft} has rules for forwarded packets"))
 }
 
-/// What fits through VXLAN on the smallest path that QUIC accepts: 1200 bytes of UDP payload (RFC 9000, section 14).
+/// What fits through VXLAN on the smallest path that QUIC accepts: 1200 bytes of UDP payload (RFC 9000,
+/// section 14).
 const MIN_ADVISED_MTU: u32 = 1178;
 
-/// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a delay.
+/// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a
+/// delay.
 pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "mtu";
     let mtu = node.status.as_ref().and_then(|status| status.node.mtu);
     let (Some(status), Some(mtu)) = (&node.status, mtu) else {
         return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
     };
+
     let paths =
         || status.router.peers.iter().filter_map(|peer| Some((&peer.nickname, peer.method.as_ref()?)));
     if paths().all(|(_, path)| path.round_trip_us.is_none()) {
         return vec![Finding::skipped(CHECK, "no other node has answered a probe")];
     }
+
     let small = paths()
         .filter(|(_, path)| path.name.has_full_mtu())
         .filter_map(|(name, path)| Some((path.mtu?, name)))
@@ -154,7 +168,9 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     let text = format!(
         "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
     );
-    // A new MTU restarts the agents, which could not connect again. A running search can also show such a size for some seconds.
+
+    // A new MTU restarts the agents, which could not connect again. A running search can also show such a
+    // size for some seconds.
     if smallest < MIN_ADVISED_MTU {
         let remedy = "raise the MTU of the network between the nodes to at least 1280 bytes, and do not restart agents before: they \
                       cannot connect over less than 1228. If it has that MTU, the agent is still measuring, so check again";
@@ -191,6 +207,7 @@ pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
             found.push(Finding::from_error(CHECK, text));
         }
     }
+
     let all_devices = net::device_names().unwrap_or_default();
     for (network, patterns) in OTHER_NETWORKS {
         let is_its = |device: &&String| patterns.iter().any(|pattern| matches_pattern(device, pattern));

@@ -1,7 +1,9 @@
 //! The check of `weave doctor` for kernel settings that the agent does not change itself.
 //!
-//! The agent keeps `ip_forward` and the settings of its own devices right (`weave_node::net::sysctl`). The settings below
-//! belong to the operator.
+//! The agent keeps `ip_forward` and the settings of its own devices right (`weave_node::net::sysctl`). The
+//! settings below belong to the operator.
+
+use std::ops::RangeInclusive;
 
 use weave_node::net::mtu;
 
@@ -17,7 +19,11 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         Ok(underlay) => underlay.device,
         Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };
-    let mut found = Vec::from_iter(uplink.and_then(|device| forwarding(node, &device)));
+
+    let mut found = Vec::new();
+    if let Some(device) = uplink {
+        found.extend(forwarding(node, &device));
+    }
     found.extend(ports(node));
     or_ok(found, CHECK, "they suit the agent")
 }
@@ -30,8 +36,8 @@ fn fix(node: &Node, setting: &str, value: String) -> Fix {
     Fix { path: node.proc_sys.join(setting), content: value, reload: None }
 }
 
-/// Finds out whether the kernel drops packets from other networks to pods. Each device has its own switch. The agent turns
-/// all of them on if `ip_forward` is off when it starts.
+/// Finds out whether the kernel drops packets from other networks to pods. Each device has its own switch.
+/// The agent turns all of them on if `ip_forward` is off when it starts.
 fn forwarding(node: &Node, device: &str) -> Option<Finding> {
     let setting = format!("net/ipv4/conf/{device}/forwarding");
     let is_off_for_device = read_setting(node, &setting)? == "0";
@@ -54,17 +60,12 @@ pub(super) fn ports(node: &Node) -> Option<Finding> {
     let range = read_setting(node, "net/ipv4/ip_local_port_range")?;
     let (first, last) = range.split_once(char::is_whitespace)?;
     let given_out = first.parse::<u16>().ok()?..=last.trim().parse::<u16>().ok()?;
-    // The setting has the form `80,7000-7010`.
     let reserved = read_setting(node, RESERVED_PORTS).unwrap_or_default();
-    let parse_range = |ports: &str| {
-        let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-        Some(first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?)
-    };
-    let is_reserved = |port| reserved.split(',').filter_map(parse_range).any(|ports| ports.contains(&port));
-    let is_at_risk = |port| given_out.contains(&port) && !is_reserved(port);
-    if !node.ports().into_iter().flatten().any(is_at_risk) {
+    let mut own_ports = node.ports().into_iter().flatten();
+    if !own_ports.any(|port| given_out.contains(&port) && !is_in_list(port, &reserved)) {
         return None;
     }
+
     let own = node.port_list();
     let value = if reserved.is_empty() { own } else { format!("{reserved},{own}") };
     let text = format!(
@@ -76,4 +77,14 @@ pub(super) fn ports(node: &Node) -> Option<Finding> {
         "run `sysctl -w {RESERVED_PORTS}={value}`, and write the setting to /etc/sysctl.d for the next boot"
     );
     Some(Finding::warning(CHECK, text, remedy).fixed_by(fix(node, RESERVED_PORTS, value)))
+}
+
+/// Returns whether a list of the form `80,7000-7010` contains the port.
+fn is_in_list(port: u16, list: &str) -> bool {
+    list.split(',').filter_map(parse_port_range).any(|ports| ports.contains(&port))
+}
+
+fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some(first.parse().ok()?..=last.parse().ok()?)
 }

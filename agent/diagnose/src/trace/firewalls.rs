@@ -1,13 +1,14 @@
 //! Finds the firewall rule that drops a test packet or the reply to it.
 //!
-//! A temporary table marks both packets (`meta nftrace set 1`). The kernel then reports each nftables rule that they match,
-//! whichever program has added it:
+//! A temporary table marks both packets (`meta nftrace set 1`). The kernel then reports each nftables rule
+//! that they match, whichever program has added it:
 //!
 //! ```text
 //!   prerouting, output ──> the chains of all programs ──> left, delivered
 //!   mark the packet        may translate or drop it       see it last, so it has passed
 //! ```
-//! Routes and iptables-legacy send no reports. A packet that they drop is marked, but never reaches the last chains.
+//! Routes and iptables-legacy send no reports. A packet that they drop is marked, but never reaches the last
+//! chains.
 //!
 //! The table belongs to a socket, so the kernel deletes it even if the agent is killed.
 
@@ -29,7 +30,8 @@ use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketContent, Pack
 use super::packet::TestPacket;
 
 const TABLE: &str = "weave_trace";
-/// The chains that mark packets. A reply to a masqueraded packet gets its real destination only before `forward` and `input`.
+/// The chains that mark packets. A reply to a masqueraded packet gets its real destination only before
+/// `forward` and `input`.
 const MARKING_CHAINS: [(&str, Hook); 4] = [
     ("prerouting", Hook::Prerouting),
     ("output", Hook::Output),
@@ -38,21 +40,22 @@ const MARKING_CHAINS: [(&str, Hook); 4] = [
 ];
 /// The chains that a packet reaches after all others.
 const LAST_CHAINS: [(&str, Hook); 2] = [("left", Hook::Postrouting), ("delivered", Hook::Input)];
-/// The last chains have this priority, and the marking chains its negative. Other programs use -450 to 300, so theirs run in
-/// between.
+/// The last chains have this priority, and the marking chains its negative. Other programs use -450 to 300,
+/// so theirs run in between.
 const OUTER_PRIORITY: i32 = 10_000;
 
 /// How long the firewalls are watched. In this time, the packet is sent at least twice.
 const WATCH_TIME: Duration = Duration::from_secs(2);
-/// The most packets per second that each rule marks. A member's query could match a busy connection, and cause a flood of
-/// reports.
+/// The most packets per second that each rule marks. A member's query could match a busy connection, and
+/// cause a flood of reports.
 const MAX_TRACED_RATE: u64 = 10;
 /// Larger than one report.
 const REPORT_BUFFER: usize = 8192;
 
-/// The position of four bytes that identify a test packet: the total length and the identification of IPv4, or the end of the
-/// flow label and the payload length of IPv6.
+/// The position of four bytes that identify a test packet: the total length and the identification of IPv4,
+/// or the end of the flow label and the payload length of IPv6.
 const IDENTITY: u8 = 2;
+const IDENTITY_LEN: usize = 4;
 /// Positions behind the IP header.
 const DESTINATION_PORT: u8 = 2;
 const TCP_SEQUENCE: u8 = 4;
@@ -84,9 +87,14 @@ pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<Fi
     batch.create_owned_table(&observer.table());
     table_owner.transaction(&batch.finish())?;
 
-    let (end, mut buffer) = (Instant::now() + WATCH_TIME, [0; REPORT_BUFFER]);
+    let end = Instant::now() + WATCH_TIME;
+    let mut buffer = [0; REPORT_BUFFER];
     let mut is_complete = true;
-    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+    loop {
+        let left = end.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            break;
+        }
         sockopt::set_socket_timeout(&reports, sockopt::Timeout::Recv, Some(left))?;
         match rustix::net::recv(&reports, &mut buffer[..], RecvFlags::empty()) {
             Ok((length, _)) => split(&buffer[..length], &mut |header, payload| {
@@ -105,22 +113,37 @@ pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<Fi
     Ok(observer.report)
 }
 
-/// Bytes of a packet by which it is recognised, each with its position.
-struct Pattern(Vec<(u8, Vec<u8>)>);
+/// Bytes that a packet has at an offset from the start of its IP header.
+struct FieldValue {
+    offset: u8,
+    bytes: Vec<u8>,
+}
+
+impl FieldValue {
+    fn copy_from(packet: &[u8], offset: u8, length: usize) -> Self {
+        Self { offset, bytes: packet.iter().skip(offset.into()).take(length).copied().collect() }
+    }
+
+    fn is_in(&self, headers: &[u8]) -> bool {
+        headers.get(usize::from(self.offset)..).is_some_and(|rest| rest.starts_with(&self.bytes))
+    }
+}
+
+/// The fields by which a packet is recognised.
+struct Pattern(Vec<FieldValue>);
 
 impl Pattern {
     fn marking_rule(&self) -> Rule {
-        let compare = |rule: Rule, (at, bytes): &(u8, Vec<u8>)| {
+        let mut rule = Rule::new();
+        for FieldValue { offset, bytes } in &self.0 {
             let length = u32::try_from(bytes.len()).unwrap_or_default();
-            rule.equals(Field::payload(Layer::Network, (*at).into(), length), bytes)
-        };
-        self.0.iter().fold(Rule::new(), compare).trace(MAX_TRACED_RATE)
+            rule = rule.equals(Field::payload(Layer::Network, (*offset).into(), length), bytes);
+        }
+        rule.trace(MAX_TRACED_RATE)
     }
 
     fn matches(&self, headers: &[u8]) -> bool {
-        self.0
-            .iter()
-            .all(|(at, bytes)| headers.get(usize::from(*at)..).is_some_and(|rest| rest.starts_with(bytes)))
+        self.0.iter().all(|field| field.is_in(headers))
     }
 }
 
@@ -138,36 +161,49 @@ struct Observer {
 impl Observer {
     fn new(source: SocketAddr, content: PacketContent) -> Self {
         let ip = if source.is_ipv4() { IPV4 } else { IPV6 };
-        // The packet is recognised by fields that address translation does not change. They do not depend on the destination,
-        // so any will do here. `as_sent` returns a field of the packet with its position.
+        // The packet is recognised by fields that address translation does not change. They do not depend on
+        // the destination, so any will do here.
         let sent = TestPacket { source, to: source.ip(), content }.encode();
-        let as_sent = |at: u8, length| (at, sent.iter().skip(at.into()).take(length).copied().collect());
-        let mut packet = vec![as_sent(IDENTITY, 4), as_sent(ip.protocol, 1)];
+        let mut packet = vec![
+            FieldValue::copy_from(&sent, IDENTITY, IDENTITY_LEN),
+            FieldValue::copy_from(&sent, ip.protocol, size_of::<u8>()),
+        ];
         if matches!(content, PacketContent::Tcp(_)) {
-            packet.push(as_sent(ip.end + TCP_SEQUENCE, 4));
+            packet.push(FieldValue::copy_from(&sent, ip.end + TCP_SEQUENCE, size_of::<u32>()));
         }
-        // The reply is recognised by its destination: the packet's source address, and its source port or ping identifier.
+
+        // The reply is recognised by its destination: the packet's source address, and its source port or
+        // ping identifier.
         let has_ports = content != PacketContent::Ping;
         let port_position = ip.end + if has_ports { DESTINATION_PORT } else { ECHO_IDENTIFIER };
         let reply = vec![
-            (ip.destination, octets(source.ip())),
-            as_sent(ip.protocol, 1),
-            (port_position, source.port().to_be_bytes().to_vec()),
+            FieldValue { offset: ip.destination, bytes: octets(source.ip()) },
+            FieldValue::copy_from(&sent, ip.protocol, size_of::<u8>()),
+            FieldValue { offset: port_position, bytes: source.port().to_be_bytes().to_vec() },
         ];
-        let (packet, reply) = (Pattern(packet), Pattern(reply));
-        Self { packet, reply, has_ports, ip, headers: BTreeMap::new(), report: FirewallReport::default() }
+
+        Self {
+            packet: Pattern(packet),
+            reply: Pattern(reply),
+            has_ports,
+            ip,
+            headers: BTreeMap::new(),
+            report: FirewallReport::default(),
+        }
     }
 
     fn table(&self) -> Table {
-        let chain = |(name, hook): (&'static str, Hook), priority, rules| Chain {
-            name: name.into(),
-            hook: Some(BaseHook::filter(hook, priority)),
-            rules,
-        };
         let rules = vec![self.packet.marking_rule(), self.reply.marking_rule()];
-        let marking = MARKING_CHAINS.map(|place| chain(place, -OUTER_PRIORITY, rules.clone()));
-        let last = LAST_CHAINS.map(|place| chain(place, OUTER_PRIORITY, Vec::new()));
-        let chains = marking.into_iter().chain(last).collect();
+        let mut chains = Vec::new();
+        for (name, hook) in MARKING_CHAINS {
+            let hook = Some(BaseHook::filter(hook, -OUTER_PRIORITY));
+            chains.push(Chain { name: name.into(), hook, rules: rules.clone() });
+        }
+        for (name, hook) in LAST_CHAINS {
+            let hook = Some(BaseHook::filter(hook, OUTER_PRIORITY));
+            chains.push(Chain { name: name.into(), hook, rules: Vec::new() });
+        }
+
         let table_family = self.ip.table_family;
         Table { table_family, name: TABLE, counters: Vec::new(), sets: Vec::new(), chains }
     }
@@ -181,6 +217,7 @@ impl Observer {
             self.headers.remove(&id);
         }
         let Some(headers) = self.headers.get(&id) else { return };
+
         let outcome = if is_dropped {
             PacketOutcome::Dropped(FirewallRule { family: table_family.into(), table, chain, handle: rule })
         } else if table == TABLE && LAST_CHAINS.iter().any(|(last, _)| *last == chain) {
@@ -189,7 +226,9 @@ impl Observer {
             // The packet counts as lost until a later event shows more.
             PacketOutcome::Lost
         };
-        // Each packet causes many events. The report keeps the greatest outcome in the order of `PacketOutcome`.
+
+        // Each packet causes many events. The report keeps the greatest outcome in the order of
+        // `PacketOutcome`.
         let is_reply = !self.packet.matches(headers);
         if is_reply {
             self.report.reply = outcome.max(std::mem::take(&mut self.report.reply));

@@ -1,31 +1,29 @@
 //! Sends test packets for `weave trace`, and reports what came back.
 //!
-//! A packet of a pod takes the path of the pod's own packets ([`NodeNetwork::send_as_pod`]): it passes all firewalls and network
-//! policies. The pod gets the answer, and ignores it, because it has not asked. The agent sees the answer on the pod's port.
+//! A packet of a pod takes the path of the pod's own packets ([`NodeNetwork::send_as_pod`]): it passes all
+//! firewalls and network policies. The pod gets the answer, and ignores it, because it has not asked. The
+//! agent sees the answer on the pod's port.
 //!
 //! If there is no answer, [`firewalls`] finds the rule that drops the packet.
 
 mod firewalls;
 mod packet;
+mod sockets;
 #[cfg(test)]
 mod tests;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, OwnedFd};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select, select_all};
-use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::Mutex;
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
-use weave_kernel::{conntrack, sys};
+use weave_kernel::conntrack;
 use weave_node::net::{NodeNetwork, mtu};
 use weave_os::random::random_bytes;
 use weave_proto::PeerName;
@@ -35,23 +33,21 @@ use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, Trace
 use weave_status::{StatusReceiver, complete_status};
 
 use self::packet::TestPacket;
+use self::sockets::{Receiver, protocol, send_from_node};
 use crate::check::own_address;
 
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: usize = 3;
 /// Time to wait for an answer after each attempt.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
-/// Length of an Ethernet header in bytes.
-const ETHERNET_HEADER: usize = 14;
-/// All types of frames (`ETH_P_ALL`). Only with this type does a packet socket see outgoing frames.
-const ALL_TYPES: u16 = 3;
 /// The first of the source ports that the kernel gives to clients.
 const FIRST_SOURCE_PORT: u16 = 32_768;
 
 /// Why no IPv6 packet is sent.
 const NO_IPV6: &str = "the sender has no IPv6 address: see `weave status` on its node";
 
-/// The minimum interval between packets of pods. For each, the thread that also connects new pods is busy for some milliseconds.
+/// The minimum interval between packets of pods. For each, the thread that also connects new pods is busy for
+/// some milliseconds.
 const POD_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends test packets from this node. Cheap to clone.
@@ -61,8 +57,8 @@ pub struct Tracer {
     node: NodeNetwork,
     /// When the next packet of a pod may be sent. Locked until a packet is answered or lost.
     next_send: Arc<Mutex<Instant>>,
-    /// The secret hash that turns a request's `flow` number into a source port. So a member cannot choose a real connection's
-    /// port.
+    /// The secret hash that turns a request's `flow` number into a source port. So a member cannot choose a
+    /// real connection's port.
     port_hash: RandomState,
     /// Locked while the firewalls are watched.
     watching: Arc<Mutex<()>>,
@@ -86,7 +82,8 @@ impl Tracer {
     /// Reports what this node's firewalls do with a test packet in the next seconds.
     pub async fn watch(&self, source: SocketAddr, content: PacketContent) -> Result<FirewallReport, Failure> {
         let lock = Arc::clone(&self.watching).lock_owned().await;
-        // A cancelled query does not end the watch. So a member cannot make this node change its tables more often.
+        // A cancelled query does not end the watch. So a member cannot make this node change its tables more
+        // often.
         let watched = spawn_blocking(move || {
             let _held_until_the_end = lock;
             firewalls::watch(source, content)
@@ -96,6 +93,7 @@ impl Tracer {
         })
     }
 
+    /// Sends the test packet that `asker` has requested, until it is answered or counts as lost.
     pub async fn send(&self, asker: PeerName, mut request: TracePacket) -> Result<TraceReport, Failure> {
         let status = complete_status(&self.status).await;
         // A container sends only from the address of its interface.
@@ -104,11 +102,17 @@ impl Tracer {
         let sender = sender(&status, asker, &request)?;
         let source = self.source(&status, &sender, &request)?;
         drop(status);
+
         let packet = TestPacket { source, to: request.to, content: request.content };
         let failed = |error: io::Error| {
             Failure::new(FailureCode::Internal, format!("its agent cannot send a test packet: {error}"))
         };
-        let receivers = receivers(&sender, &packet).map_err(failed)?;
+        let receivers = match &sender {
+            Sender::Pod(_, port) => Receiver::for_pod(port, &packet),
+            Sender::Node(_) => Receiver::for_node(&packet),
+        };
+        let receivers = receivers.map_err(failed)?;
+
         let mut answered = None;
         for _ in 0..ATTEMPTS {
             answered = self.exchange(&sender, &packet, &receivers).await.map_err(failed)?;
@@ -120,7 +124,8 @@ impl Tracer {
         Ok(block_in_place(|| report(&packet, answered)))
     }
 
-    /// Returns the sender's address in the family of the destination, and a port. Packets of one `flow` have the same port.
+    /// Returns the sender's address in the family of the destination, and a port. Packets of one `flow` have
+    /// the same port.
     fn source(&self, status: &Status, sender: &Sender, request: &TracePacket) -> Result<SocketAddr, Failure> {
         let (Sender::Node(ipv4) | Sender::Pod(ipv4, _)) = *sender;
         let address = if request.to.is_ipv6() { status.node.ipv6_twin(ipv4) } else { Some(ipv4) };
@@ -130,7 +135,8 @@ impl Tracer {
         Ok(SocketAddr::new(address, FIRST_SOURCE_PORT | u16::from_be_bytes([high, low])))
     }
 
-    /// Sends the packet once, and waits for the answer. Returns it with the time that it took. `None` if there was none in time.
+    /// Sends the packet once, and waits for the answer. Returns it with the time that it took. `None` if
+    /// there was none in time.
     async fn exchange(
         &self,
         sender: &Sender,
@@ -147,8 +153,9 @@ impl Tracer {
             *next_send = Instant::now() + POD_INTERVAL;
             sent.map_err(|error| io::Error::other(error.to_string()))
         });
-        // Sending as a pod returns only after a temporary port is removed, and the answer may arrive earlier. So both run
-        // together, and the round trip does not include that removal.
+
+        // Sending as a pod returns only after a temporary port is removed, and the answer may arrive earlier.
+        // So both run together, and the round trip does not include that removal.
         let (sent_at, received) = match select(sending, receiving).await {
             Either::Left((sent, receiving)) => (sent?, timeout(ANSWER_TIMEOUT, receiving).await.ok()),
             Either::Right((received, sending)) => (sending.await?, Some(received)),
@@ -157,7 +164,8 @@ impl Tracer {
     }
 }
 
-/// Returns the report about a packet: its answer and round-trip time, its translated destination, and the device by which it left.
+/// Returns the report about a packet: its answer and round-trip time, its translated destination, and the
+/// device by which it left.
 fn report(packet: &TestPacket, answered: Option<(TraceAnswer, Duration)>) -> TraceReport {
     let translated = protocol(packet.content).and_then(|protocol| {
         let number = u8::try_from(protocol.as_raw().get()).ok()?;
@@ -173,19 +181,11 @@ fn report(packet: &TestPacket, answered: Option<(TraceAnswer, Duration)>) -> Tra
     }
 }
 
-/// Returns the protocol of packets with ports.
-const fn protocol(content: PacketContent) -> Option<Protocol> {
-    match content {
-        PacketContent::Ping => None,
-        PacketContent::Tcp(_) => Some(ipproto::TCP),
-        PacketContent::Udp(_) => Some(ipproto::UDP),
-    }
-}
-
 /// Returns the sender of a packet.
 ///
-/// Another member must not use this node to reach addresses outside the overlay. So if `asker` is another peer, the
-/// destination must be in the overlay. If the sender is the node itself, the packet must also be a ping.
+/// Another member must not use this node to reach addresses outside the overlay. So if `asker` is another
+/// peer, the destination must be in the overlay. If the sender is the node itself, the packet must also be a
+/// ping.
 fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sender, Failure> {
     let refused = |message: &str| Err(Failure::new(FailureCode::Refused, message));
     let ipam = status.ipam.as_ref();
@@ -199,86 +199,20 @@ fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sen
             "for other nodes, its agent sends packets only to pods: run `weave trace` on that node",
         );
     }
+
     let Some(address) = request.from.map(|from| status.node.to_ipv4(from)) else {
         if asker != status.name && request.content != PacketContent::Ping {
             return refused("for other nodes, its agent only pings: run `weave trace` on that node");
         }
         return Ok(Sender::Node(own_address(status)?.into()));
     };
-    let mut allocations = ipam.iter().flat_map(|ipam| &ipam.allocations);
-    let pod = allocations.find(|allocation| allocation.address == address);
-    let no_pod =
-        || Failure::new(FailureCode::NotFound, format!("its node has no pod with address {address}"));
-    let port = pod.and_then(|pod| pod.host_interface.clone()).ok_or_else(no_pod)?;
+
+    let pod = ipam.and_then(|ipam| ipam.allocations.iter().find(|allocation| allocation.address == address));
+    let Some(port) = pod.and_then(|pod| pod.host_interface.clone()) else {
+        return Err(Failure::new(
+            FailureCode::NotFound,
+            format!("its node has no pod with address {address}"),
+        ));
+    };
     Ok(Sender::Pod(address, port))
-}
-
-/// Sends a packet with the node's own address. Returns the time at which it left.
-fn send_from_node(packet: &TestPacket) -> io::Result<Instant> {
-    let socket = raw_socket(packet, ipproto::RAW)?;
-    let now = Instant::now();
-    let to = SocketAddr::new(packet.to, 0);
-    rustix::net::sendto(&socket, &packet.encode(), SendFlags::empty(), &to)?;
-    Ok(now)
-}
-
-fn raw_socket(packet: &TestPacket, protocol: Protocol) -> io::Result<OwnedFd> {
-    let family = if packet.to.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
-    rustix::net::bind(&socket, &SocketAddr::new(packet.source.ip(), 0))?;
-    Ok(socket)
-}
-
-struct Receiver {
-    socket: AsyncFd<OwnedFd>,
-    /// The protocol of a raw socket. `None` for a packet socket, which receives whole frames.
-    protocol: Option<Protocol>,
-}
-
-/// Opens the sockets on which answers to `sender` arrive.
-fn receivers(sender: &Sender, packet: &TestPacket) -> io::Result<Vec<Receiver>> {
-    match sender {
-        Sender::Pod(_, port) => {
-            let socket = sys::packet_socket(sys::device_index(port)?, ALL_TYPES)?;
-            sys::accept_packets_from(socket.get_ref().as_fd(), packet.to)?;
-            Ok(vec![Receiver { socket, protocol: None }])
-        }
-        // These sockets get only packets that the node's firewall has accepted.
-        Sender::Node(_) => {
-            let open = |protocol| {
-                let socket = sys::register_for_reading(raw_socket(packet, protocol)?)?;
-                Ok(Receiver { socket, protocol: Some(protocol) })
-            };
-            let icmp = if packet.to.is_ipv6() { ipproto::ICMPV6 } else { ipproto::ICMP };
-            [icmp].into_iter().chain(protocol(packet.content)).map(open).collect()
-        }
-    }
-}
-
-impl Receiver {
-    /// Returns what the received bytes say about a packet.
-    fn interpret(&self, sent: &TestPacket, received: &[u8], from: Option<SocketAddr>) -> Option<TraceAnswer> {
-        match self.protocol {
-            None => sent.answer(received.get(ETHERNET_HEADER..)?),
-            // A raw socket receives the IP header only for IPv4.
-            Some(_) if sent.to.is_ipv4() => sent.answer(received),
-            Some(protocol) => {
-                sent.answer_without_header(from?.ip(), protocol.as_raw().get().try_into().ok()?, received)
-            }
-        }
-    }
-
-    async fn answer_to(&self, sent: &TestPacket) -> TraceAnswer {
-        let mut packet = [0; 2048];
-        loop {
-            let received = self.socket.async_io(Interest::READABLE, |socket| {
-                let (len, _, from) = rustix::net::recvfrom(socket, &mut packet[..], RecvFlags::DONTWAIT)?;
-                Ok(self.interpret(sent, &packet[..len], from.and_then(|from| from.try_into().ok())))
-            });
-            if let Ok(Some(answer)) = received.await {
-                return answer;
-            }
-        }
-    }
 }

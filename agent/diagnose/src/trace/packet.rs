@@ -1,4 +1,5 @@
-//! Writes the test packets of `weave trace` (a ping, a TCP SYN or an empty UDP datagram), and recognises the answers.
+//! Writes the test packets of `weave trace` (a ping, a TCP SYN or an empty UDP datagram), and recognises the
+//! answers.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,6 +15,11 @@ use weave_proto::peer::trace::{PacketContent, TraceAnswer};
 
 /// The usual size of a TCP receive window.
 const WINDOW: u16 = 64_240;
+/// All attempts send the same ping.
+const PING_SEQUENCE: u16 = 1;
+const PING_PAYLOAD: &[u8] = b"weave trace";
+/// The position of the identifier in an ICMP echo request, after type, code and checksum.
+const ECHO_IDENTIFIER_OFFSET: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TestPacket {
@@ -24,14 +30,19 @@ pub(super) struct TestPacket {
 }
 
 impl TestPacket {
-    /// Returns the IP header. Its identification or flow label is the source port, by which the packet can be recognised after
-    /// its addresses and ports were translated.
+    /// Returns the IP header. Its identification or flow label is the source port, by which the packet can be
+    /// recognised after its addresses and ports were translated.
     fn ip_header(&self) -> IpHeaders {
         let port = self.source.port();
         if let (IpAddr::V4(source), IpAddr::V4(to)) = (self.source.ip(), self.to) {
-            let (source, destination) = (source.octets(), to.octets());
-            let header = Ipv4Header { source, destination, time_to_live: TEST_TTL, ..Ipv4Header::default() };
-            return IpHeaders::Ipv4(Ipv4Header { identification: port, ..header }, Ipv4Extensions::default());
+            let header = Ipv4Header {
+                source: source.octets(),
+                destination: to.octets(),
+                time_to_live: TEST_TTL,
+                identification: port,
+                ..Ipv4Header::default()
+            };
+            return IpHeaders::Ipv4(header, Ipv4Extensions::default());
         }
         let flow_label = Ipv6FlowLabel::try_new(port.into()).unwrap_or_default();
         let header = Ipv6Header { flow_label, ..ipv6_header(self.source.ip(), self.to) };
@@ -39,13 +50,16 @@ impl TestPacket {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let (header, port) = (PacketBuilder::ip(self.ip_header()), self.source.port());
+        let header = PacketBuilder::ip(self.ip_header());
+        let port = self.source.port();
         let mut packet = Vec::new();
         let written = match self.content {
             PacketContent::Ping if self.to.is_ipv6() => {
-                header.icmpv6_echo_request(port, 1).write(&mut packet, b"weave trace")
+                header.icmpv6_echo_request(port, PING_SEQUENCE).write(&mut packet, PING_PAYLOAD)
             }
-            PacketContent::Ping => header.icmpv4_echo_request(port, 1).write(&mut packet, b"weave trace"),
+            PacketContent::Ping => {
+                header.icmpv4_echo_request(port, PING_SEQUENCE).write(&mut packet, PING_PAYLOAD)
+            }
             PacketContent::Tcp(to) => header.tcp(port, to, port.into(), WINDOW).syn().write(&mut packet, &[]),
             PacketContent::Udp(to) => header.udp(port, to).write(&mut packet, &[]),
         };
@@ -74,33 +88,28 @@ impl TestPacket {
         if receiver != self.source.ip() {
             return None;
         }
+
         let reply_ports = (self.destination().port(), self.source.port());
-        let echo = |id| {
-            let is_reply =
-                self.content == PacketContent::Ping && source == self.to && id == self.source.port();
-            is_reply.then_some(TraceAnswer::Accepted)
-        };
         // The destination *refuses* a packet to a closed port. Any other ICMP error *rejects* it.
-        let error = |quote, is_port_unreachable: bool| {
-            let is_refused = is_port_unreachable && source == self.to;
-            let answer = if is_refused { TraceAnswer::Refused } else { TraceAnswer::Rejected(source) };
-            self.is_quoted(quote).then_some(answer)
-        };
         match (packet.transport?, self.content) {
             (TransportSlice::Icmpv4(message), _) => match message.icmp_type() {
-                Icmpv4Type::EchoReply(reply) => echo(reply.id),
-                Icmpv4Type::DestinationUnreachable(reason) => {
-                    error(message.payload(), reason == DestUnreachableHeader::Port)
+                Icmpv4Type::EchoReply(reply) => self.answer_by_echo(source, reply.id),
+                Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Port) if source == self.to => {
+                    self.answer_by_error(message.payload(), TraceAnswer::Refused)
                 }
-                Icmpv4Type::TimeExceeded(_) => error(message.payload(), false),
+                Icmpv4Type::DestinationUnreachable(_) | Icmpv4Type::TimeExceeded(_) => {
+                    self.answer_by_error(message.payload(), TraceAnswer::Rejected(source))
+                }
                 _ => None,
             },
             (TransportSlice::Icmpv6(message), _) => match message.icmp_type() {
-                Icmpv6Type::EchoReply(reply) => echo(reply.id),
-                Icmpv6Type::DestinationUnreachable(reason) => {
-                    error(message.payload(), reason == DestUnreachableCode::Port)
+                Icmpv6Type::EchoReply(reply) => self.answer_by_echo(source, reply.id),
+                Icmpv6Type::DestinationUnreachable(DestUnreachableCode::Port) if source == self.to => {
+                    self.answer_by_error(message.payload(), TraceAnswer::Refused)
                 }
-                Icmpv6Type::TimeExceeded(_) => error(message.payload(), false),
+                Icmpv6Type::DestinationUnreachable(_) | Icmpv6Type::TimeExceeded(_) => {
+                    self.answer_by_error(message.payload(), TraceAnswer::Rejected(source))
+                }
                 _ => None,
             },
             _ if source != self.to => None,
@@ -118,6 +127,18 @@ impl TestPacket {
         }
     }
 
+    /// Returns `Accepted` if an echo reply from `source` belongs to this packet.
+    fn answer_by_echo(&self, source: IpAddr, identifier: u16) -> Option<TraceAnswer> {
+        let is_reply =
+            self.content == PacketContent::Ping && source == self.to && identifier == self.source.port();
+        if is_reply { Some(TraceAnswer::Accepted) } else { None }
+    }
+
+    /// Returns `answer` if the ICMP error with this quote is about this packet.
+    fn answer_by_error(&self, quote: &[u8], answer: TraceAnswer) -> Option<TraceAnswer> {
+        if self.is_quoted(quote) { Some(answer) } else { None }
+    }
+
     /// Like [`Self::answer`], for what a raw socket for IPv6 receives: the content of a packet from `source`.
     pub(super) fn answer_without_header(
         &self,
@@ -125,12 +146,14 @@ impl TestPacket {
         protocol: u8,
         content: &[u8],
     ) -> Option<TraceAnswer> {
-        let (next_header, payload_length) = (IpNumber(protocol), content.len().try_into().ok()?);
+        let next_header = IpNumber(protocol);
+        let payload_length = content.len().try_into().ok()?;
         let header = Ipv6Header { next_header, payload_length, ..ipv6_header(source, self.source.ip()) };
         self.answer(&[&header.to_bytes()[..], content].concat())
     }
 
-    /// Returns whether an ICMP error quotes the beginning of this packet: the IP header and 8 bytes (RFC 792).
+    /// Returns whether an ICMP error quotes the beginning of this packet: the IP header and 8 bytes (RFC
+    /// 792).
     fn is_quoted(&self, quote: &[u8]) -> bool {
         let (to, header_len) = if let Ok(header) = Ipv4HeaderSlice::from_slice(quote) {
             (IpAddr::from(header.destination_addr()), header.slice().len())
@@ -140,14 +163,15 @@ impl TestPacket {
             return false;
         };
         // Ports are at the beginning of the content, and a ping's identifier after the checksum.
-        let at = if self.content == PacketContent::Ping { 4 } else { 0 };
+        let at = if self.content == PacketContent::Ping { ECHO_IDENTIFIER_OFFSET } else { 0 };
         let port = quote.get(header_len + at..).and_then(|bytes| bytes.first_chunk());
         to == self.to && port.copied().map(u16::from_be_bytes) == Some(self.source.port())
     }
 }
 
 fn ipv6_header(source: IpAddr, destination: IpAddr) -> Ipv6Header {
-    let [source, destination] = [source, destination].map(|address| position(address).to_be_bytes());
+    let source = position(source).to_be_bytes();
+    let destination = position(destination).to_be_bytes();
     Ipv6Header { source, destination, hop_limit: TEST_TTL, ..Ipv6Header::default() }
 }
 

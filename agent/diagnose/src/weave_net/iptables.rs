@@ -1,8 +1,8 @@
-//! Finds the rules and chains of Weave Net in the output of `iptables-save`, and writes the input for `iptables-restore`
-//! that removes them.
+//! Finds the rules and chains of Weave Net in the output of `iptables-save`, and writes the input for
+//! `iptables-restore` that removes them.
 //!
-//! Weave Net's chains have unique names. In other chains, its rules are those that jump there, and those in [`RULES`]. So the
-//! administrator's own rules about the bridge are kept.
+//! Weave Net's chains have unique names. In other chains, its rules are those that jump there, and those in
+//! [`RULES`]. So the administrator's own rules about the bridge are kept.
 
 use std::fmt;
 
@@ -14,8 +14,8 @@ pub struct Table {
     chains: Vec<String>,
 }
 
-/// Weave Net's rules in built-in chains that jump to none of its own chains: the chain, and the rule as `iptables-save` writes
-/// it.
+/// Weave Net's rules in built-in chains that jump to none of its own chains: the chain, and the rule as
+/// `iptables-save` writes it.
 const RULES: [(&str, &str); 13] = [
     ("FORWARD", "-i docker0 -o weave -j DROP"),
     ("FORWARD", "-i weave -o weave -j ACCEPT"),
@@ -36,7 +36,8 @@ const RULES: [(&str, &str); 13] = [
     ("OUTPUT", "! -p esp -m mark --mark 0x20000/0x20000 -m policy --dir out --pol none -j DROP"),
 ];
 
-/// The rules for weaveDNS. An administrator may write the same, so they count only next to other rules of Weave Net.
+/// The rules for weaveDNS. An administrator may write the same, so they count only next to other rules of
+/// Weave Net.
 const DNS_RULES: [&str; 2] = [
     "INPUT -i docker0 -p udp -m udp --dport 53 -j ACCEPT",
     "INPUT -i docker0 -p tcp -m tcp --dport 53 -j ACCEPT",
@@ -83,7 +84,8 @@ fn is_legacy_rule(rule: &str) -> bool {
         && (jumps_to_legacy_chain || RULES.contains(&(chain, without_docker_address(&words))))
 }
 
-/// Removes `-d ADDRESS/32` from the beginning of a rule for Docker's bridge. The address varies, so [`RULES`] omits it.
+/// Removes `-d ADDRESS/32` from the beginning of a rule for Docker's bridge. The address varies, so [`RULES`]
+/// omits it.
 fn without_docker_address(words: &str) -> &str {
     match words.split_once("/32 ") {
         Some((address, rest)) if address.starts_with("-d ") && rest.starts_with("-i docker0 -p ") => rest,

@@ -1,7 +1,8 @@
 //! Finds and removes the devices, Open vSwitch datapaths and ipsets of Weave Net over netlink.
 //!
-//! The *router* here is Weave Net's daemon. A *datapath* is a switch in the kernel, with which Weave Net forwarded packets. Some
-//! names are the same for both programs. This agent's bridge and ports differ by their device group.
+//! The *router* here is Weave Net's daemon. A *datapath* is a switch in the kernel, with which Weave Net
+//! forwarded packets. Some names are the same for both programs. This agent's bridge and ports differ by
+//! their device group.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +16,8 @@ use weave_nftables::Message;
 use weave_node::net::observe::{self, ObservedDevice, Shape};
 use weave_node::net::reset;
 
-/// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the bridge's MTU.
+/// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the
+/// bridge's MTU.
 const DEVICES: [&str; 5] = [ROUTER_DEVICE, "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];
 /// The bridge. This agent uses the name, too, unless it has second names.
 const BRIDGE: &str = weave_proto::names::USUAL.bridge;
@@ -28,7 +30,8 @@ const DATAPATH: &str = "datapath";
 /// The kind of the device of a datapath.
 const OPEN_VSWITCH: &str = "openvswitch";
 
-// These constants have their names from linux/netfilter/ipset/ip_set.h. The high byte of a command is the subsystem.
+// These constants have their names from linux/netfilter/ipset/ip_set.h. The high byte of a command is the
+// subsystem.
 const NFNL_SUBSYS_IPSET: u16 = 6;
 const IPSET_CMD_DESTROY: u16 = NFNL_SUBSYS_IPSET << 8 | 3;
 const IPSET_CMD_LIST: u16 = NFNL_SUBSYS_IPSET << 8 | 7;
@@ -40,6 +43,8 @@ const IPSET_PROTOCOL_MIN: u8 = 6;
 // These are from linux/genetlink.h and linux/openvswitch.h.
 const GENL_ID_CTRL: u16 = 16;
 const CTRL_CMD_GETFAMILY: u8 = 3;
+/// The kernel's controller ignores the version of a request.
+const CTRL_VERSION: u8 = 1;
 const CTRL_ATTR_FAMILY_ID: u16 = 1;
 const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 const OVS_DATAPATH_FAMILY: &str = "ovs_datapath";
@@ -68,10 +73,11 @@ pub(super) fn has_router_port() -> bool {
     all_devices().is_ok_and(|devices| devices.contains_key(ROUTER_DEVICE))
 }
 
-/// Returns whether the node has the bridge of an agent with `--second-names`, which lets it run next to Weave Net.
+/// Returns whether the node has the bridge of an agent with `--second-names`, which lets it run next to Weave
+/// Net.
 pub fn has_second_bridge() -> bool {
     all_devices().is_ok_and(|devices| {
-        devices.get(weave_proto::names::SECOND.bridge).is_some_and(|it| it.group == BRIDGE_GROUP)
+        devices.get(weave_proto::names::SECOND.bridge).is_some_and(|bridge| bridge.group == BRIDGE_GROUP)
     })
 }
 
@@ -82,13 +88,15 @@ pub fn bridge_index() -> io::Result<Option<u32>> {
         return Ok(None);
     };
     let is_legacy = bridge.group != BRIDGE_GROUP && router.master == Some(bridge.index);
-    Ok(is_legacy.then_some(bridge.index))
+    Ok(if is_legacy { Some(bridge.index) } else { None })
 }
 
-/// Removes the bridge of Weave Net, with its addresses, routes and offload settings. Returns whether there was one.
+/// Removes the bridge of Weave Net, with its addresses, routes and offload settings. Returns whether there
+/// was one.
 pub fn remove_bridge() -> io::Result<bool> {
     let Some(index) = bridge_index()? else { return Ok(false) };
-    reset::delete_device(BRIDGE, index).map(|()| true).map_err(io::Error::other)
+    reset::delete_device(BRIDGE, index).map_err(io::Error::other)?;
+    Ok(true)
 }
 
 /// Returns the number of Weave Net's pods that have lost their bridge.
@@ -139,9 +147,10 @@ pub(super) fn remove_device(device: &Device) -> io::Result<()> {
 fn remove_datapath(name: &str) -> io::Result<()> {
     let socket = Netlink::open(NETLINK_GENERIC)?;
     // Generic netlink numbers its families at run time, so ask for the number first.
-    let mut request = generic(GENL_ID_CTRL, NLM_F_REQUEST, CTRL_CMD_GETFAMILY, 1);
+    let mut request = generic_message(GENL_ID_CTRL, NLM_F_REQUEST, CTRL_CMD_GETFAMILY, CTRL_VERSION);
     request.text(CTRL_ATTR_FAMILY_NAME, OVS_DATAPATH_FAMILY);
     let answer = socket.get(&request.finish())?;
+
     let mut family = None;
     attributes(answer.attributes(), |kind, value| {
         if kind == CTRL_ATTR_FAMILY_ID {
@@ -150,17 +159,21 @@ fn remove_datapath(name: &str) -> io::Result<()> {
     });
     let family =
         family.ok_or_else(|| io::Error::other("the kernel does not know the Open vSwitch family"))?;
-    let mut request = generic(family, NLM_F_REQUEST | NLM_F_ACK, OVS_DP_CMD_DEL, OVS_DATAPATH_VERSION);
+
+    let mut request =
+        generic_message(family, NLM_F_REQUEST | NLM_F_ACK, OVS_DP_CMD_DEL, OVS_DATAPATH_VERSION);
     // Open vSwitch's header: the index of the device, or 0 if the name follows.
     request.raw(&0_u32.to_ne_bytes());
     request.text(OVS_DP_ATTR_NAME, name);
     execute(&socket, request)
 }
 
-fn generic(family: u16, flags: u16, command: u8, version: u8) -> Message {
+/// Starts a message with a `struct genlmsghdr`, whose last two bytes are reserved.
+fn generic_message(family: u16, flags: u16, command: u8, version: u8) -> Message {
     Message::with_header(family, flags, [command, version, 0, 0])
 }
 
+/// Returns the names of the ipsets of Weave Net.
 pub(super) fn sets() -> io::Result<Vec<String>> {
     let mut request = Message::new(IPSET_CMD_LIST, NLM_F_REQUEST | NLM_F_DUMP, 0);
     request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);
@@ -172,6 +185,7 @@ pub(super) fn sets() -> io::Result<Vec<String>> {
         }
         Err(error) => return Err(error),
     };
+
     let mut names: Vec<String> = Vec::new();
     for answer in answers {
         attributes(answer.attributes(), |kind, value| {

@@ -1,0 +1,154 @@
+//! Reads the `.network` and `.link` files of systemd, and finds those that apply to the agent's devices.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use weave_kernel::names::{TUN, VXLAN};
+use weave_proto::Names;
+
+use super::files::read;
+use super::{Node, matches_pattern};
+
+/// Where systemd and NetworkManager look for files, the most important directory first.
+pub(super) const CONFIGURATION_DIRS: [&str; 3] = ["etc", "run", "usr/lib"];
+
+/// A device as systemd sees it. Its driver has the name of its kind.
+struct Device {
+    name: &'static str,
+    kind: &'static str,
+    device_type: &'static str,
+}
+
+/// Returns one device of the agent per kind.
+fn samples(names: &Names) -> [Device; 4] {
+    [
+        Device { name: names.probe_port, kind: "veth", device_type: "ether" },
+        Device { name: names.bridge, kind: "bridge", device_type: "bridge" },
+        Device { name: VXLAN, kind: "vxlan", device_type: "vxlan" },
+        Device { name: TUN, kind: "tun", device_type: "none" },
+    ]
+}
+
+/// A `.network` or `.link` file.
+#[derive(Clone)]
+pub(super) struct SystemdFile {
+    pub(super) path: PathBuf,
+    /// Its content, followed by that of its drop-in files.
+    text: String,
+}
+
+impl SystemdFile {
+    /// Returns the files that apply to the agent's devices: for each device, the first one that matches.
+    pub(super) fn find_applied(node: &Node, extension: &str) -> Vec<Self> {
+        let paths = systemd_files(&node.root, "", extension);
+        let files: Vec<_> = paths.into_iter().filter_map(|path| Self::load(&node.root, path)).collect();
+
+        let mut applied = Vec::new();
+        for device in samples(node.names) {
+            applied.extend(files.iter().find(|file| file.matches(&device)).cloned());
+        }
+        applied
+    }
+
+    fn load(root: &Path, path: PathBuf) -> Option<Self> {
+        let drop_in_dir = format!("{}.d", path.file_name()?.display());
+        let mut texts = Vec::new();
+        texts.extend(read(&path));
+        for drop_in in systemd_files(root, &drop_in_dir, "conf") {
+            texts.extend(read(&drop_in));
+        }
+        Some(Self { path, text: texts.join("\n") })
+    }
+
+    /// Returns whether a `.network` file makes systemd-networkd leave its devices alone.
+    pub(super) fn is_unmanaged(&self) -> bool {
+        matches!(self.link_setting("Unmanaged"), Some("yes" | "true" | "on" | "1"))
+    }
+
+    /// Returns the values of each key in the sections with this header.
+    fn settings(&self, header: &str) -> BTreeMap<&str, Vec<&str>> {
+        let mut settings = BTreeMap::<_, Vec<_>>::new();
+        let mut section = "";
+        for line in self.text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
+            if line.starts_with('[') {
+                section = line;
+            }
+            if section != header {
+                continue;
+            }
+            match line.split_once('=') {
+                // An empty value clears the earlier ones.
+                Some((key, "")) => drop(settings.remove(key.trim())),
+                Some((key, value)) => settings.entry(key.trim()).or_default().push(value.trim()),
+                None => {}
+            }
+        }
+        settings
+    }
+
+    fn link_setting(&self, key: &str) -> Option<&str> {
+        self.settings("[Link]").get(key)?.last().copied()
+    }
+
+    /// Returns the settings of a `.link` file that change a device, as `KEY=VALUE`.
+    pub(super) fn device_changes(&self) -> Vec<String> {
+        // These policies take precedence over the fixed values.
+        let keeps_mac = self.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none");
+        let keeps_name = self.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep"));
+
+        let mut keys = Vec::new();
+        if !keeps_mac {
+            keys.push("MACAddress");
+        }
+        if !keeps_name {
+            keys.push("Name");
+        }
+        keys.push("MTUBytes");
+        keys.into_iter().filter_map(|key| Some(format!("{key}={}", self.link_setting(key)?))).collect()
+    }
+
+    /// Returns whether the device meets all conditions of the section `[Match]`.
+    fn matches(&self, device: &Device) -> bool {
+        let conditions = self.settings("[Match]");
+        if conditions.is_empty() {
+            return false;
+        }
+        conditions.iter().all(|(key, lists)| match *key {
+            "Name" | "OriginalName" => is_selected(device.name, lists),
+            "Kind" | "Driver" => is_selected(device.kind, lists),
+            "Type" => is_selected(device.device_type, lists),
+            // Other conditions usually select hardware.
+            _ => false,
+        })
+    }
+}
+
+/// Returns whether the lists of patterns that a key has in `[Match]` select `value`. A list that begins with
+/// `!` excludes.
+fn is_selected(value: &str, lists: &[&str]) -> bool {
+    let has_value = |list: &&str| {
+        list.trim_start_matches('!').split_whitespace().any(|pattern| matches_pattern(value, pattern))
+    };
+    let (excluding, including): (Vec<&str>, Vec<&str>) = lists.iter().partition(|list| list.starts_with('!'));
+    !excluding.iter().any(has_value) && (including.is_empty() || including.iter().any(has_value))
+}
+
+/// Returns files below `systemd/network`, sorted by name. A file hides those with the same name in later
+/// directories.
+fn systemd_files(root: &Path, subdirectory: &str, extension: &str) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for directory in CONFIGURATION_DIRS {
+        let directory = root.join(directory).join("systemd/network").join(subdirectory);
+        files.extend(files_in(&directory, extension));
+    }
+    files.sort_by_key(|file| file.file_name().map(ToOwned::to_owned));
+    files.dedup_by_key(|file| file.file_name().map(ToOwned::to_owned));
+    files
+}
+
+pub(super) fn files_in(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
+    let paths = entries.flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+}

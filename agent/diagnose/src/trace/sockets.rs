@@ -1,0 +1,105 @@
+//! The raw sockets and packet sockets that send a test packet of the node, and receive the answers to any
+//! test packet.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+
+use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::Instant;
+use weave_kernel::sys;
+use weave_proto::peer::trace::{PacketContent, TraceAnswer};
+
+use super::packet::TestPacket;
+
+/// Length of an Ethernet header in bytes.
+const ETHERNET_HEADER: usize = 14;
+/// Selects all types of frames. Only with this type does a packet socket see outgoing frames.
+const ETH_P_ALL: u16 = 3;
+/// Larger than any answer. An ICMP error, the longest one, has at most 1280 bytes.
+const RECEIVE_BUFFER: usize = 2048;
+
+/// Returns the protocol of packets with ports.
+pub(super) const fn protocol(content: PacketContent) -> Option<Protocol> {
+    match content {
+        PacketContent::Ping => None,
+        PacketContent::Tcp(_) => Some(ipproto::TCP),
+        PacketContent::Udp(_) => Some(ipproto::UDP),
+    }
+}
+
+/// Sends a packet with the node's own address. Returns the time at which it left.
+pub(super) fn send_from_node(packet: &TestPacket) -> io::Result<Instant> {
+    let socket = raw_socket(packet, ipproto::RAW)?;
+    let now = Instant::now();
+    let to = SocketAddr::new(packet.to, 0);
+    rustix::net::sendto(&socket, &packet.encode(), SendFlags::empty(), &to)?;
+    Ok(now)
+}
+
+fn raw_socket(packet: &TestPacket, protocol: Protocol) -> io::Result<OwnedFd> {
+    let family = if packet.to.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))?;
+    rustix::net::bind(&socket, &SocketAddr::new(packet.source.ip(), 0))?;
+    Ok(socket)
+}
+
+/// A socket on which an answer may arrive.
+pub(super) struct Receiver {
+    socket: AsyncFd<OwnedFd>,
+    /// The protocol of a raw socket. `None` for a packet socket, which receives whole frames.
+    protocol: Option<Protocol>,
+}
+
+impl Receiver {
+    /// Opens the socket for answers to the pod with this host interface.
+    pub(super) fn for_pod(port: &str, packet: &TestPacket) -> io::Result<Vec<Self>> {
+        let socket = sys::packet_socket(sys::device_index(port)?, ETH_P_ALL)?;
+        sys::accept_packets_from(socket.get_ref().as_fd(), packet.to)?;
+        Ok(vec![Self { socket, protocol: None }])
+    }
+
+    /// Opens the sockets for answers to the node. They get only packets that the node's firewall has
+    /// accepted.
+    pub(super) fn for_node(packet: &TestPacket) -> io::Result<Vec<Self>> {
+        let icmp = if packet.to.is_ipv6() { ipproto::ICMPV6 } else { ipproto::ICMP };
+        let mut receivers = vec![Self::raw(packet, icmp)?];
+        if let Some(protocol) = protocol(packet.content) {
+            receivers.push(Self::raw(packet, protocol)?);
+        }
+        Ok(receivers)
+    }
+
+    fn raw(packet: &TestPacket, protocol: Protocol) -> io::Result<Self> {
+        let socket = sys::register_for_reading(raw_socket(packet, protocol)?)?;
+        Ok(Self { socket, protocol: Some(protocol) })
+    }
+
+    /// Returns what the received bytes say about a packet.
+    fn interpret(&self, sent: &TestPacket, received: &[u8], from: Option<SocketAddr>) -> Option<TraceAnswer> {
+        match self.protocol {
+            None => sent.answer(received.get(ETHERNET_HEADER..)?),
+            // A raw socket receives the IP header only for IPv4.
+            Some(_) if sent.to.is_ipv4() => sent.answer(received),
+            Some(protocol) => {
+                sent.answer_without_header(from?.ip(), protocol.as_raw().get().try_into().ok()?, received)
+            }
+        }
+    }
+
+    pub(super) async fn answer_to(&self, sent: &TestPacket) -> TraceAnswer {
+        let mut packet = [0; RECEIVE_BUFFER];
+        loop {
+            let received = self.socket.async_io(Interest::READABLE, |socket| {
+                let (len, _, from) = rustix::net::recvfrom(socket, &mut packet[..], RecvFlags::DONTWAIT)?;
+                Ok(self.interpret(sent, &packet[..len], from.and_then(|from| from.try_into().ok())))
+            });
+            if let Ok(Some(answer)) = received.await {
+                return answer;
+            }
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Runs `iptables-save` and `iptables-restore` of both variants of iptables.
+
+use std::fmt;
+use std::io::{self, Write as _};
+use std::process::{Command, Stdio};
+
+/// How many seconds `iptables-restore` waits for another program's lock on the tables.
+const LOCK_TIMEOUT_SECONDS: &str = "5";
+
+/// The kernel interface that holds the rules of iptables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IptablesVariant {
+    Nft,
+    Legacy,
+}
+
+impl IptablesVariant {
+    /// Returns the variants that may have rules. `iptables-legacy` must not run unless it has tables already,
+    /// because it would create them.
+    pub(super) fn in_use() -> &'static [Self] {
+        let legacy_tables =
+            std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
+        if legacy_tables.trim().is_empty() { &[Self::Nft] } else { &[Self::Nft, Self::Legacy] }
+    }
+
+    /// Returns the output of `iptables-save`. Empty if the program does not exist, because then it has left
+    /// no rules.
+    pub(super) fn save(self) -> io::Result<String> {
+        let output = match Command::new(format!("{self}-save")).stdin(Stdio::null()).output() {
+            Ok(output) => output,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+            Err(error) => return Err(error),
+        };
+        if !output.status.success() {
+            return Err(self.error(&output.stderr));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Passes `script` to `iptables-restore`. Rules that the script does not name stay.
+    pub(super) fn restore(self, script: &str) -> io::Result<()> {
+        let mut child = Command::new(format!("{self}-restore"))
+            .args(["--noflush", "-w", LOCK_TIMEOUT_SECONDS])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        if let Some(mut input) = child.stdin.take() {
+            input.write_all(script.as_bytes())?;
+        }
+
+        let output = child.wait_with_output()?;
+        if output.status.success() { Ok(()) } else { Err(self.error(&output.stderr)) }
+    }
+
+    fn error(self, stderr: &[u8]) -> io::Error {
+        io::Error::other(format!("{self}: {}", String::from_utf8_lossy(stderr).trim_end()))
+    }
+}
+
+/// Writes the name of the variant's program.
+impl fmt::Display for IptablesVariant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Nft => "iptables-nft",
+            Self::Legacy => "iptables-legacy",
+        })
+    }
+}
