@@ -1,4 +1,5 @@
-//! Finds annotations that are meant for weave, but have no effect. Kubernetes accepts any key, so no other program reports them.
+//! Finds annotations that are meant for weave, but have no effect. Kubernetes accepts any key, so no other
+//! program reports them.
 
 use weave_policy::{DOMAINS_ANNOTATION, Problem};
 
@@ -10,14 +11,18 @@ pub fn ignored_annotations<'a>(
     title: &str,
     keys: impl IntoIterator<Item = &'a String>,
 ) -> Vec<Problem> {
-    let is_read = |key: &str| kind == "NetworkPolicy" && key == DOMAINS_ANNOTATION;
-    let ignored = keys.into_iter().filter(|key| !is_read(key) && is_meant_for_weave(kind, key));
-    let problems = ignored.map(|key| Problem {
-        object: title.to_owned(),
-        field: format!("metadata.annotations[{key}]"),
-        reason: format!("it has no effect: write {DOMAINS_ANNOTATION}, on a NetworkPolicy"),
-    });
-    problems.collect()
+    let mut problems = Vec::new();
+    for key in keys {
+        let is_read = kind == "NetworkPolicy" && key == DOMAINS_ANNOTATION;
+        if !is_read && is_meant_for_weave(kind, key) {
+            problems.push(Problem {
+                object: title.to_owned(),
+                field: format!("metadata.annotations[{key}]"),
+                reason: format!("it has no effect: write {DOMAINS_ANNOTATION}, on a NetworkPolicy"),
+            });
+        }
+    }
+    problems
 }
 
 fn is_meant_for_weave(kind: &str, key: &str) -> bool {

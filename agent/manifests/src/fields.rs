@@ -1,7 +1,8 @@
 //! Converts a part of a manifest to its type, and refuses the fields that the type would drop.
 //!
-//! A misspelt selector selects everything, so policies and all metadata may have only known fields. Pods get new fields
-//! with each version of Kubernetes. There, an unknown field is an error only if it resembles one of [`USED_FIELDS`].
+//! A misspelt selector selects everything, so policies and all metadata may have only known fields. Pods get
+//! new fields with each version of Kubernetes. There, an unknown field is an error only if it resembles one
+//! of [`USED_FIELDS`].
 
 use std::cell::RefCell;
 
@@ -38,7 +39,8 @@ const USED_FIELDS: [&str; 20] = [
 /// Fields of all metadata that the API servers of older versions print.
 const REMOVED_FIELDS: [&str; 2] = ["clusterName", "initializers"];
 
-/// Length from which a name may have two typos. Shorter names may have one, or else `Job` would count as a misspelt `Pod`.
+/// Length from which a name may have two typos. Shorter names may have one, or else `Job` would count as a
+/// misspelt `Pod`.
 const MIN_LEN_FOR_TWO_TYPOS: usize = 8;
 
 /// Which unknown fields are errors.
@@ -55,7 +57,7 @@ pub(super) fn typed<T: DeserializeOwned>(
     path: &[&str],
     refuse: Refuse,
 ) -> Result<T, ObjectError> {
-    let value = path.iter().fold(object, |part, field| &part[field]);
+    let value = value_at(object, path);
     let error_path = RefCell::default();
     T::deserialize(Field { name: "", index: None, value, refuse, error_path: &error_path }).map_err(|error| {
         let field = format!("{}{}", path.join("."), error_path.borrow());
@@ -69,11 +71,16 @@ pub(super) fn typed<T: DeserializeOwned>(
 
 /// Returns an error if the object at `path` has other fields than `known`.
 pub(super) fn refuse_other_fields(object: &Value, path: &[&str], known: &[&str]) -> Result<(), ObjectError> {
-    let fields = path.iter().fold(object, |part, field| &part[field]).as_object();
-    match fields.into_iter().flat_map(|fields| fields.keys()).find(|name| !known.contains(&name.as_str())) {
+    let Some(fields) = value_at(object, path).as_object() else { return Ok(()) };
+    match fields.keys().find(|name| !known.contains(&name.as_str())) {
         Some(name) => Err(ObjectError::UnknownField { path: [path, &[name.as_str()]].concat().join(".") }),
         None => Ok(()),
     }
+}
+
+/// Returns the value at `path` in an object. It is null if a field is missing.
+fn value_at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
+    path.iter().fold(object, |part, field| &part[field])
 }
 
 /// Returns an error if the object has this field with another value than `expected`.
@@ -88,7 +95,8 @@ pub(super) fn refuse_other_value(object: &Value, field: &str, expected: &str) ->
     }
 }
 
-/// Returns whether `text` is `name`, apart from letter case and a typo or two. A typo adds, drops, changes or swaps letters.
+/// Returns whether `text` is `name`, apart from letter case and a typo or two. A typo adds, drops, changes or
+/// swaps letters.
 pub(super) fn resembles(text: &str, name: &str) -> bool {
     let typos = if name.len() < MIN_LEN_FOR_TWO_TYPOS { 1 } else { 2 };
     // Comparing the lengths first keeps a very long text cheap.
@@ -96,8 +104,8 @@ pub(super) fn resembles(text: &str, name: &str) -> bool {
         && strsim::osa_distance(&text.to_ascii_lowercase(), &name.to_ascii_lowercase()) <= typos
 }
 
-/// A field of a manifest, as the input of serde. The types of Kubernetes skip a field that they do not know, by
-/// `deserialize_ignored_any`. That call is where this type returns an error.
+/// A field of a manifest, as the input of serde. The types of Kubernetes skip a field that they do not know,
+/// by `deserialize_ignored_any`. That call is where this type returns an error.
 #[derive(Clone, Copy)]
 struct Field<'a> {
     name: &'a str,
@@ -135,8 +143,8 @@ impl<'a> Field<'a> {
         error
     }
 
-    /// Returns the rule for the fields inside this one, which is an object. `Misspelt` becomes `All` inside metadata, and
-    /// `Nothing` inside a field on which no answer depends.
+    /// Returns the rule for the fields inside this one, which is an object. `Misspelt` becomes `All` inside
+    /// metadata, and `Nothing` inside a field on which no answer depends.
     fn rule_inside(self) -> Refuse {
         // The manifest itself has no name.
         let has_used_fields = ["", "status"].contains(&self.name) || USED_FIELDS.contains(&self.name);
@@ -169,7 +177,8 @@ impl<'de> Deserializer<'de> for Field<'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        // A derived type would take the items of a list for its fields. Only a policy's range of ports may be written so.
+        // A derived type would take the items of a list for its fields. Only a policy's range of ports may be
+        // written so.
         if self.value.is_array() && self.refuse != Refuse::All {
             return Err(self.locate(Error::invalid_type(Unexpected::Seq, &name)));
         }
@@ -220,7 +229,8 @@ mod tests {
     use super::*;
     use crate::Manifests;
 
-    /// Asserts that two types refuse the same fields in the objects at these paths. `0` is the item of a list.
+    /// Asserts that two types refuse the same fields in the objects at these paths. `0` is the item of a
+    /// list.
     fn assert_same_errors<Own: DeserializeOwned, Whole: DeserializeOwned>(paths: &[&str]) {
         for path in paths {
             for name in

@@ -59,7 +59,8 @@ impl From<serde_saphyr::Error> for ParseError {
 
 /// A file that was given, or found in a folder.
 pub(super) enum FoundFile {
-    /// The documents of a file in YAML or JSON, or the parser's error, and the first line that suggests a mistake.
+    /// The documents of a file in YAML or JSON, or the parser's error, and the first line that suggests a
+    /// mistake.
     Text(Result<Vec<Value>, ParseError>, Option<Mistake>),
     /// A file in which the operator has commented out everything.
     Comments,
@@ -71,8 +72,8 @@ pub(super) enum FoundFile {
     Unreadable(String),
 }
 
-/// Calls `visit` for a file, or for the files below a folder, sorted by name. `folders` are those that were visited already,
-/// because links can form a cycle.
+/// Calls `visit` for a file, or for the files below a folder, sorted by name. `folders` are those that were
+/// visited already, because links can form a cycle.
 pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
     if !path.is_dir() {
         return visit(path, from_text(text::read_file(path, MAX_FILE_MIB)));
@@ -97,7 +98,9 @@ pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut imp
 /// Calls `visit` for a hidden manifest, or for those below a hidden folder.
 fn walk_hidden(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
     if path.is_dir() {
-        new_entries(path, folders).iter().flatten().for_each(|entry| walk_hidden(entry, folders, visit));
+        for entry in new_entries(path, folders).unwrap_or_default() {
+            walk_hidden(&entry, folders, visit);
+        }
     } else if has_manifest_extension(path)
         && let Ok(text) = read_regular(path, MAX_SETTINGS_MIB)
     {
@@ -118,7 +121,8 @@ pub fn is_hidden(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
-/// Returns what a file in a folder counts as. `None` if it is ignored. `read` returns its text, up to a size in MiB.
+/// Returns what a file in a folder counts as. `None` if it is ignored. `read` returns its text, up to a size
+/// in MiB.
 pub(super) fn found_in_folder(
     path: &Path,
     read: impl FnOnce(usize) -> io::Result<String>,
@@ -190,8 +194,8 @@ pub fn first_document(text: &str) -> Option<Value> {
 }
 
 fn parse(text: &str) -> Result<Vec<Value>, ParseError> {
-    // The parser's limits include what YAML aliases repeat. Without aliases, a file has fewer values than bytes. So the file's
-    // length plus an allowance limits what the aliases add.
+    // The parser's limits include what YAML aliases repeat. Without aliases, a file has fewer values than
+    // bytes. So the file's length plus an allowance limits what the aliases add.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_nodes: MAX_VALUES.min(text.len() + MAX_ALIAS_VALUES),

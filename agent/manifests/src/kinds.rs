@@ -1,7 +1,9 @@
-//! Decides by kind and API version whether an object is read, refused as misspelt, or skipped with or without a note.
+//! Decides by kind and API version whether an object is read, refused as misspelt, or skipped with or without
+//! a note.
 //!
-//! `weave policy check` calls `classify` for each object in the manifests. A misspelt kind or version of Kubernetes is an error,
-//! because skipping the object could change the answer. A skipped object gets a note if the operator may expect it to count.
+//! `weave policy check` calls `classify` for each object in the manifests. A misspelt kind or version of
+//! Kubernetes is an error, because skipping the object could change the answer. A skipped object gets a note
+//! if the operator may expect it to count.
 
 use serde_json::Value;
 
@@ -29,23 +31,44 @@ pub(super) enum Handling {
 
 const WORKLOAD: Handling = Handling::Workload(&["spec", "template"]);
 
+#[derive(Clone, Copy)]
+struct KnownKind {
+    kind: &'static str,
+    version: &'static str,
+    handling: Handling,
+}
+
+impl KnownKind {
+    const fn new(kind: &'static str, version: &'static str, handling: Handling) -> Self {
+        Self { kind, version, handling }
+    }
+}
+
 /// The kinds that are read, with their API version.
-const KINDS: [(&str, &str, Handling); 15] = [
-    ("List", "v1", Handling::List),
-    ("Pod", "v1", Handling::Pod),
-    ("Namespace", "v1", Handling::Namespace),
-    ("Node", "v1", Handling::Node),
-    ("Service", "v1", Handling::Service),
-    ("NetworkPolicy", "networking.k8s.io/v1", Handling::NetworkPolicy),
-    ("ClusterNetworkPolicy", "policy.networking.k8s.io/v1alpha2", Handling::ClusterNetworkPolicy),
-    ("ClusterNetworkPolicy", "policy.networking.k8s.io/v1beta1", Handling::ClusterNetworkPolicy),
-    ("Deployment", "apps/v1", WORKLOAD),
-    ("StatefulSet", "apps/v1", WORKLOAD),
-    ("DaemonSet", "apps/v1", WORKLOAD),
-    ("ReplicaSet", "apps/v1", WORKLOAD),
-    ("ReplicationController", "v1", WORKLOAD),
-    ("Job", "batch/v1", WORKLOAD),
-    ("CronJob", "batch/v1", Handling::Workload(&["spec", "jobTemplate", "spec", "template"])),
+const KINDS: [KnownKind; 15] = [
+    KnownKind::new("List", "v1", Handling::List),
+    KnownKind::new("Pod", "v1", Handling::Pod),
+    KnownKind::new("Namespace", "v1", Handling::Namespace),
+    KnownKind::new("Node", "v1", Handling::Node),
+    KnownKind::new("Service", "v1", Handling::Service),
+    KnownKind::new("NetworkPolicy", "networking.k8s.io/v1", Handling::NetworkPolicy),
+    KnownKind::new(
+        "ClusterNetworkPolicy",
+        "policy.networking.k8s.io/v1alpha2",
+        Handling::ClusterNetworkPolicy,
+    ),
+    KnownKind::new(
+        "ClusterNetworkPolicy",
+        "policy.networking.k8s.io/v1beta1",
+        Handling::ClusterNetworkPolicy,
+    ),
+    KnownKind::new("Deployment", "apps/v1", WORKLOAD),
+    KnownKind::new("StatefulSet", "apps/v1", WORKLOAD),
+    KnownKind::new("DaemonSet", "apps/v1", WORKLOAD),
+    KnownKind::new("ReplicaSet", "apps/v1", WORKLOAD),
+    KnownKind::new("ReplicationController", "v1", WORKLOAD),
+    KnownKind::new("Job", "batch/v1", WORKLOAD),
+    KnownKind::new("CronJob", "batch/v1", Handling::Workload(&["spec", "jobTemplate", "spec", "template"])),
 ];
 
 const NO_MANIFEST: Handling = Handling::Note("a document that is no Kubernetes object");
@@ -60,41 +83,40 @@ pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Hand
         return Ok(Handling::Note(KUSTOMIZATION));
     }
     if kind.is_empty() {
-        return if resembles_object(object) {
-            Err(ObjectError::NoKind)
-        } else if object[0]["op"].is_string() && object[0]["path"].is_string() {
-            Ok(JSON_PATCH)
-        } else {
-            Ok(NO_MANIFEST)
-        };
+        return classify_without_kind(object);
     }
-    // Other projects have kinds with the same names as Kubernetes, so the group decides. Their groups always have a dot.
-    // A group that resembles one in `KINDS` counts as a misspelt group of Kubernetes.
+
+    // Other projects have kinds with the same names as Kubernetes, so the group decides. Their groups always
+    // have a dot. A group that resembles one in `KINDS` counts as a misspelt group of Kubernetes.
     let is_kubernetes = !group.contains('.')
         || group.ends_with(".k8s.io")
-        || KINDS.iter().any(|(_, version, _)| resembles(group, group_of(version)));
+        || KINDS.iter().any(|known| resembles(group, group_of(known.version)));
     let item_kind = kind.strip_suffix("List").unwrap_or(kind);
     if kind.ends_with("List") && object["items"].is_array() {
         return Ok(Handling::List);
     }
-    let similar = KINDS.iter().find(|(known, ..)| resembles(kind, known) || resembles(item_kind, known));
-    let Some(&(known_kind, known_version, handling)) = similar else {
+
+    let similar = KINDS.iter().find(|known| resembles(kind, known.kind) || resembles(item_kind, known.kind));
+    let Some(&KnownKind { kind: known_kind, version: known_version, handling }) = similar else {
         if is_kubernetes && !item_kind.ends_with("AdminNetworkPolicy") && resembles_policy(object, kind) {
             let expected = "NetworkPolicy or ClusterNetworkPolicy";
             return Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected });
         }
         return Ok(skipped(object, kind, version));
     };
+
     if kind == known_kind {
         // All versions of a workload have the same template, and other projects copy it.
         let has_usual_template = group == group_of(known_version)
             || group == "extensions"
             || (!is_kubernetes && has_template(object));
-        let is_known_version = version.is_empty() || KINDS.contains(&(kind, version, handling));
+        let is_known_version =
+            version.is_empty() || KINDS.iter().any(|known| known.kind == kind && known.version == version);
         if is_known_version || (matches!(handling, Handling::Workload(_)) && has_usual_template) {
             return Ok(handling);
         }
     }
+
     if !is_kubernetes {
         Ok(skipped(object, kind, version))
     } else if kind == known_kind {
@@ -104,6 +126,15 @@ pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Hand
     } else {
         Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected: known_kind })
     }
+}
+
+fn classify_without_kind(document: &Value) -> Result<Handling, ObjectError> {
+    if resembles_object(document) {
+        return Err(ObjectError::NoKind);
+    }
+    let first_item = &document[0];
+    let is_patch = first_item["op"].is_string() && first_item["path"].is_string();
+    Ok(if is_patch { JSON_PATCH } else { NO_MANIFEST })
 }
 
 /// Returns whether a document without a kind was meant as a Kubernetes object, or as an array of them.

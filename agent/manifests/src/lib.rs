@@ -1,7 +1,8 @@
 //! Reads from Kubernetes manifests what is needed to evaluate network policies.
 //!
-//! Scripts rely on the answer of `weave policy check`. So an input that could change the answer is never skipped silently: it is
-//! read, refused with an error, or named in a note. A *workload* is an object with a template of pods, such as a Deployment.
+//! Scripts rely on the answer of `weave policy check`. So an input that could change the answer is never
+//! skipped silently: it is read, refused with an error, or named in a note. A *workload* is an object with a
+//! template of pods, such as a Deployment.
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
@@ -12,26 +13,28 @@ mod files;
 mod kinds;
 pub mod mesh_secret;
 mod mistakes;
+mod object;
 mod packed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
-use weave_policy::v1::{Namespace, Node, ObjectMeta, OwnerReference, Pod, Service};
-use weave_policy::{ClusterState, ObjectName, Policy, Problem, WorkloadRef};
+use serde_json::Value;
+use weave_policy::v1::Service;
+use weave_policy::{ClusterState, ObjectName, WorkloadRef};
 
 pub use self::annotations::ignored_annotations;
 use self::error::ObjectError;
-use self::fields::{Refuse, refuse_other_fields, refuse_other_value, typed};
+use self::fields::refuse_other_fields;
 use self::files::{FoundFile, ParseError};
 pub use self::files::{first_document, has_manifest_extension, is_hidden};
 use self::kinds::Handling;
 use self::mistakes::Mistake;
+use self::object::{Object, convert, namespace};
 
-/// How many controllers are followed from a pod upwards. The chain pod, Job, CronJob has two. The limit ends cycles.
+/// How many controllers are followed from a pod upwards. The chain pod, Job, CronJob has two. The limit ends
+/// cycles.
 const MAX_CONTROLLERS: usize = 4;
 
 /// The content of the manifests.
@@ -67,16 +70,11 @@ pub enum Gap {
     NoManifest,
 }
 
-/// The parts of an object on which answers depend.
-#[derive(Debug, PartialEq)]
-enum Object {
-    Pod(weave_policy::Pod),
-    /// A workload that has this controller, such as a ReplicaSet with its Deployment. The controller's pod stands for both.
-    Controlled(WorkloadRef),
-    Namespace(weave_policy::Labels),
-    Node(weave_policy::Node),
-    Service(Box<Service>),
-    Policy(Policy, Vec<Problem>),
+/// The `kind` and `apiVersion` of an object. As in Kubernetes, a missing field equals an empty one.
+#[derive(Clone, Copy, Default)]
+struct ObjectType<'a> {
+    kind: &'a str,
+    version: &'a str,
 }
 
 impl Manifests {
@@ -91,7 +89,8 @@ impl Manifests {
         manifests
     }
 
-    /// Reads a folder that other programs may be changing. Also returns the paths that have given no objects, which is no error.
+    /// Reads a folder that other programs may be changing. Also returns the paths that have given no objects,
+    /// which is no error.
     pub fn read_with_gaps(
         folder: &Path,
         being_written: &BTreeSet<PathBuf>,
@@ -171,11 +170,16 @@ impl Manifests {
         }
     }
 
-    /// Adds the documents of a file. `mistake` is the probable cause of the file's errors, so it is listed before them.
+    /// Adds the documents of a file. `mistake` is the probable cause of the file's errors, so it is listed
+    /// before them.
     fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, ParseError>, mistake: Option<Mistake>) {
         let first_error = self.errors.len();
         match documents {
-            Ok(documents) => documents.into_iter().for_each(|object| self.add(file, object, "", "")),
+            Ok(documents) => {
+                for document in documents {
+                    self.add(file, document, ObjectType::default());
+                }
+            }
             Err(error) => self.errors.push(format!("{}: {error}", file.display())),
         }
         let Some(Mistake { message, may_be_silent }) = mistake else { return };
@@ -187,58 +191,83 @@ impl Manifests {
         }
     }
 
-    /// Adds an object or a list. `kind` and `version` come from the enclosing list, and apply if the object has none.
-    fn add(&mut self, file: &Path, mut object: Value, kind: &str, version: &str) {
+    /// Adds an object or a list. The type of the enclosing list applies if the object names none.
+    fn add(&mut self, file: &Path, mut object: Value, of_list: ObjectType<'_>) {
         if let Value::Array(items) = &mut object
             && items.iter().any(kinds::resembles_object)
         {
-            return items.drain(..).for_each(|item| self.add(file, item, kind, version));
+            for item in items.drain(..) {
+                self.add(file, item, of_list);
+            }
+            return;
         }
-        let kind = object["kind"].as_str().unwrap_or(kind).to_owned();
-        let version = object["apiVersion"].as_str().unwrap_or(version).to_owned();
+
+        let kind = object["kind"].as_str().unwrap_or(of_list.kind).to_owned();
+        let version = object["apiVersion"].as_str().unwrap_or(of_list.version).to_owned();
         if kind == "Secret" {
             self.secret_files.insert(file.to_owned());
         }
+
         let place = format!("{}: {}", file.display(), title(&object, &kind));
         let place = place.trim_end_matches(": ");
-        let result = kinds::classify(&object, &kind, &version).and_then(|handling| {
-            if let Handling::Note(reason) = handling {
-                self.note(format!("{place}: skipped {reason}"));
-            }
-            if handling == Handling::List {
-                return self.add_list(file, object, &kind, &version);
-            }
-            if handling == Handling::NetworkPolicy && namespace(&object).is_none() {
-                self.policies_without_namespace.push(place.to_owned());
-            }
-            let keys = object["metadata"]["annotations"].as_object().into_iter().flat_map(|all| all.keys());
-            self.notes.extend(ignored_annotations(&kind, place, keys).iter().map(ToString::to_string));
-            let Some((name, object)) = convert(object, &kind, handling)? else { return Ok(()) };
-            self.insert(file, (kind.clone(), name), object)
-        });
-        if let Err(error) = result {
+        if let Err(error) = self.try_add(file, place, object, ObjectType { kind: &kind, version: &version }) {
             self.errors.push(format!("{place}: {error}"));
         }
+    }
+
+    /// Reads, skips or refuses an object. `place` names the file and the object in notes.
+    fn try_add(
+        &mut self,
+        file: &Path,
+        place: &str,
+        object: Value,
+        object_type: ObjectType<'_>,
+    ) -> Result<(), ObjectError> {
+        let ObjectType { kind, version } = object_type;
+        let handling = kinds::classify(&object, kind, version)?;
+        if handling == Handling::List {
+            return self.add_list(file, object, object_type);
+        }
+
+        if let Handling::Note(reason) = handling {
+            self.note(format!("{place}: skipped {reason}"));
+        }
+        if handling == Handling::NetworkPolicy && namespace(&object).is_none() {
+            self.policies_without_namespace.push(place.to_owned());
+        }
+        if let Some(annotations) = object["metadata"]["annotations"].as_object() {
+            let problems = ignored_annotations(kind, place, annotations.keys());
+            self.notes.extend(problems.iter().map(ToString::to_string));
+        }
+
+        let Some((name, object)) = convert(object, kind, handling)? else { return Ok(()) };
+        self.insert(file, (kind.to_owned(), name), object)
     }
 
     fn add_list(
         &mut self,
         file: &Path,
         mut list: Value,
-        kind: &str,
-        version: &str,
+        list_type: ObjectType<'_>,
     ) -> Result<(), ObjectError> {
         refuse_other_fields(&list, &[], &["apiVersion", "kind", "metadata", "items"])?;
         let items: Option<Vec<Value>> = serde_json::from_value(list["items"].take()).map_err(|error| {
             ObjectError::InvalidField { path: "items".to_owned(), reason: error.to_string() }
         })?;
-        let kind = kind.trim_end_matches("List");
-        let version = if kind.is_empty() { "" } else { version };
-        items.into_iter().flatten().for_each(|item| self.add(file, item, kind, version));
+
+        // The items of a `PodList` are pods. A plain `List` says nothing about its items.
+        let item_type = match list_type.kind.trim_end_matches("List") {
+            "" => ObjectType::default(),
+            kind => ObjectType { kind, ..list_type },
+        };
+        for item in items.unwrap_or_default() {
+            self.add(file, item, item_type);
+        }
         Ok(())
     }
 
-    /// Adds an object. Returns an error if it contradicts an earlier one, because the order of the files would decide.
+    /// Adds an object. Returns an error if it contradicts an earlier one, because the order of the files
+    /// would decide.
     fn insert(&mut self, file: &Path, key: (String, ObjectName), object: Object) -> Result<(), ObjectError> {
         if let Object::Policy(_, problems) = &object {
             self.errors.extend(problems.iter().map(|problem| format!("{}: {problem}", file.display())));
@@ -309,99 +338,6 @@ fn is_manifest(document: &Value) -> bool {
     let is_list = document["items"].is_array()
         || document.as_array().is_some_and(|items| items.iter().any(is_manifest));
     is_list || kinds::resembles_object(document)
-}
-
-/// Returns an object with its name. `None` if objects of its kind are skipped.
-fn convert(
-    mut object: Value,
-    kind: &str,
-    handling: Handling,
-) -> Result<Option<(ObjectName, Object)>, ObjectError> {
-    if matches!(handling, Handling::List | Handling::Note(_) | Handling::Ignore) {
-        return Ok(None);
-    }
-    refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
-    let mut name = complete_name(&mut object)?;
-    if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
-        name.namespace = "".into();
-    }
-    if matches!(handling, Handling::Pod | Handling::Namespace | Handling::Node | Handling::Service) {
-        refuse_other_value(&object, "apiVersion", "v1")?;
-        refuse_other_value(&object, "kind", kind)?;
-    }
-
-    let converted = match handling {
-        Handling::Pod => Object::Pod((&typed::<Pod>(&object, &[], Refuse::Misspelt)?).into()),
-        Handling::Node => Object::Node((&typed::<Node>(&object, &[], Refuse::Misspelt)?).into()),
-        Handling::Namespace => Object::Namespace(
-            typed::<Namespace>(&object, &[], Refuse::Misspelt)?.metadata.labels.unwrap_or_default().into(),
-        ),
-        Handling::Service => {
-            Object::Service(Box::new(typed::<Service>(&object, &[], Refuse::Misspelt)?.trimmed()))
-        }
-        Handling::NetworkPolicy => {
-            let (policy, problems) = Policy::from_network_policy(&typed_policy(&object)?);
-            Object::Policy(policy, problems)
-        }
-        Handling::ClusterNetworkPolicy => {
-            let (policy, problems) = Policy::from_cluster_network_policy(&typed_policy(&object)?);
-            Object::Policy(policy, problems)
-        }
-        Handling::Workload(template) => workload(&object, kind, template)?,
-        Handling::List | Handling::Note(_) | Handling::Ignore => return Ok(None),
-    };
-    Ok(Some((name, converted)))
-}
-
-/// Converts the metadata and the spec of a policy. Every unknown field in them is an error.
-fn typed_policy<T: DeserializeOwned>(object: &Value) -> Result<T, ObjectError> {
-    let parts = json!({ "metadata": object["metadata"], "spec": object["spec"] });
-    typed(&parts, &[], Refuse::All)
-}
-
-/// Checks the metadata, and fills in the name and the namespace as `kubectl` and the API server do.
-fn complete_name(object: &mut Value) -> Result<ObjectName, ObjectError> {
-    let part = json!({ "metadata": object["metadata"] });
-    let metadata = typed::<Namespace>(&part, &[], Refuse::All)?.metadata;
-    let name = metadata.name.or(metadata.generate_name).filter(|name| !name.is_empty());
-    let name = name.ok_or(ObjectError::NoName)?;
-    let namespace = namespace(object).unwrap_or("default").to_owned();
-    if !namespace.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
-        return Err(ObjectError::InvalidNamespace(namespace));
-    }
-    object["metadata"]["name"] = name.as_str().into();
-    object["metadata"]["namespace"] = namespace.as_str().into();
-    Ok(ObjectName::new(&namespace, &name))
-}
-
-/// Returns a pod of a workload, or the object that controls the workload.
-fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, ObjectError> {
-    let metadata: ObjectMeta = typed(object, &["metadata"], Refuse::Nothing)?;
-    let mut controllers = metadata.owner_references.into_iter().flatten();
-    if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
-        return Ok(Object::Controlled(WorkloadRef::new(&owner.name, &owner.kind)));
-    }
-    refuse_other_fields(object, template, &["metadata", "spec"])?;
-    let template: Pod = typed(object, template, Refuse::Misspelt)?;
-    let owner = OwnerReference {
-        kind: kind.to_owned(),
-        name: metadata.name.clone().unwrap_or_default(),
-        controller: Some(true),
-        ..OwnerReference::default()
-    };
-    let metadata = ObjectMeta {
-        name: metadata.name,
-        namespace: metadata.namespace,
-        labels: template.metadata.labels,
-        owner_references: Some(vec![owner]),
-        ..ObjectMeta::default()
-    };
-    Ok(Object::Pod((&Pod { metadata, spec: template.spec, status: None }).into()))
-}
-
-/// Returns the namespace that an object names. Templates often print an empty one.
-fn namespace(object: &Value) -> Option<&str> {
-    object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
 }
 
 fn title(object: &Value, kind: &str) -> String {

@@ -1,4 +1,5 @@
-//! Recognises common mistakes in a manifest's file: no-break spaces, Markdown fences, Helm templates and kustomize patches.
+//! Recognises common mistakes in a manifest's file: no-break spaces, Markdown fences, Helm templates and
+//! kustomize patches.
 //!
 //! The errors of the YAML parser do not name these causes, so `weave policy check` adds them.
 
@@ -41,7 +42,8 @@ pub(super) fn find(text: &str) -> Option<Mistake> {
     })
 }
 
-/// Returns whether a line has a no-break space where YAML expects a blank, and not between the words of a text.
+/// Returns whether a line has a no-break space where YAML expects a blank, and not between the words of a
+/// text.
 fn has_misplaced_space(line: &str) -> bool {
     line.match_indices(NO_BREAK_SPACES).any(|(at, space)| {
         let before = line[..at].trim_end();

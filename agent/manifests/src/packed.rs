@@ -1,4 +1,5 @@
-//! Reads the stream in which `kubectl weave` sends the operator's files. The agent's image has no shell and no tar.
+//! Reads the stream in which `kubectl weave` sends the operator's files. The agent's image has no shell and
+//! no tar.
 //!
 //! ```text
 //! given SIZE NAME      a file that the operator has named. Its SIZE bytes follow this line
@@ -30,14 +31,21 @@ pub(super) fn unpack(path: &Path, visit: &mut impl FnMut(&Path, FoundFile)) -> i
             [origin @ ("given" | "found"), size, name] => (origin, size, Path::new(name)),
             _ => return Err(damaged()),
         };
-        let mut content = (&mut stream).take(size.parse().map_err(|_| damaged())?);
-        let mut read = |max_mib| text::decode(text::read_bytes(&mut content, max_mib)?);
-        let found =
-            if origin == "given" { Some(from_text(read(MAX_FILE_MIB))) } else { found_in_folder(name, read) };
-        found.into_iter().for_each(|found| visit(name, found));
+        let size: u64 = size.parse().map_err(|_| damaged())?;
+
+        let mut content = (&mut stream).take(size);
+        if origin == "given" {
+            visit(name, from_text(read_text(&mut content, MAX_FILE_MIB)));
+        } else if let Some(found) = found_in_folder(name, |max_mib| read_text(&mut content, max_mib)) {
+            visit(name, found);
+        }
         // A file that is skipped or too large is not read to its end.
         io::copy(&mut content, &mut io::sink())?;
     }
+}
+
+fn read_text(content: impl Read, max_mib: usize) -> io::Result<String> {
+    text::decode(text::read_bytes(content, max_mib)?)
 }
 
 fn damaged() -> io::Error {

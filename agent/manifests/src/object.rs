@@ -1,0 +1,128 @@
+//! Converts one document to the parts of it on which network policies depend.
+
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use weave_policy::v1::{Namespace, Node, ObjectMeta, OwnerReference, Pod, Service};
+use weave_policy::{ObjectName, Policy, Problem, WorkloadRef};
+
+use super::error::ObjectError;
+use super::fields::{Refuse, refuse_other_fields, refuse_other_value, typed};
+use super::kinds::Handling;
+
+/// The parts of an object on which answers depend.
+#[derive(Debug, PartialEq)]
+pub(super) enum Object {
+    Pod(weave_policy::Pod),
+    /// A workload that has this controller, such as a ReplicaSet with its Deployment. The controller's pod
+    /// stands for both.
+    Controlled(WorkloadRef),
+    Namespace(weave_policy::Labels),
+    Node(weave_policy::Node),
+    Service(Box<Service>),
+    Policy(Policy, Vec<Problem>),
+}
+
+/// Returns an object with its name. `None` if objects of its kind are skipped.
+pub(super) fn convert(
+    mut object: Value,
+    kind: &str,
+    handling: Handling,
+) -> Result<Option<(ObjectName, Object)>, ObjectError> {
+    if matches!(handling, Handling::List | Handling::Note(_) | Handling::Ignore) {
+        return Ok(None);
+    }
+
+    refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
+    let mut name = complete_name(&mut object)?;
+    if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
+        name.namespace = "".into();
+    }
+    if matches!(handling, Handling::Pod | Handling::Namespace | Handling::Node | Handling::Service) {
+        refuse_other_value(&object, "apiVersion", "v1")?;
+        refuse_other_value(&object, "kind", kind)?;
+    }
+
+    let converted = match handling {
+        Handling::Pod => {
+            let pod: Pod = typed(&object, &[], Refuse::Misspelt)?;
+            Object::Pod(weave_policy::Pod::from(&pod))
+        }
+        Handling::Node => {
+            let node: Node = typed(&object, &[], Refuse::Misspelt)?;
+            Object::Node(weave_policy::Node::from(&node))
+        }
+        Handling::Namespace => {
+            let namespace: Namespace = typed(&object, &[], Refuse::Misspelt)?;
+            Object::Namespace(namespace.metadata.labels.unwrap_or_default().into())
+        }
+        Handling::Service => {
+            let service: Service = typed(&object, &[], Refuse::Misspelt)?;
+            Object::Service(Box::new(service.trimmed()))
+        }
+        Handling::NetworkPolicy => {
+            let (policy, problems) = Policy::from_network_policy(&typed_policy(&object)?);
+            Object::Policy(policy, problems)
+        }
+        Handling::ClusterNetworkPolicy => {
+            let (policy, problems) = Policy::from_cluster_network_policy(&typed_policy(&object)?);
+            Object::Policy(policy, problems)
+        }
+        Handling::Workload(template) => workload(&object, kind, template)?,
+        Handling::List | Handling::Note(_) | Handling::Ignore => return Ok(None),
+    };
+    Ok(Some((name, converted)))
+}
+
+/// Converts the metadata and the spec of a policy. Every unknown field in them is an error.
+fn typed_policy<T: DeserializeOwned>(object: &Value) -> Result<T, ObjectError> {
+    let parts = json!({ "metadata": object["metadata"], "spec": object["spec"] });
+    typed(&parts, &[], Refuse::All)
+}
+
+/// Checks the metadata, and fills in the name and the namespace as `kubectl` and the API server do.
+fn complete_name(object: &mut Value) -> Result<ObjectName, ObjectError> {
+    let part = json!({ "metadata": object["metadata"] });
+    let metadata = typed::<Namespace>(&part, &[], Refuse::All)?.metadata;
+    let name = metadata.name.or(metadata.generate_name).filter(|name| !name.is_empty());
+    let name = name.ok_or(ObjectError::NoName)?;
+
+    let namespace = namespace(object).unwrap_or("default").to_owned();
+    if !namespace.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
+        return Err(ObjectError::InvalidNamespace(namespace));
+    }
+
+    object["metadata"]["name"] = name.as_str().into();
+    object["metadata"]["namespace"] = namespace.as_str().into();
+    Ok(ObjectName::new(&namespace, &name))
+}
+
+/// Returns a pod of a workload, or the object that controls the workload.
+fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, ObjectError> {
+    let metadata: ObjectMeta = typed(object, &["metadata"], Refuse::Nothing)?;
+    let mut controllers = metadata.owner_references.into_iter().flatten();
+    if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
+        return Ok(Object::Controlled(WorkloadRef::new(&owner.name, &owner.kind)));
+    }
+
+    refuse_other_fields(object, template, &["metadata", "spec"])?;
+    let template: Pod = typed(object, template, Refuse::Misspelt)?;
+    let owner = OwnerReference {
+        kind: kind.to_owned(),
+        name: metadata.name.clone().unwrap_or_default(),
+        controller: Some(true),
+        ..OwnerReference::default()
+    };
+    let metadata = ObjectMeta {
+        name: metadata.name,
+        namespace: metadata.namespace,
+        labels: template.metadata.labels,
+        owner_references: Some(vec![owner]),
+        ..ObjectMeta::default()
+    };
+    Ok(Object::Pod((&Pod { metadata, spec: template.spec, status: None }).into()))
+}
+
+/// Returns the namespace that an object names. Templates often print an empty one.
+pub(super) fn namespace(object: &Value) -> Option<&str> {
+    object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
+}
