@@ -25,11 +25,15 @@ pub(super) enum AddressChoice {
     Fixed(IpAddr),
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("write an address, such as 10.47.250.9 or ip:10.47.250.9/12, or net:default")]
+pub(super) struct InvalidAddress;
+
 impl FromStr for AddressArg {
-    type Err = &'static str;
+    type Err = InvalidAddress;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::parse(text).ok_or("write an address, such as 10.47.250.9 or ip:10.47.250.9/12, or net:default")
+        Self::parse(text).ok_or(InvalidAddress)
     }
 }
 
@@ -76,7 +80,8 @@ fn ensure_is_range(subnet: Cidr, agent: &AgentClient) -> CommandResult {
     }
 }
 
-/// Prints addresses in one line, as Weave Net does. With `--json`, prints the details of each in a line of its own.
+/// Prints addresses in one line, as Weave Net does. With `--json`, prints the details of each in a line of
+/// its own.
 pub(super) fn print(
     addresses: impl IntoIterator<Item = (IpAddr, impl serde::Serialize)>,
     output: JsonArgs,

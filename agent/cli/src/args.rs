@@ -1,4 +1,5 @@
-//! The list of commands, and the parser of the command line. Each command has its options and help texts in its own module.
+//! The list of commands, and the parser of the command line. Each command has its options and help texts in
+//! its own module.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -16,8 +17,8 @@ use super::policy::PolicyAction;
 use super::service_settings::{self, ServiceSettings};
 use super::terminal::JsonArgs;
 use super::{
-    attach, check, cni_files, completion, dns, examine, expose, flows, help, migrate, nodes, peers, prime,
-    ps, report, reset, status, stop, trace, ui, values, weave_net,
+    attach, check, cni_files, completion, dns, doctor, expose, flows, help, migrate, nodes, peers, prime, ps,
+    report, reset, status, stop, trace, ui, values, weave_net,
 };
 
 /// The whole command line.
@@ -26,8 +27,8 @@ use super::{
 pub(super) struct CommandLine {
     /// Directory of the agent's sockets
     ///
-    /// weave.sock is for this command, cni.sock for the CNI plugin. Change it only to run several agents on one machine, each
-    /// in its own network namespace.
+    /// weave.sock is for this command, cni.sock for the CNI plugin. Change it only to run several agents on
+    /// one machine, each in its own network namespace.
     #[arg(long, global = true, value_name = "DIR", env = "WEAVE_RUN_DIR", default_value = DEFAULT_RUN_DIR,
           help_heading = "Files")]
     pub run_dir: PathBuf,
@@ -52,8 +53,8 @@ pub(super) struct CommandLine {
 pub(super) struct LaunchArgs {
     /// Only check these settings against this node and its store, and change nothing
     ///
-    /// An agent may be running, so the ports are not tried. The exit status is 1 if the agent could not work, and 6 if it
-    /// would warn of its settings.
+    /// An agent may be running, so the ports are not tried. The exit status is 1 if the agent could not work,
+    /// and 6 if it would warn of its settings.
     #[arg(long, help_heading = "Trial")]
     pub(super) check: bool,
 
@@ -120,8 +121,8 @@ pub(super) enum Action {
     Flows(flows::FlowsArgs),
 
     /// Diagnose this node's network, and suggest fixes
-    #[command(long_about = examine::LONG_ABOUT, after_long_help = examine::EXAMPLES)]
-    Doctor(examine::DoctorArgs),
+    #[command(long_about = doctor::LONG_ABOUT, after_long_help = doctor::EXAMPLES)]
+    Doctor(doctor::DoctorArgs),
 
     /// Print the agent's whole state as JSON
     #[command(long_about = report::LONG_ABOUT, after_long_help = report::EXAMPLES)]
@@ -232,12 +233,15 @@ pub(super) enum Action {
     },
 }
 
-/// Returns the parser of the command line. It ignores empty environment variables, because manifests often pass on empty ones.
+/// Returns the parser of the command line. It ignores empty environment variables, because manifests often
+/// pass on empty ones.
 pub(super) fn command() -> Command {
     let command = help::with_short_help(CommandLine::command());
     // Help does not depend on the terminal and the machine on which the tests run.
     let command = if cfg!(test) { command.term_width(100) } else { command };
-    weave_net::with_options(values::with_common_rules(ServiceSettings::read().as_defaults(command)))
+    let command = ServiceSettings::read().as_defaults(command);
+    let command = values::with_common_rules(command);
+    weave_net::with_options(command)
 }
 
 /// Returns the commands with their whole help, and without the defaults from this machine's settings file.
@@ -245,16 +249,23 @@ pub(super) fn built_in_command() -> Command {
     CommandLine::command()
 }
 
-/// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes as arguments.
+/// Returns the global options, and the arguments of each command.
+fn all_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+    command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments))
+}
+
+/// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes
+/// as arguments.
 pub(crate) fn variables() -> BTreeSet<String> {
     let command = CommandLine::command();
-    let arguments = command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments));
+    let arguments = all_arguments(&command);
     let names = arguments.filter_map(Arg::get_env).map(|name| name.to_string_lossy().into_owned());
     names.chain(["EXTRA_ARGS", "WEAVE_PEERS"].map(str::to_owned)).collect()
 }
 
-/// Appends the words of EXTRA_ARGS to `weave launch --kubernetes`, as Weave Net's manifests expect. Quotes work as in a shell.
-/// Without them, the second word of a password would count as a peer, and be logged. Returns `None` if a quote is not closed.
+/// Appends the words of EXTRA_ARGS to `weave launch --kubernetes`, as Weave Net's manifests expect. Quotes
+/// work as in a shell. Without them, the second word of a password would count as a peer, and be logged.
+/// Returns `None` if a quote is not closed.
 pub(crate) fn with_extra(mut words: Vec<OsString>, extra: &str) -> Option<Vec<OsString>> {
     let has = |wanted: &str| words.iter().skip(1).any(|word| word == wanted);
     if has("launch") && has("--kubernetes") {
@@ -270,12 +281,15 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
     else {
         return None;
     };
+
     let flag = flag.split(' ').next()?.strip_prefix("--")?;
     let command = command();
-    let arguments = command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments));
+    let arguments = all_arguments(&command);
     let options: Vec<_> = arguments.filter(|arg| arg.get_long() == Some(flag)).collect();
     let name = options.iter().find_map(|arg| arg.get_env())?;
-    // The built-in defaults are valid. So an invalid default comes from the settings file of the systemd unit.
+
+    // The built-in defaults are valid. So an invalid default comes from the settings file of the systemd
+    // unit.
     if options.iter().flat_map(|arg| arg.get_default_values()).any(|default| default == value) {
         return Some(format!(
             "the value comes from {} in {}",
@@ -283,9 +297,13 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
             service_settings::FILE
         ));
     }
+
     let found = std::env::var_os(name)?.to_string_lossy().into_owned();
     let is_from_there = found == *value || list_items(&found).any(|item| item == value);
-    is_from_there.then(|| format!("the value comes from the environment variable {}", name.to_string_lossy()))
+    if !is_from_there {
+        return None;
+    }
+    Some(format!("the value comes from the environment variable {}", name.to_string_lossy()))
 }
 
 const ABOUT: &str = "An overlay network and CNI plugin for containers";

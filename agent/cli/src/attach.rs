@@ -1,11 +1,11 @@
 //! `weave attach` and `weave detach`: connect containers that no container runtime connects by itself.
 //!
-//! The command opens the container's network namespace, and sends the agent the same requests as the CNI plugin. The new
-//! interface is [`ATTACHED_INTERFACE`]. The container keeps its other interfaces and its default route. Each further
-//! address has its own interface, because the guard accepts one address per port.
+//! The command opens the container's network namespace, and sends the agent the same requests as the CNI
+//! plugin. The new interface is [`ATTACHED_INTERFACE`]. The container keeps its other interfaces and its
+//! default route. Each further address has its own interface, because the guard accepts one address per port.
 //!
-//! The operator can name one container in several ways, so names cannot show whether it is attached. It is attached if one of
-//! its interfaces has the MAC address that the agent lists for an allocation.
+//! The operator can name one container in several ways, so names cannot show whether it is attached. It is
+//! attached if one of its interfaces has the MAC address that the agent lists for an allocation.
 
 use std::path::Path;
 
@@ -26,19 +26,21 @@ use super::policy_references::policies_at;
 use super::resolver::Resolver;
 use super::terminal::{JsonArgs, Terminal};
 
-/// The network's name in requests. It differs from the runtimes' networks, so their cleanup leaves these attachments alone.
+/// The network's name in requests. It differs from the runtimes' networks, so their cleanup leaves these
+/// attachments alone.
 const NETWORK: &str = "weave-attach";
 
 /// `weave attach` and `weave detach`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(allow_missing_positional = true)]
 pub(super) struct ContainerArgs {
-    /// Addresses of the container, such as 10.47.250.9. By default, `attach` lets the agent choose one, and `detach` removes all
+    /// Addresses of the container, such as 10.47.250.9. By default, `attach` lets the agent choose one, and
+    /// `detach` removes all
     #[arg(value_name = "ADDRESS")]
     pub addresses: Vec<AddressArg>,
 
-    /// The container: a name of `ip netns`, the path of a network namespace, a process ID, or the name or ID of a
-    /// container of podman or Docker, also as other commands show it
+    /// The container: a name of `ip netns`, the path of a network namespace, a process ID, or the name or ID
+    /// of a container of podman or Docker, also as other commands show it
     #[arg(value_name = "CONTAINER", required = true, value_parser = NonEmptyStringValueParser::new())]
     pub container: String,
 
@@ -55,10 +57,11 @@ pub(super) struct AttachArgs {
     #[arg(long)]
     pub without_dns: bool,
 
-    /// Give the container a label for network policies, next to those that Docker or podman has for it. Can be repeated
+    /// Give the container a label for network policies, next to those that Docker or podman has for it. Can
+    /// be repeated
     ///
-    /// The label works.weave.namespace chooses the namespace. If the container is attached already, these labels replace those
-    /// of an earlier command.
+    /// The label works.weave.namespace chooses the namespace. If the container is attached already, these
+    /// labels replace those of an earlier command.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
 }
@@ -95,24 +98,35 @@ pub(super) fn attach(
     if wanted.is_empty() {
         wanted.push(AddressChoice::Any);
     }
+
     let mut attachments = Attachments::open(agent, &args.container, run_dir)?;
     if *without_dns {
         attachments.container.names.clear();
     }
-    attachments.stale.iter().try_for_each(|stale| attachments.del(stale))?;
-    let addresses = Vec::from_iter(attachments.present.iter().map(|one| one.address));
+    for stale in &attachments.stale {
+        attachments.del(stale)?;
+    }
+
+    let addresses = Vec::from_iter(attachments.present.iter().map(|allocation| allocation.address));
     let earlier_policies = policies_at(agent, &addresses);
     let count_before = attachments.present.len();
-    let attached = attachments.attach_all(agent, &wanted, labels).inspect_err(|_| {
-        // Attach all or none. The first error is the one that explains the failure.
-        attachments.present.iter().skip(count_before).for_each(|new| drop(attachments.del(new)));
-    })?;
+    let attached = match attachments.attach_all(agent, &wanted, labels) {
+        Ok(attached) => attached,
+        Err(error) => {
+            // Attach all or none. The first error is the one that explains the failure.
+            for new in attachments.present.iter().skip(count_before) {
+                let _ = attachments.del(new);
+            }
+            return Err(error);
+        }
+    };
+
     for policy in earlier_policies.difference(&policies_at(agent, &addresses)) {
         terminal.print_notes([format!(
             "{policy} no longer applies to this container, because --label replaces all its earlier labels"
         )]);
     }
-    address::print(attached.iter().map(|one| (one.address, one)), args.output, terminal)
+    address::print(attached.iter().map(|allocation| (allocation.address, allocation)), args.output, terminal)
 }
 
 pub(super) fn detach(
@@ -124,30 +138,36 @@ pub(super) fn detach(
     let wanted = address::choices(&args.addresses, agent)?;
     let name = &args.container;
     let mut attachments = Attachments::open(agent, name, run_dir)?;
+
     // Remove only interfaces of `weave attach`. The container runtime removes its own.
-    attachments.present.retain(|one| is_attached_interface(&one.interface));
+    attachments.present.retain(|allocation| is_attached_interface(&allocation.interface));
     attachments.present.append(&mut attachments.stale);
     if attachments.present.is_empty() {
         return Err(CommandError::failed(format!(
             "`weave attach` has not attached {name}: it has no interface {ATTACHED_INTERFACE}"
         )));
     }
+
     ensure_selectable(&wanted, &attachments.present, name)?;
     let detached: Vec<_> = if wanted.is_empty() {
         attachments.present.iter().collect()
     } else {
         wanted.iter().filter_map(|&choice| attachments.find(choice, &wanted)).collect()
     };
-    detached.iter().try_for_each(|one| attachments.del(one))?;
-    address::print(detached.iter().map(|one| (one.address, one)), args.output, terminal)
+    for allocation in &detached {
+        attachments.del(allocation)?;
+    }
+    address::print(detached.iter().map(|allocation| (allocation.address, allocation)), args.output, terminal)
 }
 
-/// Refuses an address that the container `name` does not have, and `net:default` if that could mean several addresses.
+/// Refuses an address that the container `name` does not have, and `net:default` if that could mean several
+/// addresses.
 fn ensure_selectable(wanted: &[AddressChoice], present: &[AllocationStatus], name: &str) -> CommandResult {
-    let addresses = present.iter().map(|one| one.address.to_string()).collect::<Vec<_>>().join(" and ");
+    let addresses =
+        present.iter().map(|allocation| allocation.address.to_string()).collect::<Vec<_>>().join(" and ");
     for choice in wanted {
         if let AddressChoice::Fixed(address) = choice
-            && present.iter().all(|one| one.address != *address)
+            && present.iter().all(|allocation| allocation.address != *address)
         {
             return Err(CommandError::failed(format!("{name} has {addresses}, not {address}")));
         }
@@ -180,8 +200,9 @@ pub(super) fn find_attached(
     if present.is_empty() {
         return Err(CommandError::failed(format!("{name} has no address of weave: attach it first")));
     }
-    let keys =
-        present.into_iter().map(|one| AttachmentKey { container: one.container, interface: one.interface });
+    let keys = present
+        .into_iter()
+        .map(|allocation| AttachmentKey { container: allocation.container, interface: allocation.interface });
     Ok((keys.collect(), names))
 }
 
@@ -192,7 +213,8 @@ struct Attachments<'a> {
     netns: PodNetns,
     /// The interfaces with an address of this node, also those of a container runtime.
     present: Vec<AllocationStatus>,
-    /// The interfaces of `weave attach` that have lost their address to another peer, or ended with a restart of the container.
+    /// The interfaces of `weave attach` that have lost their address to another peer, or ended with a restart
+    /// of the container.
     stale: Vec<AllocationStatus>,
 }
 
@@ -200,28 +222,34 @@ impl<'a> Attachments<'a> {
     fn open(agent: &AgentClient, name: &str, run_dir: &'a Path) -> CommandResult<Self> {
         let status = agent.status()?;
         let (mut container, netns) = Resolver { agent, status: &status }.open(name)?;
+
         let (allocations, lost) = status.ipam.map(|ipam| (ipam.allocations, ipam.lost)).unwrap_or_default();
         let (present, elsewhere): (Vec<_>, Vec<_>) =
-            allocations.into_iter().partition(|one| is_inside(one, &netns));
-        let lost = lost.into_iter().filter(|one| is_inside(one, &netns));
-        let ended = elsewhere.into_iter().filter(|one| one.container == container.id);
-        let stale = lost.chain(ended).filter(|one| is_attached_interface(&one.interface)).collect();
-        // Keep the ID under which the agent lists the container. Another way of naming the container can give another ID.
+            allocations.into_iter().partition(|allocation| is_inside(allocation, &netns));
+        let lost = lost.into_iter().filter(|allocation| is_inside(allocation, &netns));
+        let ended = elsewhere.into_iter().filter(|allocation| allocation.container == container.id);
+        let stale =
+            lost.chain(ended).filter(|allocation| is_attached_interface(&allocation.interface)).collect();
+
+        // Keep the ID under which the agent lists the container. Another way of naming the container can give
+        // another ID.
         if let Some(first) = present.first() {
             container.id.clone_from(&first.container);
         }
         Ok(Self { run_dir, container, netns, present, stale })
     }
 
-    /// Returns the interface that `choice` selects. `Any` selects the first one whose address is not fixed in `all_choices`.
+    /// Returns the interface that `choice` selects. `Any` selects the first one whose address is not fixed in
+    /// `all_choices`.
     fn find(&self, choice: AddressChoice, all_choices: &[AddressChoice]) -> Option<&AllocationStatus> {
-        self.present.iter().find(|one| match choice {
-            AddressChoice::Fixed(address) => one.address == address,
-            AddressChoice::Any => !all_choices.contains(&AddressChoice::Fixed(one.address)),
+        self.present.iter().find(|allocation| match choice {
+            AddressChoice::Fixed(address) => allocation.address == address,
+            AddressChoice::Any => !all_choices.contains(&AddressChoice::Fixed(allocation.address)),
         })
     }
 
-    /// Returns an interface for each choice, and adds those that are missing. `labels` join those of the container's runtime.
+    /// Returns an interface for each choice, and adds those that are missing. `labels` join those of the
+    /// container's runtime.
     fn attach_all(
         &mut self,
         agent: &AgentClient,
@@ -257,18 +285,16 @@ impl<'a> Attachments<'a> {
 
     fn add(&mut self, agent: &AgentClient, choice: AddressChoice) -> CommandResult<AllocationStatus> {
         // Network policies would not apply to a further address of a pod.
-        if let Some(other) = self.present.iter().find(|one| !is_attached_interface(&one.interface)) {
+        if let Some(other) =
+            self.present.iter().find(|allocation| !is_attached_interface(&allocation.interface))
+        {
             let address = other.address;
             return Err(CommandError::failed(format!(
                 "the container has {address} from its runtime: choose its address there"
             )));
         }
-        let mut interface = ATTACHED_INTERFACE.to_owned();
-        let mut number = 0;
-        while self.present.iter().any(|one| one.interface == interface) {
-            number += 1;
-            interface = format!("{ATTACHED_INTERFACE}{number}");
-        }
+
+        let interface = self.free_interface_name();
         let address = if let AddressChoice::Fixed(address) = choice { Some(address) } else { None };
         let add = Add {
             pod_uid: None,
@@ -283,10 +309,26 @@ impl<'a> Attachments<'a> {
             given: None,
         };
         request_or_refuse(self.run_dir, Call::Add(add), &self.netns.descriptors())?;
+
         let mut allocations = agent.status()?.ipam.into_iter().flat_map(|ipam| ipam.allocations);
-        let new = allocations.find(|one| one.interface == interface && is_inside(one, &self.netns));
-        self.present.extend(new.clone());
-        new.ok_or_else(|| CommandError::failed("the agent does not list the new address"))
+        let Some(new) = allocations
+            .find(|allocation| allocation.interface == interface && is_inside(allocation, &self.netns))
+        else {
+            return Err(CommandError::failed("the agent does not list the new address"));
+        };
+        self.present.push(new.clone());
+        Ok(new)
+    }
+
+    /// Returns the first of `ethwe`, `ethwe1`, `ethwe2` and so on that the container does not have.
+    fn free_interface_name(&self) -> String {
+        let mut interface = ATTACHED_INTERFACE.to_owned();
+        let mut number = 0;
+        while self.present.iter().any(|allocation| allocation.interface == interface) {
+            number += 1;
+            interface = format!("{ATTACHED_INTERFACE}{number}");
+        }
+        interface
     }
 
     fn del(&self, attachment: &AllocationStatus) -> CommandResult {

@@ -1,7 +1,7 @@
 //! What the command line does to its node. Tests replace it, so that they can run every command without root.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use weave_diagnose::doctor;
 use weave_diagnose::weave_net::WeaveNetPaths;
@@ -69,6 +69,11 @@ pub(crate) enum ResetOutcome {
 }
 
 impl ResetItem {
+    /// Removes a file, and names it by its path.
+    pub(crate) fn remove_file(path: &Path) -> Self {
+        Self::of_file(path.display().to_string(), std::fs::remove_file(path))
+    }
+
     /// Returns the outcome of removing a file.
     pub(crate) fn of_file(what: impl Into<String>, result: io::Result<()>) -> Self {
         let outcome = match result {

@@ -1,8 +1,8 @@
 //! The part of `kubectl weave change-secret` that runs in an agent's pod, once per step.
 //!
-//! It reads the Secret from its standard input, waits until all agents use that list, and prints the next one. The plugin writes
-//! it with the operator's rights, because agents may not. The questions travel through the mesh, so they also reach outside
-//! machines, and Nodes whose kubelet the API server cannot reach.
+//! It reads the Secret from its standard input, waits until all agents use that list, and prints the next
+//! one. The plugin writes it with the operator's rights, because agents may not. The questions travel through
+//! the mesh, so they also reach outside machines, and Nodes whose kubelet the API server cannot reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,23 +18,17 @@ use weave_status::peers::{expected_nodes, resolve_peer, split_lists};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::terminal::Terminal;
-use crate::secret_change::SecretChange;
+use crate::secret_change::{SecretChange, Step};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the command waits before it names nodes. A healthy agent reads its secrets every two seconds.
 const NOTE_DELAY: Duration = Duration::from_secs(5);
 /// How long a node may take to answer, in seconds.
 const QUERY_TIMEOUT: u32 = 3;
+/// How many nodes are asked at the same time.
 const PARALLEL_QUERIES: u32 = 64;
+/// The most nodes that a note names.
 const MAX_NAMED_NODES: usize = 20;
-
-/// What holds before the first step, and after each one.
-const RESULTS: [&str; 4] = [
-    "have the secrets that the Secret lists",
-    "accept the new secret (step 1 of 3)",
-    "use the new secret (step 2 of 3)",
-    "refuse the old secret and its tokens (step 3 of 3)",
-];
 
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(super) struct ChangeSecretArgs {
@@ -102,20 +96,37 @@ pub(super) fn run(
              docs/tasks/operate.md#change-the-mesh-secret",
         ));
     }
+
     // The parser's message could quote the secret.
     let object = serde_json::from_reader(std::io::stdin().lock())
         .map_err(|_| CommandError::usage("the standard input has no Secret in JSON"))?;
     let change = SecretChange::new(object).map_err(CommandError::Agent)?;
-    let step = if args.wait_only { 0 } else { change.last_step(args.force).map_err(CommandError::Agent)? };
+    let step = if args.wait_only {
+        Step::NotStarted
+    } else {
+        change.last_step(args.force).map_err(CommandError::Agent)?
+    };
+
     let count = wait_for_agents(agent, change.fingerprint, args, terminal)?;
-    writeln!(terminal.err, "{count} agents {}.", RESULTS[usize::from(step)])?;
+    writeln!(terminal.err, "{count} agents {}.", result_of(step))?;
     if !args.wait_only {
         writeln!(terminal.out, "{}", change.next_write(step).map_err(CommandError::Agent)?)?;
     }
     Ok(())
 }
 
-/// Waits until all agents report the fingerprint, except the skipped ones. Returns their number, as in "2 of 3".
+/// Says what all agents do once they have the list of this step.
+const fn result_of(step: Step) -> &'static str {
+    match step {
+        Step::NotStarted => "have the secrets that the Secret lists",
+        Step::NewAccepted => "accept the new secret (step 1 of 3)",
+        Step::NewUsed => "use the new secret (step 2 of 3)",
+        Step::OldRemoved => "refuse the old secret and its tokens (step 3 of 3)",
+    }
+}
+
+/// Waits until all agents report the fingerprint, except the skipped ones. Returns their number, as in "2 of
+/// 3".
 fn wait_for_agents(
     agent: &AgentClient,
     fingerprint: u64,
@@ -126,6 +137,7 @@ fn wait_for_agents(
     let mut status = agent.status()?;
     let skipped = split_lists(&status, &args.without).into_iter().map(|node| resolve_peer(&status, &node));
     let skipped = skipped.collect::<Result<BTreeSet<_>, _>>()?;
+
     let mut confirmed = BTreeSet::new();
     let mut printed = BTreeSet::new();
     loop {
@@ -140,18 +152,23 @@ fn wait_for_agents(
         let mut delays = BTreeMap::<Delay, BTreeSet<&String>>::new();
         agent.ask(query, |answer| match delay(&status, &answer, fingerprint) {
             Some(delay) => delays.entry(delay).or_default().extend(names.get(&answer.peer)),
-            None => confirmed.extend([answer.peer]),
+            None => {
+                confirmed.insert(answer.peer);
+            }
         })?;
         if delays.is_empty() {
             return Ok(format!("{} of {}", confirmed.len(), names.len()));
         }
-        let notes = delays.iter().map(|(delay, nodes)| {
-            let advice = delay.advice(args.secret_of.as_deref().unwrap_or_default());
-            format!("waiting for {}: {advice}", abridged(nodes, MAX_NAMED_NODES))
-        });
+
         let is_late = started.elapsed().as_secs() >= args.timeout;
         if is_late || started.elapsed() >= NOTE_DELAY {
-            terminal.print_notes(notes.filter(|note| printed.insert(note.clone())));
+            for (delay, nodes) in &delays {
+                let advice = delay.advice(args.secret_of.as_deref().unwrap_or_default());
+                let note = format!("waiting for {}: {advice}", abridged(nodes, MAX_NAMED_NODES));
+                if printed.insert(note.clone()) {
+                    terminal.print_notes([note]);
+                }
+            }
         }
         if is_late {
             let nodes: Vec<_> = delays.values().flatten().collect();
@@ -160,6 +177,7 @@ fn wait_for_agents(
                 abridged(nodes, MAX_NAMED_NODES)
             )));
         }
+
         std::thread::sleep(POLL_INTERVAL);
         status = agent.status()?;
     }

@@ -51,6 +51,7 @@ fn why_not_running(socket: &Path) -> String {
     })
 }
 
+/// A client of the control socket. Each request has its own connection.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentClient {
     socket: PathBuf,
@@ -101,10 +102,12 @@ impl AgentClient {
     pub(crate) fn members(&self, request: MembersRequest) -> Result<MembersAnswer, ClientError> {
         use MembersRequest::{Backup, Preview, PreviousPolicies, ShowPolicies};
         let is_change = !matches!(request, Backup {} | Preview {} | PreviousPolicies {} | ShowPolicies {});
-        let answer = self.request(&Request::Members { request }).map_err(|error| {
-            let is_unanswered = matches!(error, ClientError::Broken { .. } | ClientError::NoAnswer(_));
-            if is_change && is_unanswered { ClientError::Unconfirmed(error.into()) } else { error }
-        })?;
+        let answer = match self.request(&Request::Members { request }) {
+            Err(error @ (ClientError::Broken { .. } | ClientError::NoAnswer(_))) if is_change => {
+                return Err(ClientError::Unconfirmed(error.into()));
+            }
+            result => result?,
+        };
         if let Answer::Members(answer) = answer { Ok(answer) } else { Err(self.unexpected(&answer)) }
     }
 
@@ -200,6 +203,7 @@ impl AgentClient {
         if line.len() > MAX_REQUEST {
             return Err(ClientError::TooLong(line.len()));
         }
+
         let mut stream = self.connect().map_err(|error| self.unreachable(error))?;
         stream.set_read_timeout(Some(limit)).map_err(|error| self.broken(error))?;
         stream.set_write_timeout(Some(limit)).map_err(|error| self.broken(error))?;
@@ -223,10 +227,9 @@ impl AgentClient {
 
     fn unreachable(&self, error: io::Error) -> ClientError {
         let socket = self.socket.clone();
-        let is = |kind| error.kind() == kind;
-        if is(io::ErrorKind::NotFound) || is(io::ErrorKind::ConnectionRefused) {
+        if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) {
             ClientError::NotRunning(socket)
-        } else if is(io::ErrorKind::PermissionDenied) {
+        } else if error.kind() == io::ErrorKind::PermissionDenied {
             ClientError::NotPermitted(socket)
         } else {
             ClientError::Broken { socket, error }

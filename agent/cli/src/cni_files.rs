@@ -1,7 +1,8 @@
 //! Installs and removes the CNI plugins and the network file, for `weave setup-cni` and `weave reset`.
 //!
-//! The *second names* are the names and ports that `--second-names` selects, so that Weave Net can run on the same node.
-//! With the usual names, weave replaces Weave Net, and the installation removes Weave Net's plugins and network file.
+//! The *second names* are the names and ports that `--second-names` selects, so that Weave Net can run on the
+//! same node. With the usual names, weave replaces Weave Net, and the installation removes Weave Net's
+//! plugins and network file.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -54,7 +55,8 @@ pub(super) struct SetupCniArgs {
     #[arg(long)]
     pub no_network: bool,
 
-    /// With --no-network, install also on a node that has the bridge of Weave Net. Its pods lose their network
+    /// With --no-network, install also on a node that has the bridge of Weave Net. Its pods lose their
+    /// network
     #[arg(long, value_name = "SWITCH", env = "WEAVE_REPLACE_WEAVE_NET", num_args = 0..=1, require_equals = true,
           action = ArgAction::Set, default_value = "false", default_missing_value = "true", value_parser = parse_switch)]
     pub replace_weave_net: bool,
@@ -98,38 +100,28 @@ pub(super) fn install(
             ensure_no_weave_net()?;
         }
     }
+
     let CniDirs { bin_dir, conf_dir } = &args.dirs;
     // Files that are up to date are not written. Without this check, the command could succeed for any user.
     ensure_writable(bin_dir)?;
     if !args.no_network {
         ensure_writable(conf_dir)?;
     }
-    let source = args.plugin.clone().map_or_else(plugin_next_to_this_program, Ok)?;
-    // Open the file first, so that an error names it and not the directory.
-    fs::File::open(&source).map_err(failed_to("read the CNI plugin", &source))?;
-    conflist::install_shim(names, &source, bin_dir)
-        .map_err(failed_to("install the CNI plugin in", bin_dir))?;
-    let portmap = portmap::install(&source, bin_dir).map_err(failed_to("install portmap in", bin_dir))?;
-    for path in programs(names, bin_dir).into_iter().chain(portmap) {
-        writeln!(terminal.out, "installed {}", path.display())?;
-    }
-    let SetupCniArgs { netavark, docker, .. } = args;
-    if netavark.needs_driver() {
-        let result = netavark.install(&bin_dir.join(names.plugin));
-        report_driver("podman", &netavark.driver(), result, netavark.netavark_dir.is_some(), terminal)?;
-    }
-    if docker.needs_driver() {
-        let result = docker.install(run_dir);
-        report_driver("Docker", &docker.file(), result, docker.docker_plugin_dir.is_some(), terminal)?;
-    }
+
+    install_plugins(args, names, terminal)?;
+    install_drivers(args, names, run_dir, terminal)?;
+
     let (chained, missing) = conflist::find_standard_plugins(bin_dir);
     // Docker does not use the standard plugins.
     if cfg!(test) || !doctor::has_only_docker(Path::new("/")) {
-        missing.iter().try_for_each(|consequence| writeln!(terminal.err, "note: {consequence}"))?;
+        for consequence in missing {
+            writeln!(terminal.err, "note: {consequence}")?;
+        }
     }
     if !args.hairpin_mode {
         writeln!(terminal.err, "note: hairpin mode stays on, because Services need it")?;
     }
+
     if replaces_weave_net {
         for old in weave_net::programs(bin_dir) {
             fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
@@ -139,14 +131,56 @@ pub(super) fn install(
     if args.no_network {
         return remove_legacy_network(names, conf_dir, terminal);
     }
-    conflist::broken_links(bin_dir).try_for_each(|link| writeln!(terminal.err, "note: {link}"))?;
+
+    for link in conflist::broken_links(bin_dir) {
+        writeln!(terminal.err, "note: {link}")?;
+    }
     let absolute = |dir: &Path| std::path::absolute(dir).map_err(failed_to("find the directory", dir));
     let paths = Paths { run_dir: absolute(run_dir)?, data_dir: absolute(&args.data_dir)?, names };
     install_network(&Conflist { paths, chained }, conf_dir, terminal)
 }
 
-/// Returns an error if this node has the bridge of Weave Net. Both DaemonSets have the same name, so applying weave's manifest
-/// replaces Weave Net node by node. The error stops that rollout. Kubernetes has already ended Weave Net's router on this node.
+/// Installs the CNI plugins, and `portmap` if the node has none.
+fn install_plugins(args: &SetupCniArgs, names: &'static Names, terminal: &mut Terminal<'_>) -> CommandResult {
+    let bin_dir = &args.dirs.bin_dir;
+    let source = match &args.plugin {
+        Some(plugin) => plugin.clone(),
+        None => plugin_next_to_this_program()?,
+    };
+    // Open the file first, so that an error names it and not the directory.
+    fs::File::open(&source).map_err(failed_to("read the CNI plugin", &source))?;
+
+    conflist::install_shim(names, &source, bin_dir)
+        .map_err(failed_to("install the CNI plugin in", bin_dir))?;
+    let portmap = portmap::install(&source, bin_dir).map_err(failed_to("install portmap in", bin_dir))?;
+    for path in programs(names, bin_dir).into_iter().chain(portmap) {
+        writeln!(terminal.out, "installed {}", path.display())?;
+    }
+    Ok(())
+}
+
+/// Installs the network drivers of the container runtimes that the node has.
+fn install_drivers(
+    args: &SetupCniArgs,
+    names: &Names,
+    run_dir: &Path,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let SetupCniArgs { dirs, netavark, docker, .. } = args;
+    if netavark.needs_driver() {
+        let result = netavark.install(&dirs.bin_dir.join(names.plugin));
+        report_driver("podman", &netavark.driver(), result, netavark.netavark_dir.is_some(), terminal)?;
+    }
+    if docker.needs_driver() {
+        let result = docker.install(run_dir);
+        report_driver("Docker", &docker.file(), result, docker.docker_plugin_dir.is_some(), terminal)?;
+    }
+    Ok(())
+}
+
+/// Returns an error if this node has the bridge of Weave Net. Both DaemonSets have the same name, so applying
+/// weave's manifest replaces Weave Net node by node. The error stops that rollout. Kubernetes has already
+/// ended Weave Net's router on this node.
 ///
 /// A node without pods is refused too: its new pods would get addresses that Weave Net uses on other nodes.
 fn ensure_no_weave_net() -> CommandResult {
@@ -171,8 +205,8 @@ fn ensure_writable(dir: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Prints the `result` of installing a runtime's network driver. The network for CNI works without a driver. So a failure is an
-/// error only if the driver `is_requested` by an option.
+/// Prints the `result` of installing a runtime's network driver. The network for CNI works without a driver.
+/// So a failure is an error only if the driver `is_requested` by an option.
 fn report_driver(
     runtime: &str,
     path: &Path,
@@ -188,7 +222,8 @@ fn report_driver(
     Ok(())
 }
 
-/// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the file exists.
+/// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the
+/// file exists.
 fn install_network(network: &Conflist, conf_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
     let names = network.paths.names;
     remove_legacy_network(names, conf_dir, terminal)?;
@@ -198,6 +233,7 @@ fn install_network(network: &Conflist, conf_dir: &Path, terminal: &mut Terminal<
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(failed_to("read the network", &path)(error)),
     };
+
     match found {
         Some(found) if found == network.render() => {
             writeln!(terminal.out, "{} is up to date", path.display())?;
@@ -215,6 +251,7 @@ fn install_network(network: &Conflist, conf_dir: &Path, terminal: &mut Terminal<
             writeln!(terminal.out, "{done} {}", path.display())?;
         }
     }
+
     if let Some(hidden) = conflist::hidden_by(names, conf_dir) {
         writeln!(terminal.err, "note: {hidden}")?;
     }
@@ -237,14 +274,16 @@ pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> 
     let network = conflist::path(names, &dirs.conf_dir);
     let mut items: Vec<_> = netavark.remove(&dirs.bin_dir.join(names.plugin)).into_iter().collect();
     if conflist::uses_shim(names, &network) || !network.exists() {
-        items.push(ResetItem::of_file(network.display().to_string(), fs::remove_file(&network)));
+        items.push(ResetItem::remove_file(&network));
     }
-    // Another network may rely on our `loopback` and `portmap`, which need no agent. Cilium installs its own only where there is none.
+
+    // Another network may rely on our `loopback` and `portmap`, which need no agent. Cilium installs its own
+    // only where there is none.
     let has_other_network =
-        conflist::networks(&dirs.conf_dir).iter().any(|it| !conflist::uses_shim(names, it));
+        conflist::networks(&dirs.conf_dir).iter().any(|path| !conflist::uses_shim(names, path));
     let kept = if has_other_network { conflist::own_loopback(names, &dirs.bin_dir) } else { None };
     for path in programs(names, &dirs.bin_dir).into_iter().rev().filter(|path| Some(path) != kept.as_ref()) {
-        items.push(ResetItem::of_file(path.display().to_string(), fs::remove_file(&path)));
+        items.push(ResetItem::remove_file(&path));
     }
     if !has_other_network {
         items.extend(portmap::remove(&dirs.bin_dir));
@@ -254,8 +293,12 @@ pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> 
 
 /// Returns the programs that `weave setup-cni` has installed.
 fn programs(names: &Names, bin_dir: &Path) -> Vec<PathBuf> {
-    let own = [names.plugin].into_iter().chain((!names.are_second()).then_some(IPAM_PLUGIN));
-    own.map(|name| bin_dir.join(name)).chain(conflist::own_loopback(names, bin_dir)).collect()
+    let mut programs = vec![bin_dir.join(names.plugin)];
+    if !names.are_second() {
+        programs.push(bin_dir.join(IPAM_PLUGIN));
+    }
+    programs.extend(conflist::own_loopback(names, bin_dir));
+    programs
 }
 
 fn plugin_next_to_this_program() -> CommandResult<PathBuf> {

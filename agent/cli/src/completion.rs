@@ -1,7 +1,8 @@
 //! `weave completion`: prints a script for a shell, and the names that this script asks for.
 //!
 //! clap's script completes commands and options. For bash, zsh and fish, a second part first runs
-//! `weave completion SHELL -- WORDS`, which prints the nodes, containers or settings that complete the last word.
+//! `weave completion SHELL -- WORDS`, which prints the nodes, containers or settings that complete the last
+//! word.
 
 #[cfg(test)]
 mod tests;

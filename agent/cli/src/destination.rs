@@ -15,35 +15,57 @@ pub(super) struct Destination {
     pub port: Option<PortArg>,
 }
 
-impl FromStr for Destination {
-    type Err = String;
+/// Why a text is no destination.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DestinationError {
+    #[error("add the port after {host}")]
+    IncompleteUrl { host: String },
+    #[error("{reason}")]
+    InvalidUrlPort { reason: String },
+    #[error("the port {0:?} is invalid: write a number from 1 to 65535, then /UDP if needed")]
+    InvalidPort(String),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Destination {
+    type Err = DestinationError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         if let Some(Url { scheme, host, port, .. }) = Url::parse(text) {
             let port = match (scheme.as_str(), port) {
                 ("udp", Some(port)) => &format!("{port}/udp"),
                 (_, Some(port)) => port,
                 ("http", None) => "80",
                 ("https", None) => "443",
-                (_, None) => return Err(format!("add the port after {host}")),
+                (_, None) => return Err(DestinationError::IncompleteUrl { host: host.to_owned() }),
             };
-            return Ok(Self { name: host.to_owned(), port: Some(port.parse()?) });
+            let port = port
+                .parse::<PortArg>()
+                .map_err(|error| DestinationError::InvalidUrlPort { reason: error.to_string() })?;
+            return Ok(Self { name: host.to_owned(), port: Some(port) });
         }
-        let bare = |name: &str| {
-            name.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(name).to_owned()
-        };
-        // The colons of an IPv6 address do not begin a port. `weave ps` prints it with a prefix length.
-        let with_prefix = text.split_once('/').filter(|(_, prefix)| prefix.parse::<u8>().is_ok());
-        let is_address = bare(with_prefix.map_or(text, |(address, _)| address)).parse::<IpAddr>().is_ok();
-        let (name, port) = match text.rsplit_once(':') {
-            Some(parts) if !is_address => parts,
-            Some(_) | None => return Ok(Self { name: bare(text), port: None }),
-        };
-        let port: PortArg = port.parse().map_err(|_| {
-            format!("the port {port:?} is invalid: write a number from 1 to 65535, then /UDP if needed")
-        })?;
-        Ok(Self { name: bare(name), port: Some(port) })
+
+        match text.rsplit_once(':') {
+            // The colons of an IPv6 address do not begin a port.
+            Some((name, port)) if !is_address(text) => {
+                let port = port.parse().map_err(|_| DestinationError::InvalidPort(port.to_owned()))?;
+                Ok(Self { name: without_brackets(name).to_owned(), port: Some(port) })
+            }
+            Some(_) | None => Ok(Self { name: without_brackets(text).to_owned(), port: None }),
+        }
     }
+}
+
+/// Returns whether the text is an IP address. It may have a prefix length, as in the output of `weave ps`.
+fn is_address(text: &str) -> bool {
+    let address = match text.split_once('/') {
+        Some((address, prefix)) if prefix.parse::<u8>().is_ok() => address,
+        Some(_) | None => text,
+    };
+    without_brackets(address).parse::<IpAddr>().is_ok()
+}
+
+fn without_brackets(name: &str) -> &str {
+    name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name)
 }
 
 impl Destination {

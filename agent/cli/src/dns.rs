@@ -1,4 +1,5 @@
-//! `weave dns-add`, `dns-remove`, `dns-lookup`, `dns-args` and `weave status dns`, with the arguments of Weave Net.
+//! `weave dns-add`, `dns-remove`, `dns-lookup`, `dns-args` and `weave status dns`, with the arguments of
+//! Weave Net.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -15,13 +16,14 @@ use super::attach::find_attached;
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::resolver::Resolver;
-use super::terminal::Terminal;
+use super::terminal::{JsonArgs, Terminal};
 
 /// `weave dns-add` and `weave dns-remove`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(disable_help_flag = true)]
 pub(super) struct NameArgs {
-    /// IP addresses, and then a container as for `weave attach`. Without an address, those of the container count
+    /// IP addresses, and then a container as for `weave attach`. Without an address, those of the container
+    /// count
     #[arg(value_name = "ADDRESS|CONTAINER", required = true)]
     pub words: Vec<String>,
 
@@ -87,20 +89,23 @@ pub(super) fn remove(
     if has_removed {
         return Ok(());
     }
+
     let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
     let domain = domain.unwrap_or_default();
-    let Some(kept) = names.iter().find(|listed| selections.iter().any(|it| selects(it, listed, &domain)))
+    let Some(kept) =
+        names.iter().find(|listed| selections.iter().any(|selection| selects(selection, listed, &domain)))
     else {
-        // The name is absent, as the operator wants. Weave Net and all releases exit with 0 here, and scripts rely on that.
+        // The name is absent, as the operator wants. Weave Net and all releases exit with 0 here, and scripts
+        // rely on that.
         terminal.print_notes(["nothing was removed, because there is no such name"]);
         return Ok(());
     };
+
     let node = host_names(&agent.status()?).remove(&kept.peer).unwrap_or_else(|| kept.peer.to_string());
-    let with_container = kept
-        .container
-        .as_ref()
-        .map(|id| format!(", with the container {id} as the last word"))
-        .unwrap_or_default();
+    let with_container = match &kept.container {
+        Some(id) => format!(", with the container {id} as the last word"),
+        None => String::new(),
+    };
     Err(CommandError::failed(format!(
         "nothing was removed: for the name {}, run the command on {node}{with_container}",
         kept.name
@@ -129,11 +134,8 @@ fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Comman
     let addresses: Vec<IpAddr> =
         args.words.iter().map_while(|word| trim(word).split('/').next()?.parse().ok()).collect();
     let other_words = &args.words[addresses.len()..];
-    // Make a name with dots absolute, by a final dot. The agent then refuses it if it is in another domain.
-    let absolute = |name: &str| {
-        if name.contains('.') { format!("{}.", name.trim_end_matches('.')) } else { name.to_owned() }
-    };
-    let names = args.name.iter().map(|name| absolute(trim(name))).collect();
+
+    let names = args.name.iter().map(|name| absolute_if_dotted(trim(name))).collect();
     let selection = NameSelection { attachment: None, names, addresses };
     match other_words {
         [] => Ok(NamedObjects { selections: vec![selection], container_names: Vec::new() }),
@@ -151,18 +153,24 @@ fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Comman
     }
 }
 
+/// Makes a name with dots absolute, by a final dot. The agent then refuses it if it is in another domain.
+fn absolute_if_dotted(name: &str) -> String {
+    if name.contains('.') { format!("{}.", name.trim_end_matches('.')) } else { name.to_owned() }
+}
+
 /// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
 pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_>) -> CommandResult {
     let (server, _) = server(agent)?.ok_or_else(|| CommandError::failed(OFF))?;
     let name = Url::parse(name).map_or_else(|| trim(name), |url| url.host);
     let is_dns_name = !name.contains(['/', ',', '[', '@']) && name.parse::<IpAddr>().is_err();
+
     let mut addresses = Vec::new();
     // A DNS name gets only the server's answer, because the operator tests the server with this command.
     let is_id = name.len() >= MIN_ID_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id || !is_dns_name {
         let status = &agent.status()?;
         let resolver = Resolver { agent, status };
-        for address in resolver.replicas(name)?.iter().map(|it| it.allocation.address) {
+        for address in resolver.replicas(name)?.iter().map(|replica| replica.allocation.address) {
             addresses.push(address);
             addresses.extend(status.node.ipv6_twin(address));
         }
@@ -173,10 +181,14 @@ pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_
         addresses = found
             .map_err(|error| CommandError::failed(format!("cannot look up {name:?} at {server}: {error}")))?;
     }
+
     if addresses.is_empty() {
         writeln!(terminal.err, "note: {name:?} has no address")?;
     }
-    Ok(addresses.iter().try_for_each(|address| writeln!(terminal.out, "{address}"))?)
+    for address in addresses {
+        writeln!(terminal.out, "{address}")?;
+    }
+    Ok(())
 }
 
 pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -184,7 +196,8 @@ pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandR
     if agent.status()?.node.hidden {
         writeln!(terminal.err, "note: containers cannot reach {DNS_ADDRESS} until `weave expose`")?;
     }
-    // Override Docker's ndots:0. With that, Docker's own resolver would answer short names, and it knows only this node.
+    // Override Docker's ndots:0. With that, Docker's own resolver would answer short names, and it knows only
+    // this node.
     Ok(writeln!(terminal.out, "--dns={DNS_ADDRESS} --dns-search={domain}. --dns-option=ndots:1")?)
 }
 
@@ -201,14 +214,15 @@ fn server(agent: &AgentClient) -> CommandResult<Option<(IpAddr, String)>> {
 }
 
 /// Lists the names of all nodes, in the columns of Weave Net.
-pub(super) fn status(agent: &AgentClient, is_json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
+pub(super) fn status(agent: &AgentClient, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
     if domain.is_none() {
         writeln!(terminal.err, "note: {OFF}")?;
     }
-    if is_json {
+    if output.json {
         return terminal.print_json(&names);
     }
+
     let mut table = Table::default();
     for NameStatus { name, address, container, peer } in names {
         let container = container.unwrap_or_else(|| "weave:extern".to_owned());

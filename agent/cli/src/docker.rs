@@ -1,6 +1,7 @@
 //! Makes the drivers `weave` known to Docker, by a file that names the agent's socket.
 //!
-//! Unlike a socket, the file exists after a reboot. So if Docker starts before the agent, it knows the drivers and waits.
+//! Unlike a socket, the file exists after a reboot. So if Docker starts before the agent, it knows the
+//! drivers and waits.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -33,7 +34,9 @@ impl DockerArgs {
 
     pub(super) fn install(&self, run_dir: &Path) -> io::Result<()> {
         let file = self.file();
-        file.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if let Some(directory) = file.parent() {
+            fs::create_dir_all(directory)?;
+        }
         weave_files::replace(&file, content(run_dir)?.as_bytes(), 0o644)
     }
 
@@ -41,7 +44,7 @@ impl DockerArgs {
     pub(super) fn remove(&self, run_dir: &Path) -> Option<ResetItem> {
         let file = self.file();
         let is_ours = fs::read_to_string(&file).ok()? == content(run_dir).ok()?;
-        is_ours.then(|| ResetItem::of_file(file.display().to_string(), fs::remove_file(&file)))
+        if is_ours { Some(ResetItem::remove_file(&file)) } else { None }
     }
 
     pub(super) fn file(&self) -> PathBuf {

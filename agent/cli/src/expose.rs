@@ -1,7 +1,8 @@
-//! `weave expose` and `weave hide`: open and close the node's own address in the network, and add and remove extra ones.
+//! `weave expose` and `weave hide`: open and close the node's own address in the network, and add and remove
+//! extra ones.
 //!
-//! In Weave Net a node had an address only after `weave expose`. Here it always has one, because it is the gateway of
-//! the node's containers. So `weave hide` closes it by a firewall rule.
+//! In Weave Net a node had an address only after `weave expose`. Here it always has one, because it is the
+//! gateway of the node's containers. So `weave hide` closes it by a firewall rule.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -56,8 +57,9 @@ Containers keep their network. This node still reaches them, and other nodes sti
 firewall: published ports and the node's other addresses stay open, and containers of other networks are not affected.";
 
 pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let (own, extra) = wait_for_addresses(agent)?;
+    let NodeAddresses { own, extra } = wait_for_addresses(agent)?;
     let named = named_or(&[own], agent, args, own)?;
+
     let mut added = Vec::new();
     for &address in named.iter().filter(|&address| *address != own) {
         if !extra.contains(&address) {
@@ -65,10 +67,13 @@ pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Term
         }
         if let Err(error) = agent.execute(&Request::AddAddress { address }) {
             // Add all or none. The first error is the one that explains the failure.
-            added.into_iter().for_each(|address| drop(agent.execute(&Request::RemoveAddress { address })));
+            for address in added {
+                let _ = agent.execute(&Request::RemoveAddress { address });
+            }
             return Err(error.into());
         }
     }
+
     if named.contains(&own) {
         agent.execute(&Request::Expose {})?;
     }
@@ -76,7 +81,7 @@ pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Term
 }
 
 pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let (own, extra) = wait_for_addresses(agent)?;
+    let NodeAddresses { own, extra } = wait_for_addresses(agent)?;
     let all = [vec![own], extra].concat();
     let named = named_or(&all, agent, args, own)?;
     let (present, absent): (Vec<_>, Vec<_>) = named.into_iter().partition(|address| all.contains(address));
@@ -84,11 +89,19 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
     for address in absent {
         writeln!(terminal.err, "weave: this node does not have {address}; `weave ps` lists its addresses")?;
     }
-    let request =
-        |address| if address == own { Request::Hide {} } else { Request::RemoveAddress { address } };
+
     // After an error, still close the other addresses.
-    let results: Vec<_> = present.iter().map(|&address| agent.execute(&request(address))).collect();
-    results.into_iter().try_for_each(|result| result.map(drop))?;
+    let mut first_error = None;
+    for &address in &present {
+        let request = if address == own { Request::Hide {} } else { Request::RemoveAddress { address } };
+        if let Err(error) = agent.execute(&request) {
+            first_error.get_or_insert(error);
+        }
+    }
+    if let Some(error) = first_error {
+        return Err(error.into());
+    }
+
     if present.contains(&own) && agent.dns(DnsRequest::Settings).is_ok_and(|dns| dns.domain.is_some()) {
         writeln!(
             terminal.err,
@@ -98,7 +111,8 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
     print(present, args, terminal)
 }
 
-/// Returns the addresses on the command line, or `default` if there are none. `net:default` stands for the node's `own` address.
+/// Returns the addresses on the command line, or `default` if there are none. `net:default` stands for the
+/// node's `own` address.
 fn named_or(
     default: &[IpAddr],
     agent: &AgentClient,
@@ -123,8 +137,14 @@ fn print(addresses: Vec<IpAddr>, args: &ExposeArgs, terminal: &mut Terminal<'_>)
     address::print(with_details, args.output, terminal)
 }
 
-/// Returns the node's own address and its extra ones. Waits for an agent that is starting.
-fn wait_for_addresses(agent: &AgentClient) -> CommandResult<(IpAddr, Vec<IpAddr>)> {
+struct NodeAddresses {
+    own: IpAddr,
+    /// The addresses that `weave expose` has added.
+    extra: Vec<IpAddr>,
+}
+
+/// Returns the node's addresses. Waits for an agent that is starting.
+fn wait_for_addresses(agent: &AgentClient) -> CommandResult<NodeAddresses> {
     let started = Instant::now();
     loop {
         let temporary_error = match agent.status() {
@@ -132,8 +152,12 @@ fn wait_for_addresses(agent: &AgentClient) -> CommandResult<(IpAddr, Vec<IpAddr>
                 // The allocator also knows addresses that the kernel does not have yet.
                 let node = AttachmentKey::expose().container;
                 let allocations = ipam.iter().flat_map(|ipam| &ipam.allocations);
-                let extra = allocations.filter(|one| one.container == node && one.address != own);
-                return Ok((own, extra.map(|one| one.address).collect()));
+                let extra = allocations
+                    .filter(|allocation| allocation.container == node && allocation.address != own);
+                return Ok(NodeAddresses {
+                    own,
+                    extra: extra.map(|allocation| allocation.address).collect(),
+                });
             }
             Ok(status) => {
                 let reason = status.waiting_for.join("; ");

@@ -33,7 +33,10 @@ pub(super) fn run(
         terminal.print_table(&table(&fleet))?;
     }
     terminal.print_notes(
-        fleet.unanswered.iter().map(|it| format!("the containers of {} are missing: {}", it.node, it.reason)),
+        fleet
+            .unanswered
+            .iter()
+            .map(|gap| format!("the containers of {} are missing: {}", gap.node, gap.reason)),
     );
     if fleet.unanswered.is_empty() { Ok(()) } else { Err(CommandError::Printed(Exit::NotReady)) }
 }

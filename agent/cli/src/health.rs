@@ -42,24 +42,34 @@ pub(crate) fn ask(
 pub(crate) fn by_problem(nodes: &MeshHealth) -> BTreeMap<SharedProblem, BTreeSet<PeerName>> {
     let mut groups: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for (&peer, health) in nodes {
-        let reported = health.problems.iter().flatten().map(|it| SharedProblem {
-            severity: it.severity,
-            category: it.category,
-            text: it
-                .detail
-                .as_ref()
-                .map_or_else(|| it.summary.clone(), |detail| format!("{}: {detail}", it.summary)),
-            remedy: it.remedy.clone(),
+        for problem in problems_of(health) {
+            groups.entry(problem).or_default().insert(peer);
+        }
+    }
+    groups
+}
+
+fn problems_of(health: &NodeHealth) -> Vec<SharedProblem> {
+    let mut problems = Vec::new();
+    for problem in health.problems.as_deref().unwrap_or_default() {
+        let text = match &problem.detail {
+            Some(detail) => format!("{}: {detail}", problem.summary),
+            None => problem.summary.clone(),
+        };
+        problems.push(SharedProblem {
+            severity: problem.severity,
+            category: problem.category,
+            text,
+            remedy: problem.remedy.clone(),
         });
-        let silence = health.no_answer.iter().map(|reason| SharedProblem {
+    }
+    if let Some(reason) = &health.no_answer {
+        problems.push(SharedProblem {
             severity: Severity::Warning,
             category: ProblemCategory::Other,
             text: format!("the agent has not sent its status: {reason}"),
             remedy: None,
         });
-        for problem in reported.chain(silence) {
-            groups.entry(problem).or_default().insert(peer);
-        }
     }
-    groups
+    problems
 }

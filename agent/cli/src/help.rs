@@ -1,12 +1,11 @@
-//! Shortens the help of `weave` and `weave launch`, writes the man pages, and answers the commands of other tools.
+//! Lays out the help of `weave` and `weave launch`, and writes the man pages.
 //!
-//! The first paragraph of an option's doc comment is its summary. `weave launch --help` shows only that. The man
-//! page and docs/reference/configuration.md have the whole comment.
+//! The first paragraph of an option's doc comment is its summary. `weave launch --help` shows only that. The
+//! man page and docs/reference/configuration.md have the whole comment.
 
 use std::path::Path;
 
 use clap::builder::PossibleValue;
-use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
 
 use crate::error::{CommandError, CommandResult};
@@ -148,7 +147,8 @@ fn form(arg: &Arg) -> String {
     }
 
     let choices = arg.get_possible_values();
-    let choices = Vec::from_iter(choices.iter().filter(|it| !it.is_hide_set()).map(PossibleValue::get_name));
+    let choices =
+        Vec::from_iter(choices.iter().filter(|choice| !choice.is_hide_set()).map(PossibleValue::get_name));
     if choices.is_empty() { format!("--{long} {name}") } else { format!("--{long} {}", choices.join("|")) }
 }
 
@@ -160,23 +160,4 @@ pub(super) fn write_man_pages(command: Command, dir: &Path) -> CommandResult {
     clap_mangen::generate_to(command, dir).map_err(|error| {
         CommandError::failed(format!("cannot write the man pages to {}: {error}", dir.display()))
     })
-}
-
-/// Returns weave's counterpart of an unknown command that Tailscale or Docker has.
-pub(super) fn counterpart(error: &clap::Error) -> Option<&'static str> {
-    let Some(ContextValue::String(command)) = error.get(ContextKind::InvalidSubcommand) else { return None };
-    match command.as_str() {
-        "up" => Some("`weave launch` runs the agent. With the package, run `systemctl enable --now weave`"),
-        "join" => {
-            Some("run `weave invite` on the admin node, and here the `weave launch --token …` that it prints")
-        }
-        "ls" => Some(
-            "`weave nodes` lists the nodes, `weave ps --all` the containers, and `weave policy show` the policies",
-        ),
-        "ping" => Some(
-            "`weave check` tests the paths between all nodes, and `weave trace FROM TO` follows one packet",
-        ),
-        "ip" => Some("`weave nodes` shows the addresses of nodes, and `weave ps` those of containers"),
-        _ => None,
-    }
 }

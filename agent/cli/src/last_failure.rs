@@ -1,4 +1,5 @@
-//! Keeps the message of a failed `weave launch` next to the agent's socket, so that other commands can give the reason.
+//! Keeps the message of a failed `weave launch` next to the agent's socket, so that other commands can give
+//! the reason.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,7 +17,8 @@ pub(crate) const FILE: &str = "last-failure";
 /// How long an ended agent may take to close its socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the run directory if the words start an agent. The parser cannot say that, because it may refuse them.
+/// Returns the run directory if the words start an agent. The parser cannot say that, because it may refuse
+/// them.
 pub(crate) fn launch_dir(words: &[OsString]) -> Option<PathBuf> {
     let mut run_dir = std::env::var_os("WEAVE_RUN_DIR").filter(|dir| !dir.is_empty());
     let mut command = None;
@@ -30,17 +32,24 @@ pub(crate) fn launch_dir(words: &[OsString]) -> Option<PathBuf> {
             command.get_or_insert(word);
         }
     }
-    (command? == "launch").then(|| run_dir.map_or_else(|| DEFAULT_RUN_DIR.into(), PathBuf::from))
+
+    if command != Some("launch") {
+        return None;
+    }
+    Some(run_dir.map_or_else(|| DEFAULT_RUN_DIR.into(), PathBuf::from))
 }
 
-/// Calls `launch`, which prints only its error. Passes that on to `err`, and saves it unless another agent serves the node.
+/// Calls `launch`, which prints only its error. Passes that on to `err`, and saves it unless another agent
+/// serves the node.
 pub(crate) fn keep<T>(run_dir: &Path, err: &mut dyn Write, launch: impl FnOnce(&mut dyn Write) -> T) -> T {
     // Without the file, the log still has the reason. So errors are ignored.
     let file = run_dir.join(FILE);
     let _ = fs::remove_file(&file);
+
     let mut printed = Vec::new();
     let result = launch(&mut printed);
     let _ = err.write_all(&printed);
+
     let printed = String::from_utf8_lossy(&printed);
     // The parser adds the usage after an empty line.
     let reason = printed.split("\n\n").next().unwrap_or_default().trim().trim_start_matches("weave: ");
@@ -53,7 +62,8 @@ pub(crate) fn keep<T>(run_dir: &Path, err: &mut dyn Write, launch: impl FnOnce(&
     result
 }
 
-/// Returns whether another agent listens. This process may still be closing its own socket, which ends the first connection.
+/// Returns whether another agent listens. This process may still be closing its own socket, which ends the
+/// first connection.
 fn has_other_agent(socket: &Path) -> bool {
     let _ended = UnixStream::connect(socket).and_then(|mut first| {
         first.set_read_timeout(Some(CLOSE_TIMEOUT))?;
@@ -63,7 +73,8 @@ fn has_other_agent(socket: &Path) -> bool {
     UnixStream::connect(socket).is_ok()
 }
 
-/// Returns why the last agent with this socket has failed. `None` if it was stopped, or the next one has started.
+/// Returns why the last agent with this socket has failed. `None` if it was stopped, or the next one has
+/// started.
 pub(crate) fn read(socket: &Path) -> Option<String> {
     fs::read_to_string(socket.with_file_name(FILE)).ok()
 }

@@ -20,11 +20,12 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let file = ServiceSettings::read();
-    let mut own = review(args.settings, &parser, matches, &file).map_err(CommandError::usage)?;
+    let mut own = review(args.settings, &parser, matches, &file)?;
     // The help texts would otherwise stay in memory for as long as the agent runs.
     drop(parser);
 
-    // A restart in place must not fail on files that have changed since the first start, or on a used standard input.
+    // A restart in place must not fail on files that have changed since the first start, or on a used
+    // standard input.
     let is_restart = std::env::var_os(RESTART_VARIABLE).is_some();
     let missing = if is_restart { Vec::new() } else { unset_variables() };
     if let Some(refusal) = own.settings.refusal().or_else(|| file.refusal(missing.clone())) {
@@ -64,9 +65,9 @@ fn review(
     parser: &Command,
     matches: &ArgMatches,
     file: &ServiceSettings,
-) -> Result<Invocation, String> {
+) -> CommandResult<Invocation> {
     let found = parser.find_subcommand("launch").zip(matches.subcommand_matches("launch"));
-    let (launch, options) = found.ok_or("the command is not `weave launch`")?;
+    let (launch, options) = found.ok_or_else(|| CommandError::usage("the command is not `weave launch`"))?;
     values::refuse_empty(launch, options)?;
 
     let mut own = Invocation::new(settings, launch, options);

@@ -2,8 +2,8 @@
 //!
 //! `args` lists the commands, and each has a module. [`Backend`] does what needs root.
 //!
-//! Results go to standard output, and errors to standard error. If the reader closes the pipe (`weave status | head -1`),
-//! that is not an error.
+//! Results go to standard output, and errors to standard error. If the reader closes the pipe
+//! (`weave status | head -1`), that is not an error.
 
 mod address;
 mod args;
@@ -18,8 +18,8 @@ mod container;
 mod destination;
 mod dns;
 mod docker;
+mod doctor;
 mod error;
-mod examine;
 mod expose;
 mod fleet;
 mod flows;
@@ -33,6 +33,7 @@ mod migrate;
 mod netavark;
 mod node_report;
 mod nodes;
+mod other_tools;
 mod overview;
 mod peers;
 mod policy;
@@ -57,6 +58,7 @@ mod tests;
 mod trace;
 mod ui;
 mod values;
+mod version;
 mod watch;
 mod weave_net;
 
@@ -66,9 +68,7 @@ use std::process::ExitCode;
 
 use clap::error::ContextKind;
 use clap::{ArgMatches, Command, FromArgMatches};
-use serde::Serialize;
 use weave_diagnose::weave_net::has_second_bridge;
-use weave_os::VERSION;
 use weave_proto::names;
 use weave_settings::token_options;
 use weave_status::render;
@@ -78,23 +78,26 @@ pub use node_report::ReportEnd;
 
 use args::{Action, CommandLine, command};
 use backend::{Backend, ResetPaths};
-use client::{AgentClient, ClientError};
+use client::AgentClient;
 use error::{CommandError, CommandResult, Exit};
 use local_backend::LocalBackend;
 use members::lock::{lock, unlock};
 use policy::PolicyAction;
 use terminal::Terminal;
 
-/// Runs the command of this process. `weave launch` calls `launch` or `check`, and in Kubernetes finally `report_end`.
+/// Runs the command of this process. `weave launch` calls `launch` or `check`, and in Kubernetes finally
+/// `report_end`.
 pub fn run(launch: Launch, check: Check, report_end: ReportEnd) -> ExitCode {
     secret_args::hide();
     let mut out = io::stdout();
     let is_interactive = out.is_terminal();
     let shows_progress = io::stderr().is_terminal();
+
     let given = Vec::from_iter(std::env::args_os());
     let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
     let extended = args::with_extra(given.clone(), &extra.to_string_lossy());
     let words = extended.clone().unwrap_or(given);
+
     let backend = LocalBackend { launch, check };
     let run = |err: &mut dyn Write| {
         let Some(words) = extended else {
@@ -104,6 +107,7 @@ pub fn run(launch: Launch, check: Check, report_end: ReportEnd) -> ExitCode {
         };
         run_on(words, &backend, &mut Terminal { out: &mut out, err, shows_progress, is_interactive })
     };
+
     let Some(run_dir) = last_failure::launch_dir(&words) else { return run(&mut io::stderr()).into() };
     let run_agent = || last_failure::keep(&run_dir, &mut terminal::WrappedStderr, run);
     node_report::around_launch(&words, &run_dir, report_end, run_agent).into()
@@ -120,6 +124,7 @@ fn run_on(
         let _ = writeln!(terminal.err, "weave: {refusal}");
         return Exit::Usage;
     }
+
     let mut command = command();
     let parsed = command
         .try_get_matches_from_mut(words)
@@ -128,6 +133,7 @@ fn run_on(
         Ok(parsed) => parsed,
         Err(error) => return show_usage(error, terminal),
     };
+
     let is_launch = matches!(line.command, Action::Launch(_));
     let result =
         perform(line, command, &matches, backend, terminal).and_then(|()| Ok(terminal.out.flush()?));
@@ -147,15 +153,17 @@ fn run_on(
 
 /// Prints clap's message. Help and version are successes and go to standard output.
 fn show_usage(mut error: clap::Error, terminal: &mut Terminal<'_>) -> Exit {
-    let note = weave_net::note(&error).or_else(|| help::counterpart(&error));
+    let note = weave_net::note(&error).or_else(|| other_tools::counterpart(&error));
     if note.is_some() {
         // The note says what to use instead. clap's suggestion of a similar word would mislead.
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
     }
+
     let text = error.render();
     if error.use_stderr() {
-        // The parser repeats a word that it refuses. That may be a part of a token, too short for `secret_args` to recognise.
+        // The parser repeats a word that it refuses. That may be a part of a token, too short for
+        // `secret_args` to recognise.
         if secret_args::has_token_prefix(&text.to_string().to_ascii_lowercase()) {
             let _ = writeln!(terminal.err, "weave: {}", secret_args::MISPLACED);
             return Exit::Usage;
@@ -225,7 +233,7 @@ fn perform(
         Action::Policy(PolicyAction::Show) => policy::show(&agent, terminal),
         Action::Set(args) => set::run(&agent, &args, terminal),
         Action::Prime(args) => prime::run(&agent, args),
-        Action::Doctor(args) => examine::run(&agent, args, names, backend, terminal),
+        Action::Doctor(args) => doctor::run(&agent, args, names, backend, terminal),
         Action::Ui(args) => ui::run(&args, names, &run_dir, terminal),
         Action::Stop => stop::run(&agent, terminal),
         Action::Reset(args) => {
@@ -233,14 +241,15 @@ fn perform(
             reset::reset(&agent, &args, &paths, backend, terminal)
         }
         Action::SetupCni(args) => cni_files::install(&args, names, &run_dir, terminal),
-        Action::Version(args) => version(&agent, args.json, terminal),
+        Action::Version(args) => version::run(&agent, args, terminal),
         Action::Completion(args) => completion::run(&agent, &args, args::command(), terminal),
         Action::ManPages { dir } => help::write_man_pages(args::built_in_command(), &dir),
     }
 }
 
-/// Returns whether a command uses the names and ports of `--second-names`. The option is missing outside the agent's pod, and
-/// on a node that has it from its join token. So commands also look on the node for signs of these names.
+/// Returns whether a command uses the names and ports of `--second-names`. The option is missing outside the
+/// agent's pod, and on a node that has it from its join token. So commands also look on the node for signs of
+/// these names.
 fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     if option == Some(true) {
         true
@@ -251,26 +260,4 @@ fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     } else {
         matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && has_second_bridge()
     }
-}
-
-/// The output of `weave version --json`.
-#[derive(Serialize)]
-struct Versions<'a> {
-    /// `None` if the agent does not respond.
-    agent: Option<&'a str>,
-    weave: &'a str,
-}
-
-fn version(agent: &AgentClient, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
-    let running = agent.status();
-    let text = match (json, &running) {
-        (true, running) => {
-            let agent = running.as_ref().ok().map(|status| status.version.as_str());
-            serde_json::to_string(&Versions { agent, weave: VERSION })?
-        }
-        (false, Ok(status)) => format!("weave {VERSION}\nagent {}", render::clean_lines(&status.version)),
-        (false, Err(ClientError::NotRunning(_))) => format!("weave {VERSION}\nagent not running"),
-        (false, Err(error)) => format!("weave {VERSION}\nagent unknown: {error}"),
-    };
-    Ok(writeln!(terminal.out, "{text}")?)
 }

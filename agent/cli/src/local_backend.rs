@@ -1,4 +1,5 @@
-//! The backend for this machine. For `weave reset`, it removes the agent's kernel objects and files, or those of Weave Net.
+//! The backend for this machine. For `weave reset`, it removes the agent's kernel objects and files, or those
+//! of Weave Net.
 
 use std::{fs, io};
 
@@ -25,7 +26,7 @@ pub(super) struct LocalBackend {
 
 impl Backend for LocalBackend {
     fn is_privileged(&self) -> bool {
-        capabilities(None).ok().is_none_or(|it| it.effective.contains(CapabilitySet::NET_ADMIN))
+        capabilities(None).ok().is_none_or(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
     }
 
     fn launch(&self, own: Invocation) -> anyhow::Result<()> {
@@ -58,7 +59,7 @@ fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     let mut items = kernel(paths.names);
     items.extend(host_dns(paths));
     let failure = paths.run_dir.join(crate::last_failure::FILE);
-    items.push(ResetItem::of_file(failure.display().to_string(), fs::remove_file(&failure)));
+    items.push(ResetItem::remove_file(&failure));
     for file in weave_store::files(&paths.data_dir) {
         items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
     }
@@ -76,16 +77,21 @@ fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
 /// Finds what Weave Net left, and removes it if `remove` is set.
 fn weave_net(paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
     let found = weave_net::find(paths)?;
-    let item = |leftover: weave_net::Leftover, outcome| ResetItem { what: leftover.to_string(), outcome };
-    if !remove {
-        return Ok(found.into_iter().map(|leftover| item(leftover, Ok(ResetOutcome::Kept))).collect());
+    let mut items = Vec::new();
+    if remove {
+        for (leftover, result) in weave_net::remove(found) {
+            let outcome = match result {
+                Ok(()) => Ok(ResetOutcome::Removed),
+                Err(error) => Err(error.to_string()),
+            };
+            items.push(ResetItem { what: leftover.to_string(), outcome });
+        }
+    } else {
+        for leftover in found {
+            items.push(ResetItem { what: leftover.to_string(), outcome: Ok(ResetOutcome::Kept) });
+        }
     }
-    let outcome =
-        |result: io::Result<()>| result.map(|()| ResetOutcome::Removed).map_err(|error| error.to_string());
-    Ok(weave_net::remove(found)
-        .into_iter()
-        .map(|(leftover, result)| item(leftover, outcome(result)))
-        .collect())
+    Ok(items)
 }
 
 /// Undoes `--host-dns`. systemd-resolved forgets the routing domain together with its device.
@@ -103,14 +109,19 @@ fn host_dns(paths: &ResetPaths) -> [ResetItem; 2] {
 }
 
 fn kernel(names: &Names) -> Vec<ResetItem> {
-    let failed =
-        |error: KernelError| ResetItem { what: "kernel state".to_owned(), outcome: Err(error.to_string()) };
-    match net::reset::reset(names) {
-        Ok(report) => {
-            let removed =
-                report.removed.into_iter().map(|what| ResetItem { what, outcome: Ok(ResetOutcome::Removed) });
-            removed.chain(report.errors.into_iter().map(failed)).collect()
-        }
-        Err(error) => vec![failed(error)],
+    let report = match net::reset::reset(names) {
+        Ok(report) => report,
+        Err(error) => return vec![kernel_failure(error)],
+    };
+
+    let mut items = Vec::new();
+    for what in report.removed {
+        items.push(ResetItem { what, outcome: Ok(ResetOutcome::Removed) });
     }
+    items.extend(report.errors.into_iter().map(kernel_failure));
+    items
+}
+
+fn kernel_failure(error: KernelError) -> ResetItem {
+    ResetItem { what: "kernel state".to_owned(), outcome: Err(error.to_string()) }
 }

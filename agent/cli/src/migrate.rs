@@ -1,7 +1,9 @@
-//! `weave migrate`: shows how far a cluster has moved from Weave Net or Flannel, and prints the commands of a step if it is safe.
+//! `weave migrate`: shows how far a cluster has moved from Weave Net or Flannel, and prints the commands of a
+//! step if it is safe.
 //!
-//! The cluster moves Node by Node. A Node is *switched* by a label: its new pods then use weave. The Node is finished
-//! when it has no pod of the old network left. The agents may neither label nor drain Nodes, so the operator runs the commands.
+//! The cluster moves Node by Node. A Node is *switched* by a label: its new pods then use weave. The Node is
+//! finished when it has no pod of the old network left. The agents may neither label nor drain Nodes, so the
+//! operator runs the commands.
 
 use clap::{Args, Subcommand};
 use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetworkKind};
@@ -48,13 +50,36 @@ Show how far the migration from Weave Net or Flannel is, and the commands of the
 /// The most Nodes that a reason names.
 const MAX_NAMES: usize = 5;
 
+/// Why a step is not safe. `nodes` is an abridged list of names.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("there is no Node {0:?}")]
+    UnknownNode(String),
+    /// The agent has found this obstacle.
+    #[error("{0}")]
+    Obstacle(String),
+    #[error("these Nodes still need the old network: {nodes}")]
+    Unfinished { nodes: String },
+    #[error(
+        "correct the range in migrateFrom, because these Nodes have pods in neither {old_network} nor weave: \
+         {nodes}"
+    )]
+    ForeignPods { old_network: String, nodes: String },
+    #[error(
+        "pods of weave cannot be reached from Nodes without a ready agent: {nodes}. Give a Node that never \
+         gets one the label {label}={SKIP_MIGRATION}",
+        label = LABEL.0
+    )]
+    AgentsNotReady { nodes: String },
+}
+
 pub(super) fn run(agent: &AgentClient, args: &MigrateArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.migration()?;
     if let Some(warning) = &status.warning {
         writeln!(terminal.err, "warning: {}", clean_lines(warning).trim_end())?;
     }
     let text = match &args.step {
-        Some(step) => commands(&status, step).map_err(CommandError::failed)?,
+        Some(step) => commands(&status, step).map_err(|refusal| CommandError::failed(refusal.to_string()))?,
         None if args.json => serde_json::to_string_pretty(&status)?,
         None => overview(&status),
     };
@@ -71,6 +96,7 @@ fn overview(status: &MigrationStatus) -> String {
         let new_pods = node.new_pods.to_string();
         table.row([node.name.as_str(), agent, switched, &old_pods, &new_pods].map(str::to_owned));
     }
+
     // Finish a Node that is switched already before the next one is switched.
     let next = status.nodes.iter().filter(|node| is_unfinished(node)).min_by_key(|node| !node.is_labelled);
     let step = next.map_or(Step::Finish, |node| Step::Switch { node: node.name.clone() });
@@ -83,63 +109,64 @@ const fn is_unfinished(node: &MigratingNode) -> bool {
 }
 
 /// Returns the commands of a step, or why it is not safe.
-fn commands(status: &MigrationStatus, step: &Step) -> Result<String, String> {
-    let find = |name: &str| {
-        status.nodes.iter().find(|node| node.name == name).ok_or_else(|| format!("there is no Node {name:?}"))
-    };
-    let (label, value) = LABEL;
-    let old_network = status.from;
+fn commands(status: &MigrationStatus, step: &Step) -> Result<String, Refusal> {
     match step {
-        Step::Switch { node } => {
-            let found = find(node)?;
-            // A Node that has switched is better finished: the obstacle ends with the last old pod.
-            if let Some(obstacle) = &status.obstacle
-                && !found.is_labelled
-            {
-                return Err(obstacle.clone());
-            }
-            ensure_safe(status)?;
-            Ok(if !is_unfinished(found) {
-                format!("{node} has switched.")
-            } else if found.is_labelled {
-                format!(
-                    "Next, delete the pods of {node} that have an address of {old_network}:\n  kubectl get pods -A -o wide --field-selector spec.nodeName={node}"
-                )
-            } else {
-                format!("Next, switch {node}:\n{}", relabel(node, &format!("{label}={value}")))
-            })
-        }
+        Step::Switch { node } => switch(status, find_node(status, node)?),
         Step::Back { node } => {
-            find(node)?;
+            find_node(status, node)?;
+            let (label, _) = LABEL;
             let commands = relabel(node, &format!("{label}-"));
             Ok(format!(
-                "To return {node} to {old_network}, run these commands, and then delete its pods of DaemonSets:\n{commands}"
+                "To return {node} to {}, run these commands, and then delete its pods of DaemonSets:\n{commands}",
+                status.from
             ))
         }
         Step::Finish => {
             if let Some(nodes) = nodes_where(status, is_unfinished) {
-                return Err(format!("these Nodes still need the old network: {nodes}"));
+                return Err(Refusal::Unfinished { nodes });
             }
             ensure_safe(status)?;
-            Ok(finish(old_network.kind).to_owned())
+            Ok(finish(status.from.kind).to_owned())
         }
     }
 }
 
-/// Returns the reason if a step forward would cut pods off.
-fn ensure_safe(status: &MigrationStatus) -> Result<(), String> {
-    if let Some(nodes) = nodes_where(status, |node| node.other_pods > 0) {
-        return Err(format!(
-            "correct the range in migrateFrom, because these Nodes have pods in neither {} nor weave: {nodes}",
+fn find_node<'a>(status: &'a MigrationStatus, name: &str) -> Result<&'a MigratingNode, Refusal> {
+    status.nodes.iter().find(|node| node.name == name).ok_or_else(|| Refusal::UnknownNode(name.to_owned()))
+}
+
+/// Returns the next commands for a Node that is to use weave.
+fn switch(status: &MigrationStatus, node: &MigratingNode) -> Result<String, Refusal> {
+    // A Node that has switched is better finished: the obstacle ends with the last old pod.
+    if let Some(obstacle) = &status.obstacle
+        && !node.is_labelled
+    {
+        return Err(Refusal::Obstacle(obstacle.clone()));
+    }
+    ensure_safe(status)?;
+
+    let name = &node.name;
+    if !is_unfinished(node) {
+        Ok(format!("{name} has switched."))
+    } else if node.is_labelled {
+        Ok(format!(
+            "Next, delete the pods of {name} that have an address of {}:\n  \
+             kubectl get pods -A -o wide --field-selector spec.nodeName={name}",
             status.from
-        ));
+        ))
+    } else {
+        let (label, value) = LABEL;
+        Ok(format!("Next, switch {name}:\n{}", relabel(name, &format!("{label}={value}"))))
+    }
+}
+
+/// Returns the reason if a step forward would cut pods off.
+fn ensure_safe(status: &MigrationStatus) -> Result<(), Refusal> {
+    if let Some(nodes) = nodes_where(status, |node| node.other_pods > 0) {
+        return Err(Refusal::ForeignPods { old_network: status.from.to_string(), nodes });
     }
     if let Some(nodes) = nodes_where(status, |node| !node.is_ready) {
-        let (label, _) = LABEL;
-        return Err(format!(
-            "pods of weave cannot be reached from Nodes without a ready agent: {nodes}. Give a Node that never gets one the \
-             label {label}={SKIP_MIGRATION}"
-        ));
+        return Err(Refusal::AgentsNotReady { nodes });
     }
     Ok(())
 }
@@ -148,7 +175,7 @@ fn ensure_safe(status: &MigrationStatus) -> Result<(), String> {
 fn nodes_where(status: &MigrationStatus, condition: fn(&MigratingNode) -> bool) -> Option<String> {
     let names: Vec<_> =
         status.nodes.iter().filter(|node| condition(node)).map(|node| node.name.as_str()).collect();
-    (!names.is_empty()).then(|| abridged(names, MAX_NAMES))
+    if names.is_empty() { None } else { Some(abridged(names, MAX_NAMES)) }
 }
 
 fn relabel(node: &str, label: &str) -> String {
@@ -228,7 +255,7 @@ mod tests {
     #[test]
     fn unsafe_steps_are_refused_and_going_back_is_not() {
         let status = cluster(&[(false, true, 1); 7]);
-        let refusal = commands(&status, &Step::Finish).unwrap_err();
+        let refusal = commands(&status, &Step::Finish).unwrap_err().to_string();
         assert_eq!(refusal, "these Nodes still need the old network: n0, n1, n2, n3, n4, 2 more");
         assert!(commands(&status, &Step::Switch { node: "other".to_owned() }).is_err());
         assert!(

@@ -1,6 +1,7 @@
 //! Installs the network driver `weave` for podman 5: a symbolic link to the CNI plugin.
 //!
-//! podman 5 sets up networks with its program netavark instead of CNI. The CNI plugin also works as a plugin of netavark.
+//! podman 5 sets up networks with its program netavark instead of CNI. The CNI plugin also works as a plugin
+//! of netavark.
 
 use std::fs;
 use std::io;
@@ -27,7 +28,8 @@ const NETAVARK: [&str; 4] = [
 /// The options of `weave setup-cni` and `weave reset` for podman.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct NetavarkArgs {
-    /// Directory in which podman looks for network drivers [default: /usr/local/libexec/netavark, if netavark is installed]
+    /// Directory in which podman looks for network drivers [default: /usr/local/libexec/netavark, if netavark
+    /// is installed]
     #[arg(long, value_name = "DIR")]
     pub netavark_dir: Option<PathBuf>,
 }
@@ -40,7 +42,9 @@ impl NetavarkArgs {
 
     pub(super) fn install(&self, plugin: &Path) -> io::Result<()> {
         let driver = self.driver();
-        driver.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if let Some(directory) = driver.parent() {
+            fs::create_dir_all(directory)?;
+        }
         weave_files::replace_with_link(&driver, &std::path::absolute(plugin)?)
     }
 
@@ -48,7 +52,7 @@ impl NetavarkArgs {
     pub(super) fn remove(&self, plugin: &Path) -> Option<ResetItem> {
         let driver = self.driver();
         let is_ours = fs::read_link(&driver).ok()? == std::path::absolute(plugin).ok()?;
-        is_ours.then(|| ResetItem::of_file(driver.display().to_string(), fs::remove_file(&driver)))
+        if is_ours { Some(ResetItem::remove_file(&driver)) } else { None }
     }
 
     pub(super) fn driver(&self) -> PathBuf {

@@ -48,7 +48,8 @@ pub(super) fn around_launch(
     let exit = launch();
 
     let is_last = presence.leave();
-    // An agent of 0.3.0 takes no lock. Only an answer shows it, because this agent's own socket may still be open.
+    // An agent of 0.3.0 takes no lock. Only an answer shows it, because this agent's own socket may still be
+    // open.
     if is_last
         && AgentClient::at(run_dir).status().is_err()
         && let Some(settings) = needed_settings(words)

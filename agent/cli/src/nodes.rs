@@ -1,5 +1,6 @@
 //! `weave nodes`: lists the nodes of the mesh, and this node's path to each.
 
+mod columns;
 #[cfg(test)]
 mod tests;
 
@@ -8,20 +9,21 @@ use std::net::IpAddr;
 
 use clap::Args;
 use serde::Serialize;
-use weave_os::time::{timestamp, unix_time};
+use weave_os::time::unix_time;
 use weave_proto::local::members::AbsenceMark;
-use weave_proto::local::status::{MethodName, Severity, Status};
+use weave_proto::local::status::{MethodName, Status};
 use weave_proto::text::{abridged, abridged_with};
 use weave_proto::{Ipv6Range, PeerName};
 use weave_status::absence::marks;
 use weave_status::answers::health::NodeHealth;
 use weave_status::peers::{host_names, is_revoked, locked_membership, member_names, reachable_peers};
-use weave_status::render::{Table, clean_lines};
+use weave_status::render::clean_lines;
 
+use self::columns::table;
+pub(super) use self::columns::{Columns, screen_rows};
 use super::client::AgentClient;
 use super::error::CommandResult;
 use super::health::{self, MeshHealth, SharedProblem};
-use super::screen::{Cell, Tone};
 use super::terminal::{JsonArgs, Terminal};
 
 /// The most nodes that the text names for one problem, and the most problems. The JSON has all.
@@ -44,15 +46,6 @@ pub(super) struct NodesArgs {
 
     #[command(flatten)]
     output: JsonArgs,
-}
-
-/// The columns of the table on a terminal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Columns {
-    /// What this node knows without asking the others.
-    Paths,
-    /// Also each node's version and problems.
-    Health,
 }
 
 /// One row of the table.
@@ -109,6 +102,7 @@ pub(super) fn run(agent: &AgentClient, args: NodesArgs, terminal: &mut Terminal<
         no_answer: None,
     };
     health.insert(status.name, own);
+
     let nodes = list_nodes(&status, &health);
     if args.output.json {
         return terminal.print_json(&nodes);
@@ -151,11 +145,13 @@ pub(super) fn list_nodes(status: &Status, health: &MeshHealth) -> Vec<Node> {
     if is_locked {
         names.extend(member_names(status));
     }
+
     let underlay = underlay_addresses(status);
     let peers: BTreeMap<_, _> = status.router.peers.iter().map(|peer| (peer.name, peer)).collect();
     let absent_peers: BTreeMap<_, _> =
         status.router.absent_peers.iter().map(|peer| (peer.name, peer)).collect();
     let ipv6_range = status.node.ipv6_range.and_then(|range| Ipv6Range::try_from(range).ok());
+
     let mut nodes = Vec::new();
     for (&peer, name) in &names {
         let online = peers.get(&peer).filter(|peer| peer.reachable);
@@ -189,22 +185,21 @@ pub(super) fn list_nodes(status: &Status, health: &MeshHealth) -> Vec<Node> {
 fn admissions(status: &Status) -> BTreeMap<PeerName, Admission> {
     let Some(membership) = locked_membership(status) else { return BTreeMap::new() };
     let marks = marks(membership);
-    let admissions = membership.members.iter().map(|member| {
-        let admin = membership.admin == Some(member.name);
-        (
-            member.name,
-            Admission {
-                admitted_at: member.admitted_at,
-                invitation: member.invitation.clone(),
-                admin,
-                mark: marks.get(&member.name).copied(),
-            },
-        )
-    });
-    admissions.collect()
+    let mut admissions = BTreeMap::new();
+    for member in &membership.members {
+        let admission = Admission {
+            admitted_at: member.admitted_at,
+            invitation: member.invitation.clone(),
+            admin: membership.admin == Some(member.name),
+            mark: marks.get(&member.name).copied(),
+        };
+        admissions.insert(member.name, admission);
+    }
+    admissions
 }
 
-/// Returns the address at which a neighbour sees each peer. This node's own links come first in the status, and win.
+/// Returns the address at which a neighbour sees each peer. This node's own links come first in the status,
+/// and win.
 fn underlay_addresses(status: &Status) -> BTreeMap<PeerName, IpAddr> {
     let mut addresses = BTreeMap::new();
     let links = status.router.peers.iter().filter(|peer| peer.reachable).flat_map(|peer| peer.links.iter());
@@ -213,153 +208,4 @@ fn underlay_addresses(status: &Status) -> BTreeMap<PeerName, IpAddr> {
         addresses.entry(link.peer).or_insert_with(|| link.address.ip());
     }
     addresses
-}
-
-fn table(nodes: &[Node], now: u64) -> Table {
-    let mut table = Table::default();
-    let mut headings =
-        vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "ENCRYPTED", "ROUND-TRIP", "VERSION"];
-    if nodes.iter().any(|node| node.member.is_some()) {
-        headings.extend(["ADMITTED", "INVITATION"]);
-    }
-    table.row(headings.iter().chain(&["PROBLEMS"]).map(ToString::to_string));
-    for node in nodes {
-        let addresses: Vec<_> = node.addresses.iter().map(IpAddr::to_string).collect();
-        let path = node.path.as_ref();
-        let cells = [
-            Some(node.name.clone()),
-            (!addresses.is_empty()).then(|| addresses.join(",")),
-            node.underlay.map(|address| address.to_string()),
-            Some(state_text(node, now)),
-            path_text(node),
-            path.map(|path| if path.encrypted { "yes" } else { "no" }.to_owned()),
-            latency_text(node),
-            node.health.version.clone(),
-            Some(admission_text(node)),
-            node.member.as_ref().and_then(|member| member.invitation.clone()),
-        ];
-        let cells = cells.into_iter().take(headings.len()).chain([problems_text(&node.health)]);
-        table.row(cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
-    }
-    table
-}
-
-/// Returns the table for a terminal.
-pub(super) fn screen_rows(nodes: &[Node], columns: Columns, now: u64) -> Vec<Vec<Cell>> {
-    let mut headings = vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "LATENCY"];
-    if columns == Columns::Health {
-        headings.extend(["VERSION", "PROBLEMS"]);
-    }
-    let mut rows = vec![Vec::from_iter(headings.iter().map(|heading| Cell::new(heading, Tone::Heading)))];
-
-    for node in nodes {
-        let mut row = vec![
-            Cell::plain(&node.name),
-            optional_cell(node.addresses.first(), Tone::Plain),
-            optional_cell(node.underlay, Tone::Plain),
-            state_cell(node, now),
-            path_cell(node),
-            optional_cell(latency_text(node), Tone::Plain),
-        ];
-        if columns == Columns::Health {
-            row.push(optional_cell(node.health.version.as_ref(), Tone::Plain));
-            row.push(optional_cell(problems_text(&node.health), problems_tone(&node.health)));
-        }
-        rows.push(row);
-    }
-    rows
-}
-
-fn optional_cell(value: Option<impl ToString>, tone: Tone) -> Cell {
-    match value {
-        Some(value) => Cell::new(&value.to_string(), tone),
-        None => Cell::plain("-"),
-    }
-}
-
-fn state_cell(node: &Node, now: u64) -> Cell {
-    if node.revoked {
-        return Cell::new("revoked", Tone::Bad);
-    }
-    let may_be_absent = node.member.as_ref().is_some_and(|member| member.mark.is_some());
-    let tone = if node.local || node.online {
-        Tone::Good
-    } else if may_be_absent {
-        Tone::Plain
-    } else {
-        Tone::Bad
-    };
-    Cell::new(&state_text(node, now), tone)
-}
-
-fn path_cell(node: &Node) -> Cell {
-    let Some(path) = &node.path else { return optional_cell(path_text(node), Tone::Bad) };
-    let encryption = if path.encrypted { "encrypted" } else { "unencrypted" };
-    match &path.via {
-        Some(relay) => Cell::new(&format!("relay {relay}, {encryption}"), Tone::Warning),
-        None => Cell::plain(&format!("{}, {encryption}", path.method)),
-    }
-}
-
-fn latency_text(node: &Node) -> Option<String> {
-    let micros = node.path.as_ref()?.round_trip_us?;
-    Some(format!("{:.1} ms", micros as f64 / 1000.0))
-}
-
-fn problems_tone(health: &NodeHealth) -> Tone {
-    match &health.problems {
-        Some(problems) => problems.iter().map(|it| it.severity).min().map_or(Tone::Good, Tone::from),
-        None if health.is_hidden() => Tone::Plain,
-        None => Tone::Warning,
-    }
-}
-
-/// Returns the worst severity of a node's problems, or why they are unknown.
-fn problems_text(health: &NodeHealth) -> Option<String> {
-    let text = match &health.problems {
-        Some(problems) => problems.iter().map(|it| it.severity).min().map_or("none", Severity::name),
-        None if health.is_hidden() => "hidden",
-        None => health.no_answer.as_ref().and(Some("no answer"))?,
-    };
-    Some(text.to_owned())
-}
-
-fn state_text(node: &Node, now: u64) -> String {
-    let offline = match node.member.as_ref().and_then(|member| member.mark) {
-        Some(AbsenceMark::OftenOff) => "offline (often off)",
-        Some(AbsenceMark::Temporary(_)) => "offline (temporary)",
-        None => "offline",
-    };
-    if node.local {
-        "this node".to_owned()
-    } else if node.online {
-        "online".to_owned()
-    } else if let Some(time) = node.last_seen {
-        format!("{offline}, seen {} ago", rounded_age(now.saturating_sub(time)))
-    } else {
-        offline.to_owned()
-    }
-}
-
-fn admission_text(node: &Node) -> String {
-    match &node.member {
-        Some(member) => timestamp(member.admitted_at),
-        None if node.revoked => "revoked".to_owned(),
-        None => "no".to_owned(),
-    }
-}
-
-fn path_text(node: &Node) -> Option<String> {
-    match &node.path {
-        Some(NodePath { via: Some(relay), .. }) => Some(format!("relay {relay}")),
-        Some(path) => Some(path.method.to_string()),
-        None => (node.online && !node.local).then(|| "none".to_owned()),
-    }
-}
-
-/// Returns a time in the largest unit of which it has at least two.
-fn rounded_age(seconds: u64) -> String {
-    let units = [(86_400, "days"), (3600, "h"), (60, "min")];
-    let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "s"));
-    format!("{} {unit}", seconds / length)
 }

@@ -146,7 +146,8 @@ fn print_done(done: &Done, output: JsonArgs, terminal: &mut Terminal<'_>) -> Com
 /// How many removals are requested at the same time. The agent accepts 32 connections.
 const PARALLEL_REMOVALS: usize = 24;
 
-/// Requests the removals together, so that one checkpoint of the ring has all. If one is refused, the others are still removed.
+/// Requests the removals together, so that one checkpoint of the ring has all. If one is refused, the others
+/// are still removed.
 fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, ClientError>> {
     let request = |peer: &String| agent.execute(&Request::RmPeer { peer: peer.clone() });
     let mut results = Vec::new();
@@ -158,7 +159,9 @@ fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, C
             }
         });
     }
-    // A removal in an early batch can time out because it depends on the removals in later batches. Repeat such requests.
+
+    // A removal in an early batch can time out because it depends on the removals in later batches. Repeat
+    // such requests.
     if peers.len() > PARALLEL_REMOVALS && results.iter().any(Result::is_ok) {
         for (result, peer) in results.iter_mut().zip(peers) {
             if matches!(result, Err(ClientError::Refused(failure)) if failure.code == FailureCode::TimedOut) {
@@ -182,6 +185,7 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
         let note = "--force has no effect: a removal needs the signatures of the other peers";
         writeln!(terminal.err, "note: {note}")?;
     }
+
     let mut outcomes = Vec::new();
     let mut worst = Exit::Done;
     let mut has_removed = false;
@@ -205,6 +209,7 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
             Err(error) => return Err(error.into()),
         }
     }
+
     if args.output.json {
         terminal.print_json(&outcomes)?;
     } else if locked_membership(&status).is_some() {

@@ -11,6 +11,7 @@ use weave_proto::text::abridged;
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 
+/// The most nodes that a message names.
 const MAX_NAMED: usize = 20;
 const MANUAL: &str = "docs/tasks/container-policies.md#admit-a-node";
 
@@ -44,7 +45,8 @@ pub(crate) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String>
     notes
 }
 
-/// Returns a note if agents before 0.5.0 would admit less, because they know no labels of nodes. Fails if they would admit more.
+/// Returns a note if agents before 0.5.0 would admit less, because they know no labels of nodes. Fails if
+/// they would admit more.
 pub(crate) fn check_older_agents(
     manifests: &ClusterState,
     older_agents: &[String],

@@ -1,6 +1,7 @@
 //! Installs the standard CNI plugin `portmap` from weave's image on a node that has none.
 //!
-//! The directory [`PORTMAP_BUNDLE`] gets the plugin with its C library. The file `portmap` is a copy of the shim, which starts it.
+//! The directory [`PORTMAP_BUNDLE`] gets the plugin with its C library. The file `portmap` is a copy of the
+//! shim, which starts it.
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ use super::backend::ResetItem;
 
 const PORTMAP: &str = "portmap";
 
-/// Installs or upgrades the plugin, and returns its path. Returns `None` if the node has its own, or if none comes with `shim`.
+/// Installs or upgrades the plugin, and returns its path. Returns `None` if the node has its own, or if none
+/// comes with `shim`.
 pub(super) fn install(shim: &Path, bin_dir: &Path) -> io::Result<Option<PathBuf>> {
     let source = shim.with_file_name("../lib").join(PORTMAP_BUNDLE);
     let launcher = bin_dir.join(PORTMAP);
@@ -21,6 +23,7 @@ pub(super) fn install(shim: &Path, bin_dir: &Path) -> io::Result<Option<PathBuf>
     if node_has_its_own || !source.is_dir() {
         return Ok(None);
     }
+
     let bundle = bin_dir.join(PORTMAP_BUNDLE);
     fs::DirBuilder::new().recursive(true).mode(0o755).create(&bundle)?;
     for file in fs::read_dir(&source)? {
@@ -33,6 +36,7 @@ pub(super) fn install(shim: &Path, bin_dir: &Path) -> io::Result<Option<PathBuf>
             fs::remove_file(file.path())?;
         }
     }
+
     // This comes last, because the agent adds the plugin to the network as soon as the file exists.
     install_program(&launcher, &fs::read(shim)?)?;
     Ok(Some(launcher))
@@ -43,7 +47,7 @@ pub(super) fn remove(bin_dir: &Path) -> Vec<ResetItem> {
     let mut items = Vec::new();
     let launcher = bin_dir.join(PORTMAP);
     if is_launcher(&launcher) {
-        items.push(ResetItem::of_file(launcher.display().to_string(), fs::remove_file(&launcher)));
+        items.push(ResetItem::remove_file(&launcher));
     }
     let bundle = bin_dir.join(PORTMAP_BUNDLE);
     if bundle.exists() {

@@ -29,8 +29,8 @@ keeps failing, the command then prints the reason.";
 /// Time between two requests while `weave prime` waits.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long `weave prime` without `--timeout` waits for an agent that is not running. A start takes a second, or a few if the
-/// previous agent has not ended yet.
+/// How long `weave prime` without `--timeout` waits for an agent that is not running. A start takes a second,
+/// or a few if the previous agent has not ended yet.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
@@ -43,10 +43,13 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
         let is_late = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
         match answer {
             Ok(status) => {
-                let is_other_agent = args.handover && !run_dir::is_serving(agent.run_dir());
-                let handover =
-                    is_other_agent.then_some("the agent of this container has not taken the node over");
-                let Some(awaited) = awaited_addresses(&status).or(handover) else { return Ok(()) };
+                let awaited = match awaited_addresses(&status) {
+                    Some(awaited) => awaited,
+                    None if args.handover && !run_dir::is_serving(agent.run_dir()) => {
+                        "the agent of this container has not taken the node over"
+                    }
+                    None => return Ok(()),
+                };
                 if is_late {
                     return Err(CommandError::not_ready(format!("no addresses yet: {awaited}")));
                 }
@@ -68,14 +71,16 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
     }
 }
 
-/// Returns what the node waits for. `None` if it can give out addresses, and has tried to apply its settings to the kernel.
+/// Returns what the node waits for. `None` if it can give out addresses, and has tried to apply its settings
+/// to the kernel.
 fn awaited_addresses(status: &Status) -> Option<&str> {
     let is_set_up = status.node.mtu.is_some() || !status.node.problems.is_empty();
     match &status.ipam {
         Some(ipam) if !ipam.ready => Some(&ipam.state),
         // In a locked mesh, containers also wait for the node's admission and for the mesh's settings.
         Some(_) if is_set_up && status.membership.as_ref().is_some_and(|mesh| mesh.locked) => {
-            let problem = status.problems.iter().find(|it| it.category == ProblemCategory::NotReady)?;
+            let problem =
+                status.problems.iter().find(|problem| problem.category == ProblemCategory::NotReady)?;
             Some(problem.detail.as_ref().unwrap_or(&problem.summary))
         }
         Some(_) if is_set_up => None,

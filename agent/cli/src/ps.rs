@@ -34,6 +34,7 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
     if args.all {
         return super::fleet::run(agent, &status, args.output, terminal);
     }
+
     let mut ids = Vec::new();
     let resolver = Resolver { agent, status: &status };
     for word in &args.containers {
@@ -51,6 +52,7 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
             ids.extend(found);
         }
     }
+
     if !args.output.json {
         return Ok(terminal.out.write_all(render::ps(&status, &ids).as_bytes())?);
     }

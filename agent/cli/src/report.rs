@@ -1,7 +1,7 @@
 //! `weave report`: prints the agent's state as JSON.
 //!
-//! With `--bundle`, it writes the state and the log of all nodes to one file, for bug reports. The bundle of a large mesh has only a
-//! selection of nodes.
+//! With `--bundle`, it writes the state and the log of all nodes to one file, for bug reports. The bundle of
+//! a large mesh has only a selection of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -36,8 +36,8 @@ pub(super) struct ReportArgs {
     #[arg(short, long, value_name = "POINTER")]
     pub format: Option<String>,
 
-    /// Write the state and the newest log lines of all nodes to this file, for a bug report; - is standard output. The file has
-    /// names and addresses, but no secrets
+    /// Write the state and the newest log lines of all nodes to this file, for a bug report; - is standard
+    /// output. The file has names and addresses, but no secrets
     #[arg(long, value_name = "FILE", conflicts_with = "format")]
     pub bundle: Option<PathBuf>,
 
@@ -45,8 +45,8 @@ pub(super) struct ReportArgs {
     #[arg(long, value_name = "NODE", requires = "bundle")]
     pub node: Vec<String>,
 
-    /// Put all nodes into the bundle, also above 200. By default, it then has 32 others: those with faults, control
-    /// connections or traffic
+    /// Put all nodes into the bundle, also above 200. By default, it then has 32 others: those with faults,
+    /// control connections or traffic
     #[arg(long, requires = "bundle", conflicts_with = "node")]
     pub all: bool,
 
@@ -90,6 +90,13 @@ struct BundleNode<'a> {
     status: Option<Value>,
 }
 
+/// What a node contributes to a bundle.
+#[derive(Clone, Copy)]
+enum Part {
+    Status,
+    Log,
+}
+
 pub(super) fn run(agent: &AgentClient, args: &ReportArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     if let Some(file) = &args.bundle {
         return write_bundle(agent, file, args, terminal);
@@ -104,8 +111,8 @@ pub(super) fn run(agent: &AgentClient, args: &ReportArgs, terminal: &mut Termina
     Ok(terminal.out.write_all(text.as_bytes())?)
 }
 
-/// Asks the agents for their status and their log, and writes the answers to `file`, or to standard output if it is `-`. Agents
-/// that do not answer have the reason instead.
+/// Asks the agents for their status and their log, and writes the answers to `file`, or to standard output if
+/// it is `-`. Agents that do not answer have the reason instead.
 fn write_bundle(
     agent: &AgentClient,
     file: &Path,
@@ -118,6 +125,7 @@ fn write_bundle(
     if let Some(chosen) = chosen_nodes(&own, args)? {
         names.retain(|peer, _| *peer == own.name || chosen.contains(peer));
     }
+
     let mut nodes = collect(agent, &names, terminal)?;
     let incomplete = nodes.values().filter(|node| node.failed.is_some()).count();
     let notes = failure_notes(&nodes);
@@ -125,10 +133,12 @@ fn write_bundle(
     if let Some(node) = nodes.get_mut(&own.name) {
         node.status = Some(serde_json::to_value(render::completed(&own))?);
     }
+
     let nodes: Vec<_> = nodes.into_values().collect();
     let omitted = mesh_size - names.len();
     let document = Bundle { created: unix_time(), nodes, omitted_nodes: omitted, version: VERSION };
     let text = serde_json::to_string_pretty(&document)?;
+
     // If the bundle goes to standard output, the confirmation must go elsewhere.
     let (confirmation, target): (&mut dyn Write, _) = if file == Path::new("-") {
         writeln!(terminal.out, "{text}")?;
@@ -144,6 +154,7 @@ fn write_bundle(
         names.len() - incomplete,
         names.len()
     )?;
+
     if omitted > 0 && args.node.is_empty() {
         writeln!(
             terminal.err,
@@ -192,26 +203,39 @@ fn collect<'a>(
         nodes.insert(peer, BundleNode { failed: None, log: None, nickname, peer, status: None });
     }
 
-    for (label, query) in [("status", Query::Status { brief: false }), ("log", Query::Log {})] {
-        let is_log = matches!(query, Query::Log {});
-        let peers = Vec::from_iter(nodes.values().filter(|node| node.failed.is_none()).map(|node| node.peer));
-        let asked = peers.len();
-        let mut answers = 0;
-        let query = PeerQuery { peers, query, timeout: ANSWER_TIMEOUT, parallel: PARALLEL };
-        agent.ask(query, |PeerAnswer { peer, result }| {
-            answers += 1;
-            if let Some(node) = nodes.get_mut(&peer) {
-                match result {
-                    Ok(log) if is_log => node.log = Some(log),
-                    Ok(status) => node.status = Some(status),
-                    Err(failure) => node.failed = Some(failure),
-                }
-            }
-            terminal.progress(&format!("{label}: {answers} of {asked} nodes have answered"));
-        })?;
-    }
+    ask_for(agent, Part::Status, &mut nodes, terminal)?;
+    ask_for(agent, Part::Log, &mut nodes, terminal)?;
     terminal.progress("");
     Ok(nodes)
+}
+
+/// Asks the nodes that have not failed so far for one part of their entries.
+fn ask_for(
+    agent: &AgentClient,
+    part: Part,
+    nodes: &mut BTreeMap<PeerName, BundleNode<'_>>,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), ClientError> {
+    let (label, query) = match part {
+        Part::Status => ("status", Query::Status { brief: false }),
+        Part::Log => ("log", Query::Log {}),
+    };
+    let peers = Vec::from_iter(nodes.values().filter(|node| node.failed.is_none()).map(|node| node.peer));
+    let asked = peers.len();
+    let query = PeerQuery { peers, query, timeout: ANSWER_TIMEOUT, parallel: PARALLEL };
+
+    let mut answers = 0;
+    agent.ask(query, |PeerAnswer { peer, result }| {
+        answers += 1;
+        if let Some(node) = nodes.get_mut(&peer) {
+            match (result, part) {
+                (Ok(status), Part::Status) => node.status = Some(status),
+                (Ok(log), Part::Log) => node.log = Some(log),
+                (Err(failure), _) => node.failed = Some(failure),
+            }
+        }
+        terminal.progress(&format!("{label}: {answers} of {asked} nodes have answered"));
+    })
 }
 
 /// Returns the other nodes of the bundle. `None` for all.
@@ -224,7 +248,7 @@ fn chosen_nodes(status: &Status, args: &ReportArgs) -> CommandResult<Option<BTre
         return Ok(None);
     }
     let Some(PeerSelection { impaired, active, .. }) = PeerSelection::new(status) else { return Ok(None) };
-    // Unreachable peers cannot answer, so they are left out. Peers with faults get at most half of the places, so that the
-    // bundle also has healthy ones for comparison.
+    // Unreachable peers cannot answer, so they are left out. Peers with faults get at most half of the
+    // places, so that the bundle also has healthy ones for comparison.
     Ok(Some(impaired.into_iter().take(MAX_SELECTED / 2).chain(active).take(MAX_SELECTED).collect()))
 }

@@ -1,8 +1,8 @@
 //! Finds the containers or pods that the operator names, for all commands.
 //!
-//! The resolver first reduces a text to the form that agents know ([`Resolver::normalise`]). It then looks in this node's status,
-//! asks the other agents, and at last looks for a network namespace or process of this node.
-//! [`containers`] has the rules by which a name matches.
+//! The resolver first reduces a text to the form that agents know ([`Resolver::normalise`]). It then looks in
+//! this node's status, asks the other agents, and at last looks for a network namespace or process of this
+//! node. [`containers`] has the rules by which a name matches.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,7 +24,8 @@ use super::client::AgentClient;
 use super::container::{self, Container};
 use super::error::{CommandError, CommandResult};
 
-/// How many peers are asked for a container at the same time. The limit protects this agent's few links, which carry all queries.
+/// How many peers are asked for a container at the same time. The limit protects this agent's few links,
+/// which carry all queries.
 const PARALLEL_FINDS: u32 = 500;
 /// Seconds for the answer of each of these peers.
 const FIND_TIMEOUT: u32 = 10;
@@ -58,7 +59,7 @@ impl Candidate {
 
     fn has_dns_name_of_workload(&self) -> bool {
         let AllocationStatus { identity, names, .. } = &self.allocation;
-        identity.as_ref().is_some_and(|it| names.contains(&it.workload.to_ascii_lowercase()))
+        identity.as_ref().is_some_and(|identity| names.contains(&identity.workload.to_ascii_lowercase()))
     }
 
     fn is_replica_of(&self, other: &Self) -> bool {
@@ -70,13 +71,15 @@ impl Candidate {
     }
 }
 
+/// Resolves names by this node's status, and by queries through its agent.
 pub(super) struct Resolver<'a> {
     pub(super) agent: &'a AgentClient,
     pub(super) status: &'a Status,
 }
 
 impl Resolver<'_> {
-    /// Removes what surrounds a name or an address: the rest of a URL, the mesh's domain, a final dot, or the range's prefix length.
+    /// Removes what surrounds a name or an address: the rest of a URL, the mesh's domain, a final dot, or the
+    /// range's prefix length.
     pub(super) fn normalise(&self, text: &str) -> String {
         let text = Url::parse(text).map_or_else(|| trim(text), |url| url.host);
         if let Some(address) = self.address_in(text) {
@@ -84,7 +87,9 @@ impl Resolver<'_> {
         }
         let name = text.strip_suffix('.').unwrap_or(text);
         // The name that a runtime has for a container can end with the domain.
-        if name.contains('/') || containers::all(self.status).any(|it| containers::is_called(it, name)) {
+        if name.contains('/')
+            || containers::all(self.status).any(|allocation| containers::is_called(allocation, name))
+        {
             return name.to_owned();
         }
         self.without_domain(name).unwrap_or_else(|| name.to_owned())
@@ -108,7 +113,7 @@ impl Resolver<'_> {
             range.contains(address) && prefix.parse() == Ok(range.prefix()) && text != range.to_string()
         };
         let mut ranges = self.status.ipam.iter().map(|ipam| ipam.range).chain(self.status.node.ipv6_range);
-        ranges.any(is_printed).then_some(address)
+        if ranges.any(is_printed) { Some(address) } else { None }
     }
 
     /// Returns the text by which agents find a container. They list it under its IPv4 address.
@@ -129,25 +134,27 @@ impl Resolver<'_> {
         ids.into_iter().map(str::to_owned).collect()
     }
 
-    /// Returns the allocations of the one container of this node that a command may change. Empty if there is none. The mere
-    /// beginning of an ID is not enough, because a mistyped name or process ID must not select another container.
+    /// Returns the allocations of the one container of this node that a command may change. Empty if there is
+    /// none. The mere beginning of an ID is not enough, because a mistyped name or process ID must not select
+    /// another container.
     pub(super) fn one_local(&self, text: &str) -> CommandResult<Vec<AllocationStatus>> {
         let key = self.search_key(text);
-        let rate = |it: &Candidate| {
-            match_allocation(&it.allocation, &key).filter(|rating| *rating > Match::IdPrefix)
+        let rate = |candidate: &Candidate| {
+            match_allocation(&candidate.allocation, &key).filter(|rating| *rating > Match::IdPrefix)
         };
         let found = best_matches(self.own_candidates(containers::all(self.status)), rate);
-        if found.iter().any(|it| it.allocation.container != found[0].allocation.container) {
+        if found.iter().any(|candidate| candidate.allocation.container != found[0].allocation.container) {
             return Err(CommandError::failed(self.ambiguity(text, &found)));
         }
-        Ok(found.into_iter().map(|it| it.allocation).collect())
+        Ok(found.into_iter().map(|candidate| candidate.allocation).collect())
     }
 
     /// Opens a container of this node, which need not be attached. So the node's own names come first.
     pub(super) fn open(&self, text: &str) -> CommandResult<(Container, PodNetns)> {
         let on_node = container::open_on_node(text);
         let is_settled = match &on_node {
-            // A runtime also takes `db` for the beginning of an ID. A name that the agent knows wins over that.
+            // A runtime also takes `db` for the beginning of an ID. A name that the agent knows wins over
+            // that.
             Ok((found, _)) => {
                 !found.id.starts_with(text) || found.id == text || found.names.iter().any(|name| name == text)
             }
@@ -156,6 +163,7 @@ impl Resolver<'_> {
         if is_settled {
             return on_node;
         }
+
         let Some(allocation) = self.one_local(text)?.into_iter().next() else {
             return on_node
                 .map_err(|error| CommandError::failed(format!("{error}{}", self.hint_for_local(text))));
@@ -172,26 +180,34 @@ impl Resolver<'_> {
         })
     }
 
-    /// Returns the containers that `sender` means by a name. A service without a namespace is that of its own namespace.
+    /// Returns the containers that `sender` means by a name. A service without a namespace is that of its own
+    /// namespace.
     pub(super) fn replicas_for(&self, sender: IpAddr, text: &str) -> CommandResult<Vec<Candidate>> {
         let name = self.normalise(text);
         if name.contains(['/', '.']) {
             return self.replicas(text);
         }
-        let identity = self.in_mesh(&sender.to_string())?.into_iter().find_map(|it| it.allocation.identity);
-        let Some(namespace) = identity.map(|it| it.namespace).filter(|it| it != "default") else {
+
+        let identity = self
+            .in_mesh(&sender.to_string())?
+            .into_iter()
+            .find_map(|candidate| candidate.allocation.identity);
+        let Some(namespace) =
+            identity.map(|identity| identity.namespace).filter(|namespace| namespace != "default")
+        else {
             return self.replicas(text);
         };
         let own = self.replicas(&format!("{namespace}/{name}"))?;
         if !own.is_empty() {
             return Ok(own);
         }
+
         // The sender's own service may be down, and that of another project must not pass for it.
         let found = self.replicas(text)?;
-        let mut identities = found.iter().filter_map(|it| it.allocation.identity.as_ref());
-        if let Some(other) =
-            identities.find(|it| it.workload.eq_ignore_ascii_case(&name) && it.workload != it.name)
-        {
+        let mut identities = found.iter().filter_map(|candidate| candidate.allocation.identity.as_ref());
+        if let Some(other) = identities.find(|identity| {
+            identity.workload.eq_ignore_ascii_case(&name) && identity.workload != identity.name
+        }) {
             return Err(CommandError::usage(format!(
                 "no reachable node runs {namespace}/{name}. For that of another namespace, write {}/{}",
                 other.namespace, other.workload
@@ -200,7 +216,8 @@ impl Resolver<'_> {
         Ok(found)
     }
 
-    /// Returns the named containers of all nodes, those of this node first. Several are an error unless they are of one workload.
+    /// Returns the named containers of all nodes, those of this node first. Several are an error unless they
+    /// are of one workload.
     pub(super) fn replicas(&self, text: &str) -> CommandResult<Vec<Candidate>> {
         let mut found = self.in_mesh(text)?;
         if found.is_empty()
@@ -209,8 +226,8 @@ impl Resolver<'_> {
             found = self.own_candidates(render::allocations(self.status, &[id.to_owned()]));
         }
         // A container of `compose run` belongs to its service, but clients do not get it from DNS.
-        found.sort_by_key(|it| !it.has_dns_name_of_workload());
-        if found.iter().any(|it| !it.is_replica_of(&found[0])) {
+        found.sort_by_key(|candidate| !candidate.has_dns_name_of_workload());
+        if found.iter().any(|candidate| !candidate.is_replica_of(&found[0])) {
             return Err(CommandError::usage(self.ambiguity(text, &found)));
         }
         Ok(found)
@@ -222,7 +239,7 @@ impl Resolver<'_> {
     ) -> Vec<Candidate> {
         allocations
             .into_iter()
-            .map(|it| Candidate { peer: self.status.name, allocation: it.clone() })
+            .map(|allocation| Candidate { peer: self.status.name, allocation: allocation.clone() })
             .collect()
     }
 
@@ -231,40 +248,53 @@ impl Resolver<'_> {
         let status = self.status;
         let key = self.search_key(text);
         let mut found = self.own_candidates(render::allocations(status, std::slice::from_ref(&key)));
-        // A DNS name can belong to other workloads on other nodes. For the other exact names, this node's container wins.
+        // A DNS name can belong to other workloads on other nodes. For the other exact names, this node's
+        // container wins.
         let is_final = |Candidate { allocation, .. }: &Candidate| {
             containers::is_called(allocation, &key) && !allocation.names.contains(&key.to_ascii_lowercase())
         };
         if !found.iter().any(is_final) {
-            let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
-            let peers = others.map(|peer| peer.name).collect();
-            let query = Query::Find { container: key.clone() };
-            self.agent.ask(
-                PeerQuery { peers, query, timeout: FIND_TIMEOUT, parallel: PARALLEL_FINDS },
-                |answer| {
-                    // An agent that does not answer may have the container. Then the operator can name its address.
-                    let Ok(json) = answer.result else { return };
-                    let allocations: Vec<AllocationStatus> = serde_json::from_value(json).unwrap_or_default();
-                    found.extend(
-                        allocations.into_iter().map(|allocation| Candidate { peer: answer.peer, allocation }),
-                    );
-                },
-            )?;
+            found.extend(self.ask_other_nodes(&key)?);
         }
-        found.sort_by_key(|it| (it.peer != status.name, it.allocation.address));
-        Ok(best_matches(found, |it| match_allocation(&it.allocation, &key)))
+
+        found.sort_by_key(|candidate| (candidate.peer != status.name, candidate.allocation.address));
+        Ok(best_matches(found, |candidate| match_allocation(&candidate.allocation, &key)))
+    }
+
+    /// Returns the containers of other nodes that match `key` in any way.
+    fn ask_other_nodes(&self, key: &str) -> CommandResult<Vec<Candidate>> {
+        let others =
+            self.status.router.peers.iter().filter(|peer| peer.reachable && peer.name != self.status.name);
+        let query = PeerQuery {
+            peers: others.map(|peer| peer.name).collect(),
+            query: Query::Find { container: key.to_owned() },
+            timeout: FIND_TIMEOUT,
+            parallel: PARALLEL_FINDS,
+        };
+
+        let mut found = Vec::new();
+        self.agent.ask(query, |answer| {
+            // An agent that does not answer may have the container. Then the operator can name its address.
+            let Ok(json) = answer.result else { return };
+            let allocations: Vec<AllocationStatus> = serde_json::from_value(json).unwrap_or_default();
+            for allocation in allocations {
+                found.push(Candidate { peer: answer.peer, allocation });
+            }
+        })?;
+        Ok(found)
     }
 
     fn ambiguity(&self, text: &str, candidates: &[Candidate]) -> String {
         let nodes = host_names(self.status);
-        let line = |it: &Candidate| {
-            let node = nodes.get(&it.peer).cloned().unwrap_or_else(|| it.peer.to_string());
-            format!("{} ({} on {node})", it.name(), it.allocation.address)
+        let line = |candidate: &Candidate| {
+            let node = nodes.get(&candidate.peer).cloned().unwrap_or_else(|| candidate.peer.to_string());
+            format!("{} ({} on {node})", candidate.name(), candidate.allocation.address)
         };
         ambiguous(text, &candidates.iter().map(line).collect())
     }
 
-    /// Returns the end of a message about a name that this node lacks: the node that has it, or the nearest name.
+    /// Returns the end of a message about a name that this node lacks: the node that has it, or the nearest
+    /// name.
     pub(super) fn hint_for_local(&self, text: &str) -> String {
         match self.in_mesh(text).unwrap_or_default().first() {
             Some(found) if found.peer == self.status.name => String::new(),
@@ -277,21 +307,29 @@ impl Resolver<'_> {
         }
     }
 
-    /// Returns the end of a message that offers the nearest of `further` names, this node's containers, and the mesh's DNS names.
+    /// Returns the end of a message that offers the nearest of `further` names, this node's containers, and
+    /// the mesh's DNS names.
     pub(super) fn offer(&self, text: &str, further: impl IntoIterator<Item = String>) -> String {
         let mut names = BTreeSet::from_iter(further);
         for own in self.own_candidates(containers::all(self.status)) {
-            names.extend(own.workload().into_iter().chain([own.name()]));
+            names.extend(own.workload());
+            names.insert(own.name());
         }
         let in_dns = self.agent.dns(DnsRequest::List).unwrap_or_default().names;
-        names.extend(in_dns.into_iter().filter(|it| it.container.is_some()).map(|it| it.name));
+        names
+            .extend(in_dns.into_iter().filter(|listed| listed.container.is_some()).map(|listed| listed.name));
         let short_names = names.iter().filter_map(|name| Some(name.split_once('/')?.1));
-        let text = self.normalise(text);
-        // `web.shop` is compared as `shop/web`, too.
-        let swapped = text.split_once('.').map(|(name, namespace)| format!("{namespace}/{name}"));
         let known: Vec<_> = names.iter().map(String::as_str).chain(short_names).collect();
-        let mut offers = [text].into_iter().chain(swapped).map(|text| did_you_mean(&text, &known));
-        offers.find(|offer| !offer.is_empty()).unwrap_or_default()
+
+        let text = self.normalise(text);
+        let offer = did_you_mean(&text, &known);
+        match text.split_once('.') {
+            // `web.shop` is compared as `shop/web`, too.
+            Some((name, namespace)) if offer.is_empty() => {
+                did_you_mean(&format!("{namespace}/{name}"), &known)
+            }
+            Some(_) | None => offer,
+        }
     }
 }
 

@@ -121,7 +121,8 @@ impl Screen {
         out
     }
 
-    /// Wraps the long lines of an error message. Errors end with their fix, so the last clause gets its own line.
+    /// Wraps the long lines of an error message. Errors end with their fix, so the last clause gets its own
+    /// line.
     pub(crate) fn message(self, text: &str) -> String {
         let mut out = String::new();
         for line in text.lines().map(clean) {
@@ -263,7 +264,8 @@ fn statements(line: &str) -> Vec<String> {
     let words = words(line);
     // The first word is a label, such as `weave:`.
     let inner = words.get(..words.len().saturating_sub(1)).unwrap_or_default();
-    let last_break = inner.iter().rposition(|word| word.ends_with([':', ';', '.', '?'])).filter(|&it| it > 0);
+    let last_break =
+        inner.iter().rposition(|word| word.ends_with([':', ';', '.', '?'])).filter(|&index| index > 0);
 
     let mut statements = Vec::new();
     let mut statement = Vec::new();

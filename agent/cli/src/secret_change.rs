@@ -1,7 +1,8 @@
 //! Decides on the next step of `kubectl weave change-secret`.
 //!
-//! The Secret holds the whole state, so an interrupted change can continue on any machine. Each step writes the list of secrets
-//! and the annotation `STEP-FINGERPRINT` at once. If another program writes the list, the fingerprint no longer matches.
+//! The Secret holds the whole state, so an interrupted change can continue on any machine. Each step writes
+//! the list of secrets and the annotation `STEP-FINGERPRINT` at once. If another program writes the list, the
+//! fingerprint no longer matches.
 
 use anyhow::{Context as _, Result, bail};
 use k8s_openapi::ByteString;
@@ -21,6 +22,26 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 const OWN_STEPS: &str = "docs/tasks/operate.md#a-secret-that-another-program-manages";
 
+/// The step that was last written to the Secret. Its number is a part of the annotation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    NotStarted = 0,
+    /// The new secret follows the old one, so agents accept both.
+    NewAccepted = 1,
+    /// The new secret is first, so agents use it.
+    NewUsed = 2,
+    OldRemoved = 3,
+}
+
+impl Step {
+    /// The steps that an annotation can name, in their order.
+    const WRITTEN: [Self; 3] = [Self::NewAccepted, Self::NewUsed, Self::OldRemoved];
+
+    fn annotation(self, fingerprint: u64) -> String {
+        format!("{}-{fingerprint}", self as u8)
+    }
+}
+
 /// The Secret before or during a change.
 pub(crate) struct SecretChange {
     metadata: ObjectMeta,
@@ -38,23 +59,25 @@ impl SecretChange {
         Ok(Self { fingerprint: list_fingerprint(&secrets)?, secrets, metadata: object.metadata })
     }
 
-    /// Returns the step that was written last, or 0 before the first. Unless `force` is set, refuses a Secret that another
+    /// Returns the step that was written last. Unless `force` is set, refuses a Secret that another
     /// program writes: after step 3, its old secret would separate the agents until all have it again.
-    pub(crate) fn last_step(&self, force: bool) -> Result<u8> {
+    pub(crate) fn last_step(&self, force: bool) -> Result<Step> {
         if !force && let Some(manager) = self.manager() {
             bail!(
                 "{manager} manages the Secret {NAME}, and may restore the old secret: follow {OWN_STEPS}, or add --force if it \
                  no longer does"
             );
         }
-        let Some(mark) = self.annotation(ANNOTATION) else { return Ok(0) };
-        let step = (1..=3).find(|step| *mark == format!("{step}-{}", self.fingerprint));
-        step.or_else(|| force.then_some(0)).with_context(|| {
-            format!(
-                "the Secret {NAME} was edited during the change: if a program manages it, follow {OWN_STEPS}; otherwise \
-                 add --force to begin again"
-            )
-        })
+
+        let Some(mark) = self.annotation(ANNOTATION) else { return Ok(Step::NotStarted) };
+        match Step::WRITTEN.into_iter().find(|step| *mark == step.annotation(self.fingerprint)) {
+            Some(step) => Ok(step),
+            None if force => Ok(Step::NotStarted),
+            None => bail!(
+                "the Secret {NAME} was edited during the change: if a program manages it, follow {OWN_STEPS}; \
+                 otherwise add --force to begin again"
+            ),
+        }
     }
 
     fn annotation(&self, key: &str) -> Option<&String> {
@@ -71,33 +94,47 @@ impl SecretChange {
         if applied.is_some_and(|manifest| manifest.contains(&format!("\"{KEY}\":"))) {
             return Some("a manifest of `kubectl apply`".to_owned());
         }
-        let field = format!("f:{KEY}");
-        let has_list = |fields: &serde_json::Value| {
-            ["f:data", "f:stringData"].iter().any(|part| fields[part].get(&field).is_some())
-        };
+
         let entries = self.metadata.managed_fields.iter().flatten();
         entries
-            .filter(|entry| entry.fields_v1.as_ref().is_some_and(|fields| has_list(&fields.0)))
+            .filter(|entry| entry.fields_v1.as_ref().is_some_and(|fields| manages_list(&fields.0)))
             .filter_map(|entry| entry.manager.clone())
             .find(|manager| !ONE_TIME_WRITERS.contains(&manager.as_str()))
     }
 
-    /// Returns what the plugin writes after `last_step`: the words `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After step 3,
-    /// there is only the first word.
-    pub(crate) fn next_write(&self, last_step: u8) -> Result<String> {
+    /// Returns what the plugin writes after `last_step`: the words
+    /// `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After step 3, there is only the first word.
+    pub(crate) fn next_write(&self, last_step: Step) -> Result<String> {
         let version = self.metadata.resource_version.clone().context("the Secret has no resourceVersion")?;
         let mut lines: Vec<_> = self.secrets.to_lines().split_inclusive('\n').map(str::to_owned).collect();
-        match last_step {
-            0 => lines.push(weave_peer::random_secret()),
-            1 => lines.rotate_right(1),
-            2 => lines.truncate(1),
-            _ => return Ok(version),
-        }
+        let next_step = match last_step {
+            Step::NotStarted => {
+                lines.push(weave_peer::random_secret());
+                Step::NewAccepted
+            }
+            Step::NewAccepted => {
+                lines.rotate_right(1);
+                Step::NewUsed
+            }
+            Step::NewUsed => {
+                lines.truncate(1);
+                Step::OldRemoved
+            }
+            Step::OldRemoved => return Ok(version),
+        };
+
         let list = lines.concat();
         let fingerprint = list_fingerprint(&Secrets::from_lines(&list, "the list with the new secret")?)?;
         let base64 = serde_json::to_string(&ByteString(list.into_bytes()))?;
-        Ok(format!("{version} {}-{fingerprint} {}", last_step + 1, base64.trim_matches('"')))
+        Ok(format!("{version} {} {}", next_step.annotation(fingerprint), base64.trim_matches('"')))
     }
+}
+
+/// Returns whether an entry of `managedFields` includes the list of secrets. Kubernetes gives these entries
+/// no schema.
+fn manages_list(fields: &serde_json::Value) -> bool {
+    let field = format!("f:{KEY}");
+    fields["f:data"].get(&field).is_some() || fields["f:stringData"].get(&field).is_some()
 }
 
 #[cfg(test)]
@@ -119,18 +156,20 @@ mod tests {
     fn each_step_follows_from_the_stored_secret_alone() {
         let mut change = stored(json!({}), OLD);
         let (mut lists, mut fingerprints) = (Vec::new(), Vec::new());
-        for step in 0..3 {
+        let mut step = Step::NotStarted;
+        for next_step in Step::WRITTEN {
             let write = change.next_write(step).unwrap();
             let words: Vec<_> = write.split(' ').collect();
             change = stored(json!({ "annotations": { ANNOTATION: words[1] } }), words[2]);
-            assert_eq!(change.last_step(false).unwrap(), step + 1);
+            assert_eq!(change.last_step(false).unwrap(), next_step);
+            step = next_step;
             lists.push(change.secrets.to_lines().to_string());
             fingerprints.push(change.fingerprint);
         }
         let new = &lists[2];
         assert_eq!(lists[..2], [format!("old\n{new}"), format!("{new}old\n")]);
         assert_ne!(fingerprints[0], fingerprints[1]);
-        assert_eq!(change.next_write(3).unwrap(), "7");
+        assert_eq!(change.next_write(Step::OldRemoved).unwrap(), "7");
     }
 
     #[test]
@@ -145,9 +184,9 @@ mod tests {
         ] {
             let change = stored(metadata, OLD);
             assert!(change.last_step(false).unwrap_err().to_string().contains(reason), "{reason}");
-            assert_eq!(change.last_step(true).unwrap(), 0);
+            assert_eq!(change.last_step(true).unwrap(), Step::NotStarted);
         }
         // The chart creates the Secret without a list.
-        assert_eq!(stored(of_helm(json!({ "f:type": {} })), OLD).last_step(false).unwrap(), 0);
+        assert_eq!(stored(of_helm(json!({ "f:type": {} })), OLD).last_step(false).unwrap(), Step::NotStarted);
     }
 }

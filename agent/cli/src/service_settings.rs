@@ -2,11 +2,14 @@
 //!
 //! The file has three uses here:
 //!
-//! * Its variables are the defaults of the commands that work without an agent. For example, the Debian package installs the CNI
-//!   plugin in another directory than the default. `weave doctor` must look there, and `weave reset` must remove it there.
-//! * `weave launch` refuses to start if the file sets a variable in a form that systemd ignores, such as `export NAME=VALUE`.
-//!   To find such a line, the file is read twice: leniently, as the operator meant it, and strictly, as systemd reads it.
-//! * The agent warns of every other line that has no effect. A warning never repeats a line, because it may contain a secret.
+//! * Its variables are the defaults of the commands that work without an agent. For example, the Debian
+//!   package installs the CNI plugin in another directory than the default. `weave doctor` must look there,
+//!   and `weave reset` must remove it there.
+//! * `weave launch` refuses to start if the file sets a variable in a form that systemd ignores, such as
+//!   `export NAME=VALUE`. To find such a line, the file is read twice: leniently, as the operator meant it,
+//!   and strictly, as systemd reads it.
+//! * The agent warns of every other line that has no effect. A warning never repeats a line, because it may
+//!   contain a secret.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,7 +24,8 @@ use weave_settings::values::parse_switch;
 use super::values::has_type;
 pub(super) use weave_settings::advice::SETTINGS_FILE as FILE;
 
-/// The commands that take their defaults from the file. None may have an option for a secret, because `--help` shows defaults.
+/// The commands that take their defaults from the file. None may have an option for a secret, because
+/// `--help` shows defaults.
 const COMMANDS: [&str; 3] = ["doctor", "setup-cni", "reset"];
 
 /// The variables that only `weave launch --kubernetes` reads, and what helps on other nodes.
@@ -57,19 +61,18 @@ impl ServiceSettings {
     /// Makes the variables the defaults of their options.
     pub(super) fn as_defaults(&self, command: Command) -> Command {
         let text = self.text();
-        let with_default =
-            |arg: Arg| match arg.get_env().and_then(|name| intended_value(&text, name.to_str()?)) {
-                // clap accepts only static defaults.
-                Some(value) => arg.default_value(&*value.leak()),
-                None => arg,
-            };
         command.mut_subcommands(|one| {
-            if COMMANDS.contains(&one.get_name()) { one.mut_args(with_default) } else { one }
+            if COMMANDS.contains(&one.get_name()) {
+                one.mut_args(|arg| with_default(arg, &text))
+            } else {
+                one
+            }
         })
     }
 
-    /// Returns why the agent must not start: the file sets one of the `missing` variables in a form that systemd ignores.
-    /// `missing` are those that the environment lacks. The agent could otherwise run without its token or without encryption.
+    /// Returns why the agent must not start: the file sets one of the `missing` variables in a form that
+    /// systemd ignores. `missing` are those that the environment lacks. The agent could otherwise run without
+    /// its token or without encryption.
     pub(super) fn refusal(&self, missing: impl IntoIterator<Item = String>) -> Option<String> {
         let text = self.text();
         let is_intended = |name: &str| intended_value(&text, name).is_some();
@@ -80,16 +83,21 @@ impl ServiceSettings {
         ))
     }
 
-    /// Returns a warning for a check that lacks variables of the file. `missing` are those that the environment lacks.
+    /// Returns a warning for a check that lacks variables of the file. `missing` are those that the
+    /// environment lacks.
     pub(super) fn unchecked(&self, missing: &[String]) -> Option<String> {
         let text = self.text();
-        missing.iter().any(|name| intended_value(&text, name).is_some()).then(|| {
-            format!("this check ignores {FILE}: run `systemd-run --pipe -p EnvironmentFile={FILE} weave launch --check`")
-        })
+        if missing.iter().all(|name| intended_value(&text, name).is_none()) {
+            return None;
+        }
+        Some(format!(
+            "this check ignores {FILE}: run `systemd-run --pipe -p EnvironmentFile={FILE} weave launch --check`"
+        ))
     }
 
-    /// Returns whether the file sets a variable by the strict reading: without `export` and a byte order mark, and in the exact
-    /// letter case. The variables for proxies have two spellings, of which one is enough.
+    /// Returns whether the file sets a variable by the strict reading: without `export` and a byte order
+    /// mark, and in the exact letter case. The variables for proxies have two spellings, of which one is
+    /// enough.
     fn is_read_by_systemd(&self, name: &str) -> bool {
         let raw = String::from_utf8_lossy(&self.0);
         let upper = name.to_ascii_uppercase();
@@ -98,37 +106,43 @@ impl ServiceSettings {
         raw.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| is_name(found.trim()))
     }
 
-    /// Returns a warning for each line that has no effect on `launch`. `known` are the variables of all options.
+    /// Returns a warning for each line that has no effect on `launch`. `known` are the variables of all
+    /// options.
     pub(super) fn notes(
         &self,
         launch: &Command,
         known: &BTreeSet<String>,
         is_in_kubernetes: bool,
     ) -> Vec<String> {
-        let note = |(number, line): (usize, &str)| {
+        let mut notes = Vec::new();
+        for (number, line) in statements(&self.text()) {
             let reason = match assignment(line) {
-                None => advice_on_form(line, launch),
-                Some((_, "" | "\"\"" | "''")) => return None,
-                Some((name, _)) => advice_on_name(name, known, is_in_kubernetes)?,
+                None => Some(advice_on_form(line, launch)),
+                Some((_, "" | "\"\"" | "''")) => None,
+                Some((name, _)) => advice_on_name(name, known, is_in_kubernetes),
             };
-            Some(format!("line {number} of {FILE} has no effect: {reason}"))
-        };
-        statements(&self.text()).filter_map(note).collect()
+            if let Some(reason) = reason {
+                notes.push(format!("line {number} of {FILE} has no effect: {reason}"));
+            }
+        }
+        notes
     }
 
-    /// Returns a warning for each protection that the file asks for, but that is no explicit option of this start.
+    /// Returns a warning for each protection that the file asks for, but that is no explicit option of this
+    /// start.
     pub(super) fn unapplied_protections(&self, is_explicit: impl Fn(&str) -> bool) -> Vec<String> {
         let text = self.text();
-        let warning = |Setting { name, variable, .. }: &Setting| {
-            let is_on = parse_switch(&intended_value(&text, variable)?) != Ok(false);
-            (is_on && !is_explicit(name)).then(|| {
-                format!(
-                    "{variable} in {FILE} has no effect, because systemd has not started this agent: give it --{name}, or \
-                     {MOVE_TO_UNIT}"
-                )
-            })
-        };
-        TABLE.iter().filter(|setting| setting.loss.is_some()).filter_map(warning).collect()
+        let mut warnings = Vec::new();
+        for Setting { name, variable, .. } in TABLE.iter().filter(|setting| setting.loss.is_some()) {
+            let Some(value) = intended_value(&text, variable) else { continue };
+            if parse_switch(&value) != Ok(false) && !is_explicit(name) {
+                warnings.push(format!(
+                    "{variable} in {FILE} has no effect, because systemd has not started this agent: give it \
+                     --{name}, or {MOVE_TO_UNIT}"
+                ));
+            }
+        }
+        warnings
     }
 
     fn text(&self) -> String {
@@ -137,27 +151,50 @@ impl ServiceSettings {
     }
 }
 
-/// Returns the lines with their numbers, except empty ones, comments, and those that continue a value (systemd.exec(5)).
-fn statements(text: &str) -> impl Iterator<Item = (usize, &str)> {
+/// Gives an option the default that its variable has in `text`.
+fn with_default(arg: Arg, text: &str) -> Arg {
+    match arg.get_env().and_then(|name| intended_value(text, name.to_str()?)) {
+        // clap accepts only static defaults.
+        Some(value) => arg.default_value(&*value.leak()),
+        None => arg,
+    }
+}
+
+/// Returns the lines with their numbers, except empty ones, comments, and those that continue a value
+/// (systemd.exec(5)).
+fn statements(text: &str) -> Vec<(usize, &str)> {
+    let mut statements = Vec::new();
     let mut lines = (1..).zip(text.lines().map(trim));
-    std::iter::from_fn(move || {
-        let (number, line) = lines.find(|(_, line)| !line.is_empty() && !line.starts_with(['#', ';']))?;
+    while let Some((number, line)) = lines.next() {
+        if line.is_empty() || line.starts_with(['#', ';']) {
+            continue;
+        }
+        statements.push((number, line));
+
+        // Skip to the last line of the value.
         let value = line.split_once('=').map_or("", |(_, value)| trim(value));
-        let quote = value.chars().next().filter(|first| matches!(first, '"' | '\''));
-        if let Some(quote) = quote.filter(|&quote| value.matches(quote).count() == 1) {
+        if let Some(quote) = unclosed_quote(value) {
             lines.find(|(_, line)| line.contains(quote));
         } else if value.ends_with('\\') {
             lines.find(|(_, line)| !line.ends_with('\\'));
         }
-        Some((number, line))
-    })
+    }
+    statements
+}
+
+/// Returns the quote with which a value begins, if its line does not close it.
+fn unclosed_quote(value: &str) -> Option<char> {
+    match value.chars().next()? {
+        quote @ ('"' | '\'') if value.matches(quote).count() == 1 => Some(quote),
+        _ => None,
+    }
 }
 
 /// Returns the name and the value of a line that systemd passes on.
 fn assignment(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
     let is_valid = name.trim().chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
-    is_valid.then_some((name.trim(), value.trim()))
+    if is_valid { Some((name.trim(), value.trim())) } else { None }
 }
 
 /// Says how to write a line that is no assignment, such as `--encrypt` or `WEAVE_ENCRYPT: true`.
@@ -180,11 +217,16 @@ fn advice_on_form(line: &str, launch: &Command) -> String {
 /// Says why a variable has no effect. `None` if it has one, or if [`unused_variables`] judges it.
 fn advice_on_name(name: &str, known: &BTreeSet<String>, is_in_kubernetes: bool) -> Option<String> {
     if let Some((_, advice)) = ONLY_IN_KUBERNETES.iter().find(|(other, _)| *other == name) {
-        return (!is_in_kubernetes).then(|| format!("{name} is only for Kubernetes; {advice}"));
+        if is_in_kubernetes {
+            return None;
+        }
+        return Some(format!("{name} is only for Kubernetes; {advice}"));
     }
     let is_of_system = OF_THE_SYSTEM.iter().any(|prefix| name.starts_with(prefix));
-    let is_unknown = !known.contains(name) && !is_of_system && !unused_variables::is_judged(name);
-    is_unknown.then(|| "the agent has no such variable; `weave launch --help` lists them".to_owned())
+    if known.contains(name) || is_of_system || unused_variables::is_judged(name) {
+        return None;
+    }
+    Some("the agent has no such variable; `weave launch --help` lists them".to_owned())
 }
 
 /// Returns the last value of a variable, without quotes (systemd.exec(5)). `None` if it is missing or empty.
@@ -196,7 +238,7 @@ fn intended_value(text: &str, name: &str) -> Option<String> {
     let written = trim(written);
     let is_quoted = written.starts_with(['"', '\'']);
     let value = if is_quoted { shlex::split(written)?.join(" ") } else { written.to_owned() };
-    (!value.is_empty()).then_some(value)
+    if value.is_empty() { None } else { Some(value) }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
 use weave_os::text::trim;
 use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
@@ -20,9 +19,11 @@ use weave_status::render::Table;
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
-use super::members::invite::{refuse_old_agents, require_known};
-use super::members::{Goal, Outcome, admin_status, locked_status, report, wait_for_nodes};
-use super::settings::consequences;
+use super::members::invite::require_known;
+use super::members::{
+    Change, Details, Goal, Outcome, admin_status, consequences, locked_status, refuse_old_agents, report,
+    wait_for_nodes,
+};
 use super::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -44,7 +45,8 @@ Examples:
 
 const IN_KUBERNETES: &str = "change the values of the Helm chart, or the variables of the DaemonSet";
 
-/// How long the command waits for the nodes. The agents of a large mesh spread their restarts over ten seconds.
+/// How long the command waits for the nodes. The agents of a large mesh spread their restarts over ten
+/// seconds.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -121,7 +123,7 @@ fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> C
         if after.get(key) == before.get(key) {
             continue;
         }
-        changed.push(json!({ "key": key, "old": before.get(key), "new": after.get(key) }));
+        changed.push(Change { key, old: before.get(key).cloned(), new: after.get(key).cloned() });
 
         let old = shown_value(&status, &before, setting).unwrap_or_default();
         let new = shown_value(&status, &after, setting).unwrap_or_default();
@@ -138,7 +140,9 @@ fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> C
     }
 
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    Ok(Outcome::new(before != after, Some(rollout)).with("changes", changed))
+    Ok(Outcome::changed_if(before != after)
+        .with_rollout(rollout)
+        .with_details(Details::Changes { changes: changed }))
 }
 
 /// Returns the changes as the member list stores them.
@@ -163,7 +167,8 @@ fn stored_value(status: &Status, assignment: &Assignment) -> CommandResult<Optio
         return resolve_members(status, key, text).map(Some);
     }
 
-    // An agent of 0.3.0 reports a key that it does not know. So these keys are removed if they have their default.
+    // An agent of 0.3.0 reports a key that it does not know. So these keys are removed if they have their
+    // default.
     for setting in [GATEWAYS, OFTEN_OFF] {
         if key == setting.name && text == setting.default {
             return Ok(None);
@@ -183,7 +188,8 @@ fn with_changes(before: &Values, changes: &Changes) -> Values {
     after
 }
 
-/// Returns a note for each member whose mark ends with these values. The old value may have only the ID of its invitation.
+/// Returns a note for each member whose mark ends with these values. The old value may have only the ID of
+/// its invitation.
 fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
     let mesh = status.membership.as_deref().cloned().unwrap_or_default();
     let old = marks(&mesh);
@@ -223,7 +229,8 @@ fn resolve_members(status: &Status, key: &str, text: &str) -> CommandResult<Stri
     Ok(resolved.join(","))
 }
 
-/// Returns a value with host names in place of peer names. The mark of a revoked node has no effect, and is left out.
+/// Returns a value with host names in place of peer names. The mark of a revoked node has no effect, and is
+/// left out.
 fn shown_value(status: &Status, values: &Values, setting: &Setting) -> Option<String> {
     let value = values.get(setting.name)?;
     if setting.has_option() {

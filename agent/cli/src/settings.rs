@@ -1,19 +1,15 @@
-//! `weave settings`: shows the settings of a node. Also says what a change of the member list will do to those of all nodes.
+//! `weave settings`: shows the settings of a node.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
-use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
-use weave_proto::text::abridged;
-use weave_settings::resolve::MESH_POLICIES;
-use weave_settings::sources::{Decision, Source, options_of_member};
-use weave_settings::table::{Setting, Sharing, TABLE, Values};
-use weave_settings::warnings::MeshChange;
+use weave_settings::sources::{Decision, Source};
+use weave_settings::table::Setting;
 use weave_status::answers::settings::{NodeSettings, SettingStatus};
-use weave_status::peers::{member_names, reachable_peers, resolve_peer, unique_labels};
+use weave_status::peers::resolve_peer;
 use weave_status::render::Table;
 
 use crate::client::AgentClient;
@@ -26,9 +22,8 @@ node. The JSON has all options. Secrets are not shown.";
 
 /// Seconds for one node's answer.
 const QUERY_TIMEOUT: u32 = 5;
+/// How many nodes are asked at the same time.
 const PARALLEL_QUERIES: u32 = 200;
-/// The most nodes that a note names.
-const MAX_NAMED: usize = 50;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct SettingsArgs {
@@ -52,6 +47,7 @@ pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Termi
     if args.output.json {
         return terminal.print_json(&settings);
     }
+
     let mut table = Table::default();
     table.row(["SETTING", "VALUE", "SOURCE", "TO CHANGE IT"].map(str::to_owned));
     for (name, SettingStatus { decision, change }) in settings {
@@ -60,8 +56,9 @@ pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Termi
             continue;
         }
         table.row([name, chosen.value.clone(), chosen.source.description().to_owned(), change]);
-        for other in
-            overruled.into_iter().filter(|it| it.source != Source::Default && it.value != chosen.value)
+        for other in overruled
+            .into_iter()
+            .filter(|other| other.source != Source::Default && other.value != chosen.value)
         {
             table.row([
                 "  overrules".to_owned(),
@@ -74,6 +71,7 @@ pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Termi
     terminal.print_table(&table)
 }
 
+/// Asks nodes for their settings. Returns those of each node, or why it has not sent them.
 pub(super) fn ask(
     agent: &AgentClient,
     peers: Vec<PeerName>,
@@ -86,41 +84,4 @@ pub(super) fn ask(
         answers.insert(peer, result.map_err(|failure| failure.message).and_then(parse));
     })?;
     Ok(answers)
-}
-
-/// Returns the notes for a locked mesh that is about to have the values `after`, each with its nodes.
-/// `source` is the rank that these values will have.
-pub(super) fn consequences(
-    agent: &AgentClient,
-    status: &Status,
-    after: &Values,
-    source: Source,
-) -> CommandResult<Vec<String>> {
-    let mesh = status.membership.clone().unwrap_or_default();
-    let answers = ask(agent, Vec::from_iter(reachable_peers(status)))?;
-    let mut nodes_by_note: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (peer, label) in unique_labels(member_names(status)) {
-        let before = options_of_member(&mesh.settings, peer);
-        let after = options_of_member(after, peer);
-        for setting in TABLE {
-            let decision =
-                answers.get(&peer).and_then(|it| Some(&it.as_ref().ok()?.get(setting.name)?.decision));
-            let mut change = MeshChange {
-                before: before.get(setting.name).map(String::as_str),
-                after: after.get(setting.name).map(String::as_str),
-                source,
-            };
-            if setting.sharing == Sharing::Policies && mesh.policies.is_some() {
-                change.before = Some(MESH_POLICIES);
-                change.after = Some(MESH_POLICIES);
-            }
-            for note in change.notes(setting, decision) {
-                nodes_by_note.entry(note).or_default().push(label.clone());
-            }
-        }
-    }
-    Ok(nodes_by_note
-        .into_iter()
-        .map(|(note, nodes)| format!("on {}: {note}", abridged(nodes, MAX_NAMED)))
-        .collect())
 }

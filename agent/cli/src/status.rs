@@ -14,6 +14,9 @@ use super::screen::Screen;
 use super::terminal::{JsonArgs, Terminal};
 use super::{dns, overview, policy, watch};
 
+/// The longest interval of `--watch`, in seconds: one day.
+const MAX_WATCH_INTERVAL: u32 = 86_400;
+
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct StatusArgs {
     /// Show this part in detail [default: a summary]
@@ -26,7 +29,7 @@ pub(super) struct StatusArgs {
 
     /// Repeat until Ctrl-C, every 2 seconds or as given. If the output is not a terminal, only changes follow
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "2",
-          value_parser = |text: &str| parse_seconds_in(text, 1..=86_400).map(u64::from))]
+          value_parser = |text: &str| parse_seconds_in(text, 1..=MAX_WATCH_INTERVAL).map(u64::from))]
     pub watch: Option<u64>,
 
     /// Exit with status 6 if the agent is ready, but there are problems
@@ -97,16 +100,18 @@ fn show(
     if args.pod.is_some() && args.part != Some(Part::Policy) {
         return Err(CommandError::usage("only `weave status policy` can show a single pod"));
     }
+
     let view = match args.part {
-        Some(Part::Policy) => return policy::status(agent, args.pod.as_deref(), args.output.json, terminal),
-        Some(Part::Dns) => return dns::status(agent, args.output.json, terminal),
-        Some(Part::Multicast) => return show_groups(agent, args.output.json, terminal),
+        Some(Part::Policy) => return policy::status(agent, args.pod.as_deref(), args.output, terminal),
+        Some(Part::Dns) => return dns::status(agent, args.output, terminal),
+        Some(Part::Multicast) => return show_groups(agent, args.output, terminal),
         Some(Part::Connections) => View::Connections,
         Some(Part::Peers) => View::Peers,
         Some(Part::Ipam) => View::Ipam,
         Some(Part::Targets) => View::Targets,
         None => View::Summary,
     };
+
     let status = agent.status()?;
     let text = match screen {
         _ if args.output.json => render::json(&status, view)?,
@@ -115,6 +120,7 @@ fn show(
     };
     terminal.out.write_all(text.as_bytes())?;
     terminal.out.flush()?;
+
     if view == View::Summary && !status.is_ready() {
         return Err(CommandError::Printed(Exit::NotReady));
     }
@@ -125,9 +131,9 @@ fn show(
 }
 
 /// Prints one line per group and member: a pod of this node, or another node with members.
-fn show_groups(agent: &AgentClient, is_json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
+fn show_groups(agent: &AgentClient, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let groups = agent.groups()?;
-    if is_json {
+    if output.json {
         return terminal.print_json(&groups);
     }
     let mut table = Table::default();

@@ -18,7 +18,8 @@ With systemd, use `systemctl stop weave`, because the unit starts the agent agai
 
 /// Time limit for the agent to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the command waits to see whether the agent is restarted. The systemd unit restarts it after a second.
+/// How long the command waits to see whether the agent is restarted. The systemd unit restarts it after a
+/// second.
 const RESTART_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -53,6 +54,7 @@ pub(super) fn end(agent: &AgentClient) -> CommandResult {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+
     std::thread::sleep(RESTART_TIME);
     if agent.is_running() {
         let message = format!("the agent has stopped, and was started again: {}", advice(agent.run_dir()));

@@ -38,12 +38,12 @@ pub(super) struct Terminal<'a> {
 impl Terminal<'_> {
     /// Returns the terminal behind standard output. `None` for a pipe or a file.
     pub(super) fn screen(&self) -> Option<Screen> {
-        self.is_interactive.then(|| Screen::detect(io::stdout()))
+        if self.is_interactive { Some(Screen::detect(io::stdout())) } else { None }
     }
 
     /// Returns the terminal behind standard error. `None` for a pipe or a file.
     pub(super) fn error_screen(&self) -> Option<Screen> {
-        self.shows_progress.then(|| Screen::detect(io::stderr()))
+        if self.shows_progress { Some(Screen::detect(io::stderr())) } else { None }
     }
 
     /// Prints a table. On a terminal, it fits the window.
@@ -71,7 +71,8 @@ impl Terminal<'_> {
         Ok(writeln!(self.out, "{}", clean_lines(text))?)
     }
 
-    /// Asks the operator, unless `yes` is set. Returns an error if the answer is no, or if there is no terminal.
+    /// Asks the operator, unless `yes` is set. Returns an error if the answer is no, or if there is no
+    /// terminal.
     pub(super) fn confirm(&mut self, question: &str, yes: bool) -> CommandResult {
         if yes {
             return Ok(());
@@ -81,6 +82,7 @@ impl Terminal<'_> {
                 "nothing was changed, because no terminal can confirm it: add --yes",
             ));
         }
+
         write!(self.err, "{question} [y/N] ")?;
         let mut answer = String::new();
         let is_confirmed = io::stdin().read_line(&mut answer).is_ok()

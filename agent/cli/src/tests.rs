@@ -12,6 +12,7 @@ use weave_api::control::ControlSocket;
 use weave_api::control::fake::FakeAgent;
 use weave_diagnose::doctor;
 use weave_diagnose::weave_net::WeaveNetPaths;
+use weave_os::VERSION;
 use weave_proto::local::status::Status;
 use weave_status::render::View;
 use weave_status::samples::sample;

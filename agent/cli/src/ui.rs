@@ -42,12 +42,14 @@ pub(super) fn run(
             return Err(CommandError::failed(message));
         }
     };
+
     TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(|error| {
         let message = format!(
             "no agent serves its status on {address} ({error}): start it with `{}`, or name its address with --http-addr", advice::start_command()
         );
         CommandError::Message(Exit::NotRunning, message)
     })?;
+
     let port = address.port();
     let key_file = AccessKeyFile::at(run_dir);
     let map = match key_file.read_or_create() {
@@ -68,8 +70,8 @@ pub(super) fn run(
     Ok(())
 }
 
-/// Returns where this machine reaches an agent that got `given` as its `--http-addr`. With `--second-names`, the agent
-/// uses another port in place of the usual one.
+/// Returns where this machine reaches an agent that got `given` as its `--http-addr`. With `--second-names`,
+/// the agent uses another port in place of the usual one.
 fn served_at(given: SocketAddr, names: &Names) -> SocketAddr {
     let ip = if given.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { given.ip() };
     SocketAddr::new(ip, names.in_place_of(given.port()))

@@ -1,7 +1,7 @@
 //! The rules for the values of all options and their environment variables.
 //!
-//! An empty variable counts as not set. Paths are trimmed, and keywords ignore letter case. `weave launch` also refuses most
-//! empty options, and warns if a switch has a value that is neither true nor false.
+//! An empty variable counts as not set. Paths are trimmed, and keywords ignore letter case. `weave launch`
+//! also refuses most empty options, and warns if a switch has a value that is neither true nor false.
 
 use std::any::TypeId;
 use std::ffi::OsStr;
@@ -13,7 +13,10 @@ use clap::{Arg, ArgMatches, Command};
 use weave_os::text::trim;
 use weave_settings::values::{parse_switch, trim_path};
 
-/// Variables that count as set if they have only blanks. Otherwise a damaged value would switch encryption off.
+use crate::error::{CommandError, CommandResult};
+
+/// Variables that count as set if they have only blanks. Otherwise a damaged value would switch encryption
+/// off.
 const SET_BY_BLANKS: [&str; 2] = ["WEAVE_PASSWORD", "WEAVE_ENCRYPT"];
 
 /// Options of `weave launch` for which an empty value means "none".
@@ -22,25 +25,26 @@ const MAY_BE_EMPTY: [&str; 6] =
 
 /// Applies the rules to all options of a command and of its subcommands.
 pub(super) fn with_common_rules(command: Command) -> Command {
-    let with_rules = |arg: Arg| {
-        let arg = if arg.get_env().is_some_and(is_empty) {
-            arg.env(None::<&'static str>)
-        } else {
-            arg.hide_env_values(true)
-        };
-        if has_type::<PathBuf>(&arg) {
-            return arg.value_parser(PathBufValueParser::new().try_map(trim_path));
-        }
-        let has_choices = !has_type::<bool>(&arg) && !arg.get_possible_values().is_empty();
-        arg.ignore_case(has_choices)
-    };
     command.mut_args(with_rules).mut_subcommands(with_common_rules)
+}
+
+fn with_rules(arg: Arg) -> Arg {
+    let arg = if arg.get_env().is_some_and(is_empty) {
+        arg.env(None::<&'static str>)
+    } else {
+        arg.hide_env_values(true)
+    };
+    if has_type::<PathBuf>(&arg) {
+        return arg.value_parser(PathBufValueParser::new().try_map(trim_path));
+    }
+    let has_choices = !has_type::<bool>(&arg) && !arg.get_possible_values().is_empty();
+    arg.ignore_case(has_choices)
 }
 
 /// Returns whether an environment variable exists, but counts as not set.
 fn is_empty(name: &OsStr) -> bool {
     let Some(value) = std::env::var_os(name) else { return false };
-    if SET_BY_BLANKS.iter().any(|it| name == *it) {
+    if SET_BY_BLANKS.iter().any(|variable| name == *variable) {
         value.is_empty()
     } else {
         trim(&value.to_string_lossy()).is_empty()
@@ -53,32 +57,42 @@ pub(super) fn has_type<T: 'static>(arg: &Arg) -> bool {
 
 /// Returns a warning for each switch of the command that an unknown word has turned on.
 pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<String> {
-    let warning = |arg: &Arg| {
-        let value = matches.get_raw(arg.get_id().as_str())?.next()?.to_str()?;
-        let flag = arg.get_long()?;
-        let variable = arg.get_env()?.to_str()?;
-        let is_unclear = !value.is_empty() && parse_switch(value).is_err();
-        is_unclear.then(|| {
-            format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false")
-        })
-    };
-    command.get_arguments().filter(|arg| has_type::<bool>(arg)).filter_map(warning).collect()
+    let switches = command.get_arguments().filter(|arg| has_type::<bool>(arg));
+    switches.filter_map(|switch| unclear_switch(switch, matches)).collect()
+}
+
+fn unclear_switch(switch: &Arg, matches: &ArgMatches) -> Option<String> {
+    let value = matches.get_raw(switch.get_id().as_str())?.next()?.to_str()?;
+    let flag = switch.get_long()?;
+    let variable = switch.get_env()?.to_str()?;
+    if value.is_empty() || parse_switch(value).is_ok() {
+        return None;
+    }
+    Some(format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false"))
 }
 
 /// Refuses an empty option of `weave launch`. It usually comes from a variable of the shell that is not set.
-pub(super) fn refuse_empty(command: &Command, launch: &ArgMatches) -> Result<(), String> {
-    let is_blank = |arg: &&Arg| {
-        let id = arg.get_id().as_str();
-        launch.value_source(id) == Some(ValueSource::CommandLine)
-            && launch.get_raw(id).into_iter().flatten().any(|it| trim(&it.to_string_lossy()).is_empty())
-    };
-    let options = command.get_arguments();
+pub(super) fn refuse_empty(command: &Command, launch: &ArgMatches) -> CommandResult {
     // The hidden options are those of Weave Net, whose script passes empty ones.
-    let mut empty = options.filter(|arg| !arg.is_hide_set()).filter(is_blank).filter_map(Arg::get_long);
-    match empty.find(|flag| !MAY_BE_EMPTY.contains(flag)) {
-        Some(flag) => Err(empty_option(flag)),
-        None => Ok(()),
+    for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+        if is_given_blank(arg, launch)
+            && let Some(flag) = arg.get_long()
+            && !MAY_BE_EMPTY.contains(&flag)
+        {
+            return Err(CommandError::usage(empty_option(flag)));
+        }
     }
+    Ok(())
+}
+
+/// Returns whether the command line gives the option a value that has only blanks.
+fn is_given_blank(arg: &Arg, matches: &ArgMatches) -> bool {
+    let id = arg.get_id().as_str();
+    if matches.value_source(id) != Some(ValueSource::CommandLine) {
+        return false;
+    }
+    let Some(mut values) = matches.get_raw(id) else { return false };
+    values.any(|value| trim(&value.to_string_lossy()).is_empty())
 }
 
 pub(super) fn empty_option(flag: &str) -> String {

@@ -1,6 +1,7 @@
 //! Repeats a command until Ctrl-C.
 //!
-//! A terminal always shows the current output. A file or pipe gets the first output, and then only what changes:
+//! A terminal always shows the current output. A file or pipe gets the first output, and then only what
+//! changes:
 //!
 //! ```text
 //! 2026/11/21 08:32:28 - No problems: pods can be attached, and the other peer is reachable.
@@ -38,8 +39,8 @@ const CLEAR_LINE: &str = "\x1b[K";
 /// Deletes everything below the cursor.
 const CLEAR_BELOW: &str = "\x1b[J";
 
-/// Shows the output of `show` at each interval. Returns at Ctrl-C, or if `show` fails for another reason than an agent that does
-/// not run.
+/// Shows the output of `show` at each interval. Returns at Ctrl-C, or if `show` fails for another reason than
+/// an agent that does not run.
 pub(super) fn repeat(
     show: impl Fn(&mut Terminal<'_>) -> CommandResult + Send + Sync + 'static,
     interval: Duration,
@@ -83,7 +84,8 @@ async fn run(
     }
 }
 
-/// Returns what the command prints. An agent that does not answer may be restarting, so that error is returned as the output.
+/// Returns what the command prints. An agent that does not answer may be restarting, so that error is
+/// returned as the output.
 fn capture(show: impl Fn(&mut Terminal<'_>) -> CommandResult) -> CommandResult<String> {
     let mut out = Vec::new();
     let mut err = Vec::new();
@@ -96,8 +98,8 @@ fn capture(show: impl Fn(&mut Terminal<'_>) -> CommandResult) -> CommandResult<S
     }
 }
 
-/// Returns the text that replaces the content of a window. Only the lines that fit are shown, because the first ones matter
-/// most.
+/// Returns the text that replaces the content of a window. Only the lines that fit are shown, because the
+/// first ones matter most.
 fn redrawn(output: &str, window: Option<Winsize>) -> String {
     let (mut rows, columns) = match window {
         // The last row is for the cursor.

@@ -1,7 +1,8 @@
 //! `weave check`: has all nodes test the paths between them, and says what is wrong.
 //!
-//! The agent of this node asks all others ([`Query::Check`]). Each tests the paths from its node, at the same time. [`plan`]
-//! divides the nodes into *groups*, whose members test the paths between them. [`summary`] joins the reports.
+//! The agent of this node asks all others ([`Query::Check`]). Each tests the paths from its node, at the same
+//! time. [`plan`] divides the nodes into *groups*, whose members test the paths between them. [`summary`]
+//! joins the reports.
 
 mod plan;
 mod summary;
@@ -55,7 +56,8 @@ pub(super) struct CheckArgs {
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
 
-    /// Test no sample above 200 nodes, but all paths. That takes 50 s per 1,000 nodes. Above 1,000, name nodes
+    /// Test no sample above 200 nodes, but all paths. That takes 50 s per 1,000 nodes. Above 1,000, name
+    /// nodes
     #[arg(long)]
     pub all: bool,
 
@@ -79,12 +81,14 @@ pub(super) fn check(
     if is_alone && is_locked && !status.waiting_for.is_empty() {
         return Err(CommandError::failed(format!("cannot test any path: {}", status.waiting_for.join("; "))));
     }
+
     let named = split_lists(&status, &args.nodes);
     let chosen: BTreeSet<_> =
         named.iter().map(|node| resolve_running(&status, node)).collect::<Result<_, _>>()?;
     if let Some(peer) = chosen.iter().find(|peer| is_locked && is_revoked(&status, **peer)) {
         return Err(CommandError::failed(format!("the node {peer} is revoked, so no path leads to it")));
     }
+
     let labels = nodes_to_test(&status, &chosen, terminal);
     let nodes: Vec<PeerName> = labels.keys().copied().collect();
     let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
@@ -93,11 +97,12 @@ pub(super) fn check(
             nodes.len()
         )));
     };
+
     let answers = ask_groups(agent, &plan, terminal);
     terminal.progress("");
     let answers = answers?;
     let answered = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(peer, _)| *peer);
-    let asked = answered.filter(|peer| plan.chosen.is_empty() || plan.chosen.contains(peer)).collect();
+    let asked = answered.filter(|&peer| plan.is_about(peer)).collect();
     let summary = Summary {
         health: health::ask(agent, asked, terminal)?,
         labels,
@@ -108,15 +113,17 @@ pub(super) fn check(
         is_locked,
         screen: terminal.screen(),
     };
+
     if args.output.json {
-        terminal.print_json(&summary.to_json())?;
+        terminal.print_json(&summary.to_json()?)?;
     } else {
         write!(terminal.out, "{summary}")?;
     }
     if summary.is_ok() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
 }
 
-/// Returns the nodes with their labels. Leaves out and names those whose absence is normal, unless they are chosen.
+/// Returns the nodes with their labels. Leaves out and names those whose absence is normal, unless they are
+/// chosen.
 fn nodes_to_test(
     status: &Status,
     chosen: &BTreeSet<PeerName>,
@@ -125,7 +132,9 @@ fn nodes_to_test(
     let mut names = host_names(status);
     let mut absent = Vec::new();
     for (peer, reason) in excused(status).into_iter().filter(|(peer, _)| !chosen.contains(peer)) {
-        absent.extend(names.remove(&peer).map(|name| format!("{name} ({reason})")));
+        if let Some(name) = names.remove(&peer) {
+            absent.push(format!("{name} ({reason})"));
+        }
     }
     if !absent.is_empty() {
         terminal.print_notes([format!("absent, and not tested: {}", abridged(absent, MAX_NAMES))]);
@@ -143,6 +152,7 @@ fn ask_groups(
     let seconds = plan.duration().as_secs();
     let paths = if plan.is_sample { "a sample of the paths" } else { "the paths" };
     terminal.progress(&format!("testing {paths} between {nodes} nodes; this takes about {seconds} s"));
+
     let groups = Mutex::new(plan.groups.iter());
     let next_group = || lock(&groups).next();
     let (sender, results) = mpsc::channel();
@@ -161,13 +171,15 @@ fn ask_groups(
                 }
             });
         }
+
         let mut answers = Answers::new();
         for result in results {
             let PeerAnswer { peer, result } = result?;
-            let mut answer = result.and_then(parse);
-            if let Some(earlier) = answers.remove(&peer) {
-                answer = earlier.and_then(|earlier| Ok(merged(earlier, answer?, plan.chosen.len())));
-            }
+            let answer = match (answers.remove(&peer), result.and_then(parse)) {
+                (Some(Ok(earlier)), Ok(further)) => Ok(merged(earlier, further, plan.chosen.len())),
+                (Some(Err(failure)), _) | (_, Err(failure)) => Err(failure),
+                (None, Ok(first)) => Ok(first),
+            };
             answers.insert(peer, answer);
             terminal.progress(&format!("{} of {nodes} nodes have finished", answers.len()));
         }
@@ -185,8 +197,8 @@ fn query(group: &BTreeSet<PeerName>, chosen: &BTreeSet<PeerName>) -> PeerQuery {
     }
 }
 
-/// Adds a node's report about a further group to its earlier one. Only the nodes that the operator has chosen are in several
-/// groups, and `chosen_nodes` is their number.
+/// Adds a node's report about a further group to its earlier one. Only the nodes that the operator has chosen
+/// are in several groups, and `chosen_nodes` is their number.
 fn merged(mut report: CheckReport, further: CheckReport, chosen_nodes: usize) -> CheckReport {
     // In each group, the node tests its paths to the other chosen nodes again. Count them only once.
     let repeated_paths = chosen_nodes.saturating_sub(1);

@@ -19,9 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(800);
 const NODES_INTERVAL: Duration = Duration::from_secs(10);
 /// The first period, unless the operator chooses one, in seconds.
 const FIRST_PERIOD: u64 = 60;
-/// The period of all further queries, in seconds. A connection can wait a minute for its names before it enters the log.
+/// The period of all further queries, in seconds. A connection can wait a minute for its names before it
+/// enters the log.
 const PERIOD: u64 = 90;
-/// A flow is printed again after a pause of more than this many seconds. Open connections are noted once a minute.
+/// A flow is printed again after a pause of more than this many seconds. Open connections are noted once a
+/// minute.
 const MIN_PAUSE: u64 = 70;
 
 /// Prints flows until the command is interrupted or the agent ends.
@@ -35,12 +37,14 @@ pub(super) fn run(
     let first_period = filter.since_seconds.replace(PERIOD).unwrap_or(FIRST_PERIOD);
     let mut asked = nodes(agent, node)?;
     let mut listed_at = Instant::now();
+
     // The flows between the two periods are not wanted, and must not pass for new ones in the second query.
     let mut known = KnownFlows::default();
     known.update(&ask(agent, &asked, &filter, |_| {})?.flows);
     let mut report =
         ask(agent, &asked, &FlowFilter { since_seconds: Some(first_period), ..filter.clone() }, |_| {})?;
     known.forget(&report.flows);
+
     let mut columns = FollowColumns::default();
     let mut warned = BTreeSet::new();
     loop {
@@ -53,12 +57,14 @@ pub(super) fn run(
             writeln!(terminal.out, "{line}")?;
         }
         terminal.out.flush()?;
+
         for warning in new_warnings(&report, &mut warned) {
             let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
         }
         if report.answered == 0 && report.gaps.iter().all(|gap| gap.kind == GapKind::NoLog) {
             return Err(CommandError::Printed(Exit::Failed));
         }
+
         std::thread::sleep(POLL_INTERVAL);
         if listed_at.elapsed() > NODES_INTERVAL {
             asked = nodes(agent, node)?;
@@ -68,7 +74,8 @@ pub(super) fn run(
     }
 }
 
-/// Returns the warnings about the gaps that are not `known`, and updates these. Remainders are printed as flows instead.
+/// Returns the warnings about the gaps that are not `known`, and updates these. Remainders are printed as
+/// flows instead.
 fn new_warnings(report: &FlowReport, known: &mut BTreeSet<(Option<String>, GapKind)>) -> Vec<String> {
     // The message of a gap changes with its age.
     let identify = |gap: &Gap| (gap.node.clone(), gap.kind);

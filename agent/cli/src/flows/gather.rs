@@ -15,15 +15,18 @@ use crate::client::{AgentClient, ClientError};
 use crate::error::CommandResult;
 use crate::terminal::Terminal;
 
-/// Limits the nodes that are asked at the same time, and so the memory that their answers take in this node's agent.
+/// Limits the nodes that are asked at the same time, and so the memory that their answers take in this node's
+/// agent.
 const MAX_PARALLEL: u32 = 64;
-/// Limits the memory of a report. This is room for about 75,000 flows, and the command may run in the agent's pod.
+/// Limits the memory of a report. This is room for about 75,000 flows, and the command may run in the agent's
+/// pod.
 const MAX_REPORT_BYTES: usize = 64 << 20;
 
 /// The host names of the nodes to ask.
 pub(super) type Nodes = BTreeMap<PeerName, String>;
 
-/// Returns the flows that the filter selects, of all nodes or of the named one. Shows the progress on a terminal.
+/// Returns the flows that the filter selects, of all nodes or of the named one. Shows the progress on a
+/// terminal.
 pub(crate) fn gather(
     agent: &AgentClient,
     filter: &FlowFilter,
@@ -35,6 +38,7 @@ pub(crate) fn gather(
     let show_progress = |done| terminal.progress(&format!("asked {done} of {} nodes", nodes.len()));
     let report = ask(agent, &nodes, filter, show_progress);
     terminal.progress("");
+
     let mut report = report?;
     if node.is_none() {
         // Advice on policies must know that these logs are missing.
@@ -75,6 +79,7 @@ pub(super) fn ask(
         timeout: NODE_TIMEOUT,
         parallel: MAX_PARALLEL,
     };
+
     let mut collector = FlowCollector::new(nodes.clone(), MAX_REPORT_BYTES);
     let mut done = 0;
     agent.ask(query, |PeerAnswer { peer, result }| {

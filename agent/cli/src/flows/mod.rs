@@ -69,11 +69,13 @@ pub(super) struct FlowsArgs {
     #[arg(long)]
     denied: bool,
 
-    /// Only this period, such as 10m or 1h30m, or since a date such as 2026-12-31, in UTC unless it has an offset [default: 7d, and 1m with --follow]
+    /// Only this period, such as 10m or 1h30m, or since a date such as 2026-12-31, in UTC unless it has an
+    /// offset [default: 7d, and 1m with --follow]
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Since>,
 
-    /// Only what this node has counted: connections to it and its pods, and those that leave the mesh or are denied there
+    /// Only what this node has counted: connections to it and its pods, and those that leave the mesh or are
+    /// denied there
     #[arg(long, value_name = "NODE", value_parser = parse_name)]
     node: Option<String>,
 
@@ -89,8 +91,12 @@ pub(super) struct FlowsArgs {
 impl FlowsArgs {
     /// Returns whether a flow has the protocol of `--port`. The agents select only by its number.
     fn has_protocol_of(&self, Flow { key, .. }: &Flow) -> bool {
-        let named = self.port.filter(|port| port.has_protocol);
-        key.protocol == Protocol::Any || named.is_none_or(|port| port.protocol == key.protocol.for_policies())
+        match self.port {
+            Some(port) if port.has_protocol && key.protocol != Protocol::Any => {
+                port.protocol == key.protocol.for_policies()
+            }
+            Some(_) | None => true,
+        }
     }
 }
 
@@ -104,15 +110,19 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
         since_seconds: args.since.map(|since| since.seconds_ago),
         details: false,
     };
-    args.from.iter().chain(&args.to).try_for_each(|end| check_network(agent, end))?;
+    for end in args.from.iter().chain(&args.to) {
+        check_network(agent, end)?;
+    }
     if let Some(Since { seconds_ago, assumes_utc: true }) = args.since {
         let start = timestamp(unix_time().saturating_sub(seconds_ago));
         terminal.print_notes([format!("the period begins at {start} UTC")]);
     }
+
     let has_names = args.namespace.is_some() || args.from.is_some() || args.to.is_some();
     if args.follow && !has_names {
         return follow::run(agent, filter, args, terminal);
     }
+
     let node = args.node.as_deref();
     let mut report = gather(agent, &filter, node, terminal)?;
     let mut unknown_names = Vec::new();
@@ -129,6 +139,7 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
     if args.follow {
         return follow::run(agent, filter, args, terminal);
     }
+
     report.flows.retain(|flow| args.has_protocol_of(flow));
     if args.json {
         for flow in &report.flows {
@@ -139,10 +150,12 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
         let table = text::table(&report, terminal.screen(), unix_time());
         write!(terminal.out, "{table}")?;
     }
+
     terminal.out.flush()?;
     for warning in report.warnings() {
         let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
     }
+
     if node.is_none() && !have_all_answered(&report) {
         remove_excused_gaps(&mut report, &agent.status()?);
     }

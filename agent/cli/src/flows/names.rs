@@ -16,14 +16,15 @@ use weave_status::peers::host_names;
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
 
-/// Rewrites the names in `filter`, with the help of a report of all flows. Returns a sentence for each that is unknown or ambiguous.
+/// Rewrites the names in `filter`, with the help of a report of all flows. Returns a sentence for each that
+/// is unknown or ambiguous.
 pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut FlowFilter) -> Vec<String> {
     let ends = all.flows.iter().flat_map(|flow| [&*flow.key.source, &*flow.key.destination]);
     let ends: BTreeSet<&End> = ends.filter(|end| **end != End::Many).collect();
     let mut notes = Vec::new();
     if let Some(namespace) = &mut filter.namespace {
-        let running =
-            containers::all(resolver.status).filter_map(|it| Some(it.identity.as_ref()?.namespace.as_str()));
+        let running = containers::all(resolver.status)
+            .filter_map(|container| Some(container.identity.as_ref()?.namespace.as_str()));
         let known: BTreeSet<_> = ends.iter().filter_map(|end| end.namespace()).chain(running).collect();
         *namespace = plain_name(namespace).replace('_', "-");
         if namespace.contains(',') {
@@ -35,7 +36,8 @@ pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut 
             ));
         }
     }
-    for text in [&mut filter.from, &mut filter.to].into_iter().flatten() {
+
+    for text in filter.from.iter_mut().chain(&mut filter.to) {
         match name_in_log(resolver, &ends, text) {
             Ok(name) => *text = name,
             Err(error) => {
@@ -50,6 +52,7 @@ pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut 
     notes
 }
 
+/// Returns the name under which the log has the end that the operator means by `text`.
 fn name_in_log(resolver: &Resolver<'_>, ends: &BTreeSet<&End>, text: &str) -> CommandResult<String> {
     let name = resolver.normalise(text);
     let is_logged = |name: &String| ends.iter().any(|end| is_called(end, name));
@@ -59,17 +62,23 @@ fn name_in_log(resolver: &Resolver<'_>, ends: &BTreeSet<&End>, text: &str) -> Co
     if let Some(end) = ends.iter().find(|end| end.to_string().eq_ignore_ascii_case(&name)) {
         return Ok(filter_text(end));
     }
+
     let workloads: BTreeSet<_> = ends.iter().filter_map(|end| end.workload()).collect();
-    let named = best_matches(workloads, |it| match_names(without_kind(&name), &it.namespace, &[&it.name]));
+    let named = best_matches(workloads, |workload| {
+        match_names(without_kind(&name), &workload.namespace, &[&workload.name])
+    });
     if let [only] = named[..] {
         return Ok(format!("{}/{}", only.namespace, only.name));
     }
+
     if let Some(node) = resolver.node(text).ok().and_then(|peer| host_names(resolver.status).remove(&peer)) {
         return Ok(format!("node {node}"));
     }
+
     let found = resolver.replicas(text)?;
     // The node's own addresses are in the log as addresses.
-    if let Some(container) = found.iter().find(|it| !it.allocation.container.starts_with("weave:")) {
+    if let Some(container) = found.iter().find(|replica| !replica.allocation.container.starts_with("weave:"))
+    {
         if let Some(workload) = container.workload() {
             return Ok(workload);
         }
@@ -78,6 +87,7 @@ fn name_in_log(resolver: &Resolver<'_>, ends: &BTreeSet<&End>, text: &str) -> Co
         let short_name = full_name.rsplit('/').next().map(str::to_owned);
         return Ok(short_name.filter(is_logged).unwrap_or(full_name));
     }
+
     if name.parse() == Ok(DNS_ADDRESS) {
         return Err(CommandError::usage(format!(
             "the flow log has the node in place of {DNS_ADDRESS}: use `--port 53`"

@@ -7,7 +7,8 @@ use weave_status::render::{Table, clean_lines};
 
 use crate::screen::{Screen, lay_out};
 
-/// Logs that began within this many seconds count as equally long. The agents of a new cluster do not start together.
+/// Logs that began within this many seconds count as equally long. The agents of a new cluster do not start
+/// together.
 const MAX_START_SPREAD: u64 = 60;
 
 /// Returns the table of a report's flows, and a sentence on how far the log reaches back.
@@ -17,7 +18,7 @@ pub(super) fn table(report: &FlowReport, screen: Option<Screen>, now: u64) -> St
     table
         .row(["SOURCE", "DESTINATION", "PORT", "CONNECTIONS", "FIRST", "LAST", "VERDICT"].map(str::to_owned));
     for Flow { key, connections, first, last, .. } in &report.flows {
-        let [source, destination, port] = cells(key);
+        let Cells { source, destination, port } = Cells::from(key);
         table.row([
             source,
             destination,
@@ -48,11 +49,20 @@ pub(crate) fn coverage(report: &FlowReport, now: u64) -> String {
     }
 }
 
-/// Returns source, destination, and protocol with port.
-fn cells(key: &FlowKey) -> [String; 3] {
-    let port =
-        if key.port == 0 { key.protocol.to_string() } else { format!("{} {}", key.protocol, key.port) };
-    [key.source.to_string(), key.destination.to_string(), port]
+/// The texts that identify a flow.
+struct Cells {
+    source: String,
+    destination: String,
+    /// The protocol, with the port if it has one.
+    port: String,
+}
+
+impl From<&FlowKey> for Cells {
+    fn from(key: &FlowKey) -> Self {
+        let port =
+            if key.port == 0 { key.protocol.to_string() } else { format!("{} {}", key.protocol, key.port) };
+        Self { source: key.source.to_string(), destination: key.destination.to_string(), port }
+    }
 }
 
 fn verdict(key: &FlowKey) -> String {
@@ -70,22 +80,28 @@ pub(super) fn json_line(flow: &Flow) -> serde_json::Result<String> {
     serde_json::to_string(&Line { flow, allowed: flow.key.denied_by.is_none() })
 }
 
-/// The widths of the columns for `--follow`. They only grow, so most lines are aligned with those before them.
+/// The widths of the columns for `--follow`. They only grow, so most lines are aligned with those before
+/// them.
 #[derive(Debug, Default)]
-pub(super) struct FollowColumns([usize; 3]);
+pub(super) struct FollowColumns {
+    source: usize,
+    destination: usize,
+    port: usize,
+}
 
 impl FollowColumns {
     pub(super) fn widen(&mut self, flows: &[&Flow]) {
         for flow in flows {
-            for (width, cell) in self.0.iter_mut().zip(cells(&flow.key)) {
-                *width = cell.chars().count().max(*width);
-            }
+            let cells = Cells::from(&flow.key);
+            self.source = self.source.max(cells.source.chars().count());
+            self.destination = self.destination.max(cells.destination.chars().count());
+            self.port = self.port.max(cells.port.chars().count());
         }
     }
 
     pub(super) fn line(&self, flow: &Flow) -> String {
-        let [source, destination, port] = cells(&flow.key);
-        let [source_width, destination_width, port_width] = self.0;
+        let Cells { source, destination, port } = Cells::from(&flow.key);
+        let Self { source: source_width, destination: destination_width, port: port_width } = *self;
         let ends = format!("{source:source_width$} -> {destination:destination_width$}");
         let line = format!("{} {ends} {port:port_width$} {}", timestamp(flow.last), verdict(&flow.key));
         clean_lines(&line.replace('\n', "?"))

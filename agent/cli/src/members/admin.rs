@@ -10,10 +10,10 @@ use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::status::Status;
 use weave_settings::DEFAULT_DATA_DIR;
 
-use super::backup;
-use super::checks::{admin_name, doubt, membership, standalone_status};
-use super::outcome::{Outcome, report};
+use super::checks::{admin_name, membership, outdated_list_note, standalone_status};
+use super::outcome::{Details, Outcome, report};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, wait_for_nodes};
+use super::{backup, restore};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
@@ -87,17 +87,15 @@ pub(crate) fn run(agent: &AgentClient, args: &AdminArgs, terminal: &mut Terminal
         AdminAction::Backup { file } if args.json && file == Path::new("-") => {
             Err(CommandError::usage("with --json, name a file for the backup"))
         }
-        AdminAction::Backup { file } => status().and_then(|_| backup::save(agent, file, terminal)),
-        AdminAction::Restore { file, data_dir } => backup::restore(agent, file, data_dir, terminal),
+        AdminAction::Backup { file } => {
+            status()?;
+            backup::save(agent, file, terminal)
+        }
+        AdminAction::Restore { file, data_dir } => restore::run(agent, file, data_dir, terminal),
         AdminAction::Accept => accept(agent, &status()?, terminal),
         AdminAction::TakeOver { file } => take_over(agent, &status()?, file, terminal),
         AdminAction::NewKey(confirm) => replace_key(agent, &status()?, confirm, terminal),
-        AdminAction::Trust { key } => {
-            let before = status()?;
-            let key = agent.change_members(MembersRequest::Trust { key: trim(key).to_owned() })?.admin_key;
-            terminal.print_line(&format!("This node trusts only the admin key {key} now."))?;
-            Ok(Outcome::new(membership(&before)?.admin_key != key, None).with("key", key))
-        }
+        AdminAction::Trust { key } => trust(agent, &status()?, key, terminal),
     })
 }
 
@@ -124,6 +122,7 @@ fn show(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> Comma
             peer: membership.admin,
         });
     }
+
     let remark = if is_local { " (this node)" } else { "" };
     terminal.print_line(&format!("Admin node: {}{remark}\nAdmin key:  {key}", admin_name(status)))?;
     if !membership.locked {
@@ -133,12 +132,26 @@ fn show(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> Comma
 }
 
 fn accept(agent: &AgentClient, status: &Status, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
-    terminal.print_notes(doubt(status));
+    terminal.print_notes(outdated_list_note(status));
     let MembersAnswer::Accepted(losses) = agent.members(MembersRequest::Accept {})? else {
         return Err(agent.malformed("it sent no lost changes").into());
     };
-    losses.iter().try_for_each(|loss| terminal.print_line(&format!("Accepted: {loss}")))?;
-    Ok(Outcome::new(!losses.is_empty(), None).with("accepted", losses))
+    for loss in &losses {
+        terminal.print_line(&format!("Accepted: {loss}"))?;
+    }
+    Ok(Outcome::changed_if(!losses.is_empty()).with_details(Details::AcceptedLosses { accepted: losses }))
+}
+
+fn trust(
+    agent: &AgentClient,
+    before: &Status,
+    key: &str,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
+    let key = agent.change_members(MembersRequest::Trust { key: trim(key).to_owned() })?.admin_key;
+    terminal.print_line(&format!("This node trusts only the admin key {key} now."))?;
+    let is_new = membership(before)?.admin_key != key;
+    Ok(Outcome::changed_if(is_new).with_details(Details::AdminKey { key }))
 }
 
 fn take_over(
@@ -150,7 +163,8 @@ fn take_over(
     let before = membership(status)?;
     // An agent of 0.3.0 would refuse the state that follows the key.
     let key = SecretText(backup::read(file)?.split("\n{").next().unwrap_or_default().to_owned());
-    terminal.print_notes(doubt(status));
+    terminal.print_notes(outdated_list_note(status));
+
     agent.change_members(MembersRequest::TakeOver { key })?;
     writeln!(terminal.out, "This node is the admin node now.")?;
     if before.admin != Some(status.name) {
@@ -159,8 +173,9 @@ fn take_over(
             admin_name(status)
         )]);
     }
+
     let rollout = wait_for_nodes(agent, status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
-    Ok(Outcome::new(!before.has_admin_key, Some(rollout)))
+    Ok(Outcome::changed_if(!before.has_admin_key).with_rollout(rollout))
 }
 
 fn replace_key(
@@ -170,16 +185,17 @@ fn replace_key(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Outcome> {
     membership(status)?;
-    terminal.print_notes(doubt(status));
+    terminal.print_notes(outdated_list_note(status));
     terminal.print_notes([
         "a new key needs one command on every other node, and ends all invitations. The mesh keeps running meanwhile",
     ]);
     terminal.confirm("Replace the admin key?", confirm.yes)?;
+
     let changed = agent.change_members(MembersRequest::NewKey {})?;
     writeln!(terminal.out, "weave admin trust {}", changed.admin_key)?;
     terminal.print_notes([
         "run that command as root on every other node. Until then, a node obeys the old key and ignores your changes",
         "save the new key with `weave admin backup FILE`. After a theft, review `weave nodes`, `weave set` and `weave policy show`",
     ]);
-    Ok(Outcome::new(true, None).with("key", changed.admin_key))
+    Ok(Outcome::changed().with_details(Details::AdminKey { key: changed.admin_key }))
 }

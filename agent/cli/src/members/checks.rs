@@ -1,4 +1,5 @@
-//! Checks that a command of a locked mesh runs on a node that can perform it. Each error says what to do instead.
+//! Checks that a command of a locked mesh runs on a node that can perform it. Each error says what to do
+//! instead.
 
 use weave_proto::local::members::{LockPreview, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
@@ -11,6 +12,9 @@ use crate::terminal::Terminal;
 
 const NOT_LOCKED: &str = "this mesh is not locked: every node with the command of `weave token` can join. \
                           `weave lock` locks it";
+
+const MAY_BE_OUTDATED: &str = "this node reaches no other member, so it may be out of date. When they meet, \
+                               `weave status` names the changes that are lost";
 
 /// Returns what locking would do. In Kubernetes, fails with the advice `in_kubernetes`.
 pub(super) fn lock_preview(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<LockPreview> {
@@ -40,7 +44,9 @@ pub(crate) fn locked_status(agent: &AgentClient, in_kubernetes: &str) -> Command
     if membership(&status)?.admin.is_none() {
         return Err(CommandError::not_ready("this node has no member list yet: `weave status` says why"));
     }
-    locked_membership(&status).ok_or_else(|| CommandError::failed(NOT_LOCKED))?;
+    if locked_membership(&status).is_none() {
+        return Err(CommandError::failed(NOT_LOCKED));
+    }
     Ok(status)
 }
 
@@ -58,17 +64,16 @@ pub(crate) fn admin_status(
             admin_name(&status)
         )));
     }
-    terminal.print_notes(doubt(&status));
+    terminal.print_notes(outdated_list_note(&status));
     Ok(status)
 }
 
 /// Returns a note if no other member can confirm that this node has the newest list.
-pub(super) fn doubt(status: &Status) -> Option<&'static str> {
+pub(super) fn outdated_list_note(status: &Status) -> Option<&'static str> {
     let is_restored = status.waiting_for.iter().any(|reason| reason.starts_with(RESTORED));
     let has_others = is_restored || status.membership.as_ref()?.members.len() > 1;
-    (has_others && reachable_peers(status).iter().all(|peer| *peer == status.name)).then_some(
-        "this node reaches no other member, so it may be out of date. When they meet, `weave status` names the changes that are lost",
-    )
+    let is_alone = reachable_peers(status).iter().all(|peer| *peer == status.name);
+    if has_others && is_alone { Some(MAY_BE_OUTDATED) } else { None }
 }
 
 /// Returns the member list of a mesh that is locked, or was locked before.

@@ -3,20 +3,17 @@
 use clap::Args;
 use serde::Serialize;
 use weave_os::time::timestamp;
-use weave_proto::local::control::{FailureCode, PeerQuery};
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus, Status};
-use weave_proto::peer::Query;
 use weave_proto::peer::members::InvitationId;
 use weave_proto::text::abridged;
 use weave_settings::Target;
 use weave_settings::values::{List, ListOf, parse_peer, parse_seconds_in, parse_trimmed};
 use weave_status::absence::MIN_ABSENCE_SECS;
-use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
-use weave_status::peers::{member_names, reachable_peers};
 use weave_status::render::Table;
 
 use super::checks::{admin_status, locked_status, membership};
+use super::old_agents::refuse_old_agents;
 use super::outcome::{Outcome, report};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, wait_for_nodes};
 use crate::client::AgentClient;
@@ -108,28 +105,6 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
     }
 }
 
-/// Refuses a mark while an agent of 0.3.0 is connected, which would warn of the unknown setting. It does not know this query either.
-pub(crate) fn refuse_old_agents(agent: &AgentClient, status: &Status) -> CommandResult {
-    let peers = Vec::from_iter(reachable_peers(status));
-    let mut names = member_names(status);
-    let mut old = Vec::new();
-    agent.ask(
-        PeerQuery { peers, query: Query::Settings {}, timeout: NODE_TIMEOUT, parallel: MAX_PARALLEL },
-        |answer| {
-            if answer.result.is_err_and(|failure| failure.code == FailureCode::Unsupported) {
-                old.extend(names.remove(&answer.peer));
-            }
-        },
-    )?;
-    if old.is_empty() {
-        return Ok(());
-    }
-    Err(CommandError::failed(format!(
-        "to mark nodes, first update the agents of {}",
-        abridged(old, MAX_NAMED)
-    )))
-}
-
 fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let uses = args.uses;
     let mark =
@@ -143,11 +118,13 @@ fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -
     let MembersAnswer::Invited { invitation, command } = agent.members(request)? else {
         return Err(agent.malformed("it sent no invitation").into());
     };
+
     let InvitationStatus { id, expires_at, .. } = invitation;
     if args.output.json {
         let token = command.0.split_whitespace().skip_while(|word| *word != "--token").nth(1);
         return terminal.print_json(&NewInvitation { command: &command.0, expires_at, id: &id, token, uses });
     }
+
     terminal.print_line(&command.0)?;
     let noun = if uses == 1 { "node" } else { "nodes" };
     let end = timestamp(expires_at.unwrap_or_default());
@@ -164,12 +141,17 @@ pub(super) fn admitted_by<'a>(membership: &'a MembershipStatus, id: &str) -> Vec
 }
 
 pub(super) fn is_open(membership: &MembershipStatus, id: &str) -> bool {
-    membership.invitations.iter().any(|it| it.id == id && it.state == InvitationState::Open)
+    membership
+        .invitations
+        .iter()
+        .any(|invitation| invitation.id == id && invitation.state == InvitationState::Open)
 }
 
 /// Refuses an ID that neither an invitation nor a member has.
 pub(crate) fn require_known(membership: &MembershipStatus, id: &str) -> CommandResult {
-    if membership.invitations.iter().all(|it| it.id != id) && admitted_by(membership, id).is_empty() {
+    if membership.invitations.iter().all(|invitation| invitation.id != id)
+        && admitted_by(membership, id).is_empty()
+    {
         return Err(CommandError::failed(format!(
             "no invitation has the ID {id}: see `weave invite --list`"
         )));
@@ -189,6 +171,7 @@ fn cancel(
 ) -> CommandResult<Outcome> {
     let before = membership(status)?;
     require_known(before, id)?;
+
     let admitted = if is_open(before, id) {
         let after = agent.change_members(MembersRequest::Cancel { invitation: id.to_owned() })?;
         writeln!(terminal.out, "Cancelled the invitation {id}.")?;
@@ -202,8 +185,9 @@ fn cancel(
             "it has admitted {admitted}. To revoke all its members, run `weave revoke --invitation {id}`"
         )]);
     }
+
     let rollout = wait_for_nodes(agent, status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
-    Ok(Outcome::new(is_open(before, id), Some(rollout)))
+    Ok(Outcome::changed_if(is_open(before, id)).with_rollout(rollout))
 }
 
 #[derive(Serialize)]
@@ -221,6 +205,7 @@ fn list(membership: &MembershipStatus, output: JsonArgs, terminal: &mut Terminal
     if output.json {
         return terminal.print_json(&rows);
     }
+
     let mut table = Table::default();
     table.row(["ID", "STATE", "USES-LEFT", "EXPIRES", "ADMITTED"].map(str::to_owned));
     for ListedInvitation { invitation, admitted } in rows {

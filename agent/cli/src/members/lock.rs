@@ -1,4 +1,5 @@
-//! `weave lock` and `weave unlock`: switch a running mesh between admission by a member list and by the secret alone.
+//! `weave lock` and `weave unlock`: switch a running mesh between admission by a member list and by the
+//! secret alone.
 
 use std::time::Duration;
 
@@ -11,13 +12,15 @@ use weave_status::peers::{is_revoked, locked_membership};
 use weave_status::render::Table;
 
 use super::checks::{admin_name, admin_status, lock_preview, membership, standalone_status};
+use super::consequences::consequences;
 use super::outcome::Outcome;
 use super::rollout::{Goal, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
-/// How long the agents may take to apply the change. They restart one after another, within about ten seconds.
+/// How long the agents may take to apply the change. They restart one after another, within about ten
+/// seconds.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -51,12 +54,14 @@ pub(crate) fn lock(
     if locked_membership(&status).is_some() {
         let admin = admin_name(&status);
         terminal.print_line(&format!("The mesh is locked already. Its admin node is {admin}."))?;
-        return Ok(Outcome::new(false, None));
+        return Ok(Outcome::unchanged());
     }
+
     let mut preview = lock_preview(agent, IN_KUBERNETES)?;
     preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
     // A closed pipe would end the command with success, although the mesh is not locked.
     let _ = terminal.print_table(&table(&status, &preview));
+
     let admitted: Vec<_> =
         preview.peers.iter().filter(|peer| admitted_key(&status, peer).is_some()).collect();
     let outdated: Vec<_> =
@@ -68,6 +73,7 @@ pub(crate) fn lock(
             outdated.join(", ")
         )));
     }
+
     terminal.print_notes(remaining_gaps(&status, &preview));
     terminal.print_notes(returning_values(&status));
     terminal.confirm("Lock the mesh with these nodes as its members?", args.confirm.yes)?;
@@ -79,14 +85,19 @@ pub(crate) fn lock(
     writeln!(terminal.out, "The mesh is locked, with {count} {noun}. This node is its admin node.")?;
     writeln!(terminal.out, "Public admin key: {}", locked.admin_key)?;
     terminal.print_notes(["back this node up with `weave admin backup FILE`. `weave invite` adds a node"]);
-    Ok(Outcome::new(true, Some(wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?)))
+
+    let rollout = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?;
+    Ok(Outcome::changed().with_rollout(rollout))
 }
 
 /// Returns a note if the mesh still has values from an earlier lock.
 fn returning_values(status: &Status) -> Option<String> {
-    let values = status.membership.iter().flat_map(|mesh| &mesh.settings);
-    let list =
-        values.map(|(key, value)| format!("{key}={value}")).reduce(|all, next| format!("{all} {next}"))?;
+    let settings = &status.membership.as_ref()?.settings;
+    if settings.is_empty() {
+        return None;
+    }
+    let values: Vec<_> = settings.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let list = values.join(" ");
     Some(format!(
         "the values of the earlier lock replace the nodes' options again: {list}. The lock drops gateways, values that end a \
          protection, and values that this node's options contradict"
@@ -159,16 +170,18 @@ pub(crate) fn unlock(
 ) -> CommandResult<Outcome> {
     if locked_membership(&standalone_status(agent, IN_KUBERNETES)?).is_none() {
         terminal.print_line("The mesh is not locked.")?;
-        return Ok(Outcome::new(false, None));
+        return Ok(Outcome::unchanged());
     }
+
     let status = admin_status(agent, IN_KUBERNETES, terminal)?;
     terminal.print_notes([
         "revoked nodes, old tokens and all invitations have the mesh secret, which is enough to join an unlocked mesh. \
          To keep them out, follow \"Change the mesh secret\" in docs/tasks/operate.md",
     ]);
     let values = &membership(&status)?.settings;
-    terminal.print_notes(crate::settings::consequences(agent, &status, values, Source::UnlockedMesh)?);
+    terminal.print_notes(consequences(agent, &status, values, Source::UnlockedMesh)?);
     terminal.confirm("Unlock the mesh?", args.confirm.yes)?;
+
     agent.change_members(MembersRequest::Unlock {})?;
     writeln!(terminal.out, "The mesh is unlocked. `weave token` prints the command that adds a node.")?;
     terminal.print_notes([
@@ -177,5 +190,7 @@ pub(crate) fn unlock(
         "0.2.0 needs the settings and policies as options, and refuses --locked and invitations. Before you go back to it, \
          change each node's command or its variables, such as WEAVE_LOCKED and WEAVE_TOKEN",
     ]);
-    Ok(Outcome::new(true, Some(wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?)))
+
+    let rollout = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?;
+    Ok(Outcome::changed().with_rollout(rollout))
 }

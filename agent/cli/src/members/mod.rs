@@ -1,18 +1,23 @@
 //! The commands of a locked mesh: `weave lock`, `unlock`, `invite`, `revoke` and `admin`.
 //!
-//! A command checks that it runs on the right node (`checks`), shows what it will do, and requests the change from the agent.
-//! It then asks the other nodes whether the change has reached them (`rollout`).
+//! A command checks that it runs on the right node (`checks`), shows what it will do, and requests the change
+//! from the agent. It then asks the other nodes whether the change has reached them (`rollout`).
 
 pub(super) mod admin;
 mod backup;
 mod checks;
+mod consequences;
 pub(super) mod invite;
 pub(super) mod lock;
+mod old_agents;
 mod outcome;
+mod restore;
 pub(super) mod revoke;
 mod risks;
 mod rollout;
 
 pub(super) use checks::{admin_status, locked_status};
-pub(super) use outcome::{Outcome, report};
+pub(super) use consequences::consequences;
+pub(super) use old_agents::refuse_old_agents;
+pub(super) use outcome::{Change, Details, Outcome, RemovedObjects, report};
 pub(super) use rollout::{Goal, wait_for_nodes};

@@ -1,9 +1,7 @@
 //! Prints what a command has changed, as text or as JSON.
 
-use std::collections::BTreeMap;
-
 use serde::Serialize;
-use serde_json::Value;
+use weave_proto::PeerName;
 
 use super::rollout::Rollout;
 use crate::error::{CommandError, CommandResult};
@@ -16,7 +14,7 @@ pub(super) const UNCHANGED: &str = "Nothing has changed.";
 pub(crate) struct Outcome {
     changed: bool,
     #[serde(flatten)]
-    details: BTreeMap<&'static str, Value>,
+    details: Option<Details>,
     #[serde(flatten)]
     rollout: Option<Rollout>,
     /// Fails the command after the output.
@@ -24,19 +22,76 @@ pub(crate) struct Outcome {
     pub error: Option<CommandError>,
 }
 
+/// The fields that a command adds to its JSON. They are in alphabetical order, as in the released output.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(crate) enum Details {
+    AdminKey {
+        key: String,
+    },
+    AcceptedLosses {
+        accepted: Vec<String>,
+    },
+    RestoredNode {
+        peer: PeerName,
+    },
+    Changes {
+        changes: Vec<Change>,
+    },
+    DryRun {
+        /// What the policies would newly allow. `None` if the mesh has them already.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        openings: Option<Vec<String>>,
+        would_change: bool,
+    },
+    Reset {
+        /// What became of the node's addresses. `None` if it was in no mesh.
+        message: Option<String>,
+        #[serde(flatten)]
+        objects: RemovedObjects,
+    },
+    WeaveNetReset(RemovedObjects),
+}
+
+/// A changed setting of the mesh, or the hash of its policies. `None` means that it is not set.
+#[derive(Serialize)]
+pub(crate) struct Change {
+    pub key: &'static str,
+    pub new: Option<String>,
+    pub old: Option<String>,
+}
+
+/// The names of the objects that `weave reset` has found.
+#[derive(Default, Serialize)]
+pub(crate) struct RemovedObjects {
+    pub removed: Vec<String>,
+    pub would_remove: Vec<String>,
+}
+
 impl Outcome {
-    pub(crate) const fn new(changed: bool, rollout: Option<Rollout>) -> Self {
-        Self { changed, details: BTreeMap::new(), rollout, error: None }
+    pub(crate) const fn changed() -> Self {
+        Self::changed_if(true)
     }
 
-    /// Adds a field to the JSON.
-    pub(crate) fn with(mut self, field: &'static str, value: impl Into<Value>) -> Self {
-        self.details.insert(field, value.into());
-        self
+    pub(crate) const fn unchanged() -> Self {
+        Self::changed_if(false)
+    }
+
+    pub(crate) const fn changed_if(changed: bool) -> Self {
+        Self { changed, details: None, rollout: None, error: None }
+    }
+
+    pub(crate) fn with_details(self, details: Details) -> Self {
+        Self { details: Some(details), ..self }
+    }
+
+    pub(crate) fn with_rollout(self, rollout: Rollout) -> Self {
+        Self { rollout: Some(rollout), ..self }
     }
 }
 
-/// Runs a command, and prints its outcome. With `--json`, its text goes to standard error, because a question may refer to it.
+/// Runs a command, and prints its outcome. With `--json`, its text goes to standard error, because a question
+/// may refer to it.
 pub(crate) fn report(
     output: JsonArgs,
     terminal: &mut Terminal<'_>,
@@ -53,11 +108,13 @@ pub(crate) fn report(
     } else {
         command(terminal)?
     };
+
     if output.json {
         terminal.print_json(&outcome)?;
     } else if !outcome.changed {
         terminal.print_line(UNCHANGED)?;
     }
+
     if let Some(rollout) = outcome.rollout {
         if !output.json && (outcome.changed || !rollout.is_complete()) {
             write!(terminal.out, "{rollout}")?;

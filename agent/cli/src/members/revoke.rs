@@ -1,4 +1,5 @@
-//! `weave revoke`: shuts nodes out of a locked mesh, and reports who knows that and whether their addresses are free.
+//! `weave revoke`: shuts nodes out of a locked mesh, and reports who knows that and whether their addresses
+//! are free.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -28,7 +29,8 @@ use crate::error::{CommandError, CommandResult};
 use crate::policy_references::notes_for_leaving_nodes;
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
-/// How long the command waits for the addresses. The voters sign a removal after they have not reached the peer for five seconds.
+/// How long the command waits for the addresses. The voters sign a removal after they have not reached the
+/// peer for five seconds.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -97,12 +99,7 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
         Some(id) => invited_peers(membership(&before)?, id)?,
         None => named_peers(&before, &args.nodes)?,
     };
-    if !args.confirm.yes {
-        let _ = write!(terminal.err, "{}", table(&before, &peers));
-    }
-    terminal.print_notes(risks(&before, &peers));
-    terminal.print_notes(notes_for_leaving_nodes(agent, &peers));
-    terminal.confirm("Revoke these nodes for good?", args.confirm.yes)?;
+    confirm(agent, &before, &peers, args.confirm, terminal)?;
 
     // Nodes may have joined while the operator read the question.
     let status = agent.status()?;
@@ -118,6 +115,7 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
         after =
             agent.change_members(MembersRequest::Revoke { peers, keep_invitations: args.keep_invitation })?;
     }
+
     let cancelled = newly_cancelled(membership(&status)?, &after);
     let names = names(&status, &peers);
     let changed = !cancelled.is_empty() || peers.iter().any(|peer| !is_revoked(&status, *peer));
@@ -127,14 +125,17 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
             terminal.print_line(UNCHANGED)?;
         }
     }
+
     let rollout = wait_for_nodes(agent, &status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
     if !args.output.json {
         write!(terminal.out, "{rollout}")?;
     }
+
     let limit = if args.no_wait { Duration::ZERO } else { REMOVAL_TIMEOUT };
     terminal.progress("waiting until the addresses are free");
     let revoked = wait_for_addresses(agent, names, limit);
     terminal.progress("");
+
     let result = rollout.result();
     if args.output.json {
         terminal.print_json(&Revocation { changed, revoked: revoked?, cancelled, rollout })?;
@@ -142,6 +143,22 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
         print_addresses(&revoked?, terminal)?;
     }
     result
+}
+
+/// Shows the peers and the risks of revoking them, and asks the operator.
+fn confirm(
+    agent: &AgentClient,
+    status: &Status,
+    peers: &BTreeSet<PeerName>,
+    args: ConfirmArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    if !args.yes {
+        let _ = write!(terminal.err, "{}", table(status, peers));
+    }
+    terminal.print_notes(risks(status, peers));
+    terminal.print_notes(notes_for_leaving_nodes(agent, peers));
+    terminal.confirm("Revoke these nodes for good?", args.yes)
 }
 
 /// Returns the members that an invitation has admitted, except for the admin node.
@@ -194,7 +211,8 @@ fn table(status: &Status, peers: &BTreeSet<PeerName>) -> Table {
     let mut table = Table::default();
     table.row(["NAME", "PEER", "STATE", "ADMITTED", "INVITATION"].map(str::to_owned));
     for (peer, name) in names(status, peers) {
-        let member = status.membership.iter().flat_map(|it| &it.members).find(|member| member.name == peer);
+        let member =
+            status.membership.iter().flat_map(|mesh| &mesh.members).find(|member| member.name == peer);
         table.row([
             name,
             peer.to_string(),
@@ -207,8 +225,12 @@ fn table(status: &Status, peers: &BTreeSet<PeerName>) -> Table {
 }
 
 fn newly_cancelled(before: &MembershipStatus, after: &MembershipStatus) -> Vec<String> {
-    let cancelled = after.invitations.iter().filter(|it| it.state == InvitationState::Cancelled);
-    cancelled.filter(|it| is_open(before, &it.id)).map(|it| it.id.clone()).collect()
+    let cancelled =
+        after.invitations.iter().filter(|invitation| invitation.state == InvitationState::Cancelled);
+    cancelled
+        .filter(|invitation| is_open(before, &invitation.id))
+        .map(|invitation| invitation.id.clone())
+        .collect()
 }
 
 fn print_change(
@@ -247,6 +269,7 @@ fn wait_for_addresses(
         }
         sleep(POLL_INTERVAL);
     }
+
     Ok(names
         .into_iter()
         .map(|(peer, name)| RevokedNode { name, peer, addresses_free: !owners.contains(&peer) })

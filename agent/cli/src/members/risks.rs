@@ -1,4 +1,5 @@
-//! Finds what the operator must know before a revocation: who depends on the nodes, and whether they have the admin key.
+//! Finds what the operator must know before a revocation: who depends on the nodes, and whether they have the
+//! admin key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +18,7 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
     let members = status.membership.iter().flat_map(|membership| &membership.members);
     let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
     let (leaving, staying): (Vec<_>, Vec<_>) = others.partition(|peer| revoked.contains(&peer.name));
+
     let remaining = members.filter(|member| !revoked.contains(&member.name)).count();
     if leaving.is_empty() && remaining == 1 && !revoked.is_empty() {
         risks.push(
@@ -25,6 +27,7 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
                 .to_owned(),
         );
     }
+
     let is_last_public_node = status.router.nat.is_some()
         && leaving.iter().any(|peer| is_public(peer))
         && !staying.iter().any(|peer| is_public(peer));
@@ -34,6 +37,13 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
                 .to_owned(),
         );
     }
+
+    risks.extend(risks_for_paths(status, revoked, &staying));
+    risks
+}
+
+/// Returns a sentence on the `staying` peers that are cut off, and one on those that lose their relay.
+fn risks_for_paths(status: &Status, revoked: &BTreeSet<PeerName>, staying: &[&PeerStatus]) -> Vec<String> {
     let connected = connected_without(status, revoked);
     let mut cut_off = Vec::new();
     let mut relayed = Vec::new();
@@ -45,6 +55,8 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
             relayed.push(&peer.nickname);
         }
     }
+
+    let mut risks = Vec::new();
     if !cut_off.is_empty() {
         risks.push(format!(
             "this cuts off {}. A node that is cut off trusts the revoked one until it reaches another member: \
@@ -59,6 +71,7 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
     risks
 }
 
+/// Returns a sentence for each role or namesake that the member list has for these peers.
 fn risks_in_member_list(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String> {
     let mut risks = Vec::new();
     let Some(mesh) = &status.membership else { return risks };

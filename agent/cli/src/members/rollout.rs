@@ -12,19 +12,20 @@ use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::members::ListVersion;
 use weave_proto::text::abridged_with;
-use weave_settings::table::{GATEWAYS, Setting};
 use weave_status::answers::list_progress::ListProgress;
 use weave_status::applied::Applied;
 use weave_status::peers::{member_names, reachable_peers, unique_labels};
 use weave_status::render::clean_lines;
 
+use super::old_agents::is_about_other_nodes;
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::terminal::Terminal;
 
 /// How long a list may take to reach all connected nodes.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this time, a node that has never answered and is unreachable is no longer awaited. All restarts are over by then.
+/// After this time, a node that has never answered and is unreachable is no longer awaited. All restarts are
+/// over by then.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between two rounds of queries. An agent accepts about six per second from one peer.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -72,7 +73,8 @@ pub(crate) struct Rollout {
 
 /// Asks the members until they have caught up with this node's list, or `limit` is over.
 ///
-/// A change can restart agents, also this one. So the function waits for all nodes that were reachable `before` the change.
+/// A change can restart agents, also this one. So the function waits for all nodes that were reachable
+/// `before` the change.
 pub(crate) fn wait_for_nodes(
     agent: &AgentClient,
     before: &Status,
@@ -85,55 +87,88 @@ pub(crate) fn wait_for_nodes(
     let (status, version) = own_list(agent, deadline)?;
     let online = &reachable_peers(before) | &reachable_peers(&status);
     let names = unique_labels(member_names(&status));
-    let mut waiting: BTreeSet<_> = names.keys().copied().filter(|peer| online.contains(peer)).collect();
-    let mut states = BTreeMap::new();
-    let mut silent = waiting.clone();
+    let waiting: BTreeSet<_> = names.keys().copied().filter(|peer| online.contains(peer)).collect();
+    let mut tracker =
+        Tracker { goal, version, start, silent: waiting.clone(), waiting, states: BTreeMap::new() };
+
     loop {
-        let mut answers = ask(agent, waiting.iter().copied().collect());
-        silent.retain(|peer| !answers.contains_key(peer));
-        // A node that had just lost its power still counted as connected.
-        if !silent.is_empty()
+        let answers = ask(agent, tracker.waiting.iter().copied().collect());
+        tracker.silent.retain(|peer| !answers.contains_key(peer));
+        if !tracker.silent.is_empty()
             && start.elapsed() >= SILENCE_TIMEOUT
             && let Ok(now) = agent.status()
         {
-            for peer in &silent - &reachable_peers(&now) {
-                waiting.remove(&peer);
-                // New settings may have cut the node off before its first answer. Then it stays unconfirmed.
-                if before.membership.as_ref().map(|it| &it.settings)
-                    == now.membership.as_ref().map(|it| &it.settings)
-                {
-                    states.remove(&peer);
-                }
-            }
+            tracker.give_up_unreachable(before, &now);
         }
-        waiting.retain(|peer| {
-            let answer = answers.remove(peer);
-            // Such a node needs `weave admin trust`, unless the operator has run that a moment ago.
-            let has_other_key = answer.as_ref().is_some_and(|it| it.admin_key != version.admin_key);
-            let state = match node_state(answer, &version, goal) {
-                NodeState::Failed(reason) if is_about_other_nodes(&reason, *peer) => NodeState::Done,
-                state @ (NodeState::Failed(_)
-                | NodeState::Pending(_)
-                | NodeState::Offline
-                | NodeState::Done) => state,
-            };
-            let is_pending = matches!(state, NodeState::Pending(_));
-            states.insert(*peer, state);
-            is_pending && (!has_other_key || start.elapsed() < GOSSIP_TIMEOUT)
-        });
-        if waiting.is_empty() || Instant::now() >= deadline {
+        tracker.handle_answers(answers);
+
+        if tracker.waiting.is_empty() || Instant::now() >= deadline {
             break;
         }
-        terminal.progress(&format!("waiting for {} of {} nodes", waiting.len(), names.len()));
+        terminal.progress(&format!("waiting for {} of {} nodes", tracker.waiting.len(), names.len()));
         sleep(POLL_INTERVAL);
     }
     terminal.progress("");
-    let mut nodes = Vec::new();
-    for (peer, name) in names {
-        nodes.push(NodeProgress { state: states.remove(&peer).unwrap_or(NodeState::Offline), name, peer });
+    Ok(tracker.finish(names))
+}
+
+/// Follows the members' answers while a command waits for them.
+struct Tracker {
+    goal: Goal,
+    /// The list that all nodes must get.
+    version: ListVersion,
+    start: Instant,
+    /// The nodes that are asked again.
+    waiting: BTreeSet<PeerName>,
+    /// The nodes that have never answered.
+    silent: BTreeSet<PeerName>,
+    /// The last state of each node. One without a state counts as offline.
+    states: BTreeMap<PeerName, NodeState>,
+}
+
+impl Tracker {
+    /// Stops waiting for silent nodes that are unreachable `now`. A node that had just lost its power still
+    /// counted as connected `before` the change.
+    fn give_up_unreachable(&mut self, before: &Status, now: &Status) {
+        let old_settings = before.membership.as_ref().map(|membership| &membership.settings);
+        let new_settings = now.membership.as_ref().map(|membership| &membership.settings);
+        for peer in self.silent.difference(&reachable_peers(now)) {
+            self.waiting.remove(peer);
+            // New settings may have cut the node off before its first answer. Then it stays unconfirmed.
+            if old_settings == new_settings {
+                self.states.remove(peer);
+            }
+        }
     }
-    nodes.sort();
-    Ok(Rollout { goal, nodes })
+
+    fn handle_answers(&mut self, mut answers: BTreeMap<PeerName, ListProgress>) {
+        for peer in std::mem::take(&mut self.waiting) {
+            let answer = answers.remove(&peer);
+            let has_other_key =
+                answer.as_ref().is_some_and(|progress| progress.admin_key != self.version.admin_key);
+            // Such a node needs `weave admin trust`, unless the operator has run that a moment ago.
+            let needs_operator = has_other_key && self.start.elapsed() >= GOSSIP_TIMEOUT;
+
+            let mut state = node_state(answer, &self.version, self.goal);
+            if matches!(&state, NodeState::Failed(reason) if is_about_other_nodes(reason, peer)) {
+                state = NodeState::Done;
+            }
+            if matches!(state, NodeState::Pending(_)) && !needs_operator {
+                self.waiting.insert(peer);
+            }
+            self.states.insert(peer, state);
+        }
+    }
+
+    fn finish(mut self, names: BTreeMap<PeerName, String>) -> Rollout {
+        let mut nodes = Vec::new();
+        for (peer, name) in names {
+            let state = self.states.remove(&peer).unwrap_or(NodeState::Offline);
+            nodes.push(NodeProgress { state, name, peer });
+        }
+        nodes.sort();
+        Rollout { goal: self.goal, nodes }
+    }
 }
 
 /// Returns this node's status, and the version of its list.
@@ -192,22 +227,13 @@ fn node_state(answer: Option<ListProgress>, version: &ListVersion, goal: Goal) -
     }
 }
 
-/// Returns true if an agent of 0.3.0 only reports settings that it does not know, and that ask nothing of it.
-fn is_about_other_nodes(failure: &str, peer: PeerName) -> bool {
-    failure.split("; ").all(|part| {
-        let unknown = part.strip_suffix(": this agent does not know the setting, so update it");
-        let Some((key, value)) = unknown.and_then(|setting| setting.split_once('=')) else { return false };
-        let is_gateway = key == GATEWAYS.name && value.contains(&peer.to_string());
-        !is_gateway && Setting::named(key).is_some_and(|setting| !setting.has_option())
-    })
-}
-
 impl Rollout {
     pub(super) fn is_complete(&self) -> bool {
         self.nodes.iter().all(|node| node.state == NodeState::Done)
     }
 
-    /// Returns an error if a connected node has not reached the goal. Nodes that are offline catch up by themselves.
+    /// Returns an error if a connected node has not reached the goal. Nodes that are offline catch up by
+    /// themselves.
     pub(crate) fn result(&self) -> CommandResult {
         match self.nodes.iter().map(|node| &node.state).min() {
             Some(NodeState::Failed(_)) => Err(CommandError::Printed(Exit::Failed)),

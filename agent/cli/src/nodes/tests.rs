@@ -1,6 +1,7 @@
 use weave_proto::local::status::AbsentPeer;
 use weave_status::samples::{peer, sample};
 
+use super::columns::{path_text, rounded_age};
 use super::*;
 
 #[test]

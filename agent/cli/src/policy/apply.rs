@@ -1,24 +1,22 @@
 //! `weave policy apply` and `weave policy show`: replace and print the policies of a locked mesh.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
-use serde_json::json;
-use weave_manifests::{Gap, Manifests};
-use weave_os::text::{self, MAX_SETTINGS_MIB};
+use weave_manifests::Manifests;
 use weave_policy::{ClusterState, NodeNaming};
 use weave_policy_advice::{Trial, openings};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::status::Status;
-use weave_proto::peer::members::{MAX_POLICY_BYTES, MAX_POLICY_FILES, PolicyBundle};
+use weave_proto::peer::members::PolicyBundle;
 
 use super::args::ApplyArgs;
+use super::bundle::{pack, refuse_emptied_files, without_errors};
 use super::observed::{Observations, to_result, to_text};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
-use crate::members::{Goal, Outcome, admin_status, report, wait_for_nodes};
+use crate::members::{Change, Details, Goal, Outcome, admin_status, report, wait_for_nodes};
 use crate::terminal::Terminal;
 
 /// How long the command waits for the nodes. They normally need less than a second.
@@ -32,47 +30,55 @@ pub(crate) fn apply(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Termin
 fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
     let status = admin_status(agent, "use `kubectl apply -f FOLDER`", terminal)?;
     let applied = request_bundle(agent, MembersRequest::ShowPolicies {})?;
-    let (source, bundle) = match &args.folder {
+    let bundle = match &args.folder {
         Some(folder) => {
             let mut bundle = pack(folder, terminal)?;
             super::bindings::add(&mut bundle, applied.as_ref(), &status)?;
-            (folder.display().to_string(), bundle)
+            if let Some(applied) = &applied {
+                refuse_emptied_files(folder, applied)?;
+            }
+            bundle
         }
-        None => {
-            let previous = request_bundle(agent, MembersRequest::PreviousPolicies {})?;
-            ("the previous state of this node".to_owned(), previous.unwrap_or_default())
-        }
+        None => request_bundle(agent, MembersRequest::PreviousPolicies {})?.unwrap_or_default(),
     };
-    if let Some((folder, applied)) = args.folder.as_ref().zip(applied.as_ref()) {
-        refuse_emptied_files(folder, applied)?;
-    }
+
     let is_new = applied.as_ref() != Some(&bundle);
     if args.dry_run && !is_new {
         terminal.print_line("Nothing would change: the mesh has these policies.")?;
-        return Ok(Outcome::new(false, None).with("would_change", false));
+        return Ok(Outcome::unchanged().with_details(Details::DryRun { openings: None, would_change: false }));
     }
+
     // A file may have changed meanwhile, so the trial reads what the nodes will read.
     let manifests = without_errors(Manifests::parse_all(&bundle.files))?.cluster;
     if manifests.policies.is_empty() && !args.allow_empty {
-        return Err(CommandError::usage(format!(
-            "{source} has no policy: to remove all policies, add --allow-empty"
-        )));
+        return Err(no_policy_error(args));
     }
-    if args.dry_run {
-        let mut outcome = Outcome::new(false, None).with("would_change", true);
+    if is_new {
         let comparison = compare(agent, &manifests, terminal)?;
-        outcome.error = try_out(agent, args, &status, &comparison, terminal).err();
-        return Ok(outcome.with("openings", comparison.opened));
-    } else if is_new {
-        let comparison = compare(agent, &manifests, terminal)?;
-        try_out(agent, args, &status, &comparison, terminal)?;
+        let trial = try_out(agent, args, &status, &comparison, terminal);
+        if args.dry_run {
+            let details = Details::DryRun { openings: Some(comparison.opened), would_change: true };
+            let mut outcome = Outcome::unchanged().with_details(details);
+            outcome.error = trial.err();
+            return Ok(outcome);
+        }
+        trial?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
     }
+
     let old = status.membership.as_ref().and_then(|mesh| mesh.policies.clone());
     let new = agent.change_members(MembersRequest::Policies { bundle: Some(bundle) })?.policies;
-    let changes = Vec::from_iter(is_new.then(|| json!({ "key": "policies", "old": old, "new": new })));
+    let changes = if is_new { vec![Change { key: "policies", old, new }] } else { Vec::new() };
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    Ok(Outcome::new(is_new, Some(rollout)).with("changes", changes))
+    Ok(Outcome::changed_if(is_new).with_rollout(rollout).with_details(Details::Changes { changes }))
+}
+
+fn no_policy_error(args: &ApplyArgs) -> CommandError {
+    let source = match &args.folder {
+        Some(folder) => folder.display().to_string(),
+        None => "the previous state of this node".to_owned(),
+    };
+    CommandError::usage(format!("{source} has no policy: to remove all policies, add --allow-empty"))
 }
 
 fn request_bundle(agent: &AgentClient, request: MembersRequest) -> CommandResult<Option<PolicyBundle>> {
@@ -95,6 +101,7 @@ fn compare<'a>(
 ) -> CommandResult<Comparison<'a>> {
     let before = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster;
     print_changes(&before, manifests, terminal);
+
     let mut after = ClusterState {
         policies: manifests.policies.clone(),
         namespaces: manifests.namespaces.clone(),
@@ -102,6 +109,7 @@ fn compare<'a>(
     };
     after.label_nodes(NodeNaming::Bound);
     terminal.print_notes(crate::policy_references::notes_for_new_policies(&after));
+
     let opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
     for opening in &opened {
         let _ = writeln!(terminal.out, "open   {opening}");
@@ -117,94 +125,42 @@ fn try_out(
     comparison: &Comparison<'_>,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let manifests = comparison.manifests;
-    let refusal = || {
-        CommandError::failed(
-            "the policies would open what is named above, and --fail-on-opening forbids that",
-        )
-    };
+    const OPENS: &str = "the policies would open what is named above, and --fail-on-opening forbids that";
     if args.fail_on_opening && !comparison.opened.is_empty() {
-        return Err(refusal());
+        return Err(CommandError::failed(OPENS));
     }
+    let manifests = comparison.manifests;
     let isolates =
         !manifests.policies.is_empty() && super::isolation::report(agent, status, manifests, terminal)?;
-    match Observations::request(agent, None, args.since, terminal) {
-        Ok(Observations { mut report, whole_log, cluster }) => {
-            if args.since.is_some() {
-                report.flows = whole_log;
+
+    let Observations { mut report, whole_log, cluster } =
+        match Observations::request(agent, None, args.since, terminal) {
+            Ok(observations) => observations,
+            Err(error) if args.dry_run || error.exit() != Exit::NotReady => return Err(error),
+            Err(error) => {
+                terminal.print_notes([format!("the flow log cannot say what would break: {error}")]);
+                return Ok(());
             }
-            let trial = Trial::of_replacement(&report, &cluster, manifests);
-            terminal.print_notes(&trial.notes);
-            let text = to_text(&trial, &report, "These policies", terminal.screen());
-            let _ = writeln!(terminal.out, "{text}");
-            if args.fail_on_opening && !trial.replay.opened.is_empty() {
-                return Err(refusal());
-            } else if args.dry_run && isolates && !comparison.had_policies {
-                return Err(CommandError::failed(
-                    "the first policy would isolate the containers named above",
-                ));
-            } else if args.dry_run {
-                return to_result(&trial, "the lines above");
-            }
-        }
-        Err(error) if args.dry_run || error.exit() != Exit::NotReady => return Err(error),
-        Err(error) => terminal.print_notes([format!("the flow log cannot say what would break: {error}")]),
+        };
+    if args.since.is_some() {
+        report.flows = whole_log;
     }
-    Ok(())
-}
 
-fn without_errors(manifests: Manifests) -> CommandResult<Manifests> {
-    if manifests.errors.is_empty() {
-        Ok(manifests)
-    } else {
-        Err(CommandError::usage(manifests.errors.join("\n")))
-    }
-}
+    let trial = Trial::of_replacement(&report, &cluster, manifests);
+    terminal.print_notes(&trial.notes);
+    let text = to_text(&trial, &report, "These policies", terminal.screen());
+    let _ = writeln!(terminal.out, "{text}");
 
-/// Checks the folder, and returns its files with policies or namespaces.
-fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<PolicyBundle> {
-    let refuse = |path: &Path, reason: &str| CommandError::usage(format!("{}: {reason}", path.display()));
-    if folder.exists() && !folder.is_dir() && !folder.is_file() {
-        return Err(refuse(folder, "it is neither a file nor a folder"));
+    if args.fail_on_opening && !trial.replay.opened.is_empty() {
+        return Err(CommandError::failed(OPENS));
     }
-    let manifests = Manifests::read_objects(&[folder.to_owned()]);
-    terminal.print_notes(manifests.notes.iter().chain(&manifests.namespace_notes()));
-    let manifests = without_errors(manifests)?;
-    let base = if folder.is_dir() { folder } else { folder.parent().unwrap_or(folder) };
-    let mut bundle = PolicyBundle::default();
-    for file in BTreeSet::from_iter(manifests.policy_files.values().chain(manifests.namespace_files.values()))
-    {
-        if manifests.secret_files.contains(file) {
-            return Err(refuse(file, "all nodes would get this file, so move its Secret into another one"));
-        }
-        let text =
-            text::read_file(file, MAX_SETTINGS_MIB).map_err(|error| refuse(file, &error.to_string()))?;
-        bundle.files.insert(file.strip_prefix(base).unwrap_or(file).display().to_string(), text);
+    if !args.dry_run {
+        return Ok(());
     }
-    if !bundle.is_valid() {
-        let kib = MAX_POLICY_BYTES / 1024;
-        let limits =
-            format!("policies can have at most {kib} KiB in {MAX_POLICY_FILES} files with printable names");
-        return Err(refuse(folder, &limits));
+    if isolates && !comparison.had_policies {
+        return Err(CommandError::failed("the first policy would isolate the containers named above"));
     }
-    Ok(bundle)
-}
-
-/// Refuses an applied file that has lost its content, as after a failed download.
-fn refuse_emptied_files(folder: &Path, applied: &PolicyBundle) -> CommandResult {
-    let (_, gaps) = Manifests::read_with_gaps(folder, &BTreeSet::new());
-    match applied
-        .files
-        .keys()
-        .map(|name| folder.join(name))
-        .find(|file| gaps.get(file) == Some(&Gap::NoManifest))
-    {
-        Some(file) => Err(CommandError::usage(format!(
-            "{}: it has no manifest any more: write it again, or delete it to remove its policies",
-            file.display()
-        ))),
-        None => Ok(()),
-    }
+    to_result(&trial, "the lines above")
 }
 
 fn print_changes(before: &ClusterState, after: &ClusterState, terminal: &mut Terminal<'_>) {

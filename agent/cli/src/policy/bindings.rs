@@ -29,7 +29,8 @@ struct Metadata<'a> {
     name: &'static str,
 }
 
-/// Adds a file with the bindings, unless the operator's files have them. A name stays with the member that has it in `applied`.
+/// Adds a file with the bindings, unless the operator's files have them. A name stays with the member that
+/// has it in `applied`.
 pub(super) fn add(
     bundle: &mut PolicyBundle,
     applied: Option<&PolicyBundle>,
@@ -39,8 +40,11 @@ pub(super) fn add(
     if manifests.namespaces.contains_key(BINDINGS_NAMESPACE) {
         return Ok(());
     }
+
     let earlier = applied
-        .and_then(|it| Manifests::parse_all(&it.files).cluster.namespaces.remove(BINDINGS_NAMESPACE))
+        .and_then(|applied| {
+            Manifests::parse_all(&applied.files).cluster.namespaces.remove(BINDINGS_NAMESPACE)
+        })
         .unwrap_or_default();
     let mut members = BTreeMap::new();
     for member in status.membership.iter().flat_map(|membership| &membership.members) {
@@ -50,22 +54,27 @@ pub(super) fn add(
     let mut bindings = BTreeMap::new();
     let labels = manifests.policies.values().flat_map(Policy::node_labels);
     for (_, name) in labels.filter(|&(key, _)| key == HOST_NAME_LABEL) {
+        // A name stays with the member to which it was bound. Otherwise it goes to the member that has it.
         let mut peers =
             Vec::from_iter(members.keys().filter(|peer| earlier.get(peer) == Some(name)).cloned());
         if peers.is_empty() {
             peers.extend(members.keys().filter(|&peer| members[peer] == name).cloned());
         }
-        if peers.is_empty() {
-            refuse_self_chosen_name(name, status)?;
+
+        match peers.as_slice() {
+            [] => refuse_self_chosen_name(name, status)?,
+            [peer] => {
+                bindings.insert(peer.clone(), name);
+            }
+            several => {
+                return Err(CommandError::usage(format!(
+                    "several nodes are called {name}: select one by the label {PEER_LABEL}, which is {}",
+                    several.join(" or ")
+                )));
+            }
         }
-        if peers.len() > 1 {
-            return Err(CommandError::usage(format!(
-                "several nodes are called {name}: select one by the label {PEER_LABEL}, which is {}",
-                peers.join(" or ")
-            )));
-        }
-        bindings.extend(peers.pop().map(|peer| (peer, name)));
     }
+
     if !bindings.is_empty() {
         let metadata = Metadata { labels: bindings, name: BINDINGS_NAMESPACE };
         let namespace = Namespace { api_version: "v1", kind: "Namespace", metadata };

@@ -14,7 +14,7 @@ use super::observed;
 use super::question::{Question, answer};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
-use crate::terminal::Terminal;
+use crate::terminal::{JsonArgs, Terminal};
 
 /// Prints all pairs that may connect, answers one question, or tries the manifests on the flow log.
 pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -24,10 +24,12 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
     if !manifests.errors.is_empty() {
         return Err(CommandError::usage(manifests.errors.join("\n")));
     }
+
     if args.observed {
         terminal.print_notes(manifests.namespace_notes());
         return observed::check(agent, &manifests.cluster, args, terminal);
     }
+
     terminal.print_notes(host_network_notes(manifests.cluster.policies.values(), &manifests.cluster));
     let pods = &manifests.cluster.pods;
     if pods.is_empty() {
@@ -36,6 +38,7 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
         terminal.print_notes(manifests.namespace_notes());
     }
     terminal.print_notes(policies_without_pods(&manifests.cluster));
+
     if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
         let objects = Objects {
             cluster: &manifests.cluster,
@@ -43,9 +46,9 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
             resolved: &Resolved::new(),
             resolver: None,
         };
-        return answer(&objects, &Question { from, to, port, mesh_name: None }, args.output.json, terminal);
+        return answer(&objects, &Question { from, to, port, mesh_name: None }, args.output, terminal);
     }
-    print_pairs(&manifests.cluster, args.output.json, terminal)
+    print_pairs(&manifests.cluster, args.output, terminal)
 }
 
 fn policies_without_pods(cluster: &ClusterState) -> Option<String> {
@@ -72,9 +75,9 @@ struct PairDocument<'a> {
     src: &'a str,
 }
 
-fn print_pairs(cluster: &ClusterState, json: bool, terminal: &mut Terminal<'_>) -> CommandResult {
+fn print_pairs(cluster: &ClusterState, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let pairs = connectivity(cluster);
-    if json {
+    if output.json {
         let mut documents = Vec::new();
         for pair in &pairs {
             documents.push(PairDocument {

@@ -1,6 +1,7 @@
 //! Judges a connection with the domain names by which its source may have found the destination.
 //!
-//! Only the agent on a pod's node knows what the pod has *resolved*: which addresses it has got for which names.
+//! Only the agent on a pod's node knows what the pod has *resolved*: which addresses it has got for which
+//! names.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,6 +15,8 @@ use weave_status::render::Table;
 
 /// The most names in a hint, and the most addresses in a row of the table.
 const MAX_LISTED: usize = 4;
+
+const NEEDS_LOOKUP: &str = "The pod must get the address from a trusted resolver.";
 
 /// A verdict, and what a lookup would change about it.
 pub(crate) struct Judgement<'a> {
@@ -31,22 +34,27 @@ pub(crate) fn judge<'a>(
     connection: &Connection<'_>,
 ) -> Judgement<'a> {
     let Connection { source, destination, .. } = *connection;
-    let with_names = |names: &[DomainName]| {
-        evaluate(cluster, &Connection { destination: Endpoint { names, ..destination }, ..*connection })
-    };
     if !destination.names.is_empty() {
-        let verdict = with_names(destination.names);
-        let needs_lookup = verdict.is_allowed() && !with_names(&[]).is_allowed();
-        let hint = needs_lookup.then(|| "The pod must get the address from a trusted resolver.".to_owned());
+        let verdict = evaluate(cluster, connection);
+        let needs_lookup =
+            verdict.is_allowed() && !evaluate_with_names(cluster, connection, &[]).is_allowed();
+        let hint = if needs_lookup { Some(NEEDS_LOOKUP.to_owned()) } else { None };
         return Judgement { verdict, hint, is_uncertain: false };
     }
+
     let known = source.pod.and_then(|pod| resolved.get(&pod.object_name()));
-    let of_address = known.into_iter().flatten().filter(|it| Some(it.address) == destination.address);
-    let verdict = with_names(&of_address.map(|it| it.name.clone()).collect::<Vec<_>>());
+    let mut names = Vec::new();
+    for resolution in known.map(Vec::as_slice).unwrap_or_default() {
+        if Some(resolution.address) == destination.address {
+            names.push(resolution.name.clone());
+        }
+    }
+    let verdict = evaluate_with_names(cluster, connection, &names);
     let allowing = allowing_domains(cluster, connection);
     if verdict.is_allowed() || destination.pod.is_some() || allowing.is_empty() {
         return Judgement { verdict, hint: None, is_uncertain: false };
     }
+
     let state = if known.is_some() {
         "It has not, or the answer has expired"
     } else {
@@ -57,6 +65,16 @@ pub(crate) fn judge<'a>(
         abridged(allowing, MAX_LISTED)
     );
     Judgement { verdict, hint: Some(hint), is_uncertain: known.is_none() }
+}
+
+/// Evaluates the connection as if the source had found the destination by these names.
+fn evaluate_with_names<'a>(
+    cluster: &'a ClusterState,
+    connection: &Connection<'_>,
+    names: &[DomainName],
+) -> Verdict<'a> {
+    let destination = Endpoint { names, ..connection.destination };
+    evaluate(cluster, &Connection { destination, ..*connection })
 }
 
 /// Returns a table with the addresses that a pod has got for each name.

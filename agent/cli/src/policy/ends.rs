@@ -1,4 +1,5 @@
-//! Finds the ends of a connection by what the operator has written: an address, a pod, a workload, a Service or a domain name.
+//! Finds the ends of a connection by what the operator has written: an address, a pod, a workload, a Service
+//! or a domain name.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -31,7 +32,8 @@ impl<'a> Objects<'a> {
         if found.is_empty() { Err(self.no_source(name)) } else { Ok(found) }
     }
 
-    /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service, or else `domain`.
+    /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service, or
+    /// else `domain`.
     pub(super) fn destinations(
         &self,
         name: &str,
@@ -97,6 +99,7 @@ impl<'a> Objects<'a> {
                 "the Service {name:?} leads to no pod of the manifests: if an operator creates its pods, add a Pod with their labels and ports"
             ));
         }
+
         let message = match self.services {
             Some(_) => format!(
                 "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
@@ -140,7 +143,8 @@ impl<'a> End<'a> {
     /// Returns the end with its pod's address of one family. `None` if it has no such address.
     pub(super) fn in_family(&self, family: Family) -> Option<Endpoint<'a>> {
         let of_pod = self.endpoint.pod.into_iter().flat_map(|pod| pod.addresses.iter());
-        let address = self.endpoint.address.iter().chain(of_pod).find(|&&it| Family::from(it) == family)?;
+        let address =
+            self.endpoint.address.iter().chain(of_pod).find(|&&address| Family::from(address) == family)?;
         Some(Endpoint { address: Some(*address), ..self.endpoint })
     }
 }
@@ -183,6 +187,7 @@ fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<
     else {
         return Vec::new();
     };
+
     let is_selected = |pod: &&Pod| {
         &*pod.namespace == namespace
             && !pod.finished

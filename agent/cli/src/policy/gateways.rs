@@ -1,4 +1,5 @@
-//! Explains connections of outside hosts. The node by which they enter gives them its own address before another node sees them.
+//! Explains connections of outside hosts. The node by which they enter gives them its own address before
+//! another node sees them.
 
 use std::net::IpAddr;
 
@@ -13,12 +14,14 @@ use super::question::Question;
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
 
+/// The most nodes that a note names.
 const MAX_NAMED: usize = 5;
 
+/// Parses an address outside the pod CIDRs.
 fn outside_address(status: &Status, text: &str) -> Option<IpAddr> {
     let address = text.parse().ok()?;
     let mut ranges = status.ipam.iter().map(|ipam| ipam.range).chain(status.node.ipv6_range);
-    ranges.all(|range| !range.contains(address)).then_some(address)
+    if ranges.any(|range| range.contains(address)) { None } else { Some(address) }
 }
 
 /// Returns the address in the mesh of the node `via`, in the family of the outside host `from`.
@@ -71,7 +74,8 @@ pub(super) fn hides_client(
     Ok(destinations.iter().filter_map(|end| end.endpoint.pod).any(|pod| Some(pod.node.as_str()) != node))
 }
 
-/// Returns a note if an outside host gets the opposite answer when it enters by another node than that of the destination.
+/// Returns a note if an outside host gets the opposite answer when it enters by another node than that of the
+/// destination.
 pub(super) fn note_about_other_nodes(
     resolver: &Resolver<'_>,
     objects: &Objects<'_>,
@@ -84,6 +88,7 @@ pub(super) fn note_about_other_nodes(
     if is_kubernetes(objects.cluster) {
         return Ok(None);
     }
+
     let direct = Connection {
         source: objects.cluster.endpoint(client),
         destination: pod.into(),
@@ -91,11 +96,13 @@ pub(super) fn note_about_other_nodes(
         port: question.port.number,
     };
     let is_allowed = evaluate(objects.cluster, &direct).is_allowed();
+
     let nodes =
         resolver.agent.policies(PodSelection::Workloads(vec![pod.namespace.to_string()]))?.cluster.nodes;
     let mut differing = Vec::new();
     for node in nodes.values().filter(|node| node.name != *pod.node) {
-        let Some(&address) = node.addresses.iter().find(|it| it.is_ipv6() == client.is_ipv6()) else {
+        let Some(&address) = node.addresses.iter().find(|address| address.is_ipv6() == client.is_ipv6())
+        else {
             continue;
         };
         let source = Endpoint { node: Some(node), address: Some(address), ..Endpoint::default() };
@@ -103,6 +110,7 @@ pub(super) fn note_about_other_nodes(
             differing.push(node.host_name());
         }
     }
+
     if differing.is_empty() {
         return Ok(None);
     }

@@ -30,17 +30,13 @@ pub(super) fn check(
     args: &CheckArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let namespaces = affected_namespaces(manifests);
-    let only_namespace = match Vec::from_iter(namespaces)[..] {
-        [] => return Err(CommandError::usage("the manifests have no policy, workload, Namespace or Node")),
-        [namespace] if !namespace.is_empty() => Some(namespace),
-        _ => None,
-    };
+    let only_namespace = only_affected_namespace(manifests)?;
     let Observations { report, whole_log, cluster } =
         Observations::request(agent, only_namespace, args.since, terminal)?;
     let mut trial = Trial::of_manifests(&report, &cluster, manifests);
     trial.try_older_flows(&whole_log, &cluster, manifests);
     terminal.print_notes(&trial.notes);
+
     let text = if args.output.json {
         serde_json::to_string_pretty(&TrialDocument::new(&trial, &report)).map_err(std::io::Error::from)?
     } else {
@@ -52,16 +48,22 @@ pub(super) fn check(
     Ok(printed?)
 }
 
-/// Returns the namespaces whose flows the manifests can affect. The empty name stands for all.
-fn affected_namespaces(manifests: &ClusterState) -> BTreeSet<&str> {
+/// Returns the one namespace whose flows the manifests can affect. `None` if they can affect several.
+fn only_affected_namespace(manifests: &ClusterState) -> CommandResult<Option<&str>> {
+    if !manifests.nodes.is_empty() {
+        return Ok(None);
+    }
+
     let mut namespaces = BTreeSet::new();
     namespaces.extend(manifests.policies.values().map(|policy| policy.namespace.as_str()));
     namespaces.extend(manifests.pods.values().map(|pod| pod.namespace.as_str()));
     namespaces.extend(manifests.namespaces.keys().map(String::as_str));
-    if !manifests.nodes.is_empty() {
-        namespaces.insert("");
+    match Vec::from_iter(namespaces)[..] {
+        [] => Err(CommandError::usage("the manifests have no policy, workload, Namespace or Node")),
+        // A ClusterNetworkPolicy has an empty namespace, and applies to all.
+        [namespace] if !namespace.is_empty() => Ok(Some(namespace)),
+        _ => Ok(None),
     }
-    namespaces
 }
 
 /// The flow log, and today's objects of the cluster.
@@ -90,10 +92,12 @@ impl Observations {
         if report.answered == 0 {
             return Err(CommandError::not_ready(report.warnings().join("\n")));
         }
+
         // The summary must not claim more history than was tried.
         let start = since.map(|since| unix_time().saturating_sub(since.seconds_ago));
         report.oldest_start = report.oldest_start.max(start);
         report.newest_start = report.newest_start.max(start);
+
         let whole_log = match since {
             Some(_) => {
                 gather(agent, &FlowFilter { since_seconds: None, ..filter }, None, terminal)?
@@ -102,6 +106,7 @@ impl Observations {
             }
             None => Vec::new(),
         };
+
         let ends =
             report.flows.iter().chain(&whole_log).flat_map(|flow| [&flow.key.source, &flow.key.destination]);
         let mut namespaces: BTreeSet<_> = ends.filter_map(|end| end.namespace()).chain(namespace).collect();
@@ -110,6 +115,7 @@ impl Observations {
         }
         let selection = PodSelection::Workloads(namespaces.into_iter().map(str::to_owned).collect());
         let objects = agent.policies(selection)?;
+
         let status = agent.status()?;
         let ipv4_range = if status.node.ipv6_only { None } else { status.ipam.map(|ipam| ipam.range) };
         let ipv6_range = status.node.ipv6_range.and_then(|range| range.try_into().ok());
@@ -132,7 +138,8 @@ fn has_multicast(agent: &AgentClient) -> Result<bool, ClientError> {
     }
 }
 
-/// Returns the error with the command's exit status, unless the policies are safe. `doubts` says where the reasons are.
+/// Returns the error with the command's exit status, unless the policies are safe. `doubts` says where the
+/// reasons are.
 pub(super) fn to_result(trial: &Trial, doubts: &str) -> CommandResult {
     match trial.outcome() {
         Outcome::Safe => Ok(()),

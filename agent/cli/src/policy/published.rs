@@ -23,7 +23,8 @@ pub(crate) struct Bypass {
 }
 
 impl Bypass {
-    /// Returns the published port that leads to the connection's port. `None` also if the node does not answer.
+    /// Returns the published port that leads to the connection's port. `None` also if the node does not
+    /// answer.
     pub(crate) fn find(
         agent: &AgentClient,
         cluster: &ClusterState,
@@ -38,7 +39,7 @@ impl Bypass {
         let ports = published_ports(agent, peer, *pod.addresses.first()?);
         let port = ports
             .into_iter()
-            .find(|it| it.protocol == connection.protocol && it.in_container == connection.port)?;
+            .find(|port| port.protocol == connection.protocol && port.in_container == connection.port)?;
         let node = cluster.nodes.get(pod.node.as_str()).map_or(pod.node.as_str(), |node| node.host_name());
         Some(Self { peer, node: node.to_owned(), port })
     }

@@ -1,4 +1,5 @@
-//! Answers whether one connection is allowed, and gives the reasons: for `weave policy why` and `weave policy check --from`.
+//! Answers whether one connection is allowed, and gives the reasons: for `weave policy why` and
+//! `weave policy check --from`.
 
 use std::net::IpAddr;
 
@@ -10,26 +11,29 @@ use weave_status::render;
 use super::domains::{Judgement, judge};
 use super::ends::{End, Family, Objects};
 use crate::error::{CommandError, CommandResult, Exit};
-use crate::terminal::Terminal;
+use crate::terminal::{JsonArgs, Terminal};
 
 /// The question whether `from` may connect to `to`.
 pub(super) struct Question<'a> {
     pub(super) from: &'a str,
     pub(super) to: &'a str,
     pub(super) port: PortArg,
-    /// The destination's name in the mesh's DNS domain, if the operator has written that. A policy can allow this name.
+    /// The destination's name in the mesh's DNS domain, if the operator has written that. A policy can allow
+    /// this name.
     pub(super) mesh_name: Option<&'a DomainName>,
 }
 
-/// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, one allowed pair is enough.
+/// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, one allowed pair is
+/// enough.
 pub(super) fn answer(
     objects: &Objects<'_>,
     question: &Question<'_>,
-    json: bool,
+    output: JsonArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let &Question { from, to, port, mesh_name } = question;
     let sources = objects.sources(from, port)?;
+
     // The name of a Service, NAME.NAMESPACE.svc, leads to pods. Policies do not see it as a domain name.
     let is_service = plain_name(to).split('.').nth(2) == Some("svc");
     let domain: Option<DomainName> = if is_service { None } else { plain_name(to).parse().ok() };
@@ -39,20 +43,23 @@ pub(super) fn answer(
             end.endpoint.names = std::slice::from_ref(name);
         }
     }
+
     let answers = sources.iter().flat_map(|source| {
         destinations.iter().map(move |destination| answer_for_pair(objects, question, source, destination))
     });
     let Some(answer) = answers.max_by_key(|answer| answer.verdict.is_allowed()) else {
         return Err(objects.no_destination(to, port));
     };
-    let text = if json { serde_json::to_string(&answer.to_document())? } else { answer.to_text() };
-    // The error of a closed pipe gives the exit status 0. A denied connection must give 1 even then, so ignore the error there.
+
+    let text = if output.json { serde_json::to_string(&answer.to_document())? } else { answer.to_text() };
+    // The error of a closed pipe gives the exit status 0. A denied connection must give 1 even then, so
+    // ignore the error there.
     let printed = writeln!(terminal.out, "{text}");
     if answer.verdict.is_allowed() { Ok(printed?) } else { Err(CommandError::Printed(Exit::Failed)) }
 }
 
-/// Returns the answer for IPv4, unless the question has an IPv6 address. If it names no address and IPv6 has the opposite
-/// answer, that is added.
+/// Returns the answer for IPv4, unless the question has an IPv6 address. If it names no address and IPv6 has
+/// the opposite answer, that is added.
 fn answer_for_pair<'a>(
     objects: &Objects<'a>,
     question: &Question<'_>,

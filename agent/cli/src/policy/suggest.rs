@@ -1,4 +1,5 @@
-//! `weave policy suggest`: prints NetworkPolicies that allow the flows of a namespace, and tries them on the flow log.
+//! `weave policy suggest`: prints NetworkPolicies that allow the flows of a namespace, and tries them on the
+//! flow log.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +32,7 @@ pub(crate) fn suggest(agent: &AgentClient, args: &SuggestArgs, terminal: &mut Te
             "the namespace {namespace} has no pods, and the flow log names none{offer}"
         )));
     }
+
     // The trial reads the printed text, so it checks what the operator will apply.
     let text = suggestion.text(&report);
     let manifests = Manifests::parse("the suggestion", text.clone());
@@ -39,6 +41,7 @@ pub(crate) fn suggest(agent: &AgentClient, args: &SuggestArgs, terminal: &mut Te
     }
     let mut trial = Trial::of_suggestion(&suggestion, &report, &cluster, &manifests.cluster);
     trial.try_older_flows(&whole_log, &cluster, &manifests.cluster);
+
     terminal.out.write_all(text.as_bytes())?;
     terminal.print_notes(&trial.notes);
     let text = to_text(&trial, &report, "These policies", terminal.error_screen());

@@ -14,6 +14,7 @@ use weave_status::problems::BAD_CHECKSUM;
 
 use super::documentation::{manifests_in, root};
 use super::*;
+use crate::client::ClientError;
 
 /// Returns a command and those below it, each with its options, their values and their variables.
 fn words_of(command: &Command, name: &str) -> Vec<String> {

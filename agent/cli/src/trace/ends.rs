@@ -1,7 +1,7 @@
 //! Resolves the two *ends* of `weave trace`, its source and its destination, to an address and a node.
 //!
-//! The operator names each end as a pod, a container, a node or an address. The destination can also be a Service, or a
-//! domain name that the source has resolved.
+//! The operator names each end as a pod, a container, a node or an address. The destination can also be a
+//! Service, or a domain name that the source has resolved.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -52,6 +52,7 @@ pub(super) fn find_both(
 ) -> CommandResult<([TraceEnd; 2], PacketContent)> {
     let resolver = Resolver { agent, status };
     let from = find(&resolver, &args.from, None, terminal)?;
+
     // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
     let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
     let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !has_ipv4_argument);
@@ -62,13 +63,17 @@ pub(super) fn find_both(
             None => (find(&resolver, &args.to.name, Some(from.address), terminal)?, args.to.content()),
         },
     };
+
     let uses_ipv6 = wants_ipv6 || to.address.is_ipv6();
     let mut ends = [from, to];
     for end in ends.iter_mut().filter(|end| uses_ipv6 && end.address.is_ipv4()) {
-        let missing = || {
-            CommandError::usage(format!("{} has no IPv6 address, or pods of this node have none", end.name))
+        let Some(address) = status.node.ipv6_twin(end.address) else {
+            return Err(CommandError::usage(format!(
+                "{} has no IPv6 address, or pods of this node have none",
+                end.name
+            )));
         };
-        end.address = status.node.ipv6_twin(end.address).ok_or_else(missing)?;
+        end.address = address;
     }
     Ok((ends, content))
 }
@@ -83,8 +88,10 @@ fn resolved_address(agent: &AgentClient, pod: &TraceEnd, name: &str, wants_ipv6:
     let (namespace, short_name) = containers::split_name(&pod.name);
     let names = vec![format!("{namespace}/{short_name}"), pod.address.to_string()];
     let objects = agent.policies(PodSelection::Named(names)).ok()?;
-    let resolutions = objects.resolved.into_values().flatten().filter(|it| it.name == domain);
-    resolutions.max_by_key(|it| (it.address.is_ipv6() == wants_ipv6, it.expires)).map(|it| it.address)
+    let resolutions = objects.resolved.into_values().flatten().filter(|resolution| resolution.name == domain);
+    resolutions
+        .max_by_key(|resolution| (resolution.address.is_ipv6() == wants_ipv6, resolution.expires))
+        .map(|resolution| resolution.address)
 }
 
 /// Returns the name and the namespace in NAME.NAMESPACE.svc. The cluster's domain may follow.
@@ -96,7 +103,8 @@ fn service_name(text: &str) -> Option<(&str, &str)> {
     if let [name, namespace, "svc", ..] = labels[..] { Some((name, namespace)) } else { None }
 }
 
-/// Finds a Service, and returns it with the packet to send there. `None` if the destination is not written as a Service.
+/// Finds a Service, and returns it with the packet to send there. `None` if the destination is not written as
+/// a Service.
 fn find_service(
     agent: &AgentClient,
     status: &Status,
@@ -108,6 +116,7 @@ fn find_service(
         return Ok(None);
     };
     let service = agent.service(namespace, name)?;
+
     // Without a given port, take one of the Service's, and prefer TCP.
     // Services answer no pings, and many ignore an empty datagram.
     let mut candidates =
@@ -121,6 +130,7 @@ fn find_service(
             "the Service {namespace}/{name} has only these ports: {list}"
         )));
     };
+
     let address = if wants_ipv6 { service.ipv6.unwrap_or(service.address) } else { service.address };
     Ok(Some((with_address(status, address), content)))
 }
@@ -136,6 +146,7 @@ fn find(
     if let Ok(address) = resolver.normalise(text).parse() {
         return Ok(with_address(status, address));
     }
+
     // Only the exact name of a node wins over that of a container.
     let is_node = host_names(status).iter().any(|(peer, name)| name == text || peer.to_string() == text);
     let replicas = match sender {
@@ -144,7 +155,9 @@ fn find(
         None => resolver.replicas(text)?,
     };
     if let Some(found) = replicas.first() {
-        let (name, address, peer) = (found.name(), found.allocation.address, found.peer);
+        let name = found.name();
+        let address = found.allocation.address;
+        let peer = found.peer;
         if replicas.len() > 1 {
             terminal.print_notes([format!(
                 "{text} has {} addresses: tracing {name} at {address}",
@@ -160,6 +173,7 @@ fn find(
             node: host_name(status, peer),
         });
     }
+
     let peer = if is_node { resolve_running(status, text) } else { resolver.node(text) };
     let peer = peer.map_err(|error| match error {
         NoSuchPeer::Ambiguous { .. } => CommandError::usage(error.to_string()),
@@ -185,12 +199,13 @@ fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
     CommandError::usage(message + &resolver.offer(text, host_names(resolver.status).into_values()))
 }
 
-/// Returns the end with this address: a node if it is a node's address in the overlay, a pod if a peer owns it, or else outside.
+/// Returns the end with this address: a node if it is a node's address in the overlay, a pod if a peer owns
+/// it, or else outside.
 pub(super) fn with_address(status: &Status, address: IpAddr) -> TraceEnd {
     // The status identifies nodes and pods by their IPv4 addresses.
     let ipv4 = status.node.to_ipv4(address);
     let mut allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
-    let own_pod = allocations.find(|it| it.address == ipv4).and_then(containers::label);
+    let own_pod = allocations.find(|allocation| allocation.address == ipv4).and_then(containers::label);
     let name = own_pod.unwrap_or_else(|| address.to_string());
     if let Some(peer) = node_at(status, ipv4) {
         let node = host_name(status, peer);

@@ -1,8 +1,8 @@
 //! Turns the results of the test packets of `weave trace` into the steps that it prints.
 //!
-//! One packet travels the whole path, from the source (`from`) to the destination (`to`). Pings test three parts of it: the
-//! source's pod, the path between the nodes, and the destination's pod. The *first* node is the source's, and the *last*
-//! node is the destination's.
+//! One packet travels the whole path, from the source (`from`) to the destination (`to`). Pings test three
+//! parts of it: the source's pod, the path between the nodes, and the destination's pod. The *first* node is
+//! the source's, and the *last* node is the destination's.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +11,7 @@ use weave_proto::local::status::{MethodName, MethodStatus};
 use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
-use super::firewalls::Firewalls;
+use super::firewalls::{FirewallSteps, Firewalls, has_failed};
 use super::steps::{LossProof, StepResult, TraceStep};
 
 /// The report about a ping, or why its agent could not send it.
@@ -57,8 +57,8 @@ impl Evidence {
         self.whole.answer == TraceAnswer::Accepted
     }
 
-    /// Returns the step for a ping over one part of the path. A lost ping is no failure if the packet over the whole path has
-    /// reached its destination. `help` is the advice for a failure.
+    /// Returns the step for a ping over one part of the path. A lost ping is no failure if the packet over
+    /// the whole path has reached its destination. `help` is the advice for a failure.
     fn ping_step(&self, step: &'static str, text: String, report: &PingResult, help: &str) -> TraceStep {
         let is_reached = matches!(self.whole.answer, TraceAnswer::Accepted | TraceAnswer::Refused);
         let (result, reason) = match report {
@@ -67,7 +67,7 @@ impl Evidence {
             Ok(_) => (StepResult::Failed, ": no answer to a ping".to_owned()),
             Err(failure) => (StepResult::Unclear, format!(": not tested, {}", failure.message)),
         };
-        let next = (result == StepResult::Failed).then(|| help.to_owned());
+        let next = if result == StepResult::Failed { Some(help.to_owned()) } else { None };
         let round_trip_us = report.as_ref().ok().and_then(|report| report.round_trip_us);
         TraceStep { result, step, text: text + &reason, round_trip_us, next, proof: LossProof::Ping }
     }
@@ -78,9 +78,9 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
     let pod_help = "check that the container runs, and that no firewall in it drops packets; \
                     `weave doctor` on its node examines the node";
     let pod_step = |step, end, report| evidence.ping_step(step, describe_end(end), report, pod_help);
-    let [first_firewall, last_firewall, reply_firewall] = evidence.firewalls.steps(&from.node, &to.node);
-    let has_passed_first_firewall =
-        first_firewall.as_ref().is_none_or(|step| step.result != StepResult::Failed);
+    let FirewallSteps { first: first_firewall, last: last_firewall, reply: reply_firewall } =
+        evidence.firewalls.steps(&from.node, &to.node);
+    let has_passed_first_firewall = !has_failed(first_firewall.as_ref());
 
     let mut steps = Vec::new();
     steps.extend(evidence.from_pod.as_ref().map(|report| pod_step("sender", from, report)));

@@ -1,7 +1,8 @@
 //! Finds the firewall rule that drops the packet of `weave trace`.
 //!
-//! The agents of the sender's node (*first*) and the receiver's (*last*) get a `Query::Watch`. Meanwhile, the packet is sent
-//! again and again. Each agent reports what its firewall did with the packet and with the reply. These reports become steps.
+//! The agents of the sender's node (*first*) and the receiver's (*last*) get a `Query::Watch`. Meanwhile, the
+//! packet is sent again and again. Each agent reports what its firewall did with the packet and with the
+//! reply. These reports become steps.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -38,7 +39,8 @@ pub(super) struct Firewalls {
     pub(super) last: Watched,
 }
 
-/// Repeats a packet while the nodes watch. `sent` is the report of the first attempt. Does nothing if that was answered.
+/// Repeats a packet while the nodes watch. `sent` is the report of the first attempt. Does nothing if that
+/// was answered.
 pub(super) fn watch(
     agent: &AgentClient,
     status: &Status,
@@ -52,22 +54,24 @@ pub(super) fn watch(
     let Some(source) = sent.source else { return Firewalls::default() };
     let destination = sent.translated.map_or(packet.to, |pod| pod.ip());
     let receiver = ends::with_address(status, destination).peer.filter(|peer| *peer != sender);
+
     let mut is_answered = false;
-    let [first, last] = thread::scope(|scope| {
-        let start =
-            |peer| scope.spawn(move || ask(agent, peer, Query::Watch { source, content: packet.content }));
-        let watches = [Some(start(sender)), receiver.map(start)];
+    let mut firewalls = thread::scope(|scope| {
+        let watch = move |peer| ask(agent, peer, Query::Watch { source, content: packet.content });
+        let first = scope.spawn(move || watch(sender));
+        let last = receiver.map(|receiver| scope.spawn(move || watch(receiver)));
+
         thread::sleep(REPEAT_INTERVAL);
-        while !watches.iter().flatten().all(|watch| watch.is_finished()) {
+        while !first.is_finished() || last.as_ref().is_some_and(|last| !last.is_finished()) {
             match ask::<TraceReport>(agent, sender, Query::Send(packet)) {
                 Ok(repeated) => is_answered |= repeated.answer == TraceAnswer::Accepted,
-                Err(failure) => return [Some(Err(failure)), None],
+                Err(failure) => return Firewalls { first: Some(Err(failure)), last: None },
             }
             thread::sleep(REPEAT_INTERVAL);
         }
-        watches.map(|watch| watch?.join().ok())
+        Firewalls { first: first.join().ok(), last: last.and_then(|last| last.join().ok()) }
     });
-    let mut firewalls = Firewalls { first, last };
+
     // A Service may have sent the repetitions to a pod on a third node.
     if firewalls.destination().is_some_and(|seen| seen.ip() != destination) {
         firewalls.last = None;
@@ -89,6 +93,10 @@ fn has_passed(watched: &Watched) -> bool {
     report(watched).is_some_and(|report| report.packet == PacketOutcome::Passed)
 }
 
+fn has_seen_reply(watched: &Watched) -> bool {
+    report(watched).is_some_and(|report| report.reply != PacketOutcome::Unseen)
+}
+
 impl Firewalls {
     /// Returns the packet's destination after the first node's translations.
     pub(super) fn destination(&self) -> Option<SocketAddr> {
@@ -101,26 +109,40 @@ impl Firewalls {
     }
 
     pub(super) fn have_seen_reply(&self) -> bool {
-        let mut reports = [&self.first, &self.last].into_iter().filter_map(report);
-        reports.any(|report| report.reply != PacketOutcome::Unseen)
+        has_seen_reply(&self.first) || has_seen_reply(&self.last)
     }
 
-    /// Returns the steps on the first node, on the last node, and of the reply. Steps after the loss are `None`. `first` and
-    /// `last` are the names of the nodes.
-    pub(super) fn steps(&self, first: &str, last: &str) -> [Option<TraceStep>; 3] {
-        let reply = |watched, node| loss_step(node, "the reply", &report(watched)?.reply);
-        let mut steps = [
-            packet_step(&self.first, first),
-            packet_step(&self.last, last),
-            reply(&self.last, last).or_else(|| reply(&self.first, first)),
-        ];
-        let has_failed =
-            |step: &Option<TraceStep>| matches!(step, Some(TraceStep { result: StepResult::Failed, .. }));
-        if let Some(failed) = steps.iter().position(has_failed) {
-            steps[failed + 1..].fill_with(|| None);
+    /// Returns the steps up to the loss of the packet. `first_node` and `last_node` are host names.
+    pub(super) fn steps(&self, first_node: &str, last_node: &str) -> FirewallSteps {
+        let first = packet_step(&self.first, first_node);
+        if has_failed(first.as_ref()) {
+            return FirewallSteps { first, last: None, reply: None };
         }
-        steps
+        let last = packet_step(&self.last, last_node);
+        if has_failed(last.as_ref()) {
+            return FirewallSteps { first, last, reply: None };
+        }
+        let reply = reply_step(&self.last, last_node).or_else(|| reply_step(&self.first, first_node));
+        FirewallSteps { first, last, reply }
     }
+}
+
+/// The steps of a trace that concern firewalls.
+pub(super) struct FirewallSteps {
+    /// The packet on the sender's node.
+    pub(super) first: Option<TraceStep>,
+    /// The packet on the receiver's node.
+    pub(super) last: Option<TraceStep>,
+    /// The loss of the reply on either node.
+    pub(super) reply: Option<TraceStep>,
+}
+
+pub(super) fn has_failed(step: Option<&TraceStep>) -> bool {
+    step.is_some_and(|step| step.result == StepResult::Failed)
+}
+
+fn reply_step(watched: &Watched, node: &str) -> Option<TraceStep> {
+    loss_step(node, "the reply", &report(watched)?.reply)
 }
 
 fn step(result: StepResult, text: String, next: Option<String>) -> TraceStep {
@@ -137,7 +159,8 @@ fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
     Some(step(result, text, None))
 }
 
-/// Returns the failed step if `node` has dropped the packet, and otherwise `None`. `what` is "the packet" or "the reply".
+/// Returns the failed step if `node` has dropped the packet, and otherwise `None`. `what` is "the packet" or
+/// "the reply".
 fn loss_step(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
     let (text, next) = match outcome {
         PacketOutcome::Unseen | PacketOutcome::Passed => return None,
@@ -178,8 +201,8 @@ fn rule_name(FirewallRule { family, table, chain, handle }: &FirewallRule) -> St
     format!("{rule} chain {family} {table} {chain}")
 }
 
-/// Returns the command that lists a rule's chain. The operator may run it as root, and the names come from another machine.
-/// So the command contains them only if they have no character that is special to a shell.
+/// Returns the command that lists a rule's chain. The operator may run it as root, and the names come from
+/// another machine. So the command contains them only if they have no character that is special to a shell.
 fn list_command(FirewallRule { family, table, chain, .. }: &FirewallRule) -> String {
     let is_plain = |name: &&String| {
         !name.starts_with('-')

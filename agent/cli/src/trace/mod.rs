@@ -1,8 +1,9 @@
 //! `weave trace`: follows a packet from a pod or node to its destination, and says where it is lost.
 //!
-//! [`ends`] finds the nodes of source and destination. Their agents then send test packets ([`Query::Send`]). One travels
-//! the whole path. Pings test its parts: from each node to its pod, and from node to node. If the first packet is not
-//! answered, [`firewalls`] finds the rule that drops it. [`evidence`] turns the results into the steps that are printed.
+//! [`ends`] finds the nodes of source and destination. Their agents then send test packets ([`Query::Send`]).
+//! One travels the whole path. Pings test its parts: from each node to its pod, and from node to node. If the
+//! first packet is not answered, [`firewalls`] finds the rule that drops it. [`evidence`] turns the results
+//! into the steps that are printed.
 
 mod ends;
 mod evidence;
@@ -11,11 +12,11 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::de::DeserializeOwned;
 use weave_os::random::random_bytes;
-use weave_policy::{Connection, Endpoint, Protocol};
+use weave_policy::{ClusterState, Connection, Endpoint, Protocol};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};
 use weave_proto::local::status::{MethodStatus, Status};
@@ -56,7 +57,8 @@ pub(super) struct TraceArgs {
     #[arg(value_name = "FROM")]
     pub from: String,
 
-    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), a domain name in its policies, or any address. The port is PORT or PORT/UDP. An IPv6 address with a port needs brackets
+    /// Its destination: the same, a Service (NAME.NAMESPACE.svc), a domain name in its policies, or any
+    /// address. The port is PORT or PORT/UDP. An IPv6 address with a port needs brackets
     #[arg(value_name = "TO[:PORT]")]
     pub to: Destination,
 
@@ -82,7 +84,8 @@ impl Destination {
     }
 }
 
-/// Time limit for the answer of another agent, in seconds. It sends a packet three times, for two seconds in all.
+/// Time limit for the answer of another agent, in seconds. It sends a packet three times, for two seconds in
+/// all.
 const TIMEOUT: u32 = 10;
 
 pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -97,6 +100,7 @@ pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal
     let evidence = collect(agent, &status, from, to, content);
     terminal.progress("");
     let evidence = evidence?;
+
     let steps = evidence::steps(&evidence);
     if args.output.json {
         terminal.print_json(&steps::TraceDocument { answered: evidence.is_answered(), steps: &steps })?;
@@ -123,8 +127,9 @@ fn collect(
         );
         return Err(CommandError::usage(message));
     };
+
     // First, one packet travels the whole path.
-    let pod = (from.kind == EndKind::Pod).then_some(from.address);
+    let pod = if from.kind == EndKind::Pod { Some(from.address) } else { None };
     let flow = Some(u64::from_ne_bytes(random_bytes()));
     let packet = TracePacket { from: pod, to: to.address, content, flow };
     let whole: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
@@ -136,33 +141,41 @@ fn collect(
     // If the destination was translated, it is a Service. The pod behind it is then the end of the path.
     let addressed = SocketAddr::new(to.address, port_of(content));
     let backend = firewalls.destination().filter(|seen| *seen != addressed).or(whole.translated);
-    let service = backend.is_some().then_some(addressed);
+    let service = if backend.is_some() { Some(addressed) } else { None };
     let (to, content) = match backend {
         Some(pod) => (ends::with_address(status, pod.ip()), with_port(content, pod.port())),
         None => (to, content),
     };
 
     // Then pings test the parts of the path.
-    let ping = |peer, to| {
-        let packet = TracePacket { from: None, to, content: PacketContent::Ping, flow: None };
-        ask::<TraceReport>(agent, peer, Query::Send(packet))
-    };
     let receiver = to.peer.filter(|&receiver| receiver != sender);
     let mut last_node = receiver.and_then(|receiver| ends::overlay_address(status, receiver));
     if to.address.is_ipv6() {
         last_node = last_node.and_then(|address| status.node.ipv6_twin(address));
     }
-    let between = last_node.map(|address| ping(sender, address));
-    // This must directly follow the ping between the nodes. In a large mesh, the sender's status lists only some peers, but it
-    // includes the destination of the last test packet.
+    let between = last_node.map(|address| ping(agent, sender, address));
+    // This must directly follow the ping between the nodes. In a large mesh, the sender's status lists only
+    // some peers, but it includes the destination of the last test packet.
     let method = receiver.and_then(|receiver| method(agent, status, sender, receiver));
-    let ping_pod = |end: &TraceEnd| match (end.kind, end.peer) {
-        (EndKind::Pod, Some(peer)) => Some(ping(peer, end.address)),
-        _ => None,
-    };
-    let (from_pod, to_pod) = (ping_pod(&from), ping_pod(&to));
+    let from_pod = ping_pod(agent, &from);
+    let to_pod = ping_pod(agent, &to);
+
     let policies = verdict(agent, status, &from, &to, content);
     Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
+}
+
+/// Lets the node of `peer` ping an address.
+fn ping(agent: &AgentClient, peer: PeerName, to: IpAddr) -> Result<TraceReport, Failure> {
+    let packet = TracePacket { from: None, to, content: PacketContent::Ping, flow: None };
+    ask(agent, peer, Query::Send(packet))
+}
+
+/// Lets a pod's own node ping it. `None` if the end is no pod.
+fn ping_pod(agent: &AgentClient, end: &TraceEnd) -> Option<Result<TraceReport, Failure>> {
+    if end.kind != EndKind::Pod {
+        return None;
+    }
+    Some(ping(agent, end.peer?, end.address))
 }
 
 const fn port_of(content: PacketContent) -> u16 {
@@ -188,22 +201,18 @@ fn verdict(
     to: &TraceEnd,
     content: PacketContent,
 ) -> Option<Policies> {
-    let addresses = [from.address, to.address].into_iter().flat_map(|it| [it, status.node.to_ipv4(it)]);
-    let pods = PodSelection::Named(addresses.map(|it| it.to_string()).collect());
+    let addresses =
+        [from.address, status.node.to_ipv4(from.address), to.address, status.node.to_ipv4(to.address)];
+    let pods = PodSelection::Named(addresses.iter().map(IpAddr::to_string).collect());
     // The request fails without Kubernetes, where there are no policies.
     let PolicyObjects { cluster, resolved, .. } = &agent.policies(pods).ok()?;
     if cluster.policies.is_empty() {
         return None;
     }
-    let endpoint = |end: &TraceEnd| {
-        // The API server may report only one of a pod's addresses.
-        let (found, twin) =
-            (cluster.endpoint(end.address), cluster.endpoint(status.node.to_ipv4(end.address)));
-        Endpoint { pod: found.pod.or(twin.pod), node: found.node.or(twin.node), ..found }
-    };
+
     let connection = Connection {
-        source: endpoint(from),
-        destination: endpoint(to),
+        source: endpoint(cluster, status, from.address),
+        destination: endpoint(cluster, status, to.address),
         protocol: match content {
             PacketContent::Ping => Protocol::Other,
             PacketContent::Tcp(_) => Protocol::Tcp,
@@ -212,6 +221,7 @@ fn verdict(
         port: port_of(content),
     };
     let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
+
     let mut ingress = verdict.ingress.to_string();
     if !verdict.ingress.is_allowed()
         && let Some(bypass) = Bypass::find(agent, cluster, &connection)
@@ -225,6 +235,13 @@ fn verdict(
         hint,
         is_uncertain,
     })
+}
+
+/// Returns what the policies know about an address. The API server may report only one of a pod's addresses.
+fn endpoint<'a>(cluster: &'a ClusterState, status: &Status, address: IpAddr) -> Endpoint<'a> {
+    let found = cluster.endpoint(address);
+    let twin = cluster.endpoint(status.node.to_ipv4(address));
+    Endpoint { pod: found.pod.or(twin.pod), node: found.node.or(twin.node), ..found }
 }
 
 /// Returns the method that carries packets from one peer to another.

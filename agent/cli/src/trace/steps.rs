@@ -22,7 +22,8 @@ pub(super) struct TraceStep {
     pub(super) proof: LossProof,
 }
 
-/// How a step shows a loss, the most exact first. Of several failed steps, the most exact one is named as the cause.
+/// How a step shows a loss, the most exact first. Of several failed steps, the most exact one is named as the
+/// cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LossProof {
     /// A policy or a firewall has a rule against the packet.

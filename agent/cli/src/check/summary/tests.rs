@@ -1,5 +1,6 @@
+use serde_json::json;
+use weave_proto::local::control::FailureCode;
 use weave_proto::names::USUAL;
-use weave_proto::peer::check::FirewallCheck;
 use weave_status::samples::large::name;
 use weave_status::samples::peer;
 
@@ -157,7 +158,7 @@ fn many_old_agents_are_one_line_and_a_slow_path_is_a_warning() {
 #[test]
 fn json_has_the_lines_and_the_reports() {
     let summary = summary(2, &[(1, finding(2, PathProblem::NoReply, "by fastdp"))], &[unreachable(2)]);
-    let json = summary.to_json();
+    let json = summary.to_json().unwrap();
     assert_eq!((&json["ok"], &json["problems"][0]["nodes"]), (&false.into(), &"node2".into()));
     assert_eq!(json["reports"][peer(1).to_string()]["findings"][0]["problem"], "no-reply");
     assert_eq!(json["reports"][peer(2).to_string()]["failed"]["code"], "unreachable");
@@ -166,7 +167,7 @@ fn json_has_the_lines_and_the_reports() {
 #[test]
 fn released_fields_of_a_check_exist() {
     let summary = summary(3, &[(1, finding(2, PathProblem::NoReply, "by fastdp"))], &[unreachable(3)]);
-    weave_lab::releases::assert_kept("json check", weave_lab::releases::fields(&summary.to_json()));
+    weave_lab::releases::assert_kept("json check", weave_lab::releases::fields(&summary.to_json().unwrap()));
 }
 
 #[test]

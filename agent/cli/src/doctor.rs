@@ -20,7 +20,8 @@ use super::cni_files::CniDirs;
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
 
-/// How many peers are asked for their time. With this node's, that makes five clocks, so three outvote two wrong ones.
+/// How many peers are asked for their time. With this node's, that makes five clocks, so three outvote two
+/// wrong ones.
 const CLOCK_PEERS: u32 = 4;
 /// Seconds for the answer of a peer. It needs one round trip, and the operator waits.
 const CLOCK_TIMEOUT: u32 = 3;
@@ -82,6 +83,7 @@ pub(super) fn run(
         Err(error @ ClientError::NotPermitted(_)) => return Err(error.into()),
         Err(error) => (None, Some(error.to_string())),
     };
+
     // A running agent knows its range and its port better than the options do.
     let ipam = status.as_ref().and_then(|status| status.ipam.as_ref());
     let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
@@ -92,11 +94,13 @@ pub(super) fn run(
     let last_failure = agent.last_failure();
     let node =
         Node { root, last_failure, proc_sys, paths, range, names, control_port, status, agent_error, clocks };
+
     let mut findings = backend.examine(&node);
     if fix && findings.iter().any(|finding| finding.fix.is_some()) {
         repair(&findings, terminal);
         findings = backend.examine(&node);
     }
+
     if output.json {
         terminal.print_json(&findings)?;
     } else {
@@ -115,7 +119,7 @@ fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
     // The other checks must still run if the agent refuses the query.
     let _refused = agent.ask(query, |PeerAnswer { peer, result }| {
         if let Some(time) = result.ok().and_then(|time| time.as_u64())
-            && let Some(peer) = others().find(|it| it.name == peer)
+            && let Some(peer) = others().find(|other| other.name == peer)
         {
             clocks.push(PeerClock { nickname: peer.nickname.to_string(), time, asked: start..=unix_time() });
         }
@@ -155,6 +159,7 @@ fn text(findings: &[Finding]) -> String {
             out.push_str(&format!("{:9}next: {}\n", "", render::clean_lines(remedy)));
         }
     }
+
     let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
     let fixes = findings.iter().filter(|finding| finding.fix.is_some()).count();
     let problems = count(Severity::Problem);

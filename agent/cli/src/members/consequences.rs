@@ -1,0 +1,58 @@
+//! Says what a change of the member list will do to the settings of each node.
+
+use std::collections::BTreeMap;
+
+use weave_proto::local::status::Status;
+use weave_proto::text::abridged;
+use weave_settings::resolve::MESH_POLICIES;
+use weave_settings::sources::{Source, options_of_member};
+use weave_settings::table::{Sharing, TABLE, Values};
+use weave_settings::warnings::MeshChange;
+use weave_status::peers::{member_names, reachable_peers, unique_labels};
+
+use crate::client::AgentClient;
+use crate::error::CommandResult;
+use crate::settings::ask;
+
+/// The most nodes that a note names.
+const MAX_NAMED: usize = 50;
+
+/// Returns the notes for a locked mesh that is about to have the values `after`, each with its nodes.
+/// `source` is the rank that these values will have.
+pub(crate) fn consequences(
+    agent: &AgentClient,
+    status: &Status,
+    after: &Values,
+    source: Source,
+) -> CommandResult<Vec<String>> {
+    let mesh = status.membership.clone().unwrap_or_default();
+    let answers = ask(agent, Vec::from_iter(reachable_peers(status)))?;
+
+    let mut nodes_by_note: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (peer, label) in unique_labels(member_names(status)) {
+        let before = options_of_member(&mesh.settings, peer);
+        let after = options_of_member(after, peer);
+        let reported = answers.get(&peer).and_then(|answer| answer.as_ref().ok());
+        for setting in TABLE {
+            let decision =
+                reported.and_then(|settings| settings.get(setting.name)).map(|status| &status.decision);
+            let mut change = MeshChange {
+                before: before.get(setting.name).map(String::as_str),
+                after: after.get(setting.name).map(String::as_str),
+                source,
+            };
+            if setting.sharing == Sharing::Policies && mesh.policies.is_some() {
+                change.before = Some(MESH_POLICIES);
+                change.after = Some(MESH_POLICIES);
+            }
+            for note in change.notes(setting, decision) {
+                nodes_by_note.entry(note).or_default().push(label.clone());
+            }
+        }
+    }
+
+    Ok(nodes_by_note
+        .into_iter()
+        .map(|(note, nodes)| format!("on {}: {note}", abridged(nodes, MAX_NAMED)))
+        .collect())
+}
