@@ -1,10 +1,11 @@
 //! Tracks which container has which address, and the changes for the store.
 //!
-//! An allocation is *lost* if its container still uses an address that another peer owns now. A container is *found* if it runs
-//! on the node, but the store has no allocation for it. It counts as lost until it can be given the address that it uses.
+//! An allocation is *lost* if its container still uses an address that another peer owns now. A container is
+//! *found* if it runs on the node, but the store has no allocation for it. It counts as lost until it can be
+//! given the address that it uses.
 //!
-//! Each allocation has a *generation*, a number that increases with each ADD. A request to free can name a generation, and then
-//! frees no later allocation.
+//! Each allocation has a *generation*, a number that increases with each ADD. A request to free can name a
+//! generation, and then frees no later allocation.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,8 +44,9 @@ impl Allocations {
         }
     }
 
-    /// Restores what the store held, for a peer that owns `own`. The quarantine of freed addresses starts again, because it
-    /// is unknown when they were freed. Fails if an address or a key occurs twice, or if this peer does not own an address.
+    /// Restores what the store held, for a peer that owns `own`. The quarantine of freed addresses starts
+    /// again, because it is unknown when they were freed. Fails if an address or a key occurs twice, or if
+    /// this peer does not own an address.
     pub(crate) fn restore(
         &mut self,
         own: Vec<AddressRange>,
@@ -52,10 +54,12 @@ impl Allocations {
         now: Instant,
     ) -> Result<(), RestoreError> {
         let Restored { allocations, lost, mut freed, generation, .. } = stored;
-        let numbers = allocations.iter().map(|it| it.generation).chain(freed.iter().map(|it| it.order));
-        self.generation = numbers.fold(generation, u64::max);
+        let generations = allocations.iter().map(|allocation| allocation.generation);
+        let orders = freed.iter().map(|freed| freed.order);
+        self.generation = generations.chain(orders).fold(generation, u64::max);
         self.lost = lost.into_iter().map(|allocation| (allocation.key.clone(), allocation)).collect();
         self.space.set_own(own);
+
         for allocation in allocations {
             let key = allocation.key.clone();
             let address = allocation.address;
@@ -65,6 +69,7 @@ impl Allocations {
             self.by_key.insert(key, allocation);
             self.space.take(address);
         }
+
         freed.sort_by_key(|freed| freed.order);
         for FreedAddress { address, order } in freed {
             if self.space.available(address).is_ok() {
@@ -73,6 +78,7 @@ impl Allocations {
         }
         // The freed addresses came from the store, so they need not be written again.
         self.space.changes.clear();
+
         self.allocate_found();
         Ok(())
     }
@@ -95,14 +101,19 @@ impl Allocations {
 
     /// Returns the allocation of `key` with a new generation, and with the new port if there is one.
     pub(crate) fn renew(&mut self, key: &AttachmentKey, port: Option<PortPlan>) -> Option<Allocation> {
-        let Allocation { key, address, port: old, .. } = self.by_key.remove(key)?;
-        Some(self.allocate(key, address, port.or_else(|| old.map(PortPlan::from))))
+        let Allocation { key, address, port: old_port, .. } = self.by_key.remove(key)?;
+        let port = port.or_else(|| old_port.map(PortPlan::from));
+        Some(self.allocate(key, address, port))
     }
 
     /// Frees the allocations for which `selects` returns true. Their quarantine begins.
     pub(crate) fn free(&mut self, selects: impl Fn(&Allocation) -> bool, now: Instant) -> Vec<Allocation> {
         self.forget_lost(&selects);
-        let freed: Vec<_> = self.by_key.extract_if(.., |_, it| selects(it)).map(|(_, it)| it).collect();
+
+        let mut freed = Vec::new();
+        for (_, allocation) in self.by_key.extract_if(.., |_, allocation| selects(allocation)) {
+            freed.push(allocation);
+        }
         for allocation in &freed {
             self.changes.push(StoreOp::DeleteAllocation(allocation.key.clone()));
             let order = self.next_generation();
@@ -117,6 +128,7 @@ impl Allocations {
         let addresses = self.by_key.values().map(|allocation| allocation.address);
         let foreign: Vec<IpAddr> = addresses.filter(|address| !self.space.owns(*address)).collect();
         let gone = self.free(|allocation| foreign.contains(&allocation.address), now);
+
         // Reserved keys are the node's own addresses, which no container uses.
         for allocation in gone.iter().filter(|allocation| !allocation.key.is_reserved()) {
             self.lost.insert(allocation.key.clone(), allocation.clone());
@@ -126,8 +138,8 @@ impl Allocations {
         gone
     }
 
-    /// Gives containers that were found without an allocation the address that they use, if it is available. This is safe: no
-    /// other peer can have given it to a container, because this peer owns it.
+    /// Gives containers that were found without an allocation the address that they use, if it is available.
+    /// This is safe: no other peer can have given it to a container, because this peer owns it.
     fn allocate_found(&mut self) {
         let found: Vec<Allocation> =
             self.lost.values().filter(|lost| lost.generation == FOUND).cloned().collect();

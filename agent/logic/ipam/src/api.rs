@@ -20,8 +20,8 @@ use crate::waiting::{CommaSeparated, WaitingFor};
 pub enum Mode {
     /// Elects the founders together with the other peers.
     Consensus {
-        /// The number of founders. Without it, a peer that is [`alone`](Config::alone) is the only founder, and any other
-        /// peer adopts the number from one that has it.
+        /// The number of founders. Without it, a peer that is [`alone`](Config::alone) is the only founder,
+        /// and any other peer adopts the number from one that has it.
         founders: Option<NonZeroU16>,
     },
     /// Computes the first split from this list of founders, which all peers have.
@@ -85,8 +85,8 @@ pub struct Allocation {
     pub address: IpAddr,
     /// The port on the bridge, if the address is a pod's.
     pub port: Option<PodPort>,
-    /// Increases with each ADD on this node. Zero in [`Restored::lost`] for a container that was found on the node without
-    /// an allocation: it keeps its address if this peer owns it.
+    /// Increases with each ADD on this node. Zero in [`Restored::lost`] for a container that was found on the
+    /// node without an allocation: it keeps its address if this peer owns it.
     pub generation: u64,
 }
 
@@ -130,8 +130,8 @@ impl From<PodPort> for PortPlan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A request to the allocator. Each is answered once, at most [`REQUEST_TIMEOUT`](crate::REQUEST_TIMEOUT) later, unless it
-/// is cancelled.
+/// A request to the allocator. Each is answered once, at most [`REQUEST_TIMEOUT`](crate::REQUEST_TIMEOUT)
+/// later, unless it is cancelled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the comment on each variant explains its fields")]
 pub enum Request {
@@ -153,8 +153,8 @@ pub enum Request {
     Lookup { key: AttachmentKey },
     /// Removes a peer that is gone for good, and takes over its addresses.
     RemovePeer { peer: PeerName },
-    /// Gives all addresses of this peer to another owner, those of its containers included. This peer requests no addresses
-    /// afterwards.
+    /// Gives all addresses of this peer to another owner, those of its containers included. This peer
+    /// requests no addresses afterwards.
     Leave,
 }
 
@@ -164,15 +164,16 @@ pub enum Answer {
     /// The answer to `Allocate` and `Claim`.
     Allocated {
         allocation: Allocation,
-        /// The container did not have the address before. Neighbour entries and connections of its last holder must be
-        /// deleted.
+        /// The container did not have the address before. Neighbour entries and connections of its last
+        /// holder must be deleted.
         fresh: bool,
     },
     /// The answer to `Free`, `FreeContainer` and `KeepOnly`: the freed allocations.
     Freed(Vec<Allocation>),
     /// The answer to `Lookup`.
     Found(Option<Allocation>),
-    /// The answer to `RemovePeer`: the removal is in force. The answer to `Leave`: another peer knows of the donations.
+    /// The answer to `RemovePeer`: the removal is in force. The answer to `Leave`: another peer knows of the
+    /// donations.
     Removed {
         heir: PeerName,
         /// The number of addresses that this peer has inherited or given away.
@@ -252,7 +253,8 @@ pub enum ClaimConflict {
     HasAnother(IpAddr),
 }
 
-/// What the caller must do, in this order. Outputs after a `Persist` must wait until the changes are on the disk.
+/// What the caller must do, in this order. Outputs after a `Persist` must wait until the changes are on the
+/// disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the comment on each variant explains its fields")]
 pub enum Output {
@@ -262,8 +264,8 @@ pub enum Output {
     Gossip {
         state: Box<IpamState>,
         digest: u64,
-        /// The peer that sent all that is new, and sends it to its own neighbours as well. `None` if this peer has changed
-        /// something.
+        /// The peer that sent all that is new, and sends it to its own neighbours as well. `None` if this
+        /// peer has changed something.
         received_from: Option<PeerName>,
     },
     /// Send the state to one neighbour, which lacks a part of it.
@@ -282,8 +284,9 @@ pub enum Output {
     },
     /// The ranges of any peer have changed: see [`Ipam::ranges`](crate::Ipam::ranges).
     RangesChanged,
-    /// The addresses of these allocations belong to another peer now. Disconnect and report the containers. This comes
-    /// before the `Persist` that deletes the allocations, and again if the agent stopped between the two.
+    /// The addresses of these allocations belong to another peer now. Disconnect and report the containers.
+    /// This comes before the `Persist` that deletes the allocations, and again if the agent stopped between
+    /// the two.
     Lost(Vec<Allocation>),
     /// The number of free addresses of this peer has changed. It is approximate.
     FreeHint(u64),

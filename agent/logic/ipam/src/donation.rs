@@ -1,18 +1,19 @@
 //! Moves free addresses from peers that have more to peers that have less.
 //!
-//! A peer without free addresses asks another owner, the *donor* ([`SpaceRequester`]). The donor answers at once, with a block
-//! of its free addresses or with a denial ([`block_to_donate`]). It never asks a third peer first, so peers cannot wait for
-//! each other.
+//! A peer without free addresses asks another owner, the *donor* ([`SpaceRequester`]). The donor answers at
+//! once, with a block of its free addresses or with a denial ([`block_to_donate`]). It never asks a third
+//! peer first, so peers cannot wait for each other.
 //!
 //! **While a container waits,** its peer asks one donor at a time, in rounds:
 //!
-//! 1. Ask each donor that reports free addresses for a *share*, a block of those addresses. Ask the donor with the most first.
+//! 1. Ask each donor that reports free addresses for a *share*, a block of those addresses. Ask the donor
+//!    with the most first.
 //! 2. Use this peer's own addresses in quarantine.
 //! 3. Ask every owner for *leftovers*: any address, even one in quarantine.
 //! 4. If all have denied, wait for [`ROUND_DELAY`] and start again, until the container's request times out.
 //!
-//! **While no container waits,** a peer asks for *balance* if a reachable peer owns more than twice as much. So new peers own
-//! addresses before they need any, and idle peers own the same within a factor of two.
+//! **While no container waits,** a peer asks for *balance* if a reachable peer owns more than twice as much.
+//! So new peers own addresses before they need any, and idle peers own the same within a factor of two.
 //!
 //! **A donation** is one aligned block: one route, and at most two entries of the ring.
 
@@ -26,24 +27,26 @@ use weave_proto::peer::ipam::SpaceNeed;
 use weave_proto::peer::is_large_mesh;
 use weave_proto::{Cidr, PeerName};
 
+use crate::deadline::earlier;
 use crate::space::Space;
 
-/// How long a donor may take to answer. Long enough for a round trip with some lost packets, and for one write to a disk.
+/// How long a donor may take to answer. Long enough for a round trip with some lost packets, and for one
+/// write to a disk.
 pub(crate) const DONOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a donor in a large mesh may take. The request passes several peers there, and each donor that answers too late
-/// makes a donation that nobody needs.
+/// How long a donor in a large mesh may take. The request passes several peers there, and each donor that
+/// answers too late makes a donation that nobody needs.
 const LARGE_MESH_DONOR_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long to wait after all donors have denied.
 pub(crate) const ROUND_DELAY: Duration = Duration::from_secs(1);
 
-/// How long shares may be uneven before a peer asks for balance. The real time is up to twice as long, at random. A new
-/// peer with pods asks long before, because it needs addresses.
+/// How long shares may be uneven before a peer asks for balance. The real time is up to twice as long, at
+/// random. A new peer with pods asks long before, because it needs addresses.
 pub(crate) const BALANCE_DELAY: Duration = Duration::from_secs(2);
 
-/// Replaces [`BALANCE_DELAY`] in a large mesh, for a peer that owns [`ENOUGH_FOR_PODS`]. Each donation changes the routes of
-/// all peers. While such a mesh starts, the donations to new peers must come first.
+/// Replaces [`BALANCE_DELAY`] in a large mesh, for a peer that owns [`ENOUGH_FOR_PODS`]. Each donation
+/// changes the routes of all peers. While such a mesh starts, the donations to new peers must come first.
 const LARGE_MESH_BALANCE_DELAY: Duration = Duration::from_secs(30);
 
 /// How long a donor that has denied is not asked for balance again.
@@ -52,11 +55,16 @@ pub(crate) const BALANCE_RETRY: Duration = Duration::from_secs(60);
 /// How many times as much as a smaller peer a larger one may own.
 const BALANCED_RATIO: u128 = 2;
 
-/// The number of addresses that is enough for one node: twice the pods of a full Kubernetes node, and some more.
+/// The number of addresses that is enough for one node: twice the pods of a full Kubernetes node, and some
+/// more.
 const ENOUGH_FOR_PODS: u128 = 256;
 
-/// The reserves of all donors together are at most the range divided by this, so that a small range remains usable.
+/// The reserves of all donors together are at most the range divided by this, so that a small range remains
+/// usable.
 const RESERVE_DIVISOR: u128 = 16;
+
+/// Donors whose numbers are within the largest divided by this are equally good choices.
+const TIE_DIVISOR: u128 = 8;
 
 /// The numbers that limit a donation.
 #[derive(Debug, Clone, Copy)]
@@ -65,15 +73,17 @@ pub(crate) struct MeshCounts {
     pub(crate) addresses: u128,
     /// The number of owners in reach, with the donor.
     pub(crate) present: u128,
-    /// The number of owners out of reach, without machines outside the cluster, which may be offline for weeks.
+    /// The number of owners out of reach, without machines outside the cluster, which may be offline for
+    /// weeks.
     pub(crate) absent: u128,
     /// The number of peers in reach, with the donor and those that own nothing. At least the expected number.
     pub(crate) peers: u128,
 }
 
 impl MeshCounts {
-    /// Returns how many free addresses a donor keeps for its own pods. It keeps none while all owners are in reach, because it
-    /// can get addresses back from them. Owners out of reach may be gone for good, with all that they got.
+    /// Returns how many free addresses a donor keeps for its own pods. It keeps none while all owners are in
+    /// reach, because it can get addresses back from them. Owners out of reach may be gone for good, with all
+    /// that they got.
     pub(crate) fn reserve(self) -> u128 {
         if self.absent == 0 {
             return 0;
@@ -83,9 +93,10 @@ impl MeshCounts {
 
     /// Returns the most addresses that a donor with so many `free` ones gives at once.
     fn max_donation(self, free: u128) -> u128 {
-        // A donor gives half of its free addresses, so it does not need addresses back soon. If at least half of the owners are
-        // absent, nodes come and go without being removed. Then the donor gives a third or less. A few absent owners change
-        // nothing, because small donations cut the ring into pieces that never join again.
+        // A donor gives half of its free addresses, so it does not need addresses back soon. If at least half
+        // of the owners are absent, nodes come and go without being removed. Then the donor gives a third or
+        // less. A few absent owners change nothing, because small donations cut the ring into pieces that
+        // never join again.
         let part = free.div_ceil(2 + self.absent / self.present.max(1));
         // With at most an equal share of the range for each, one donor can serve all new peers at once.
         let equal_share = self.addresses.div_ceil(self.peers.max(2));
@@ -105,9 +116,13 @@ pub(crate) fn block_to_donate(
         SpaceNeed::Share => space.spare_block(limit, now),
         SpaceNeed::Leftover if limit == 0 => None,
         SpaceNeed::Leftover => space.spare_block(limit, now).or_else(|| space.oldest().map(Cidr::host)),
-        SpaceNeed::Address(address) => space.available(address).is_ok().then(|| Cidr::host(address)),
+        SpaceNeed::Address(address) => match space.available(address) {
+            Ok(()) => Some(Cidr::host(address)),
+            Err(_) => None,
+        },
         SpaceNeed::Balance { owned: theirs } => {
-            // Many peers ask one donor at once. Serving those that no longer need it would cut ever smaller blocks.
+            // Many peers ask one donor at once. Serving those that no longer need it would cut ever smaller
+            // blocks.
             let is_balanced = space.owned() <= u128::from(theirs) * BALANCED_RATIO;
             let uses_over_half = space.taken() * 2 > space.owned();
             if is_balanced || uses_over_half || mesh.absent >= mesh.present {
@@ -119,7 +134,8 @@ pub(crate) fn block_to_donate(
     }
 }
 
-/// Returns the part of `block` that a machine outside the cluster gets. Nobody can use its addresses while it is offline.
+/// Returns the part of `block` that a machine outside the cluster gets. Nobody can use its addresses while it
+/// is offline.
 pub(crate) fn part_for_outside_machine(block: Cidr) -> Option<Cidr> {
     let excess_bits = u8::try_from(block.len().ilog2().saturating_sub(ENOUGH_FOR_PODS.ilog2())).ok()?;
     Cidr::containing(block.last(), block.prefix() + excess_bits)
@@ -166,8 +182,8 @@ pub(crate) struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// Returns the request to send to `donor` now, and stores it in `last`. `None` if `last` is the same request and has not
-    /// timed out. A repetition keeps the token, so that a slow denial counts.
+    /// Returns the request to send to `donor` now, and stores it in `last`. `None` if `last` is the same
+    /// request and has not timed out. A repetition keeps the token, so that a slow denial counts.
     pub(crate) fn repeat_if_due(
         last: &mut Option<Self>,
         donor: PeerName,
@@ -175,17 +191,21 @@ impl OpenRequest {
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Self> {
-        let token = match last.filter(|last| last.donor == donor && last.want == want) {
-            Some(last) if now < last.until => return None,
-            Some(last) => last.token,
-            None => rng.random(),
+        let token = match *last {
+            Some(last) if last.donor == donor && last.want == want => {
+                if now < last.until {
+                    return None;
+                }
+                last.token
+            }
+            Some(_) | None => rng.random(),
         };
         *last = Some(Self { donor, token, want, until: now + DONOR_TIMEOUT });
         *last
     }
 
     pub(crate) fn is_answered_by(&self, from: PeerName, token: u64) -> bool {
-        (self.donor, self.token) == (from, token)
+        self.donor == from && self.token == token
     }
 
     const fn is_for_balance(&self) -> bool {
@@ -256,7 +276,8 @@ impl SpaceRequester {
 
     /// Returns when to call [`next`](Self::next) again if nothing happens before.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        [self.open.map(|open| open.until), self.round.starts_at, self.balance_at].into_iter().flatten().min()
+        let timeout = self.open.map(|open| open.until);
+        earlier(timeout, earlier(self.round.starts_at, self.balance_at))
     }
 
     /// Takes the next step of a round.
@@ -273,6 +294,7 @@ impl SpaceRequester {
         if self.open.is_some() || self.round.starts_at.is_some() {
             return RequestAction::Wait;
         }
+
         if !self.round.wants_leftovers {
             if let Some(donor) = donor_for_share(view, &self.round.tried, rng) {
                 return self.ask(donor, SpaceNeed::Share, rng, view.request_deadline(now));
@@ -282,9 +304,11 @@ impl SpaceRequester {
             }
             self.round = Round { wants_leftovers: true, ..Round::default() };
         }
+
         if let Some(&donor) = view.donors.keys().find(|peer| !self.round.tried.contains(peer)) {
             return self.ask(donor, SpaceNeed::Leftover, rng, view.request_deadline(now));
         }
+
         self.round = Round { starts_at: Some(now + ROUND_DELAY), ..Round::default() };
         RequestAction::Wait
     }
@@ -297,16 +321,26 @@ impl SpaceRequester {
         if self.open.is_some() {
             return RequestAction::Wait;
         }
+
+        // Only a donor that owns much more is asked. If all such donors have denied, wait until the first may
+        // be asked again.
         self.balance_denied.retain(|_, until| *until > now);
-        // Only a donor that owns much more is asked. If all such donors have denied, wait until the first may be asked again.
-        let sizes = view.donors.iter().map(|(&peer, donor)| (peer, donor.owned));
-        let larger = sizes.filter(|&(_, owned)| owned > view.owned.saturating_mul(BALANCED_RATIO));
-        let (denied, willing): (Vec<_>, Vec<_>) =
-            larger.partition(|(peer, _)| self.balance_denied.contains_key(peer));
+        let mut willing = Vec::new();
+        let mut first_retry = None;
+        for (&peer, donor) in view.donors {
+            if donor.owned <= view.owned.saturating_mul(BALANCED_RATIO) {
+                continue;
+            }
+            match self.balance_denied.get(&peer) {
+                Some(&retry_at) => first_retry = earlier(first_retry, Some(retry_at)),
+                None => willing.push((peer, donor.owned)),
+            }
+        }
         if willing.is_empty() {
-            self.balance_at = denied.iter().map(|(peer, _)| self.balance_denied[peer]).min();
+            self.balance_at = first_retry;
             return RequestAction::Wait;
         }
+
         let can_wait = is_large_mesh(view.peers) && view.owned >= ENOUGH_FOR_PODS;
         let delay = if can_wait { LARGE_MESH_BALANCE_DELAY } else { BALANCE_DELAY };
         let after_delay = now + delay.mul_f64(1.0 + rng.random::<f64>());
@@ -314,6 +348,7 @@ impl SpaceRequester {
         if now < ask_at {
             return RequestAction::Wait;
         }
+
         self.balance_at = None;
         let Some(donor) = among_largest(&willing, rng) else { return RequestAction::Wait };
         let want = SpaceNeed::Balance { owned: u64::try_from(view.owned).unwrap_or(u64::MAX) };
@@ -348,10 +383,11 @@ fn donor_for_share(view: &DonorView<'_>, tried: &BTreeSet<PeerName>, rng: &mut i
     among_largest(&free, rng)
 }
 
-/// Returns a random donor that owns more than twice an equal share. The chance of each is in proportion to its surplus.
+/// Returns a random donor that owns more than twice an equal share. The chance of each is in proportion to
+/// its surplus.
 ///
-/// In a large mesh, many new peers ask at once, before they learn of each other's donations or of all donors' free addresses.
-/// If they went by free addresses, they would all exhaust one donor.
+/// In a large mesh, many new peers ask at once, before they learn of each other's donations or of all donors'
+/// free addresses. If they went by free addresses, they would all exhaust one donor.
 fn donor_by_surplus(
     view: &DonorView<'_>,
     tried: &BTreeSet<PeerName>,
@@ -361,14 +397,19 @@ fn donor_by_surplus(
     let limit = BALANCED_RATIO * total / view.peers as u128;
     let untried = view.donors.iter().filter(|(peer, _)| !tried.contains(peer));
     let larger: Vec<_> = untried.filter(|(_, donor)| donor.owned > limit).collect();
-    larger.choose_weighted(rng, |(_, donor)| donor.owned - limit).ok().map(|(peer, _)| **peer)
+    let (peer, _) = larger.choose_weighted(rng, |(_, donor)| donor.owned - limit).ok()?;
+    Some(**peer)
 }
 
-/// Returns one of the peers whose number is within an eighth of the largest, or `None` if all numbers are zero. The choice is
-/// random, so that peers which ask at the same time ask different donors.
+/// Returns one of the peers whose number is close to the largest, or `None` if all numbers are zero. The
+/// choice is random, so that peers which ask at the same time ask different donors.
 fn among_largest(peers: &[(PeerName, u128)], rng: &mut impl Rng) -> Option<PeerName> {
-    let largest = peers.iter().map(|&(_, number)| number).max().filter(|&largest| largest > 0)?;
-    peers.iter().filter(|(_, number)| *number >= largest - largest / 8).map(|&(peer, _)| peer).choose(rng)
+    let largest = peers.iter().map(|&(_, number)| number).max()?;
+    if largest == 0 {
+        return None;
+    }
+    let threshold = largest - largest / TIE_DIVISOR;
+    peers.iter().filter(|(_, number)| *number >= threshold).map(|&(peer, _)| peer).choose(rng)
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use crate::api::{Notice, Output};
 pub(crate) struct Effects {
     /// This peer itself has changed the state. It is stored and sent to all neighbours.
     pub(crate) changed: bool,
-    /// The sender's state had something new. It is stored, and sent to the neighbours that the sender does not reach itself.
+    /// The sender's state had something new. It is stored, and sent to the neighbours that the sender does
+    /// not reach itself.
     pub(crate) learned: bool,
     /// The ranges of any peer have changed.
     pub(crate) ring_changed: bool,

@@ -1,8 +1,8 @@
 //! Elects the founders of a universe.
 //!
 //! A majority is only defined for a known set of voters. A number of founders is not enough. Both halves of a
-//! partitioned mesh may find that many peers, and a peer without its old disk has another name. So the candidates first
-//! agree on an electorate, a list of names. Then its members vote:
+//! partitioned mesh may find that many peers, and a peer without its old disk has another name. So the
+//! candidates first agree on an electorate, a list of names. Then its members vote:
 //!
 //! ```text
 //!   stand ──▶ lock on N names ──▶ all N have locked on them ──▶ vote (Paxos) ──▶ founded
@@ -11,22 +11,22 @@
 //!                          this one has accepted nothing             the electorate is dead
 //! ```
 //!
-//! * A candidate *stands* by sending its [`Candidacy`]. When it reaches N candidates, itself included, it *locks* on N of
-//!   them: [`electorate`].
+//! * A candidate *stands* by sending its [`Candidacy`]. When it reaches N candidates, itself included, it
+//!   *locks* on N of them: [`electorate`].
 //! * Each electorate has an *attempt* number. A candidate moves only to an electorate with a later attempt.
-//! * A candidate votes only if every member of its electorate has the same lock. From then on a majority is enough, so a founder
-//!   that fails after it has locked does not stop the election.
+//! * A candidate votes only if every member of its electorate has the same lock. From then on a majority is
+//!   enough, so a founder that fails after it has locked does not stop the election.
 //! * The vote is single-decree Paxos. The acceptors' states are gossiped: [`paxos`]. The value
 //!   is the set of founders: the members that the proposer reaches. So no failed member gets a share.
 //!
-//! **Two electorates with a common member p cannot both decide.** Each needs the lock of p. Assume that p locked on E first
-//! and on F later. A lock does not count while p is [leaving](Candidacy::leaving) an electorate that may still decide. E is
-//! dead when so many members have moved to a later attempt, without having accepted anything in E, that the others are no
-//! majority. This is final, because a candidate votes only in its current attempt, and attempts only increase. So E was
-//! dead when F began to vote.
+//! **Two electorates with a common member p cannot both decide.** Each needs the lock of p. Assume that p
+//! locked on E first and on F later. A lock does not count while p is [leaving](Candidacy::leaving) an
+//! electorate that may still decide. E is dead when so many members have moved to a later attempt, without
+//! having accepted anything in E, that the others are no majority. This is final, because a candidate votes
+//! only in its current attempt, and attempts only increase. So E was dead when F began to vote.
 //!
-//! Each candidacy is stored before it is sent. A peer that has lost its store has also lost its key, and returns with
-//! another name.
+//! Each candidacy is stored before it is sent. A peer that has lost its store has also lost its key, and
+//! returns with another name.
 
 mod electorate;
 
@@ -45,12 +45,12 @@ use crate::rejection::Rejection;
 use crate::waiting::WaitingFor;
 use electorate::{ElectionView, LockAction};
 
-/// How long a member may be out of reach before the others leave an unfinished electorate. Longer than a restart of an
-/// agent.
+/// How long a member may be out of reach before the others leave an unfinished electorate. Longer than a
+/// restart of an agent.
 pub(crate) const RELOCK_AFTER: Duration = Duration::from_secs(5);
 
-/// How long a candidate stays with an electorate at least. Otherwise candidates that briefly see different peers would
-/// follow each other in turns.
+/// How long a candidate stays with an electorate at least. Otherwise candidates that briefly see different
+/// peers would follow each other in turns.
 pub(crate) const RELOCK_DELAY: Duration = Duration::from_millis(500);
 
 /// The election as this peer sees it.
@@ -64,7 +64,8 @@ pub(crate) struct Election {
     proposer: Proposer,
     /// When this peer last locked on an electorate or left one.
     moved_at: Option<Instant>,
-    /// Since when a member of this peer's electorate has been out of reach, or has expected another number of founders.
+    /// Since when a member of this peer's electorate has been out of reach, or has expected another number of
+    /// founders.
     missed_since: Option<Instant>,
 }
 
@@ -82,15 +83,22 @@ pub(crate) enum VoterRole {
 impl Election {
     /// Restores the election from the store. `candidacies` is empty at the first start.
     pub(crate) fn new(me: PeerName, role: VoterRole, candidacies: BTreeMap<PeerName, Candidacy>) -> Self {
-        let effects = Effects::default();
-        let proposer = Proposer::default();
-        Self { me, role, candidacies, effects, proposer, moved_at: None, missed_since: None }
+        Self {
+            me,
+            role,
+            candidacies,
+            effects: Effects::default(),
+            proposer: Proposer::default(),
+            moved_at: None,
+            missed_since: None,
+        }
     }
 
     /// Returns the number of founders, if this peer knows it.
     pub(crate) fn expected(&self) -> Option<u16> {
         let mine = self.candidacies.get(&self.me);
-        // A peer that has accepted a proposal is bound to its electorate, whatever its configuration says now.
+        // A peer that has accepted a proposal is bound to its electorate, whatever its configuration says
+        // now.
         if let Some(Candidacy { lock: Some(lock), vote: Vote { accepted: Some(_), .. }, .. }) = mine {
             return u16::try_from(lock.members.len()).ok();
         }
@@ -113,21 +121,23 @@ impl Election {
 
     /// Merges the candidacies that another peer knows. Keeps the latest version of each.
     ///
-    /// Returns an error if a candidate expects another number of founders, if this peer's store is an old copy, or if there are
-    /// too many candidates. The candidacies are merged all the same, up to `MAX_VOTERS`.
+    /// Returns an error if a candidate expects another number of founders, if this peer's store is an old
+    /// copy, or if there are too many candidates. The candidacies are merged all the same, up to
+    /// `MAX_VOTERS`.
     pub(crate) fn merge(&mut self, theirs: BTreeMap<PeerName, Candidacy>) -> Result<(), Rejection> {
-        let version = |candidacy: Option<&Candidacy>| candidacy.map_or(0, |it| it.version);
         self.effects.peer_is_behind |=
-            self.candidacies.iter().any(|(peer, it)| version(theirs.get(peer)) < it.version);
+            self.candidacies.iter().any(|(peer, ours)| is_later(ours, theirs.get(peer)));
+
         let mut rejection = None;
         if let Some(ours) = self.expected()
             && let Some((&peer, other)) = theirs.iter().find(|(_, other)| other.founders != ours)
         {
             rejection = Some(Rejection::Founders { peer, theirs: other.founders, ours });
         }
+
         for (peer, candidacy) in theirs {
-            let known = version(self.candidacies.get(&peer));
-            if known >= candidacy.version {
+            let known = self.candidacies.get(&peer);
+            if !is_later(&candidacy, known) {
                 continue;
             }
             if peer == self.me {
@@ -135,13 +145,15 @@ impl Election {
                 self.role = VoterRole::Observer;
                 rejection = Some(Rejection::OldStore);
             }
-            if self.candidacies.len() < MAX_VOTERS || known > 0 {
+            let is_update = known.is_some_and(|known| known.version > 0);
+            if is_update || self.candidacies.len() < MAX_VOTERS {
                 self.effects.learned = true;
                 self.candidacies.insert(peer, candidacy);
             } else if rejection != Some(Rejection::OldStore) {
                 rejection = Some(Rejection::TooManyCandidates);
             }
         }
+
         // A peer that was given no number expects none once the candidates disagree.
         match rejection {
             Some(Rejection::Founders { .. }) if self.expected().is_none() => Ok(()),
@@ -164,7 +176,12 @@ impl Election {
         let before = self.candidacies.get(&self.me).cloned();
         self.mine().founders = expected;
         self.update_lock(expected, reachable, now);
-        let decided = self.complete_lock().and_then(|lock| self.vote(&lock, reachable, rng, now));
+
+        let decided = match self.complete_lock() {
+            Some(lock) => self.vote(&lock, reachable, rng, now),
+            None => None,
+        };
+
         let mine = self.mine();
         if before.as_ref() != Some(mine) {
             mine.version = mine.version.saturating_add(1);
@@ -183,6 +200,7 @@ impl Election {
         let misses_member =
             self.mine().lock.as_ref().is_some_and(|lock| !lock.members.is_subset(&candidates));
         self.missed_since = if misses_member { Some(self.missed_since.unwrap_or(now)) } else { None };
+
         let view = ElectionView {
             me: self.me,
             expected,
@@ -200,6 +218,7 @@ impl Election {
             }
             LockAction::Leave { attempt } => self.move_to(attempt, None, now),
         }
+
         let mut leaving = std::mem::take(&mut self.mine().leaving);
         leaving.retain(|left| !electorate::is_dead(left, &self.candidacies));
         self.mine().leaving = leaving;
@@ -208,7 +227,9 @@ impl Election {
     /// Leaves the present electorate, and begins another attempt with an empty vote.
     fn move_to(&mut self, attempt: u32, lock: Option<Electorate>, now: Instant) {
         let mine = self.mine();
-        mine.leaving.extend(std::mem::replace(&mut mine.lock, lock));
+        if let Some(left) = std::mem::replace(&mut mine.lock, lock) {
+            mine.leaving.insert(left);
+        }
         mine.attempt = attempt;
         mine.vote = Vote::default();
         self.moved_at = Some(now);
@@ -218,7 +239,7 @@ impl Election {
     /// Returns this peer's electorate if every member has the same lock.
     fn complete_lock(&self) -> Option<Electorate> {
         let lock = self.candidacies.get(&self.me)?.lock.clone()?;
-        electorate::missing_locks(&lock, &self.candidacies).is_empty().then_some(lock)
+        if electorate::missing_locks(&lock, &self.candidacies).is_empty() { Some(lock) } else { None }
     }
 
     /// Takes part in the vote of a complete electorate. Returns the result if there is one.
@@ -237,12 +258,14 @@ impl Election {
                 votes.insert(*peer, &other.vote);
             }
         }
+
         let mut mine = self.candidacies.get(&me)?.vote.clone();
         if paxos::follow(&mut mine, &votes, |_| true) {
             self.proposer.yield_to_others(rng, now);
         }
-        let founders: BTreeSet<_> =
-            lock.members.iter().copied().filter(|it| *it == me || reachable.contains(it)).collect();
+
+        let mut founders = lock.members.clone();
+        founders.retain(|member| *member == me || reachable.contains(member));
         // The proposer with the highest ballot opens no other, because gossip repeats lost answers.
         let has_highest_ballot = mine.promised.is_some_and(|ballot| ballot.proposer == me);
         let may_propose = founders.len() >= quorum && !has_highest_ballot;
@@ -255,8 +278,12 @@ impl Election {
                 return None;
             }
             let own = Founding { founders, nonce: rng.random() };
-            Some(paxos::proposals(promises).next().map_or(own, |earlier| earlier.value.clone()))
+            match paxos::proposals(promises).next() {
+                Some(earlier) => Some(earlier.value.clone()),
+                None => Some(own),
+            }
         });
+
         if lock.members.contains(&me) {
             votes.insert(me, &mine);
         }
@@ -267,19 +294,34 @@ impl Election {
 
     /// Returns the possible founders: reachable candidates that expect the same number of founders.
     fn candidates(&self, expected: u16, reachable: &BTreeSet<PeerName>) -> BTreeSet<PeerName> {
-        let present =
-            self.candidacies.iter().filter(|(peer, _)| **peer == self.me || reachable.contains(peer));
-        present.filter(|(_, candidacy)| candidacy.founders == expected).map(|(peer, _)| *peer).collect()
+        let mut candidates = BTreeSet::new();
+        for (&peer, candidacy) in &self.candidacies {
+            let is_present = peer == self.me || reachable.contains(&peer);
+            if is_present && candidacy.founders == expected {
+                candidates.insert(peer);
+            }
+        }
+        candidates
     }
 
     /// Returns when to call [`step`](Self::step) again if nothing happens before.
     pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let relock = self.missed_since.map(|since| since + RELOCK_AFTER);
-        let pause = self.moved_at.map(|moved_at| moved_at + RELOCK_DELAY);
-        let ballot = if self.complete_lock().is_some() { self.proposer.turn } else { None };
-        [relock, pause, ballot].into_iter().flatten().filter(|deadline| *deadline > now).min()
+        let mut deadlines = Vec::new();
+        if let Some(missed_since) = self.missed_since {
+            deadlines.push(missed_since + RELOCK_AFTER);
+        }
+        if let Some(moved_at) = self.moved_at {
+            deadlines.push(moved_at + RELOCK_DELAY);
+        }
+        if let Some(turn) = self.proposer.turn
+            && self.complete_lock().is_some()
+        {
+            deadlines.push(turn);
+        }
+        deadlines.into_iter().filter(|deadline| *deadline > now).min()
     }
 
+    /// Returns what the election waits for.
     pub(crate) fn waiting_for(&self, reachable: &BTreeSet<PeerName>) -> WaitingFor {
         if self.role == VoterRole::Observer {
             return WaitingFor::Ring;
@@ -289,6 +331,7 @@ impl Election {
         };
         let is_present = |peer: &PeerName| *peer == self.me || reachable.contains(peer);
         let mine = self.candidacies.get(&self.me);
+
         // An electorate that this peer is leaving must decide or die before its next lock counts.
         if let Some(lock) = self.complete_lock().or_else(|| mine?.leaving.first().cloned()) {
             let missing: Vec<_> = lock.members.iter().copied().filter(|peer| !is_present(peer)).collect();
@@ -299,6 +342,7 @@ impl Election {
             }
             return WaitingFor::Votes { present, majority };
         }
+
         let differing =
             self.candidacies.iter().find(|(peer, other)| is_present(peer) && other.founders != expected);
         if let Some((peer, other)) = differing {
@@ -309,6 +353,11 @@ impl Election {
             None => WaitingFor::Founders { present: self.candidates(expected, reachable).len(), expected },
         }
     }
+}
+
+/// Returns true if `candidacy` is a later version than the `known` one. Versions count from 1.
+fn is_later(candidacy: &Candidacy, known: Option<&Candidacy>) -> bool {
+    candidacy.version > known.map_or(0, |known| known.version)
 }
 
 #[cfg(test)]

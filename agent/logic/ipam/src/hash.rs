@@ -1,9 +1,9 @@
 //! Encodes states and statements for hashing and signing. The encoding never changes.
 //!
-//! Peers sign these bytes ([`crate::signature`]). The ID of a universe is the first 8 bytes of the SHA-256 of its range and first
-//! split, so nobody can create another universe with the same ID. States are compared by a faster hash, FNV-1a with 64 bits,
-//! although an attacker can find collisions. If two different states have the same hash, the peers notice the difference after
-//! the next change.
+//! Peers sign these bytes ([`crate::signature`]). The ID of a universe is the first 8 bytes of the SHA-256 of
+//! its range and first split, so nobody can create another universe with the same ID. States are compared by
+//! a faster hash, FNV-1a with 64 bits, although an attacker can find collisions. If two different states have
+//! the same hash, the peers notice the difference after the next change.
 
 use std::net::IpAddr;
 
@@ -14,6 +14,11 @@ use weave_proto::peer::ipam::{
     Ballot, Candidacy, Electorate, Founding, IpamPhase, IpamState, Removal, UniverseState, Vote,
 };
 use weave_proto::{Cidr, PeerName};
+
+// The encoding of each phase begins with its own tag, so that the states of two phases differ.
+const TAG_ELECTING: u64 = 1;
+const TAG_FOUNDED: u64 = 2;
+const TAG_CHECKPOINTED: u64 = 3;
 
 /// Returns the ID of the universe that `founding` made of `range`: the first 8 bytes of SHA-256.
 pub fn universe_id(range: Cidr, founding: &Founding) -> UniverseId {
@@ -28,21 +33,20 @@ pub fn universe_id(range: Cidr, founding: &Founding) -> UniverseId {
 pub fn digest(state: &IpamState) -> u64 {
     let mut text = Bytes::default();
     text.cidr(state.universe);
-    // Each phase begins with its own number, so that the states of two phases differ.
     match &state.phase {
         IpamPhase::Electing(candidacies) => {
-            text.number(1);
+            text.number(TAG_ELECTING);
             for (peer, candidacy) in candidacies {
                 text.peer(*peer);
                 text.candidacy(candidacy);
             }
         }
         IpamPhase::Founded(founded) => {
-            text.number(2);
+            text.number(TAG_FOUNDED);
             text.universe(founded);
         }
         IpamPhase::Checkpointed(state) => {
-            text.number(3);
+            text.number(TAG_CHECKPOINTED);
             text.universe(&state.universe);
             text.base(&state.base);
             for (peer, opinion) in &state.opinions {
@@ -73,7 +77,9 @@ impl Bytes {
 
     fn peers<'a>(&mut self, peers: impl ExactSizeIterator<Item = &'a PeerName>) {
         self.number(peers.len() as u64);
-        peers.for_each(|peer| self.peer(*peer));
+        for peer in peers {
+            self.peer(*peer);
+        }
     }
 
     fn addr(&mut self, addr: IpAddr) {
@@ -127,14 +133,18 @@ impl Bytes {
         self.number(u64::from(candidacy.founders));
         self.number(u64::from(candidacy.attempt));
         self.number(u64::from(candidacy.lock.is_some()));
-        candidacy.lock.iter().for_each(|lock| self.electorate(lock));
+        if let Some(lock) = &candidacy.lock {
+            self.electorate(lock);
+        }
         self.number(candidacy.leaving.len() as u64);
-        candidacy.leaving.iter().for_each(|left| self.electorate(left));
+        for left in &candidacy.leaving {
+            self.electorate(left);
+        }
         self.vote(&candidacy.vote, Self::founding);
     }
 
-    /// Encodes the first split, the donations and the decided removals. Pending removals are left out, because this peer's own
-    /// state has none.
+    /// Encodes the first split, the donations and the decided removals. Pending removals are left out,
+    /// because this peer's own state has none.
     fn universe(&mut self, universe: &UniverseState) {
         self.founding(&universe.founding);
         for donation in &universe.donations {
@@ -149,16 +159,18 @@ impl Bytes {
         }
     }
 
-    /// Encodes the ring that the donations start from. A checkpoint's `evidence` is left out, because it may differ between
-    /// peers.
+    /// Encodes the ring that the donations start from. A checkpoint's `evidence` is left out, because it may
+    /// differ between peers.
     fn base(&mut self, base: &Base) {
         match base {
             Base::FirstSplit => {}
-            Base::Imported(entries) => entries.iter().for_each(|entry| {
-                self.addr(entry.token);
-                self.peer(entry.owner);
-                self.number(u64::from(entry.takeovers) << 32 | u64::from(entry.version));
-            }),
+            Base::Imported(entries) => {
+                for entry in entries {
+                    self.addr(entry.token);
+                    self.peer(entry.owner);
+                    self.number(u64::from(entry.takeovers) << u32::BITS | u64::from(entry.version));
+                }
+            }
             Base::Checkpoint(signed) => {
                 self.checkpoint(&signed.checkpoint);
                 self.peers(signed.signatures.keys());
@@ -170,11 +182,17 @@ impl Bytes {
         let Checkpoint { number, owners, entries, removed } = checkpoint;
         self.number(*number);
         self.peers(owners.iter().map(|owner| &owner.name));
-        owners.iter().for_each(|owner| self.number(owner.settled));
+        for owner in owners {
+            self.number(owner.settled);
+        }
         self.peers(entries.iter().map(|(_, owner)| owner));
         self.peers(removed.iter().map(|(peer, _)| peer));
-        removed.iter().for_each(|(_, heir)| self.peer(*heir));
-        entries.iter().for_each(|(token, _)| self.addr(*token));
+        for (_, heir) in removed {
+            self.peer(*heir);
+        }
+        for (token, _) in entries {
+            self.addr(*token);
+        }
     }
 
     /// Encodes a stance without its approval, which is a signature itself.

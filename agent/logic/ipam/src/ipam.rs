@@ -1,13 +1,14 @@
 //! The allocator: joins the ring, the election, removals and allocations.
 //!
-//! Each event ends in `process`. It advances the election or the universe, answers the requests that wait, and queues the
-//! outputs. The *heir* of a removed peer takes over its addresses. A *donor* is another owner in reach, which can be asked for
-//! addresses.
+//! Each event ends in `process`. It advances the election or the universe, answers the requests that wait,
+//! and queues the outputs. The *heir* of a removed peer takes over its addresses. A *donor* is another owner
+//! in reach, which can be asked for addresses.
 
 mod claims;
 mod departures;
 mod membership;
 mod messages;
+mod outputs;
 mod requests;
 mod status;
 mod unsaved;
@@ -24,9 +25,9 @@ use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState};
 use weave_proto::{AddressRange, PeerName};
 
 use crate::allocations::Allocations;
-use crate::api::{Allocation, Config, Mode, Notice, Output, Restored, StoreOp};
+use crate::api::{Allocation, Config, Mode, Notice, Output, Restored};
 use crate::donation::{Donor, MeshCounts, SpaceRequester};
-use crate::effects::{Effects, Inheritance};
+use crate::effects::Effects;
 use crate::election::{Election, VoterRole};
 use crate::hash;
 use crate::rejection::{RejectionCounts, RestoreError};
@@ -40,13 +41,17 @@ const MIN_ADDRESSES: u128 = 4;
 /// Maximum size of a range. Counters have 64 bits.
 const MAX_ADDRESSES: u128 = 1 << 64;
 
-/// How long a peer waits after its start for a neighbour's state, before it gives out addresses. Its store may be an old copy,
-/// or it may have been removed.
+/// How long a peer waits after its start for a neighbour's state, before it gives out addresses. Its store
+/// may be an old copy, or it may have been removed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a new peer waits for routes through the mesh before it asks for addresses. The ring arrives before these routes.
-/// Without the wait, every new peer would ask the first peer that it connected to, and cut that peer's share into small pieces.
+/// How long a new peer waits for routes through the mesh before it asks for addresses. The ring arrives
+/// before these routes. Without the wait, every new peer would ask the first peer that it connected to, and
+/// cut that peer's share into small pieces.
 const ROUTES_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A new peer stops waiting for routes when at most this many owners are out of reach for each one in reach.
+const MAX_ABSENT_PER_PRESENT: u128 = 4;
 
 /// A reachable peer, as its advertisement describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -57,8 +62,8 @@ pub struct ReachablePeer {
 
 /// One peer's part in managing the addresses of a range.
 ///
-/// The `handle_*` methods pass events in. After each of them, call `poll_output` until it returns `None`. All other methods
-/// only read. See the crate's documentation.
+/// The `handle_*` methods pass events in. After each of them, call `poll_output` until it returns `None`. All
+/// other methods only read. See the crate's documentation.
 #[derive(Debug, Clone)]
 pub struct Ipam {
     config: Config,
@@ -67,20 +72,22 @@ pub struct Ipam {
     /// The requests that wait, in the order of arrival.
     pending: Vec<requests::Pending>,
     space_requester: SpaceRequester,
-    /// The token of each peer's last request that got addresses. If the request arrives again, it gets no more.
+    /// The token of each peer's last request that got addresses. If the request arrives again, it gets no
+    /// more.
     granted_tokens: BTreeMap<PeerName, u64>,
     peers: BTreeMap<PeerName, ReachablePeer>,
     /// The peers outside the Kubernetes cluster, possibly including this one.
     outside: BTreeSet<PeerName>,
     membership: Membership,
-    /// The addresses that this peer owns, but that its cluster has not saved yet. Only an outside machine has any.
+    /// The addresses that this peer owns, but that its cluster has not saved yet. Only an outside machine has
+    /// any.
     unsaved: Vec<AddressRange>,
-    /// The number of peers that the mesh will have, or 0.
+    /// The number of peers that the mesh will have at least.
     expected_peers: usize,
     /// The reachable owners.
     donors: BTreeMap<PeerName, Donor>,
-    /// Whether the peers or the ring have changed since `update_presence` last ran. Without such a change, an event skips the
-    /// loops over all owners.
+    /// Whether the peers or the ring have changed since `update_presence` last ran. Without such a change, an
+    /// event skips the loops over all owners.
     is_presence_stale: bool,
     /// The peer that has taken over this peer's addresses. Set only if this peer was removed.
     heir: Option<PeerName>,
@@ -88,7 +95,8 @@ pub struct Ipam {
     departure: Option<departures::Departure>,
     /// Set while this peer waits for a neighbour's state: see [`CATCH_UP_TIMEOUT`].
     catch_up_until: Option<Instant>,
-    /// Whether the stored ring is not compared with a neighbour's yet. Unlike `catch_up_until`, this has no timeout.
+    /// Whether the stored ring is not compared with a neighbour's yet. Unlike `catch_up_until`, this has no
+    /// timeout.
     may_have_old_ring: bool,
     /// Set while a new peer reaches less than a fifth of the owners: see [`ROUTES_TIMEOUT`].
     routes_until: Option<Instant>,
@@ -123,6 +131,7 @@ impl Ipam {
         if range.len() < MIN_ADDRESSES || range.len() > MAX_ADDRESSES {
             return Err(RestoreError::Size(range));
         }
+
         let configured_split = match &config.mode {
             Mode::Seed(founders) => Some(Founding { founders: founders.clone(), nonce: 0 }),
             Mode::Decided(founding) => Some(founding.clone()),
@@ -131,6 +140,7 @@ impl Ipam {
         if configured_split.as_ref().is_some_and(|founding| founding.founders.is_empty()) {
             return Err(RestoreError::NoSeeds);
         }
+
         let unsaved = unsaved::restore(&restored);
         let mut ipam = Self {
             heir: restored.heir_of(config.me),
@@ -158,11 +168,15 @@ impl Ipam {
             rng: StdRng::seed_from_u64(seed),
             config,
         };
+
         ipam.digest = hash::digest(&ipam.state());
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
-        ipam.catch_up_until = has_others.then_some(now + CATCH_UP_TIMEOUT);
-        ipam.may_have_old_ring = has_others;
+        if has_others {
+            ipam.catch_up_until = Some(now + CATCH_UP_TIMEOUT);
+            ipam.may_have_old_ring = true;
+        }
         ipam.allocations.restore(ipam.usable_ranges(), restored, now)?;
+
         if let (Some(founding), Phase::Electing(_)) = (configured_split, &ipam.phase) {
             ipam.create_universe(founding, now)?;
         }
@@ -180,8 +194,8 @@ impl Ipam {
         self.process(None, now);
     }
 
-    /// Sets the peers that are outside the Kubernetes cluster. They never vote, and ask for addresses only when they need some.
-    /// Returns true if the set has changed.
+    /// Sets the peers that are outside the Kubernetes cluster. They never vote, and ask for addresses only
+    /// when they need some. Returns true if the set has changed.
     pub fn handle_outside_peers(&mut self, outside: BTreeSet<PeerName>, now: Instant) -> bool {
         let is_new = self.outside != outside;
         if is_new {
@@ -198,8 +212,9 @@ impl Ipam {
         self.expected_peers = peers;
     }
 
-    /// Notes that this peer may have been cut off `until` that time, although it never missed the others. They may have removed it
-    /// meanwhile, so it must not object like a peer that has stayed. Returns true if that is new.
+    /// Notes that this peer may have been cut off `until` that time, although it never missed the others.
+    /// They may have removed it meanwhile, so it must not object like a peer that has stayed. Returns true if
+    /// that is new.
     pub fn handle_possible_absence(&mut self, until: Instant, now: Instant) -> bool {
         let Phase::Founded(founded) = &mut self.phase else { return false };
         let is_new = founded.presence.note_return(until);
@@ -228,7 +243,8 @@ impl Ipam {
         self.outputs.pop_front()
     }
 
-    /// Returns when to call [`handle_timeout`](Self::handle_timeout) if nothing happens before, and for what reason.
+    /// Returns when to call [`handle_timeout`](Self::handle_timeout) if nothing happens before, and for what
+    /// reason.
     pub const fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.deadline
     }
@@ -262,7 +278,8 @@ impl Ipam {
         self.allocations.by_key.values()
     }
 
-    /// Returns the containers of this node that still use an address of another peer. They must stay disconnected.
+    /// Returns the containers of this node that still use an address of another peer. They must stay
+    /// disconnected.
     pub fn lost(&self) -> impl Iterator<Item = &Allocation> {
         self.allocations.lost.values()
     }
@@ -272,7 +289,8 @@ impl Ipam {
         self.founded().map(|founded| founded.notary.universe)
     }
 
-    /// Returns the number of founders that this peer expects, or `None` if it is unknown or after the first split.
+    /// Returns the number of founders that this peer expects, or `None` if it is unknown or after the first
+    /// split.
     pub fn expected_founders(&self) -> Option<u16> {
         match &self.phase {
             Phase::Electing(election) => election.expected(),
@@ -301,17 +319,14 @@ impl Ipam {
 
     /// Advances everything as far as possible, and releases the outputs. `from` is the sender of the event.
     fn process(&mut self, from: Option<PeerName>, now: Instant) {
-        if let Phase::Electing(election) = &mut self.phase
-            && let Some(founding) = election.step(&self.peers.keys().copied().collect(), &mut self.rng, now)
-            && let Err(malformed) = self.create_universe(founding, now)
-        {
-            self.reject(self.config.me, malformed.into());
-        }
+        self.step_election(now);
         self.step_universe(now);
+
         self.catch_up_until.take_if(|until| *until <= now);
         let MeshCounts { present, absent, .. } = self.mesh_counts();
-        let reaches_a_fifth = absent <= 4 * present.max(1);
-        self.routes_until.take_if(|until| *until <= now || reaches_a_fifth);
+        let reaches_enough = absent <= MAX_ABSENT_PER_PRESENT * present.max(1);
+        self.routes_until.take_if(|until| *until <= now || reaches_enough);
+
         self.process_pending(now);
         self.publish_free_hint();
         self.deadline = self.next_deadline(now);
@@ -320,12 +335,24 @@ impl Ipam {
         self.check_invariants();
     }
 
-    /// Advances removals and checkpoints, and updates what follows from the ring: the donors, the heir and the own ranges.
+    /// Advances the election, and starts the universe if the founders are elected.
+    fn step_election(&mut self, now: Instant) {
+        let Phase::Electing(election) = &mut self.phase else { return };
+        let reachable = self.peers.keys().copied().collect();
+        let Some(founding) = election.step(&reachable, &mut self.rng, now) else { return };
+        if let Err(malformed) = self.create_universe(founding, now) {
+            self.reject(self.config.me, malformed.into());
+        }
+    }
+
+    /// Advances removals and checkpoints, and updates what follows from the ring: the donors, the heir and
+    /// the own ranges.
     fn step_universe(&mut self, now: Instant) {
         let had_changes = self.update_presence(now);
         if had_changes {
             self.request_removal_of_revoked();
         }
+
         let Phase::Founded(founded) = &mut self.phase else { return };
         let has_new_checkpoint = founded.step(&mut self.rng);
         self.is_presence_stale = has_new_checkpoint;
@@ -337,6 +364,7 @@ impl Ipam {
                 }
             }
         }
+
         if let Some(inheritance) = founded.effects.removed.get(&self.config.me) {
             self.heir = Some(inheritance.heir);
         }
@@ -345,7 +373,8 @@ impl Ipam {
         }
     }
 
-    /// Tells the universe the time, and which peers are in reach. Returns true if the peers or the ring have changed.
+    /// Tells the universe the time, and which peers are in reach. Returns true if the peers or the ring have
+    /// changed.
     fn update_presence(&mut self, now: Instant) -> bool {
         let Phase::Founded(founded) = &mut self.phase else { return false };
         let has_changes = self.is_presence_stale || founded.effects.ring_changed;
@@ -356,46 +385,6 @@ impl Ipam {
             founded.presence.update(&founded.ring.members(), self.peers.keys().copied().collect());
         }
         has_changes
-    }
-
-    /// Turns the effects of an event into outputs, in a safe order.
-    ///
-    /// All changes for the store leave as one [`Output::Persist`]. Replies and messages follow it. So nothing is sent before
-    /// the state that it depends on is stored, and one event costs at most one write to the disk.
-    fn flush(&mut self, from: Option<PeerName>) {
-        let effects = std::mem::take(self.effects_mut());
-        let mut changes = self.allocations.take_changes();
-        if let Some(&Inheritance { heir, .. }) = effects.removed.get(&self.config.me) {
-            changes.push(StoreOp::PutRemoved { peer: self.config.me, heir });
-        }
-        if effects.unsaved_changed {
-            changes.push(StoreOp::PutUnsaved(self.unsaved.clone()));
-        }
-        let new_state = if effects.changed || effects.learned { Some(Box::new(self.state())) } else { None };
-        if let Some(state) = &new_state {
-            self.digest = hash::digest(state);
-            changes.push(StoreOp::PutState(state.clone()));
-        }
-        if !changes.is_empty() {
-            self.outputs.push_back(Output::Persist(changes));
-        }
-        if effects.ring_changed {
-            self.outputs.push_back(Output::RangesChanged);
-        }
-        for (peer, Inheritance { heir, .. }) in effects.removed {
-            self.outputs.push_back(Output::Notify(Notice::Removed { peer, heir }));
-        }
-        self.outputs.extend(effects.outputs);
-        // A change of this peer goes to all neighbours, so the sender needs no answer of its own.
-        let received_from = if effects.changed { None } else { from };
-        if let Some(state) = new_state {
-            self.outputs.push_back(Output::Gossip { state, digest: self.digest, received_from });
-        }
-        if effects.peer_is_behind
-            && let Some(peer) = received_from
-        {
-            self.outputs.push_back(Output::GossipTo { peer, state: Box::new(self.state()) });
-        }
     }
 
     fn effects_mut(&mut self) -> &mut Effects {
@@ -420,41 +409,6 @@ impl Ipam {
         self.phase = Phase::Founded(Box::new(founded));
     }
 
-    /// Reports the number of free addresses if it has changed by more than an eighth, or has crossed zero or the reserve. So an
-    /// allocation rarely causes a message.
-    fn publish_free_hint(&mut self) {
-        let free = saturate(self.allocations.space.free());
-        // Other peers cut the reported number down to what this one owns, so a donation rarely needs a new report.
-        let believed = self.last_free_hint.unwrap_or(0).min(saturate(self.allocations.space.owned()));
-        let crosses = |limit: u128| (u128::from(free) <= limit) != (u128::from(believed) <= limit);
-        let is_outdated =
-            free.abs_diff(believed) > believed / 8 || crosses(0) || crosses(self.mesh_counts().reserve());
-        if is_outdated || self.last_free_hint.is_none() {
-            self.last_free_hint = Some(free);
-            self.effects_mut().outputs.push(Output::FreeHint(free));
-        }
-    }
-
-    fn next_deadline(&self, now: Instant) -> Option<(Instant, &'static str)> {
-        let (election, universe) = match &self.phase {
-            Phase::Electing(election) => (election.deadline(now), None),
-            Phase::Founded(founded) => (None, founded.deadline()),
-        };
-        let quarantine = if self.wants_address() { self.allocations.space.next_release(now) } else { None };
-        let repetitions = self.pending.iter().filter_map(|waiting| Some(waiting.asked?.until));
-        let reasons = [
-            (self.pending.iter().map(|waiting| waiting.until).min(), "a request times out"),
-            (election, "the election continues"),
-            (universe, "a removal or a checkpoint continues"),
-            (self.catch_up_until, "no neighbour has sent its state"),
-            (self.routes_until, "few owners are in reach"),
-            (self.space_requester.deadline(), "a donor is asked"),
-            (repetitions.filter(|at| *at > now).min(), "an owner or an heir is asked again"),
-            (quarantine, "a quarantine ends"),
-        ];
-        reasons.into_iter().filter_map(|(deadline, reason)| Some((deadline?, reason))).min()
-    }
-
     /// Returns the ranges that this peer owns: none if it was removed.
     fn own_ranges(&self) -> Vec<AddressRange> {
         match self.founded() {
@@ -463,7 +417,8 @@ impl Ipam {
         }
     }
 
-    /// Returns true while this peer may own less than it knows. Then it gives no address to a container or to another peer.
+    /// Returns true while this peer may own less than it knows. Then it gives no address to a container or to
+    /// another peer.
     fn is_in_doubt(&self) -> bool {
         self.awaits_member()
             || self.catch_up_until.is_some()
@@ -472,13 +427,13 @@ impl Ipam {
 
     /// Counts the owners in reach and out of reach.
     fn mesh_counts(&self) -> MeshCounts {
-        let owners = self.founded().map(|founded| founded.ring.owners());
-        let present = self.donors.len() + usize::from(owners.is_some_and(|it| it.contains(&self.config.me)));
+        let no_owners = BTreeSet::new();
+        let owners = self.founded().map_or(&no_owners, |founded| founded.ring.owners());
+        let present = self.donors.len() + usize::from(owners.contains(&self.config.me));
 
         let mut offline_machines = 0;
         for peer in &self.outside {
-            let is_owner = owners.is_some_and(|it| it.contains(peer));
-            if is_owner && *peer != self.config.me && !self.donors.contains_key(peer) {
+            if owners.contains(peer) && *peer != self.config.me && !self.donors.contains_key(peer) {
                 offline_machines += 1;
             }
         }
@@ -486,7 +441,7 @@ impl Ipam {
         MeshCounts {
             addresses: self.config.range.len(),
             present: present as u128,
-            absent: owners.map_or(0, BTreeSet::len).saturating_sub(present + offline_machines) as u128,
+            absent: owners.len().saturating_sub(present + offline_machines) as u128,
             peers: self.expected_peers.max(self.peers.len() + 1) as u128,
         }
     }
@@ -530,7 +485,8 @@ impl Phase {
     }
 }
 
-/// Converts a number of addresses for messages and the status. Only the size of a whole /64 does not fit, by one.
+/// Converts a number of addresses for messages and the status. Only the size of a whole /64 does not fit, by
+/// one.
 fn saturate(addresses: u128) -> u64 {
     u64::try_from(addresses).unwrap_or(u64::MAX)
 }

@@ -1,11 +1,12 @@
 //! Single-decree Paxos, for the election of the founders and for the vote on a checkpoint.
 //!
-//! Votes are gossiped as states, so there are no prepare and accept messages. A voter that sees a promise for a higher
-//! ballot promises the same. A voter that sees an accepted proposal accepts it, too, unless it has promised a higher
-//! ballot. The proposer reads the answers from the same states.
+//! Votes are gossiped as states, so there are no prepare and accept messages. A voter that sees a promise for
+//! a higher ballot promises the same. A voter that sees an accepted proposal accepts it, too, unless it has
+//! promised a higher ballot. The proposer reads the answers from the same states.
 //!
-//! Two proposers at the same time could outbid each other again and again. So they take turns. The first voter opens a
-//! ballot first, and each later one waits longer. A proposer that sees another peer's ballot also waits.
+//! Two proposers at the same time could outbid each other again and again. So they take turns. The first
+//! voter opens a ballot first, and each later one waits longer. A proposer that sees another peer's ballot
+//! also waits.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,9 +19,9 @@ use weave_proto::peer::ipam::{Accepted, Ballot, Vote};
 /// How much longer each later voter waits before it opens a ballot: a few round trips in a slow mesh.
 const STAGGER: Duration = Duration::from_millis(1000);
 
-/// How long to wait for the first ballot of another peer. The real time is up to twice as long, at random. It doubles for
-/// each further ballot, up to [`MAX_BALLOT_TIMEOUT`]. If many peers start on one machine, a round trip takes seconds, and
-/// shorter times would stop every ballot.
+/// How long to wait for the first ballot of another peer. The real time is up to twice as long, at random. It
+/// doubles for each further ballot, up to [`MAX_BALLOT_TIMEOUT`]. If many peers start on one machine, a round
+/// trip takes seconds, and shorter times would stop every ballot.
 const BALLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Upper limit for [`BALLOT_TIMEOUT`] after doubling.
@@ -47,7 +48,8 @@ impl Proposer {
         self.turn = Some(now + pause.mul_f64(1.0 + rng.random::<f64>()));
     }
 
-    /// Returns this peer's turn. If it has none yet, sets it after `delay` and after the turns of the `rank` voters before it.
+    /// Returns this peer's turn. If it has none yet, sets it after `delay` and after the turns of the `rank`
+    /// voters before it.
     pub(crate) fn schedule_turn(&mut self, rank: usize, delay: Duration, now: Instant) -> Instant {
         let wait = delay + STAGGER.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX));
         *self.turn.get_or_insert(now + wait)
@@ -59,8 +61,8 @@ pub(crate) const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Updates this voter's vote `mine` by those of the `others`. It accepts a proposal only if `may_accept` returns true. Returns
-/// true if it has promised another ballot.
+/// Updates this voter's vote `mine` by those of the `others`. It accepts a proposal only if `may_accept`
+/// returns true. Returns true if it has promised another ballot.
 pub(crate) fn follow<V: Clone>(
     mine: &mut Vote<V>,
     others: &Votes<'_, V>,
@@ -68,13 +70,14 @@ pub(crate) fn follow<V: Clone>(
 ) -> bool {
     let before = mine.promised;
     mine.promised = others.values().map(|vote| vote.promised).fold(before, Option::max);
-    let is_acceptable = |proposal: &&Accepted<V>| {
-        Some(proposal.ballot) >= mine.promised
-            && mine.accepted.as_ref().is_none_or(|known| known.ballot < proposal.ballot)
-            && may_accept(&proposal.value)
-    };
-    if let Some(proposal) = proposals(others).find(is_acceptable) {
-        *mine = Vote { promised: Some(proposal.ballot), accepted: Some(proposal.clone()) };
+
+    for proposal in proposals(others) {
+        let keeps_promise = Some(proposal.ballot) >= mine.promised;
+        let is_later = mine.accepted.as_ref().is_none_or(|known| known.ballot < proposal.ballot);
+        if keeps_promise && is_later && may_accept(&proposal.value) {
+            *mine = Vote { promised: Some(proposal.ballot), accepted: Some(proposal.clone()) };
+            break;
+        }
     }
     mine.promised != before
 }
@@ -87,8 +90,8 @@ pub(crate) fn open_ballot<V>(mine: &mut Vote<V>, me: PeerName) {
 
 /// Makes a proposal by accepting it, if `me` has opened a ballot and has proposed nothing in it.
 ///
-/// `value` receives the votes that have promised the ballot. It must return `None` until they are a quorum. Then it must repeat
-/// the latest of their [`proposals`] that may have been chosen.
+/// `value` receives the votes that have promised the ballot. It must return `None` until they are a quorum.
+/// Then it must repeat the latest of their [`proposals`] that may have been chosen.
 pub(crate) fn propose<V>(
     mine: &mut Vote<V>,
     me: PeerName,

@@ -56,7 +56,8 @@ pub enum Rejection {
     Malformed(#[from] MalformedRing),
     #[error("invalid donation: {0}")]
     Donation(#[from] Refused),
-    /// The removed peer is in reach, and the signatures do not prove its removal. `heir` would take over its addresses.
+    /// The removed peer is in reach, and the signatures do not prove its removal. `heir` would take over its
+    /// addresses.
     #[error(
         "invalid removal: {peer} is in reach, and its removal in favour of {heir} is not signed by enough owners, only by [{}]",
         CommaSeparated(.by)

@@ -7,22 +7,26 @@
 //!   after donation 2, of two from c      aaaaaaaa bbaaccbb cccccccc
 //! ```
 //!
-//! Each peer computes the ring from a base and the donations since. The base is the first split, or the last [`Checkpoint`].
+//! Each peer computes the ring from a base and the donations since. The base is the first split, or the last
+//! [`Checkpoint`].
 //!
-//! * For each address, begin with its owner in the base. If that peer has given the address away since it got it, continue with
-//!   the taker, and so on. If it has given the address away several times, its donation with the highest number counts.
-//! * A [`Donation`] is signed by its giver. So only the owner can give an address away, and peers with the same base and
-//!   donations have the same ring. Every ring covers the range exactly: each entry reaches from its first address, the *token*, to
-//!   the next.
-//! * **Merging** is the union of the donations of both sides. Peers send all of them, or all of some givers. So a peer that
-//!   knows a donation knows the giver's earlier ones. Donations without an effect are forgotten.
-//! * **A checkpoint need not contain every donation.** The numbers of one giver's donations increase. For each owner, the
-//!   checkpoint records the number up to which they are *settled*. Later ones still apply. So owners go on giving while others
-//!   vote, or while they are cut off.
-//! * **Heirs** are the peers that take over the addresses of removed ones. A checkpoint lists them as owners. Only a store from
-//!   before 0.1.0 has separate heirs, which the computation applies until the first checkpoint.
-//! * **A malicious owner** can give the same addresses to two peers, one after the other. It cannot take addresses from
-//!   others.
+//! * For each address, begin with its owner in the base. If that peer has given the address away since it got
+//!   it, continue with the taker, and so on. If it has given the address away several times, its donation
+//!   with the highest number counts.
+//! * A [`Donation`] is signed by its giver. So only the owner can give an address away, and peers with the
+//!   same base and donations have the same ring. Every ring covers the range exactly: each entry reaches from
+//!   its first address, the *token*, to the next.
+//! * **Merging** is the union of the donations of both sides. Peers send all of them, or all of some givers.
+//!   So a peer that knows a donation knows the giver's earlier ones. Donations without an effect are
+//!   forgotten.
+//! * **A checkpoint need not contain every donation.** The numbers of one giver's donations increase. For
+//!   each owner, the checkpoint records the number up to which they are *settled*. Later ones still apply. So
+//!   owners go on giving while others vote, or while they are cut off.
+//! * **Heirs** are the peers that take over the addresses of removed ones. A checkpoint lists them as owners.
+//!   Only a store from before 0.1.0 has separate heirs, which the computation applies until the first
+//!   checkpoint.
+//! * **A malicious owner** can give the same addresses to two peers, one after the other. It cannot take
+//!   addresses from others.
 
 mod base;
 mod merge;
@@ -41,7 +45,8 @@ pub use merge::{Added, Merged, Refused};
 
 use crate::signature::Notary;
 
-/// How many donation numbers are available between two checkpoints. After checkpoint n, they begin above n times this value.
+/// How many donation numbers are available between two checkpoints. After checkpoint n, they begin above n
+/// times this value.
 const NUMBERS_PER_CHECKPOINT: u64 = 1 << 16;
 
 /// The owners of all addresses of one range. Never empty.
@@ -65,23 +70,26 @@ pub struct Ring {
 
 /// The donations and removals that lead to the present owners.
 #[derive(Default)]
-struct Used {
+struct UsedSteps {
     donations: BTreeSet<(PeerName, Cidr)>,
     removed: BTreeSet<PeerName>,
 }
 
-/// The owner of the addresses from one token to the next. `holder` and `owner` differ only with a store from before 0.1.0.
+/// The owner of the addresses from one token to the next. `holder` and `owner` differ only with a store from
+/// before 0.1.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
     /// The peer that last received the addresses.
     pub holder: PeerName,
     /// The holder, or its heir if the holder was removed.
     pub owner: PeerName,
-    /// The number of the donation to the holder. In the base, the holder's [`settled`](weave_proto::peer::checkpoint::Owner::settled).
+    /// The number of the donation to the holder. In the base, the holder's
+    /// [`settled`](weave_proto::peer::checkpoint::Owner::settled).
     pub number: u64,
 }
 
-/// One peer's last donation of the addresses from each token to the next. `None` if it has never given them away.
+/// One peer's last donation of the addresses from each token to the next. `None` if it has never given them
+/// away.
 type Given = BTreeMap<IpAddr, Option<Donation>>;
 
 /// Why a block cannot be given to another peer.
@@ -138,7 +146,8 @@ impl Ring {
         sizes
     }
 
-    /// Returns every peer that owns addresses, and every removed peer that would own some if it were not removed.
+    /// Returns every peer that owns addresses, and every removed peer that would own some if it were not
+    /// removed.
     pub(crate) fn members(&self) -> BTreeSet<PeerName> {
         &self.owners | &self.removed_members
     }
@@ -150,10 +159,11 @@ impl Ring {
 
     /// Gives `block` from this peer to `taker`. After an error, the ring is unchanged.
     ///
-    /// To take effect, the donation's number must exceed those by which this peer got `block`, and those of its own earlier
-    /// donations. It also exceeds the other known numbers, except *unusual* ones: those in the upper half of the numbers for this
-    /// checkpoint, which counting by one does not reach. So a malicious owner that jumps to the last number blocks only addresses
-    /// that it owned itself, until the next checkpoint.
+    /// To take effect, the donation's number must exceed those by which this peer got `block`, and those of
+    /// its own earlier donations. It also exceeds the other known numbers, except *unusual* ones: those in
+    /// the upper half of the numbers for this checkpoint, which counting by one does not reach. So a
+    /// malicious owner that jumps to the last number blocks only addresses that it owned itself, until the
+    /// next checkpoint.
     pub(crate) fn grant(
         &mut self,
         block: Cidr,
@@ -165,13 +175,18 @@ impl Ring {
         if !inside || self.entries_in(block).any(|entry| entry.owner != giver) {
             return Err(GrantError::NotOwned);
         }
+
         let base_number = self.base.number * NUMBERS_PER_CHECKPOINT;
         let of_block = self.entries_in(block).map(|entry| entry.number);
-        let counted = self.donations().filter(|it| it.giver == giver || self.is_usual_number(it.number));
-        let highest = of_block.chain(counted.map(|it| it.number)).fold(base_number, u64::max);
+        let counted = self
+            .donations()
+            .filter(|known| known.giver == giver || self.is_usual_number(known.number))
+            .map(|known| known.number);
+        let highest = of_block.chain(counted).fold(base_number, u64::max);
         if highest - base_number >= NUMBERS_PER_CHECKPOINT - 1 {
             return Err(GrantError::NumbersUsedUp);
         }
+
         let donation = notary.donate(highest + 1, block, taker);
         let granted = self.with_donations(&[donation]);
         if granted.is_full() {
@@ -208,13 +223,17 @@ impl Ring {
         let given = self.last_donations_by_giver();
         let mut tokens: BTreeSet<IpAddr> = self.base.entries.iter().map(|(token, _)| *token).collect();
         tokens.extend(given.values().flat_map(BTreeMap::keys));
+
         // The owner can change only at these tokens. Neighbouring ones with the same result become one entry.
-        let mut used = Used::default();
-        let mut entries: Vec<_> = tokens
-            .into_iter()
-            .filter_map(|token| Some((token, self.trace_owner(token, &given, &mut used)?)))
-            .collect();
+        let mut used = UsedSteps::default();
+        let mut entries = Vec::new();
+        for token in tokens {
+            if let Some(entry) = self.trace_owner(token, &given, &mut used) {
+                entries.push((token, entry));
+            }
+        }
         entries.dedup_by_key(|(_, entry)| *entry);
+
         self.owners = entries.iter().map(|(_, entry)| entry.owner).collect();
         self.entries = entries.into_iter().collect();
         self.donations.retain(|key, _| used.donations.contains(key));
@@ -227,6 +246,7 @@ impl Ring {
         donations.retain(|donation| self.range.contains(donation.block.first()));
         // In the order of their numbers, each donation overwrites the earlier ones of its giver.
         donations.sort_unstable_by_key(|donation| (donation.number, *donation));
+
         let mut by_giver = BTreeMap::<PeerName, Given>::new();
         for donation in donations {
             let block = donation.block;
@@ -244,19 +264,20 @@ impl Ring {
 
     /// Follows `address` from its owner in the base to its present one. Adds the steps on the way to `used`.
     ///
-    /// In each step, the owner so far has either given the address away, or was removed and has left it to its heir. If neither
-    /// is the case, it still owns the address.
+    /// In each step, the owner so far has either given the address away, or was removed and has left it to
+    /// its heir. If neither is the case, it still owns the address.
     fn trace_owner(
         &self,
         address: IpAddr,
         given: &BTreeMap<PeerName, Given>,
-        used: &mut Used,
+        used: &mut UsedSteps,
     ) -> Option<Entry> {
         let index = self.base.entries.partition_point(|(token, _)| *token <= address).checked_sub(1)?;
         let &(_, base_owner) = self.base.entries.get(index)?;
         let mut entry =
             Entry { holder: base_owner, owner: base_owner, number: *self.settled.get(&base_owner)? };
         let mut heirs = heirs_of(&self.heirs, base_owner);
+
         loop {
             let last = given.get(&entry.owner).and_then(|given| last_donation(given, address));
             // A donation counts only if the owner made it after it received the address.
@@ -306,8 +327,8 @@ fn ranges_by_owner<'a>(
     ranges
 }
 
-/// Returns the heir of `peer`, the heir's heir, and so on. Returns nothing if `peer` was not removed, or if the removed
-/// peers are each other's heirs.
+/// Returns the heir of `peer`, the heir's heir, and so on. Returns nothing if `peer` was not removed, or if
+/// the removed peers are each other's heirs.
 pub(crate) fn heirs_of(
     heirs: &BTreeMap<PeerName, PeerName>,
     peer: PeerName,

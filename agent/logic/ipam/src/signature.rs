@@ -1,13 +1,14 @@
 //! Signs statements of this peer, and verifies those of others, which any peer may pass on.
 //!
-//! Each signed text begins with its kind and its universe. So a signature is valid for nothing else. The kinds are part of the
-//! protocol:
+//! Each signed text begins with its kind and its universe. So a signature is valid for nothing else. The
+//! kinds are part of the protocol:
 //!
 //! * "donation": an owner gives a block to another peer.
 //! * "checkpoint": a peer approves a checkpoint.
-//! * "stance": the content of a peer's *opinion*, which has its requests for removals and its vote on the next checkpoint.
-//! * "removal": an owner acknowledges that an *heir* takes over a removed peer's addresses. Only stores from before 0.1.0 have
-//!   it.
+//! * "stance": the content of a peer's *opinion*, which has its requests for removals and its vote on the
+//!   next checkpoint.
+//! * "removal": an owner acknowledges that an *heir* takes over a removed peer's addresses. Only stores from
+//!   before 0.1.0 have it.
 
 use std::sync::Arc;
 
@@ -75,7 +76,8 @@ impl Notary {
         Opinion { version, signature: self.signer.sign(&self.stance_text(base, version, &stance)), stance }
     }
 
-    /// Returns true if `peer` has signed this opinion after the checkpoint `base`, and the checkpoint that it accepts.
+    /// Returns true if `peer` has signed this opinion after the checkpoint `base`, and the checkpoint that it
+    /// accepts.
     pub fn has_opinion(&self, peer: PeerName, base: u64, opinion: &Opinion) -> bool {
         let Opinion { version, stance, signature } = opinion;
         if !self.signer.verify(peer, &self.stance_text(base, *version, stance), signature) {

@@ -1,13 +1,13 @@
 //! Tracks the addresses that this peer owns: allocated, in quarantine or free.
 //!
-//! **Order.** The next address is the lowest one that is neither allocated nor in the list of freed addresses. So the
-//! addresses of a node stay close together, and large aligned blocks stay free for other peers. If there is none, the
-//! address that was freed first is next.
+//! **Order.** The next address is the lowest one that is neither allocated nor in the list of freed
+//! addresses. So the addresses of a node stay close together, and large aligned blocks stay free for other
+//! peers. If there is none, the address that was freed first is next.
 //!
-//! **Quarantine.** A freed address is not used again for [`QUARANTINE`]. In this time caches, connections and packets for
-//! its last holder expire. The quarantine ends early only if neither this peer nor a donor has any other address, or if the
-//! operator requests this address. The last [`MIN_FREED_HISTORY`] freed addresses stay in the list after their quarantine, so the
-//! address that was freed first is used first.
+//! **Quarantine.** A freed address is not used again for [`QUARANTINE`]. In this time caches, connections and
+//! packets for its last holder expire. The quarantine ends early only if neither this peer nor a donor has
+//! any other address, or if the operator requests this address. The last [`MIN_FREED_HISTORY`] freed
+//! addresses stay in the list after their quarantine, so the address that was freed first is used first.
 //!
 //! **Reserved addresses** are never allocated: the network and broadcast addresses of an IPv4 range, and the
 //! subnet-router anycast address of an IPv6 range (RFC 4291 section 2.6.1). The ring contains them.
@@ -22,8 +22,8 @@ use weave_proto::{AddressRange, Cidr};
 use crate::api::{FreedAddress, StoreOp};
 use crate::ring::{after, before};
 
-/// How long a freed address is not used again. Longer than a TCP connection stays in TIME_WAIT (60 s on Linux), and than
-/// most neighbour and DNS entries.
+/// How long a freed address is not used again. Longer than a TCP connection stays in TIME_WAIT (60 s on
+/// Linux), and than most neighbour and DNS entries.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(60);
 
 /// The number of freed addresses that are listed at least. A few times the pods of a large node.
@@ -79,7 +79,9 @@ impl Space {
     pub(crate) fn set_own(&mut self, own: Vec<AddressRange>) {
         self.own = own;
         let lost: Vec<IpAddr> = self.freed.keys().copied().filter(|address| !self.owns(*address)).collect();
-        lost.iter().for_each(|address| self.forget(*address));
+        for address in lost {
+            self.forget(address);
+        }
     }
 
     pub(crate) fn owns(&self, address: IpAddr) -> bool {
@@ -96,7 +98,8 @@ impl Space {
         self.taken.len() as u128
     }
 
-    /// Returns the number of addresses that this peer can allocate or give away, those in quarantine included.
+    /// Returns the number of addresses that this peer can allocate or give away, those in quarantine
+    /// included.
     pub(crate) fn free(&self) -> u128 {
         let reserved = self.reserved().filter(|address| self.owns(*address)).count() as u128;
         self.owned().saturating_sub(reserved + self.taken())
@@ -114,8 +117,15 @@ impl Space {
 
     /// Returns the next address to allocate that is not in quarantine.
     pub(crate) fn next_free(&self, now: Instant) -> Option<IpAddr> {
-        let never_used = self.free_runs(|_freed| true).next().map(AddressRange::first);
-        never_used.or_else(|| self.oldest().filter(|address| self.freed[address].until <= now))
+        if let Some(never_used) = self.free_runs(|_freed| true).next() {
+            return Some(never_used.first());
+        }
+        self.oldest_after_quarantine(now)
+    }
+
+    /// Returns the address that was freed first, if its quarantine has ended.
+    fn oldest_after_quarantine(&self, now: Instant) -> Option<IpAddr> {
+        self.oldest().filter(|address| self.freed[address].until <= now)
     }
 
     /// Returns the address that was freed first. It may be in quarantine.
@@ -151,14 +161,15 @@ impl Space {
             self.changes.push(StoreOp::PutFreed(FreedAddress { address, order }));
         }
         while self.freed.len() > MIN_FREED_HISTORY
-            && let Some(oldest) = self.oldest().filter(|oldest| self.freed[oldest].until <= now)
+            && let Some(oldest) = self.oldest_after_quarantine(now)
         {
             self.forget(oldest);
         }
     }
 
-    /// Returns a block to give away: the largest aligned one with at most `limit` addresses that are neither allocated nor
-    /// in quarantine. Of several, it is the highest, because allocation begins with the lowest address.
+    /// Returns a block to give away: the largest aligned one with at most `limit` addresses that are neither
+    /// allocated nor in quarantine. Of several, it is the highest, because allocation begins with the lowest
+    /// address.
     pub(crate) fn spare_block(&self, limit: u128, now: Instant) -> Option<Cidr> {
         if limit == 0 {
             return None;
@@ -171,7 +182,8 @@ impl Space {
         Cidr::containing(largest.last(), prefix)
     }
 
-    /// Returns the ranges without reserved and allocated addresses, and without freed ones for which `is_withheld` returns true.
+    /// Returns the ranges without reserved and allocated addresses, and without freed ones for which
+    /// `is_withheld` returns true.
     fn free_runs(&self, is_withheld: impl Fn(&FreedEntry) -> bool) -> impl Iterator<Item = AddressRange> {
         let freed = self.freed.iter().filter(|(_, entry)| is_withheld(entry)).map(|(address, _)| *address);
         let busy: BTreeSet<IpAddr> = self.taken.iter().copied().chain(freed).chain(self.reserved()).collect();
@@ -180,9 +192,10 @@ impl Space {
 
     /// Returns the addresses that are never allocated.
     fn reserved(&self) -> impl Iterator<Item = IpAddr> + use<> {
-        let first = self.range.first();
         let last = self.range.last();
-        [first].into_iter().chain(last.is_ipv4().then_some(last))
+        // IPv6 has no broadcast address.
+        let broadcast = if last.is_ipv4() { Some(last) } else { None };
+        std::iter::once(self.range.first()).chain(broadcast)
     }
 
     fn forget(&mut self, address: IpAddr) {

@@ -1,21 +1,26 @@
 //! A universe after its first split: the ring, and the checkpoints that replace its history and remove peers.
 //!
-//! Everything depends only on the peers that own addresses now. The three oldest of them are the *voters*. Machines outside a
-//! Kubernetes cluster may be offline for long, so they never vote, and no majority counts them (docs/adr/0030).
+//! Everything depends only on the peers that own addresses now. The three oldest of them are the *voters*.
+//! Machines outside a Kubernetes cluster may be offline for long, so they never vote, and no majority counts
+//! them (docs/adr/0030).
 //!
-//! 1. **Request.** `weave rmpeer` requests a removal, with its own peer as the *heir*, which takes over the addresses. The
-//!    request ends if the peer to remove is in reach again.
-//! 2. **Vote** (`vote`). When the peers to remove are *away* (out of reach for some seconds), or donations have piled up, the
-//!    voters choose the next checkpoint by Paxos and sign it. The next oldest owners replace voters that it removes.
-//! 3. **Adoption** (`adoption`). A peer adopts a later checkpoint if most of its voters have signed. A peer that was not away
-//!    refuses one that takes addresses from itself, or from a peer that it reached all the time.
+//! 1. **Request.** `weave rmpeer` requests a removal, with its own peer as the *heir*, which takes over the
+//!    addresses. The request ends if the peer to remove is in reach again.
+//! 2. **Vote** (`vote`). When the peers to remove are *away* (out of reach for some seconds), or donations
+//!    have piled up, the voters choose the next checkpoint by Paxos and sign it. The next oldest owners
+//!    replace voters that it removes.
+//! 3. **Adoption** (`adoption`). A peer adopts a later checkpoint if most of its voters have signed. A peer
+//!    that was not away refuses one that takes addresses from itself, or from a peer that it reached all the
+//!    time.
 //!
-//! An adopted checkpoint is final. A peer that it removes reports the allocations that it loses, and starts again as a new peer.
+//! An adopted checkpoint is final. A peer that it removes reports the allocations that it loses, and starts
+//! again as a new peer.
 //!
 //! A store from before 0.1.0 has its removals in another form, until the first checkpoint: `decisions`.
 
 mod adoption;
 mod decisions;
+mod merge;
 mod presence;
 mod vote;
 
@@ -24,15 +29,16 @@ use std::time::Instant;
 
 use rand::Rng;
 use weave_proto::peer::checkpoint::{Base, CheckpointState, Opinion};
-use weave_proto::peer::ipam::{Decision, Donation, Founding, IpamPhase, Removal, UniverseState};
+use weave_proto::peer::ipam::{Decision, Founding, IpamPhase, Removal, UniverseState};
 use weave_proto::{Cidr, PeerName};
 
 use crate::api::{Config, Notice};
+use crate::deadline::earlier;
 use crate::effects::Effects;
 use crate::hash;
 use crate::paxos::{Proposer, majority};
-use crate::rejection::{Rejection, RestoreError};
-use crate::ring::{self, MalformedRing, Refused, Ring};
+use crate::rejection::RestoreError;
+use crate::ring::{MalformedRing, Refused, Ring};
 use crate::signature::Notary;
 use crate::split::equal_shares;
 use crate::waiting::WaitingFor;
@@ -106,10 +112,12 @@ impl Universe {
         let CheckpointState { universe: UniverseState { founding, donations, removals }, base, opinions } =
             stored;
         let mut universe = Self::new(config, founding, base, now)?;
-        let requested = opinions.get(&config.me).into_iter().flat_map(|mine| &mine.stance.removes);
-        universe.requests = requested.copied().collect();
+        if let Some(mine) = opinions.get(&config.me) {
+            universe.requests = mine.stance.removes.clone();
+        }
         universe.opinions = opinions;
         universe.restore_decisions(removals);
+
         match universe.ring.merge(&donations, &universe.notary).refused {
             Some(Refused::Forged { .. }) => Err(RestoreError::Signatures),
             Some(_) | None => Ok(universe),
@@ -133,118 +141,12 @@ impl Universe {
         UniverseState {
             founding: self.founding.clone(),
             donations: self.ring.donations().copied().collect(),
-            removals: decisions.map(|(peer, it)| (*peer, Removal::Decided(it.clone()))).collect(),
+            removals: decisions.map(|(peer, decision)| (*peer, Removal::Decided(decision.clone()))).collect(),
         }
     }
 
-    /// Merges the state of another peer of this universe.
-    pub(crate) fn merge(&mut self, theirs: CheckpointState) -> Result<(), Rejection> {
-        let CheckpointState { universe: UniverseState { donations, removals, .. }, base, opinions } = theirs;
-        let is_same_base = match base {
-            Base::Checkpoint(signed) if signed.checkpoint >= *self.ring.base() => {
-                let is_adopted = self.merge_checkpoint(signed, &donations)?;
-                if !is_adopted {
-                    // The other peer has a later checkpoint, which this one has not adopted. Sending it this state again would
-                    // change nothing.
-                    self.merge_donations(&donations);
-                    self.effects.peer_is_behind = false;
-                    return Ok(());
-                }
-                true
-            }
-            Base::Checkpoint(_) | Base::FirstSplit | Base::Imported(_) => self.merge_earlier_base(base)?,
-        };
-        let mut refused = self.merge_donations(&donations);
-        let mut unproven_removal = None;
-        if is_same_base {
-            // Repeat until nothing changes: a removal counts only for an owner, and an heir's donations count only after the
-            // removal.
-            while self.checkpoint_number() == 0 && self.merge_decisions(&removals, &mut unproven_removal) {
-                refused = self.merge_donations(&donations);
-            }
-            self.merge_opinions(opinions)?;
-        }
-        // The sender computes its ring from another base, or with a removal that is not accepted here. Then a donation that has
-        // no effect here may be valid there, so it is not reported as a fault.
-        if !is_same_base || removals.keys().any(|peer| !self.ring.heirs().contains_key(peer)) {
-            refused.take_if(|refused| matches!(refused, Refused::NotOwned { .. }));
-        }
-        match refused.map(Rejection::Donation).or(unproven_removal) {
-            Some(rejection) => Err(rejection),
-            None => Ok(()),
-        }
-    }
-
-    /// Merges the copy of a state that a Kubernetes cluster keeps. Returns false and changes nothing if this peer does not adopt
-    /// its checkpoint, or would lose addresses: it learns of a loss only from other peers.
-    pub(crate) fn merge_copy(&mut self, theirs: CheckpointState) -> bool {
-        let checkpoint = match &theirs.base {
-            Base::Checkpoint(signed) => Some(signed.checkpoint.clone()),
-            Base::FirstSplit | Base::Imported(_) => None,
-        };
-        let mut merged = self.clone();
-        // The invalid parts of a copy have no effect.
-        let _ = merged.merge(theirs);
-        let is_adopted = checkpoint.is_none_or(|checkpoint| checkpoint <= *merged.ring.base());
-        if !is_adopted || self.ring.losers(&merged.ring).contains(&self.notary.me) {
-            return false;
-        }
-        *self = merged;
-        true
-    }
-
-    /// Merges a base that is no later checkpoint. Returns true if the two peers' rings have the same base now.
-    fn merge_earlier_base(&mut self, theirs: Base) -> Result<bool, MalformedRing> {
-        let merged = match (theirs, &self.base) {
-            (Base::Imported(theirs), Base::Imported(ours)) => {
-                let merged = ring::merge_imported(ours, &theirs);
-                self.effects.peer_is_behind |= merged != theirs;
-                Base::Imported(merged)
-            }
-            (theirs @ Base::Imported(_), Base::FirstSplit) if self.owns_nothing() => theirs,
-            (theirs, ours) => {
-                self.effects.peer_is_behind |= theirs != *ours;
-                return Ok(theirs == *ours);
-            }
-        };
-        if merged != self.base {
-            self.ring = self.ring.rebased(ring_of(self.range, &self.founding, &merged)?.base().clone())?;
-            self.base = merged;
-            self.effects.note_learned_ring();
-        }
-        Ok(true)
-    }
-
-    /// Returns the donations that turn an `earlier` state into this one. `None` if more than donations differ.
-    pub(crate) fn donations_since(&self, earlier: &IpamPhase) -> Option<Vec<Donation>> {
-        let (universe, base, opinions) = match earlier {
-            IpamPhase::Electing(_) => return None,
-            IpamPhase::Founded(universe) => (&**universe, &Base::FirstSplit, &BTreeMap::new()),
-            IpamPhase::Checkpointed(state) => (&state.universe, &state.base, &state.opinions),
-        };
-        let is_same_base = match (base, &self.base) {
-            // The field `evidence` may differ between peers with the same checkpoint.
-            (Base::Checkpoint(one), Base::Checkpoint(other)) => {
-                (&one.checkpoint, &one.signatures) == (&other.checkpoint, &other.signatures)
-            }
-            (one, other) => one == other,
-        };
-        let has_removals = !universe.removals.is_empty() || !self.decisions.is_empty();
-        if !is_same_base || *opinions != self.opinions || has_removals || universe.founding != self.founding {
-            return None;
-        }
-        Some(self.ring.donations_since(&universe.donations))
-    }
-
-    fn merge_donations(&mut self, theirs: &[Donation]) -> Option<Refused> {
-        let merged = self.ring.merge(theirs, &self.notary);
-        self.effects.learned |= merged.changed_here;
-        self.effects.ring_changed |= merged.changed_here;
-        self.effects.peer_is_behind |= merged.peer_is_behind;
-        merged.refused
-    }
-
-    /// Advances the removals and the next checkpoint as far as possible. Returns true if it has adopted a checkpoint.
+    /// Advances the removals and the next checkpoint as far as possible. Returns true if it has adopted a
+    /// checkpoint.
     pub(crate) fn step(&mut self, rng: &mut impl Rng) -> bool {
         for peer in self.requests.extract_if(.., |peer| self.presence.reaches(*peer)) {
             self.effects.notify(Notice::RemovalWithdrawn(peer));
@@ -258,7 +160,7 @@ impl Universe {
     /// Returns when to call [`step`](Self::step) again if nothing happens before.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let ballot = self.proposer.turn.filter(|at| *at > self.presence.now);
-        ballot.into_iter().chain(self.presence.deadline()).min()
+        earlier(ballot, self.presence.deadline())
     }
 
     /// Requests the removal of `peer`, with this peer as the heir.
@@ -279,7 +181,8 @@ impl Universe {
         heirs
     }
 
-    /// Returns the peers that are known to be removed, with their heirs. A checkpoint lists only the last ones.
+    /// Returns the peers that are known to be removed, with their heirs. A checkpoint lists only the last
+    /// ones.
     pub(crate) fn removed(&self) -> BTreeMap<PeerName, PeerName> {
         let listed = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
         // A donation that the voters did not know can make a removed peer an owner again.
@@ -290,7 +193,8 @@ impl Universe {
     pub(crate) fn waiting_for(&self) -> WaitingFor {
         let requested = self.requested_removals();
         let owners = self.electors().into_iter().filter(|owner| !requested.contains_key(owner));
-        let (present, mut unreachable): (Vec<_>, Vec<_>) = owners.partition(|it| self.presence.reaches(*it));
+        let (present, mut unreachable): (Vec<_>, Vec<_>) =
+            owners.partition(|owner| self.presence.reaches(*owner));
         unreachable.sort_unstable();
         let missing = majority(present.len() + unreachable.len()).saturating_sub(present.len()).max(1);
         if unreachable.is_empty() {
@@ -315,8 +219,8 @@ impl Universe {
         self.ring.base().number
     }
 
-    /// Returns true if this peer owns no addresses. It has nothing to lose, and may know only the first split, from Kubernetes
-    /// or from its options. So it trusts the ring of others.
+    /// Returns true if this peer owns no addresses. It has nothing to lose, and may know only the first
+    /// split, from Kubernetes or from its options. So it trusts the ring of others.
     fn owns_nothing(&self) -> bool {
         !self.ring.owners().contains(&self.notary.me)
     }

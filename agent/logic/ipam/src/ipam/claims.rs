@@ -1,7 +1,7 @@
 //! Gives a container the address that the operator has chosen.
 //!
-//! Such a request is a *claim*. Packets go to the peer that owns their destination. So if another peer owns the address, that
-//! peer must donate it first:
+//! Such a request is a *claim*. Packets go to the peer that owns their destination. So if another peer owns
+//! the address, that peer must donate it first:
 //!
 //! | the asked peer | its reply | the claim |
 //! |---|---|---|
@@ -24,8 +24,8 @@ use crate::api::{Answer, ClaimConflict, RequestError};
 use crate::donation::OpenRequest;
 use crate::space::Unavailable;
 
-/// Limits the number of single addresses that have moved between peers. Each splits a range into up to 20 routes on every node.
-/// The ring must also keep room for donations to new nodes.
+/// Limits the number of single addresses that have moved between peers. Each splits a range into up to 20
+/// routes on every node. The ring must also keep room for donations to new nodes.
 pub(super) const MAX_MOVED_ADDRESSES: usize = 1024;
 
 impl Ipam {
@@ -43,7 +43,11 @@ impl Ipam {
             let allocation = self.allocations.allocate(key.clone(), address, port.clone());
             return Some(Ok(Answer::Allocated { allocation, fresh: true }));
         }
-        let owner = self.owner_of(address).filter(|owner| self.peers.contains_key(owner))?;
+
+        let owner = self.owner_of(address)?;
+        if !self.peers.contains_key(&owner) {
+            return None;
+        }
         let want = SpaceNeed::Address(address);
         if let Some(request) = OpenRequest::repeat_if_due(&mut waiting.asked, owner, want, &mut self.rng, now)
         {
@@ -65,7 +69,7 @@ impl Ipam {
             Ok(()) => None,
             Err(Unavailable::Reserved) => Some(ClaimConflict::Reserved(range)),
             Err(Unavailable::Taken) => {
-                let holder = self.allocations().find(|it| it.address == address)?;
+                let holder = self.allocations().find(|allocation| allocation.address == address)?;
                 Some(ClaimConflict::Held(holder.key.clone()))
             }
             Err(Unavailable::Foreign) if self.may_move(address) => None,
@@ -88,8 +92,10 @@ impl Ipam {
     pub(super) fn on_claim_denied(&mut self, from: PeerName, token: u64) {
         self.answer_pending(|_, waiting| {
             let Operation::Address { claimed: Some(address), .. } = waiting.operation else { return None };
-            let error = RequestError::Conflict { address, reason: ClaimConflict::Denied(from) };
-            waiting.asked?.is_answered_by(from, token).then_some(Err(error))
+            if !waiting.asked?.is_answered_by(from, token) {
+                return None;
+            }
+            Some(Err(RequestError::Conflict { address, reason: ClaimConflict::Denied(from) }))
         });
     }
 }

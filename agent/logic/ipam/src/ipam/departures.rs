@@ -1,7 +1,7 @@
 //! Handles requests to remove another peer, and the request of this one to leave.
 //!
-//! A peer leaves by donating all its addresses to one other peer, its *heir*. That needs no vote. A removal needs one: it is for
-//! an owner that is out of reach, and makes the requesting peer the heir.
+//! A peer leaves by donating all its addresses to one other peer, its *heir*. That needs no vote. A removal
+//! needs one: it is for an owner that is out of reach, and makes the requesting peer the heir.
 
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -43,8 +43,11 @@ impl Ipam {
         let Some(founded) = self.founded() else { return Some(Err(RequestError::OwnsNothing(peer))) };
         if let Some(&heir) = founded.removed().get(&peer) {
             // Addresses are reported only if this peer has inherited them just now.
-            let inherited = founded.effects.removed.get(&peer).filter(|it| it.heir == self.config.me);
-            Some(Ok(Answer::Removed { heir, addresses: inherited.map_or(0, |it| saturate(it.addresses)) }))
+            let addresses = match founded.effects.removed.get(&peer) {
+                Some(inheritance) if inheritance.heir == self.config.me => saturate(inheritance.addresses),
+                Some(_) | None => 0,
+            };
+            Some(Ok(Answer::Removed { heir, addresses }))
         } else if self.reaches(peer) {
             Some(Err(RequestError::StillAlive(peer)))
         } else if !founded.ring.owners().contains(&peer) {
@@ -54,7 +57,8 @@ impl Ipam {
         }
     }
 
-    /// Advances a [`Request::Leave`](crate::Request::Leave). Returns the reply once another peer knows of the donations.
+    /// Advances a [`Request::Leave`](crate::Request::Leave). Returns the reply once another peer knows of the
+    /// donations.
     pub(super) fn leave(&mut self, waiting: &mut Pending, now: Instant) -> Option<Reply> {
         if self.founded().is_some() && self.is_in_doubt() {
             return None;
@@ -66,8 +70,9 @@ impl Ipam {
         if unconfirmed.is_none() {
             return Some(Ok(Answer::Removed { heir, addresses }));
         }
-        // Send the heir this peer's state, which has the donations. Then request 0.0.0.0 to get a confirmation: a peer that does
-        // not own a requested address replies with its state.
+
+        // Send the heir this peer's state, which has the donations. Then request 0.0.0.0 to get a
+        // confirmation: a peer that does not own a requested address replies with its state.
         let want = SpaceNeed::Address(Ipv4Addr::UNSPECIFIED.into());
         let request = OpenRequest::repeat_if_due(&mut waiting.asked, heir, want, &mut self.rng, now)?;
         self.send(heir, SpaceMessage::SpaceGranted { token: 0, state: Box::new(self.state()) });
@@ -75,13 +80,15 @@ impl Ipam {
         None
     }
 
-    /// Returns the reachable owner with the fewest addresses, or else any reachable peer. A machine outside the cluster would
-    /// keep the addresses while it is offline. So it is the last choice, and only for another such machine.
+    /// Returns the reachable owner with the fewest addresses, or else any reachable peer. A machine outside
+    /// the cluster would keep the addresses while it is offline. So it is the last choice, and only for
+    /// another such machine.
     pub(super) fn choose_heir(&self) -> Result<PeerName, LeaveError> {
-        let rank = |peer: &PeerName| {
-            (self.outside.contains(peer), self.donors.get(peer).map_or(u128::MAX, |donor| donor.owned))
-        };
-        let heir = self.peers.keys().copied().min_by_key(rank).ok_or(LeaveError::NoPeer)?;
+        let heir = self.peers.keys().copied().min_by_key(|peer| {
+            let owned = self.donors.get(peer).map(|donor| donor.owned);
+            (self.outside.contains(peer), owned.is_none(), owned)
+        });
+        let heir = heir.ok_or(LeaveError::NoPeer)?;
         if self.outside.contains(&heir) && !self.outside.contains(&self.config.me) {
             return Err(LeaveError::OnlyExternalNodes);
         }
@@ -96,18 +103,26 @@ impl Ipam {
         {
             return Ok(departure);
         }
+
         let heir = self.choose_heir()?;
         let addresses = saturate(blocks.iter().map(|block| block.len()).sum());
-        let given: Vec<_> = blocks.iter().map_while(|block| self.donate(*block, heir)).collect();
+        let mut given = Vec::new();
+        for &block in &blocks {
+            let Some(donation) = self.donate(block, heir) else { break };
+            given.push(donation);
+        }
         self.update_own_ranges(now);
         if given.len() < blocks.len() {
             return Err(LeaveError::RingFull);
         }
-        Ok(*self.departure.insert(Departure { heir, addresses, unconfirmed: given.last().copied() }))
+
+        let departure = Departure { heir, addresses, unconfirmed: given.last().copied() };
+        self.departure = Some(departure);
+        Ok(departure)
     }
 
-    /// Ends the wait of a departure if another peer's state has its donations, or a later checkpoint in which this peer owns
-    /// nothing.
+    /// Ends the wait of a departure if another peer's state has its donations, or a later checkpoint in which
+    /// this peer owns nothing.
     pub(super) fn confirm_departure(&mut self, theirs: &CheckpointState) {
         let me = self.config.me;
         let donations = &theirs.universe.donations;

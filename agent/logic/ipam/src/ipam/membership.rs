@@ -1,11 +1,12 @@
 //! Frees the addresses of the revoked members of a locked mesh.
 //!
-//! The admin node requests their removal as `weave rmpeer` does, and so becomes their heir. The request follows from the member
-//! list and the ring, so it is made again after a restart, and by a new admin node. The voters do not look at the list.
+//! The admin node requests their removal as `weave rmpeer` does, and so becomes their heir. The request
+//! follows from the member list and the ring, so it is made again after a restart, and by a new admin node.
+//! The voters do not look at the list.
 //!
-//! An owner that the list merely lacks is never removed, because the list may be an old one. The ring may be an old one, too, in
-//! which all other voters are revoked. The admin node would then decide alone, and fork the ring. So after a start, it first
-//! compares its ring with that of another member.
+//! An owner that the list merely lacks is never removed, because the list may be an old one. The ring may be
+//! an old one, too, in which all other voters are revoked. The admin node would then decide alone, and fork
+//! the ring. So after a start, it first compares its ring with that of another member.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -24,28 +25,31 @@ pub struct Membership {
     pub revoked: BTreeSet<PeerName>,
     /// Whether this peer is the admin node.
     pub is_admin: bool,
-    /// Whether this peer comes from a backup, and has met no member. It may have given away any of its addresses since.
+    /// Whether this peer comes from a backup, and has met no member. It may have given away any of its
+    /// addresses since.
     pub is_restored: bool,
 }
 
 impl Ipam {
     /// Sets the members of a locked mesh.
     pub fn handle_membership(&mut self, membership: Membership, now: Instant) {
-        if self.membership != membership {
-            self.may_have_old_ring |= membership.is_restored;
-            // A member's list arrives before its ring.
-            if self.membership.is_restored && self.may_have_old_ring {
-                self.catch_up_until = Some(now + CATCH_UP_TIMEOUT);
-            }
-            self.membership = membership;
-            self.is_presence_stale = true;
-            self.process(None, now);
+        if self.membership == membership {
+            return;
         }
+        self.may_have_old_ring |= membership.is_restored;
+        // A member's list arrives before its ring.
+        if self.membership.is_restored && self.may_have_old_ring {
+            self.catch_up_until = Some(now + CATCH_UP_TIMEOUT);
+        }
+        self.membership = membership;
+        self.is_presence_stale = true;
+        self.process(None, now);
     }
 
     /// Returns the revoked peers whose addresses are not freed yet.
     pub fn revoked_owners(&self) -> BTreeSet<PeerName> {
-        self.founded().map(|founded| &self.membership.revoked & founded.ring.owners()).unwrap_or_default()
+        let Some(founded) = self.founded() else { return BTreeSet::new() };
+        &self.membership.revoked & founded.ring.owners()
     }
 
     /// Returns the owners in a locked mesh that are away, and neither members nor revoked.
@@ -69,6 +73,7 @@ impl Ipam {
         if !revoked.iter().any(|owner| founded.presence.is_away(*owner)) {
             return BTreeSet::new();
         }
+
         let mut awaited = &self.absent_newcomers() | &founded.awaited_for_removal(&revoked);
         if self.may_have_old_ring && self.membership.is_admin && awaited.is_empty() {
             awaited.extend(self.membership.members.iter().filter(|member| !self.reaches(**member)));
@@ -76,14 +81,18 @@ impl Ipam {
         awaited
     }
 
-    /// Returns whether a restore keeps this peer from giving out addresses. The node's own is exempt, because its bridge needs it.
+    /// Returns whether a restore keeps this peer from giving out addresses. The node's own is exempt, because
+    /// its bridge needs it.
     pub(super) fn awaits_member(&self) -> bool {
         self.membership.is_restored && self.allocations.by_key.contains_key(&AttachmentKey::expose())
     }
 
     /// Notes that a neighbour has no later ring. The next step makes the requests that have waited for that.
     pub(super) fn note_current_ring(&mut self) {
-        self.is_presence_stale |= std::mem::take(&mut self.may_have_old_ring);
+        if self.may_have_old_ring {
+            self.may_have_old_ring = false;
+            self.is_presence_stale = true;
+        }
     }
 
     /// Requests the removal of the revoked owners, if this peer is the admin node.
@@ -92,18 +101,18 @@ impl Ipam {
         revoked.retain(|owner| !self.reaches(*owner));
         let may_inherit = self.membership.is_admin && self.heir.is_none() && self.departure.is_none();
         let awaits_ring = self.may_have_old_ring && self.membership.members.len() > 1;
-        if may_inherit
-            && !awaits_ring
-            && !revoked.is_empty()
-            && self.absent_newcomers().is_empty()
-            && let Phase::Founded(founded) = &mut self.phase
-        {
-            revoked.into_iter().for_each(|owner| founded.request_removal(owner));
+        if !may_inherit || awaits_ring || revoked.is_empty() || !self.absent_newcomers().is_empty() {
+            return;
+        }
+
+        let Phase::Founded(founded) = &mut self.phase else { return };
+        for owner in revoked {
+            founded.request_removal(owner);
         }
     }
 
-    /// Returns the members out of reach that own nothing in this peer's ring. No majority counts them. But they may have got all
-    /// their addresses from a revoked peer, and would lose them by its removal.
+    /// Returns the members out of reach that own nothing in this peer's ring. No majority counts them. But
+    /// they may have got all their addresses from a revoked peer, and would lose them by its removal.
     fn absent_newcomers(&self) -> BTreeSet<PeerName> {
         let Some(founded) = self.founded() else { return BTreeSet::new() };
         let removed = founded.removed();

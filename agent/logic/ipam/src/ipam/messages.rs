@@ -1,4 +1,5 @@
-//! Handles messages from other peers: gossiped states and donations, and requests for addresses with their answers.
+//! Handles messages from other peers: gossiped states and donations, and requests for addresses with their
+//! answers.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,8 +21,8 @@ impl Ipam {
     /// Merges the state that `from` has sent.
     ///
     /// # Errors
-    /// Returns an error if the state contradicts this peer's. Then the part that contradicts is ignored. The error is
-    /// counted and shown in the status. The connection can stay open.
+    /// Returns an error if the state contradicts this peer's. Then the part that contradicts is ignored. The
+    /// error is counted and shown in the status. The connection can stay open.
     pub fn handle_gossip(
         &mut self,
         from: PeerName,
@@ -33,8 +34,8 @@ impl Ipam {
         result.map_err(|reason| self.reject(from, reason))
     }
 
-    /// Merges the copy of a state that a Kubernetes cluster keeps. Returns false if this peer's ring lacks a part of it afterwards.
-    /// A copy never takes addresses from this peer.
+    /// Merges the copy of a state that a Kubernetes cluster keeps. Returns false if this peer's ring lacks a
+    /// part of it afterwards. A copy never takes addresses from this peer.
     pub fn handle_copy(&mut self, state: IpamState, now: Instant) -> bool {
         if !self.is_same_universe(&state) {
             return false;
@@ -54,8 +55,8 @@ impl Ipam {
 
     /// Returns true if the state has the same first split as this peer.
     pub fn is_same_universe(&self, state: &IpamState) -> bool {
-        let theirs = state.founded().map(|founded| hash::universe_id(state.universe, &founded.founding));
-        theirs.is_some() && theirs == self.universe_id()
+        let Some(founded) = state.founded() else { return false };
+        self.universe_id() == Some(hash::universe_id(state.universe, &founded.founding))
     }
 
     /// Adds the donations that `from` has sent in place of its state.
@@ -77,8 +78,8 @@ impl Ipam {
         result.map_err(|refused| self.reject(from, refused.into()))
     }
 
-    /// Returns what a peer with the `earlier` state lacks, for its [`handle_donations`](Self::handle_donations). `None` if it
-    /// needs the whole state.
+    /// Returns what a peer with the `earlier` state lacks, for its
+    /// [`handle_donations`](Self::handle_donations). `None` if it needs the whole state.
     pub fn donations_since(&self, earlier: &IpamState) -> Option<Vec<Donation>> {
         self.founded()?.donations_since(&earlier.phase)
     }
@@ -141,6 +142,7 @@ impl Ipam {
         };
         let id = hash::universe_id(self.config.range, &theirs.universe.founding);
         self.check_universe(id)?;
+
         // A peer without a first split joins the sender's universe.
         if self.founded().is_none() {
             let founded =
@@ -154,9 +156,11 @@ impl Ipam {
             self.routes_until = Some(now + ROUTES_TIMEOUT);
             self.effects_mut().learned = true;
         }
+
         self.confirm_departure(&theirs);
         self.catch_up_until = None;
         self.update_presence(now);
+
         let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
         let their_checkpoint = match &theirs.base {
             Base::Checkpoint(signed) => signed.checkpoint.number,
@@ -187,11 +191,12 @@ impl Ipam {
         }
     }
 
-    /// Gives addresses to `from`, once per request: a repeated request has the same `token`. Returns false if the request must be
-    /// denied.
+    /// Gives addresses to `from`, once per request: a repeated request has the same `token`. Returns false if
+    /// the request must be denied.
     fn answer_space_request(&mut self, from: PeerName, token: u64, want: SpaceNeed, now: Instant) -> bool {
         if let SpaceNeed::Address(address) = want {
-            // If this peer is not the owner, its state tells the sender who is. This also answers a repeated request.
+            // If this peer is not the owner, its state tells the sender who is. This also answers a repeated
+            // request.
             return !self.allocations.space.owns(address)
                 || (self.may_move(address) && self.grant_space(from, want, now));
         }
@@ -208,13 +213,14 @@ impl Ipam {
         if is_refused || self.wants_address() || self.is_in_doubt() {
             return false;
         }
-        let block = donation::block_to_donate(&self.allocations.space, want, self.mesh_counts(), now);
-        let block = if self.outside.contains(&to) {
-            block.and_then(donation::part_for_outside_machine)
-        } else {
-            block
-        };
-        block.and_then(|block| self.donate(block, to)).is_some()
+
+        let offered = donation::block_to_donate(&self.allocations.space, want, self.mesh_counts(), now);
+        let Some(mut block) = offered else { return false };
+        if self.outside.contains(&to) {
+            let Some(part) = donation::part_for_outside_machine(block) else { return false };
+            block = part;
+        }
+        self.donate(block, to).is_some()
     }
 
     /// Gives `block` to another peer. Returns `None` if the ring does not permit it.

@@ -1,7 +1,9 @@
-//! Handles requests of the local node: to allocate, free or look up an address, to remove a peer, or to leave the mesh.
+//! Handles requests of the local node: to allocate, free or look up an address, to remove a peer, or to leave
+//! the mesh.
 //!
-//! A request that cannot be answered yet is tried again after every event, in the order of arrival. No request waits longer than
-//! [`REQUEST_TIMEOUT`]. Then the container runtime gets an error with the reason, and can try again.
+//! A request that cannot be answered yet is tried again after every event, in the order of arrival. No
+//! request waits longer than [`REQUEST_TIMEOUT`]. Then the container runtime gets an error with the reason,
+//! and can try again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,8 +19,8 @@ use crate::donation::{DonorView, OpenRequest, RequestAction, SpaceRequester};
 use crate::universe::Universe;
 use crate::waiting::WaitingFor;
 
-/// How long a request may wait. Long enough for an election among peers that start, and for a few donors that do not
-/// answer. Much shorter than the two to four minutes that the kubelet waits for a CNI call.
+/// How long a request may wait. Long enough for an election among peers that start, and for a few donors that
+/// do not answer. Much shorter than the two to four minutes that the kubelet waits for a CNI call.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) type Reply = Result<Answer, RequestError>;
@@ -29,7 +31,8 @@ pub(super) struct Pending {
     id: RequestId,
     pub(super) operation: Operation,
     pub(super) until: Instant,
-    /// The last message to the owner of a claimed address, or to the peer that gets all addresses when this one leaves.
+    /// The last message to the owner of a claimed address, or to the peer that gets all addresses when this
+    /// one leaves.
     pub(super) asked: Option<OpenRequest>,
 }
 
@@ -53,14 +56,17 @@ impl Ipam {
             }
             Request::Free { key, generation } => {
                 self.cancel_pending(|waiting| *waiting == key && generation.is_none());
-                self.free(id, |it| it.key == key && generation.is_none_or(|last| it.generation <= last), now);
+                let selects = |held: &Allocation| {
+                    held.key == key && generation.is_none_or(|last| held.generation <= last)
+                };
+                self.free(id, selects, now);
             }
             Request::FreeContainer { container } => {
                 self.cancel_pending(|waiting| waiting.container == container);
-                self.free(id, |it| it.key.container == container, now);
+                self.free(id, |held| held.key.container == container, now);
             }
             Request::KeepOnly { valid } => {
-                self.free(id, |it| !valid.contains(&it.key) && !it.key.is_reserved(), now);
+                self.free(id, |held| !valid.contains(&held.key) && !held.key.is_reserved(), now);
             }
             Request::Lookup { key } => {
                 self.reply(id, Ok(Answer::Found(self.allocations.by_key.get(&key).cloned())));
@@ -85,8 +91,8 @@ impl Ipam {
         self.effects_mut().outputs.push(Output::Reply { request, result });
     }
 
-    /// Answers the waiting requests for which `reply` returns a result. `reply` must not use `self.pending`, which is incomplete
-    /// meanwhile.
+    /// Answers the waiting requests for which `reply` returns a result. `reply` must not use `self.pending`,
+    /// which is incomplete meanwhile.
     pub(super) fn answer_pending(&mut self, mut reply: impl FnMut(&mut Self, &mut Pending) -> Option<Reply>) {
         for mut waiting in std::mem::take(&mut self.pending) {
             match reply(self, &mut waiting) {
@@ -117,25 +123,32 @@ impl Ipam {
             (None, Operation::Remove(peer)) => ipam.removal_reply(*peer),
             (None, Operation::Leave) => ipam.leave(waiting, now),
         });
+
         let has_left = self.departure.is_some() || self.heir.is_some();
         if has_left || self.is_in_doubt() || self.lacks_room() {
             // This peer asks nobody, and waits for no answer.
             self.space_requester = SpaceRequester::default();
         } else {
-            self.answer_pending(|ipam, waiting| ipam.claim(waiting, now));
-            // A claim may have given an address to a key for which a second request waits.
-            self.answer_pending(|ipam, waiting| ipam.renew(&waiting.operation));
-            while self.wants_address()
-                && !self.awaits_member()
-                && let Some(address) = self.allocations.space.next_free(now)
-            {
-                self.allocate_first(address);
-            }
+            self.allocate_pending(now);
             self.request_space(now);
         }
+
         self.answer_pending(|ipam, waiting| {
             if waiting.until <= now { Some(Err(ipam.timeout_error(&waiting.operation))) } else { None }
         });
+    }
+
+    /// Gives addresses to the waiting requests: first the claimed ones, then free ones while there are any.
+    fn allocate_pending(&mut self, now: Instant) {
+        self.answer_pending(|ipam, waiting| ipam.claim(waiting, now));
+        // A claim may have given an address to a key for which a second request waits.
+        self.answer_pending(|ipam, waiting| ipam.renew(&waiting.operation));
+        while self.wants_address()
+            && !self.awaits_member()
+            && let Some(address) = self.allocations.space.next_free(now)
+        {
+            self.allocate_first(address);
+        }
     }
 
     /// Returns true if a request waits for any address.
@@ -145,17 +158,20 @@ impl Ipam {
             .any(|waiting| matches!(waiting.operation, Operation::Address { claimed: None, .. }))
     }
 
-    /// Returns the reply for a key that has a fitting address already. This works before the first split, too.
+    /// Returns the reply for a key that has a fitting address already. This works before the first split,
+    /// too.
     pub(super) fn renew(&mut self, operation: &Operation) -> Option<Reply> {
         let Operation::Address { key, claimed, port } = operation else { return None };
         let held = self.allocations.by_key.get(key)?.address;
         if claimed.is_some_and(|claimed| claimed != held) {
             return None;
         }
-        Some(Ok(Answer::Allocated { allocation: self.allocations.renew(key, port.clone())?, fresh: false }))
+        let allocation = self.allocations.renew(key, port.clone())?;
+        Some(Ok(Answer::Allocated { allocation, fresh: false }))
     }
 
-    /// Gives the free `address` to the request that has waited longest, and to later requests of the same key.
+    /// Gives the free `address` to the request that has waited longest, and to later requests of the same
+    /// key.
     fn allocate_first(&mut self, address: IpAddr) {
         let mut is_free = true;
         self.answer_pending(|ipam, waiting| {
@@ -171,9 +187,11 @@ impl Ipam {
         });
     }
 
-    /// Asks other peers for addresses if this peer needs some, unless it is new and still waits for routes to the owners.
+    /// Asks other peers for addresses if this peer needs some, unless it is new and still waits for routes to
+    /// the owners.
     fn request_space(&mut self, now: Instant) {
-        // Nobody can use the addresses of a machine outside the cluster while it is offline. So it never asks for balance.
+        // Nobody can use the addresses of a machine outside the cluster while it is offline. So it never asks
+        // for balance.
         if self.outside.contains(&self.config.me) && !self.wants_address() {
             self.space_requester = SpaceRequester::default();
             return;
@@ -201,7 +219,7 @@ impl Ipam {
     /// Returns true if this peer owns nothing, and the ring has as many owners as a mesh may have.
     pub(super) fn lacks_room(&self) -> bool {
         self.allocations.space.own.is_empty()
-            && self.founded().is_some_and(|it| it.ring.owners().len() >= MAX_PEERS)
+            && self.founded().is_some_and(|founded| founded.ring.owners().len() >= MAX_PEERS)
     }
 
     pub(super) fn send_request(&mut self, OpenRequest { donor, token, want, .. }: OpenRequest) {
@@ -262,7 +280,7 @@ impl Ipam {
             WaitingFor::Donor(donor)
         } else {
             let unreachable: Vec<_> =
-                founded.ring.owners().iter().copied().filter(|it| !self.reaches(*it)).collect();
+                founded.ring.owners().iter().copied().filter(|owner| !self.reaches(*owner)).collect();
             if unreachable.is_empty() { WaitingFor::FreedAddress } else { WaitingFor::Space { unreachable } }
         }
     }

@@ -16,28 +16,27 @@ use crate::rejection::Rejection;
 use crate::universe::Universe;
 
 impl Ipam {
-    /// Returns the content of `weave status ipam`, without nicknames and proofs of keys, which this crate does not know.
+    /// Returns the content of `weave status ipam`, without nicknames and proofs of keys, which this crate
+    /// does not know.
     pub fn status(&self, now: Instant) -> IpamStatus {
         let not_ready = self.not_ready_reason();
-        let spans = self.founded().into_iter().flat_map(|founded| founded.ring.spans());
         let shares = self.share_statuses();
         let free = shares.iter().filter_map(|share| share.free).fold(0, u64::saturating_add);
         let claims = self
             .pending
             .iter()
-            .filter(|it| matches!(it.operation, Operation::Address { claimed: Some(_), .. }));
+            .filter(|waiting| matches!(waiting.operation, Operation::Address { claimed: Some(_), .. }));
+
         IpamStatus {
             ready: not_ready.is_none(),
             state: not_ready.unwrap_or_else(|| "ready".to_owned()),
             range: self.config.range,
             universe: self.universe_id(),
             shares,
-            entries: spans
-                .map(|(span, it)| RingEntryStatus { span, owner: it.owner, version: it.number })
-                .collect(),
+            entries: self.entry_statuses(),
             allocations: self.allocations().map(allocation_status).collect(),
             lost: self.lost().map(allocation_status).collect(),
-            free: self.universe_id().map(|_| free),
+            free: if self.founded().is_some() { Some(free) } else { None },
             quarantined: self.allocations.space.quarantined(now) as u64,
             pending: self.pending.iter().map(|waiting| self.pending_line(&waiting.operation)).collect(),
             pending_claims: Some(claims.count()),
@@ -70,14 +69,15 @@ impl Ipam {
         self.founded()?.conflict()
     }
 
-    /// Returns why no container can get an address now. `None` if one can, if necessary from another peer's ranges.
+    /// Returns why no container can get an address now. `None` if one can, if necessary from another peer's
+    /// ranges.
     fn not_ready_reason(&self) -> Option<String> {
         if let Some(heir) = self.removed() {
             return Some(RequestError::Removed { heir }.to_string());
         }
         let reserve = self.mesh_counts().reserve();
         let may_ask = !self.lacks_room() && self.unsaved.is_empty();
-        let has_donor = may_ask && self.donors.values().any(|it| u128::from(it.free) > reserve);
+        let has_donor = may_ask && self.donors.values().any(|donor| u128::from(donor.free) > reserve);
         let has_free = self.allocations.space.free() > 0 || has_donor;
         if self.founded().is_none() || !has_free {
             Some(self.waiting_for_address().to_string())
@@ -86,24 +86,38 @@ impl Ipam {
         }
     }
 
+    fn entry_statuses(&self) -> Vec<RingEntryStatus> {
+        let Some(founded) = self.founded() else { return Vec::new() };
+        let spans = founded.ring.spans();
+        spans
+            .map(|(span, entry)| RingEntryStatus { span, owner: entry.owner, version: entry.number })
+            .collect()
+    }
+
     /// Lists this peer first, then the others by name.
     fn share_statuses(&self) -> Vec<ShareStatus> {
         let me = self.config.me;
-        let own_free = saturate(self.allocations.space.free());
-        let sizes = self.founded().into_iter().flat_map(|founded| founded.ring.sizes());
-        let mut shares: Vec<ShareStatus> = sizes
-            .map(|(peer, size)| ShareStatus {
+        let Some(founded) = self.founded() else { return Vec::new() };
+
+        let mut shares = Vec::new();
+        for (peer, size) in founded.ring.sizes() {
+            let mut share = ShareStatus {
                 peer,
                 nickname: None,
                 addresses: saturate(size),
-                active: (peer == me).then(|| self.allocations().len() as u64),
-                free: if peer == me { Some(own_free) } else { self.donors.get(&peer).map(|it| it.free) },
+                active: None,
+                free: self.donors.get(&peer).map(|donor| donor.free),
                 reachable: self.reaches(peer),
                 outside: self.outside.contains(&peer),
                 key_unproved: false,
                 node_deleted: false,
-            })
-            .collect();
+            };
+            if peer == me {
+                share.active = Some(self.allocations().len() as u64);
+                share.free = Some(saturate(self.allocations.space.free()));
+            }
+            shares.push(share);
+        }
         shares.sort_by_key(|share| (share.peer != me, share.peer));
         shares
     }
@@ -125,8 +139,11 @@ impl Ipam {
             let state = RemovalState::Waiting(founded.waiting_for().to_string());
             statuses.insert(peer, RemovedStatus { peer, heir, state });
         }
-        let own_removal = self.heir.map(|heir| (self.config.me, heir));
-        for (peer, heir) in founded.removed().into_iter().chain(own_removal) {
+        let mut removed = founded.removed();
+        if let Some(heir) = self.heir {
+            removed.insert(self.config.me, heir);
+        }
+        for (peer, heir) in removed {
             statuses.insert(peer, RemovedStatus { peer, heir, state: RemovalState::Acknowledged });
         }
         statuses.into_values().collect()

@@ -1,8 +1,9 @@
-//! Holds back the new addresses of a machine outside a Kubernetes cluster, until the cluster has saved them (docs/adr/0030).
+//! Holds back the new addresses of a machine outside a Kubernetes cluster, until the cluster has saved them
+//! (docs/adr/0030).
 //!
-//! Until then, only the running agents know that the machine owns them. If all Nodes are lost, their successors give the same
-//! addresses to pods. So the machine owns *unsaved* addresses in the ring, but gives them neither to a container nor to another
-//! peer.
+//! Until then, only the running agents know that the machine owns them. If all Nodes are lost, their
+//! successors give the same addresses to pods. So the machine owns *unsaved* addresses in the ring, but gives
+//! them neither to a container nor to another peer.
 
 use std::time::Instant;
 
@@ -24,7 +25,8 @@ impl Ipam {
         self.process(None, now);
     }
 
-    /// Passes the ring's ranges for this peer to the allocations. What an outside machine has gained is unsaved.
+    /// Passes the ring's ranges for this peer to the allocations. What an outside machine has gained is
+    /// unsaved.
     pub(super) fn update_own_ranges(&mut self, now: Instant) {
         let unsaved = if self.outside.contains(&self.config.me) {
             without(&self.own_ranges(), &self.allocations.space.own)
@@ -39,6 +41,7 @@ impl Ipam {
             self.effects_mut().unsaved_changed = true;
             self.unsaved = unsaved;
         }
+
         let own = self.usable_ranges();
         if own == self.allocations.space.own {
             return;
@@ -46,7 +49,9 @@ impl Ipam {
         if own.iter().map(|span| span.len()).sum::<u128>() > self.allocations.space.owned() {
             self.space_requester.on_gain();
         }
-        // This output precedes the `Persist` that deletes the allocations. So a crash between the two cannot hide a lost one.
+
+        // This output precedes the `Persist` that deletes the allocations. So a crash between the two cannot
+        // hide a lost one.
         let lost = self.allocations.set_own(own.clone(), now);
         if !lost.is_empty() {
             self.outputs.push_back(Output::Lost(lost));
@@ -60,38 +65,41 @@ impl Ipam {
     }
 }
 
-/// Returns the stored unsaved ranges that have no allocation. An agent of 0.1.0 may have allocated from the others.
+/// Returns the stored unsaved ranges that have no allocation. An agent of 0.1.0 may have allocated from the
+/// others.
 pub(super) fn restore(stored: &Restored) -> Vec<AddressRange> {
-    let is_unused = |range: &AddressRange| !stored.allocations.iter().any(|it| range.contains(it.address));
-    stored.unsaved.iter().copied().filter(is_unused).collect()
+    let mut unsaved = stored.unsaved.clone();
+    unsaved.retain(|range| !stored.allocations.iter().any(|allocation| range.contains(allocation.address)));
+    unsaved
 }
 
 /// Returns the parts of `ranges` that are in none of the `holes`.
 fn without(ranges: &[AddressRange], holes: &[AddressRange]) -> Vec<AddressRange> {
     let mut rest = ranges.to_vec();
     for &hole in holes {
-        rest = rest.into_iter().flat_map(|range| parts_around(range, hole)).flatten().collect();
+        rest = rest.into_iter().flat_map(|range| parts_around(range, hole)).collect();
     }
     rest
 }
 
 /// Returns the parts of `range` before and after `hole`.
-fn parts_around(range: AddressRange, hole: AddressRange) -> [Option<AddressRange>; 2] {
+fn parts_around(range: AddressRange, hole: AddressRange) -> Vec<AddressRange> {
     let first = range.first();
     let last = range.last();
     if hole.last() < first || last < hole.first() {
-        return [Some(range), None];
+        return vec![range];
     }
 
-    let mut before = None;
+    let mut parts = Vec::new();
     if first < hole.first() {
-        before = AddressRange::new(first, address_at(position(hole.first()) - 1, first));
+        let before_hole = address_at(position(hole.first()) - 1, first);
+        parts.extend(AddressRange::new(first, before_hole));
     }
-    let mut after = None;
     if hole.last() < last {
-        after = AddressRange::new(address_at(position(hole.last()) + 1, first), last);
+        let after_hole = address_at(position(hole.last()) + 1, first);
+        parts.extend(AddressRange::new(after_hole, last));
     }
-    [before, after]
+    parts
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Makes a ring from its base, and the next base from a ring.
 //!
-//! The *base* is the ring before the donations: the first split or the last checkpoint. A *token* is the first address of an
-//! entry. A checkpoint *settles* an owner's donations up to a number: these have no effect on it afterwards. Each
-//! checkpoint has its own interval of donation numbers, which begins at its number times `NUMBERS_PER_CHECKPOINT`.
+//! The *base* is the ring before the donations: the first split or the last checkpoint. A *token* is the
+//! first address of an entry. A checkpoint *settles* an owner's donations up to a number: these have no
+//! effect on it afterwards. Each checkpoint has its own interval of donation numbers, which begins at its
+//! number times `NUMBERS_PER_CHECKPOINT`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,33 +31,41 @@ impl Ring {
     /// # Errors
     /// Returns an error if the checkpoint is no ring of this range.
     pub fn new(range: Cidr, base: Checkpoint) -> Result<Self, MalformedRing> {
-        let tokens = || base.entries.iter().map(|(token, _)| *token);
-        if tokens().next() != Some(range.first())
-            || !tokens().is_sorted_by(|a, b| a < b)
-            || !tokens().all(|token| range.contains(token))
+        let tokens: Vec<IpAddr> = base.entries.iter().map(|(token, _)| *token).collect();
+        if tokens.first() != Some(&range.first())
+            || !tokens.is_sorted_by(|a, b| a < b)
+            || !tokens.iter().all(|token| range.contains(*token))
         {
             return Err(MalformedRing::Entries);
         }
+
         let settled: BTreeMap<_, _> = base.owners.iter().map(|owner| (owner.name, owner.settled)).collect();
         let named: BTreeSet<_> = base.entries.iter().map(|(_, owner)| owner).collect();
         if settled.len() != base.owners.len() || !settled.keys().eq(named) {
             return Err(MalformedRing::Owners);
         }
+
         let base_number = base.number.checked_mul(NUMBERS_PER_CHECKPOINT).ok_or(MalformedRing::Numbers)?;
         if settled.values().any(|number| *number > base_number) {
             return Err(MalformedRing::Numbers);
         }
-        let donations = BTreeMap::new();
-        let heirs = BTreeMap::new();
-        let entries = BTreeMap::new();
-        let owners = BTreeSet::new();
-        let removed_members = BTreeSet::new();
-        let mut ring = Self { range, base, settled, donations, heirs, entries, owners, removed_members };
+
+        let mut ring = Self {
+            range,
+            base,
+            settled,
+            donations: BTreeMap::new(),
+            heirs: BTreeMap::new(),
+            entries: BTreeMap::new(),
+            owners: BTreeSet::new(),
+            removed_members: BTreeSet::new(),
+        };
         ring.compute();
         Ok(ring)
     }
 
-    /// Returns a ring without a checkpoint, from the first address of each share. Its oldest owners are the `founders`.
+    /// Returns a ring without a checkpoint, from the first address of each share. Its oldest owners are the
+    /// `founders`.
     ///
     /// # Errors
     /// Returns an error if the shares do not cover the range.
@@ -91,13 +100,15 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Returns the owners, the oldest first: those of the base in its order, then the others by their first donation.
+    /// Returns the owners, the oldest first: those of the base in its order, then the others by their first
+    /// donation.
     pub(crate) fn by_age(&self) -> Vec<PeerName> {
         let mut first_numbers = BTreeMap::new();
         for entry in self.entries.values() {
             let first = first_numbers.entry(entry.owner).or_insert(entry.number);
             *first = entry.number.min(*first);
         }
+
         let in_base =
             self.base.owners.iter().map(|owner| owner.name).filter(|name| self.owners.contains(name));
         let mut newer: Vec<_> =
@@ -106,45 +117,63 @@ impl Ring {
         in_base.chain(newer.into_iter().map(|(name, _)| name)).collect()
     }
 
-    /// Returns this ring as a checkpoint with a higher `number`, without the removed peers. `heirs` maps each of these to the
-    /// peer that takes over its addresses.
+    /// Returns this ring as a checkpoint with a higher `number`, without the removed peers. `heirs` maps each
+    /// of these to the peer that takes over its addresses.
     pub fn checkpoint(&self, number: u64, heirs: &BTreeMap<PeerName, PeerName>) -> Checkpoint {
-        let next_owner = |entry: &Entry| heirs.get(&entry.owner).copied().unwrap_or(entry.owner);
         let mut entries: Vec<_> =
-            self.entries.iter().map(|(token, entry)| (*token, next_owner(entry))).collect();
+            self.entries.iter().map(|(token, entry)| (*token, next_owner(entry, heirs))).collect();
         entries.dedup_by_key(|(_, owner)| *owner);
-        // The checkpoint settles all donations that an owner has given. It also settles those that the owner has received: the ring
-        // forgets donations that later ones have replaced, and they must not take effect again when another peer brings them back.
-        let given = self.donations().map(|donation| (donation.giver, donation.number));
-        let received = self.entries.values().filter(|entry| self.is_usual_number(entry.number));
-        let mut last_numbers = self.settled.clone();
-        for (name, donation) in given.chain(received.map(|entry| (next_owner(entry), entry.number))) {
-            let last = last_numbers.entry(name).or_default();
-            *last = donation.max(*last);
-        }
+
         // Owners keep their order of age. Heirs that owned nothing come last.
         let mut unlisted: BTreeSet<_> = entries.iter().map(|(_, owner)| *owner).collect();
-        let names = self.by_age().into_iter().chain(heirs.values().copied());
-        let owners = names.filter(|name| unlisted.remove(name)).map(|name| {
-            let last = last_numbers.get(&name).copied().unwrap_or(0);
-            Owner { name, settled: last.min(number.saturating_mul(NUMBERS_PER_CHECKPOINT)) }
-        });
+        let last_numbers = self.last_numbers(heirs);
+        let max_settled = number.saturating_mul(NUMBERS_PER_CHECKPOINT);
+        let mut owners = Vec::new();
+        for name in self.by_age().into_iter().chain(heirs.values().copied()) {
+            if unlisted.remove(&name) {
+                let last = last_numbers.get(&name).copied().unwrap_or(0);
+                owners.push(Owner { name, settled: last.min(max_settled) });
+            }
+        }
+
         let removed = heirs.iter().map(|(peer, heir)| (*peer, *heir)).collect();
-        Checkpoint { number, owners: owners.collect(), entries, removed }
+        Checkpoint { number, owners, entries, removed }
     }
 
-    /// Returns true if a donation's number is at most in the middle of the numbers for this base. Honest owners count up by one,
-    /// so they exceed the middle only after a malicious owner has.
+    /// Returns the highest donation number of each peer that the next checkpoint settles.
+    ///
+    /// It settles all donations that an owner has given, and also those that the owner has received. The ring
+    /// forgets donations that later ones have replaced, and they must not take effect again when another peer
+    /// brings them back.
+    fn last_numbers(&self, heirs: &BTreeMap<PeerName, PeerName>) -> BTreeMap<PeerName, u64> {
+        let mut last_numbers = self.settled.clone();
+        for donation in self.donations() {
+            let last = last_numbers.entry(donation.giver).or_default();
+            *last = donation.number.max(*last);
+        }
+        for entry in self.entries.values() {
+            if self.is_usual_number(entry.number) {
+                let last = last_numbers.entry(next_owner(entry, heirs)).or_default();
+                *last = entry.number.max(*last);
+            }
+        }
+        last_numbers
+    }
+
+    /// Returns true if a donation's number is at most in the middle of the numbers for this base. Honest
+    /// owners count up by one, so they exceed the middle only after a malicious owner has.
     pub(super) const fn is_usual_number(&self, number: u64) -> bool {
         number <= self.base.number * NUMBERS_PER_CHECKPOINT + NUMBERS_PER_CHECKPOINT / 2
     }
 
-    /// Returns true if an owner has used a number so high that others may find no higher one before the next checkpoint.
+    /// Returns true if an owner has used a number so high that others may find no higher one before the next
+    /// checkpoint.
     pub(crate) fn lacks_numbers(&self) -> bool {
         self.donations().any(|donation| !self.is_usual_number(donation.number))
     }
 
-    /// Returns true if the `checkpoint` is later than this ring's base, and `owner` has received all its addresses after it.
+    /// Returns true if the `checkpoint` is later than this ring's base, and `owner` has received all its
+    /// addresses after it.
     pub(crate) fn is_owner_only_since(&self, owner: PeerName, checkpoint: u64) -> bool {
         let mut owned = self.entries.values().filter(|entry| entry.owner == owner);
         checkpoint > self.base.number
@@ -158,7 +187,8 @@ impl Ring {
         moved.filter_map(|token| self.owner_of(token)).collect()
     }
 
-    /// As [`Self::losers`], but ignores the addresses that one of the `givers` owns, or has given away since the base.
+    /// As [`Self::losers`], but ignores the addresses that one of the `givers` owns, or has given away since
+    /// the base.
     pub(crate) fn losers_except_through(
         &self,
         givers: &BTreeSet<PeerName>,
@@ -170,17 +200,27 @@ impl Ring {
         let mut undone = self.clone();
         undone.donations.retain(|(giver, _), _| !givers.contains(giver));
         undone.compute();
-        let tokens = [self, next, &undone].into_iter().flat_map(|ring| ring.entries.keys().copied());
-        tokens
-            .filter(|&token| self.owner_of(token) != next.owner_of(token))
-            .filter(|&token| undone.owner_of(token).is_none_or(|owner| !givers.contains(&owner)))
-            .filter_map(|token| self.owner_of(token))
-            .collect()
+
+        let mut losers = BTreeSet::new();
+        for &token in self.entries.keys().chain(next.entries.keys()).chain(undone.entries.keys()) {
+            let Some(owner) = self.owner_of(token) else { continue };
+            let is_through_giver = undone.owner_of(token).is_some_and(|earlier| givers.contains(&earlier));
+            if next.owner_of(token) != Some(owner) && !is_through_giver {
+                losers.insert(owner);
+            }
+        }
+        losers
     }
 }
 
-/// Merges two unsigned rings of the oldest store format. At each token of either ring, the entry that was inherited more often
-/// wins. Otherwise the entry that begins at this token wins, and then the one with the higher version.
+/// Returns the owner of `entry` after the removed peers have been replaced by their `heirs`.
+fn next_owner(entry: &Entry, heirs: &BTreeMap<PeerName, PeerName>) -> PeerName {
+    heirs.get(&entry.owner).copied().unwrap_or(entry.owner)
+}
+
+/// Merges two unsigned rings of the oldest store format. At each token of either ring, the entry that was
+/// inherited more often wins. Otherwise the entry that begins at this token wins, and then the one with the
+/// higher version.
 pub(crate) fn merge_imported(one: &[ImportedEntry], other: &[ImportedEntry]) -> Vec<ImportedEntry> {
     let tokens: BTreeSet<IpAddr> = one.iter().chain(other).map(|entry| entry.token).collect();
     tokens.into_iter().filter_map(|token| latest_entry(one, other, token)).collect()
@@ -189,7 +229,8 @@ pub(crate) fn merge_imported(one: &[ImportedEntry], other: &[ImportedEntry]) -> 
 /// Returns the latest of the entries that cover `token` in two imported rings, if it begins at `token`.
 fn latest_entry(one: &[ImportedEntry], other: &[ImportedEntry], token: IpAddr) -> Option<ImportedEntry> {
     let covering = covering_entry(one, token).into_iter().chain(covering_entry(other, token));
-    let winner = covering.max_by_key(|it| (it.takeovers, it.token == token, it.version, it.owner))?;
+    let winner =
+        covering.max_by_key(|entry| (entry.takeovers, entry.token == token, entry.version, entry.owner))?;
     // If an entry that begins earlier wins, its heir has taken over this token's addresses too.
     if winner.token == token { Some(winner) } else { None }
 }

@@ -1,12 +1,12 @@
 //! Merges the donations that another peer knows into the ring.
 //!
-//! A ring keeps at most one donation per giver and block: the one with the highest number, which is also the greater one when
-//! two are compared. It keeps a donation only while that has an *effect*, which means that it is a step on the way from an
-//! address's owner at the last checkpoint to its present owner.
+//! A ring keeps at most one donation per giver and block: the one with the highest number, which is also the
+//! greater one when two are compared. It keeps a donation only while that has an *effect*, which means that
+//! it is a step on the way from an address's owner at the last checkpoint to its present owner.
 //!
-//! [`Ring::merge`] takes all donations that another peer knows. [`Ring::add`] takes only those that were made since an earlier
-//! state. Both compute a copy of the ring with the new donations, and keep the copy only if it is not too large and the
-//! signatures are valid.
+//! [`Ring::merge`] takes all donations that another peer knows. [`Ring::add`] takes only those that were made
+//! since an earlier state. Both compute a copy of the ring with the new donations, and keep the copy only if
+//! it is not too large and the signatures are valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +16,8 @@ use weave_proto::{Cidr, PeerName};
 use super::Ring;
 use crate::signature::Notary;
 
-/// Honest owners stop donating this far below `MAX_DONATIONS`. Several owners can give addresses away at the same
-/// time, and the ring must still fit into a message.
+/// Honest owners stop donating this far below `MAX_DONATIONS`. Several owners can give addresses away at the
+/// same time, and the ring must still fit into a message.
 const MARGIN: usize = 64;
 
 /// The result of [`Ring::merge`].
@@ -38,7 +38,8 @@ pub enum Added {
     New,
     /// The ring had all of them.
     Known,
-    /// A donation is outdated, or depends on something that this ring lacks. The two peers must exchange their states.
+    /// A donation is outdated, or depends on something that this ring lacks. The two peers must exchange
+    /// their states.
     Unusable,
 }
 
@@ -55,16 +56,16 @@ pub enum Refused {
 }
 
 impl Ring {
-    /// Adds the donations that another peer knows. A donation that one peer accepts is accepted by all others, also after a
-    /// restart and by peers that join later.
+    /// Adds the donations that another peer knows. A donation that one peer accepts is accepted by all
+    /// others, also after a restart and by peers that join later.
     ///
-    /// Only donations with an effect are kept, so only their signatures are verified. Honest peers verify what they pass
-    /// on. So a message with a forged donation is ignored as a whole.
+    /// Only donations with an effect are kept, so only their signatures are verified. Honest peers verify
+    /// what they pass on. So a message with a forged donation is ignored as a whole.
     pub fn merge(&mut self, theirs: &[Donation], notary: &Notary) -> Merged {
         let theirs: BTreeSet<&Donation> = theirs.iter().collect();
-        let is_new =
-            |donation: &&Donation| self.donations.get(&key(donation)).is_none_or(|known| known < *donation);
-        let new: Vec<Donation> = theirs.iter().copied().filter(is_new).copied().collect();
+        let new: Vec<Donation> =
+            theirs.iter().copied().filter(|donation| self.is_new(donation)).copied().collect();
+
         let mut refused = None;
         let mut changed_here = false;
         if !new.is_empty() {
@@ -77,7 +78,9 @@ impl Ring {
                 refused = not_owned.map(|donation| Refused::not_owned(donation, notary));
             }
         }
-        // Two peers whose donations do not fit into one ring must not send them to each other again and again.
+
+        // Two peers whose donations do not fit into one ring must not send them to each other again and
+        // again.
         let peer_is_behind =
             refused != Some(Refused::Large) && self.donations.values().any(|ours| !theirs.contains(ours));
         Merged { changed_here, peer_is_behind, refused }
@@ -85,16 +88,17 @@ impl Ring {
 
     /// Adds the result of another peer's [`Self::donations_since`], either completely or not at all.
     ///
-    /// A ring must not have a giver's later donation without the earlier ones. A checkpoint notes for each peer the highest number
-    /// that it has seen, and donations up to that number have no effect afterwards. So an earlier one that was missing would be lost.
+    /// A ring must not have a giver's later donation without the earlier ones. A checkpoint notes for each
+    /// peer the highest number that it has seen, and donations up to that number have no effect afterwards.
+    /// So an earlier one that was missing would be lost.
     pub(crate) fn add(&mut self, theirs: &[Donation], notary: &Notary) -> Result<Added, Refused> {
         let new: Vec<Donation> = theirs.iter().copied().filter(|donation| !self.has(donation)).collect();
         if new.is_empty() {
             return Ok(Added::Known);
         }
+
         let merged = self.with_donations(&new);
-        let is_replaced = |donation| self.donations.get(&key(donation)).is_some_and(|known| known > donation);
-        if new.iter().any(|donation| is_replaced(donation) || !merged.has(donation)) {
+        if new.iter().any(|donation| self.has_replaced(donation) || !merged.has(donation)) {
             return Ok(Added::Unusable);
         }
         merged.verify(&new, notary)?;
@@ -102,15 +106,20 @@ impl Ring {
         Ok(Added::New)
     }
 
-    /// Returns what a peer with the `known` donations needs for `add`. If it lacks one donation of a giver, it gets all of that
-    /// giver's. It also gets all donations of their takers, and so on, because the number that a checkpoint notes for a taker
-    /// includes the donations that the taker has received.
+    /// Returns what a peer with the `known` donations needs for `add`. If it lacks one donation of a giver,
+    /// it gets all of that giver's. It also gets all donations of their takers, and so on, because the number
+    /// that a checkpoint notes for a taker includes the donations that the taker has received.
     pub(crate) fn donations_since(&self, known: &[Donation]) -> Vec<Donation> {
         let known: BTreeSet<&Donation> = known.iter().collect();
         let mut by_giver = BTreeMap::<PeerName, Vec<Donation>>::new();
-        self.donations().for_each(|donation| by_giver.entry(donation.giver).or_default().push(*donation));
-        let mut givers: Vec<_> =
-            self.donations().filter(|it| !known.contains(it)).map(|it| it.giver).collect();
+        let mut givers = Vec::new();
+        for donation in self.donations() {
+            by_giver.entry(donation.giver).or_default().push(*donation);
+            if !known.contains(donation) {
+                givers.push(donation.giver);
+            }
+        }
+
         let mut donations = Vec::new();
         while let Some(giver) = givers.pop() {
             let given = by_giver.remove(&giver).unwrap_or_default();
@@ -122,6 +131,16 @@ impl Ring {
 
     fn has(&self, donation: &Donation) -> bool {
         self.donations.get(&key(donation)) == Some(donation)
+    }
+
+    /// Returns true if this ring has neither the donation nor a later one of the same giver and block.
+    fn is_new(&self, donation: &Donation) -> bool {
+        self.donations.get(&key(donation)).is_none_or(|known| known < donation)
+    }
+
+    /// Returns true if this ring has a later donation of the same giver and block.
+    fn has_replaced(&self, donation: &Donation) -> bool {
+        self.donations.get(&key(donation)).is_some_and(|known| known > donation)
     }
 
     /// Returns a copy of this ring with more donations. The copy drops all donations that have no effect.
@@ -148,13 +167,15 @@ impl Ring {
         self.donations.len() > MAX_DONATIONS - MARGIN
     }
 
-    /// Returns true if the donation has no effect although it is later than all others of its block: the giver did not own
-    /// the block. If an owner of the block was removed, or the giver, other peers may rightly compute another owner.
+    /// Returns true if the donation has no effect although it is later than all others of its block: the
+    /// giver did not own the block. If an owner of the block was removed, or the giver, other peers may
+    /// rightly compute another owner.
     fn is_from_non_owner(&self, donation: &Donation) -> bool {
         let Donation { number, giver, block, .. } = *donation;
         let was_dropped = !self.donations.contains_key(&(giver, block));
         let is_giver_removed = self.heirs.contains_key(&giver);
-        // `holder` differs from `owner` if the peer that received the addresses was removed, and its heir has them now.
+        // `holder` differs from `owner` if the peer that received the addresses was removed, and its heir has
+        // them now.
         let is_latest_and_no_owner_removed =
             self.entries_in(block).all(|entry| entry.number < number && entry.holder == entry.owner);
         was_dropped && !is_giver_removed && is_latest_and_no_owner_removed

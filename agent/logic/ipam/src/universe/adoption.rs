@@ -1,17 +1,19 @@
 //! Decides whether this peer adopts a checkpoint, by its signatures and by what this peer has seen itself.
 //!
-//! Signatures alone protect nobody, because a malicious member can invent owners, and these become voters in time. So a peer that
-//! has stayed connected also checks who loses addresses. Each such owner must have been *away* (out of reach for some seconds),
-//! or must consent. A later checkpoint that is not adopted yet is kept as an *offer*.
+//! Signatures alone protect nobody, because a malicious member can invent owners, and these become voters in
+//! time. So a peer that has stayed connected also checks who loses addresses. Each such owner must have been
+//! *away* (out of reach for some seconds), or must consent. A later checkpoint that is not adopted yet is
+//! kept as an *offer*.
 //!
-//! A peer that has just returned is not [steady](super::presence), and cannot judge who was away. It *yields*: it tells the others
-//! that it does not object to the later checkpoint.
+//! A peer that has just returned is not [steady](super::presence), and cannot judge who was away. It
+//! *yields*: it tells the others that it does not object to the later checkpoint.
 //!
-//! Peers that knew only the first split may have removed all its owners while they were cut off from the real mesh. Their
-//! checkpoint can be the later one. The side with more owners never adopts it, but *overtakes* it with a still later one.
+//! Peers that knew only the first split may have removed all its owners while they were cut off from the real
+//! mesh. Their checkpoint can be the later one. The side with more owners never adopts it, but *overtakes* it
+//! with a still later one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_proto::peer::checkpoint::{Base, Checkpoint, MAX_SIGNATURES, SignedCheckpoint};
@@ -25,12 +27,17 @@ use crate::paxos::{Proposer, majority};
 use crate::rejection::Rejection;
 use crate::ring::Ring;
 
-/// How far a checkpoint's number may be ahead of this peer's. Otherwise malicious voters could use up all numbers at once.
+/// How far a checkpoint's number may be ahead of this peer's. Otherwise malicious voters could use up all
+/// numbers at once.
 const MAX_LEAD: u64 = 1 << 24;
 
-/// How far the checkpoint number of a smaller mesh may be ahead for this one to overtake it. Otherwise a malicious member could
-/// cause endless votes.
+/// How far the checkpoint number of a smaller mesh may be ahead for this one to overtake it. Otherwise a
+/// malicious member could cause endless votes.
 const MAX_LEAD_TO_OVERTAKE: u64 = 4 * FORCED_SKIP;
+
+/// How long a checkpoint must have been offered before its refusal is reported. By then this peer, too, has
+/// missed a removed peer for [`MIN_ABSENCE`].
+const CONFLICT_DELAY: Duration = MIN_ABSENCE.saturating_mul(2);
 
 /// A later checkpoint that this peer has not adopted yet.
 #[derive(Debug, Clone)]
@@ -45,7 +52,8 @@ pub(super) struct Offer {
 }
 
 impl Universe {
-    /// Merges another peer's checkpoint, which is not earlier than this one's. Returns true if this peer has the same one afterwards.
+    /// Merges another peer's checkpoint, which is not earlier than this one's. Returns true if this peer has
+    /// the same one afterwards.
     pub(super) fn merge_checkpoint(
         &mut self,
         mut theirs: SignedCheckpoint,
@@ -96,18 +104,21 @@ impl Universe {
         let since = self.offer.as_ref().map_or(now, |offer| offer.since);
         if !self.objectors(&signed, &ring).is_empty() {
             self.offer = Some(Offer { signed, ring, since, received: now });
-            return self.conflict().map_or(Ok(false), Err);
+            return match self.conflict() {
+                Some(rejection) => Err(rejection),
+                None => Ok(false),
+            };
         }
         self.adopt(signed, ring);
         self.effects.learned = true;
         Ok(true)
     }
 
-    /// Returns why this peer refuses the checkpoint of others. For some seconds that is normal: it may not have missed a removed
-    /// peer for as long as the voters have.
+    /// Returns why this peer refuses the checkpoint of others. For some seconds that is normal: it may not
+    /// have missed a removed peer for as long as the voters have.
     pub(crate) fn conflict(&self) -> Option<Rejection> {
         let Offer { signed, ring, since, received } = self.offer.as_ref()?;
-        if *received < *since + 2 * MIN_ABSENCE {
+        if *received < *since + CONFLICT_DELAY {
             return None;
         }
         let objectors = self.objectors(signed, ring);
@@ -117,14 +128,16 @@ impl Universe {
         Some(Rejection::Checkpoint { number: signed.checkpoint.number, objectors })
     }
 
-    /// Applies the rules to the offer again, because peers come and go. Forgets an offer that no neighbour repeats. Returns true
-    /// if it has adopted the offer.
+    /// Applies the rules to the offer again, because peers come and go. Forgets an offer that no neighbour
+    /// repeats. Returns true if it has adopted the offer.
     pub(super) fn review_offer(&mut self) -> bool {
         let Some(mut offer) = self.offer.take() else { return false };
         if offer.received + RETURN_PERIOD <= self.presence.now {
             return false;
         }
-        offer.ring.merge(&self.ring.donations().copied().collect::<Vec<_>>(), &self.notary);
+
+        let donations: Vec<Donation> = self.ring.donations().copied().collect();
+        offer.ring.merge(&donations, &self.notary);
         if !self.objectors(&offer.signed, &offer.ring).is_empty() {
             self.offer = Some(offer);
             return false;
@@ -141,14 +154,13 @@ impl Universe {
 
     /// Returns true if this peer's mesh must make a checkpoint that is later than that of a smaller mesh.
     pub(super) fn must_overtake(&self) -> bool {
-        let is_near =
-            |offer: &Offer| offer.signed.checkpoint.number <= self.checkpoint_number() + MAX_LEAD_TO_OVERTAKE;
-        self.offer.as_ref().is_some_and(|offer| is_near(offer) && self.outnumbers(&offer.ring))
-            && self.conflict().is_some()
+        let Some(offer) = &self.offer else { return false };
+        let is_near = offer.signed.checkpoint.number <= self.checkpoint_number() + MAX_LEAD_TO_OVERTAKE;
+        is_near && self.outnumbers(&offer.ring) && self.conflict().is_some()
     }
 
-    /// Returns true if `next` is the ring of a smaller mesh that was cut off from this one: it has fewer owners, and lists none
-    /// of the present ones, neither as an owner nor as removed.
+    /// Returns true if `next` is the ring of a smaller mesh that was cut off from this one: it has fewer
+    /// owners, and lists none of the present ones, neither as an owner nor as removed.
     fn outnumbers(&self, next: &Ring) -> bool {
         let present = self.present_owners();
         let is_known = next.base().removed.iter().any(|(peer, _)| present.contains(peer));
@@ -162,13 +174,15 @@ impl Universe {
         self.ring.owners().iter().copied().filter(|owner| !self.presence.is_away(*owner)).collect()
     }
 
-    /// Returns true if this peer yields to a checkpoint that takes addresses from it, and has not adopted it yet.
+    /// Returns true if this peer yields to a checkpoint that takes addresses from it, and has not adopted it
+    /// yet.
     pub(crate) fn may_have_lost_addresses(&self) -> bool {
-        let loses = |offer: &Offer| self.ring.losers(&offer.ring).contains(&self.notary.me);
-        self.yields() && self.offer.as_ref().is_some_and(loses)
+        let Some(offer) = &self.offer else { return false };
+        self.yields() && self.ring.losers(&offer.ring).contains(&self.notary.me)
     }
 
-    /// Returns the peers whose consent the checkpoint lacks. If there are none, this peer can adopt it. `next` is its ring.
+    /// Returns the peers whose consent the checkpoint lacks. If there are none, this peer can adopt it.
+    /// `next` is its ring.
     fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> BTreeSet<PeerName> {
         // A peer without addresses has nothing to lose, and may know too little of the ring to judge.
         if self.owns_nothing() {
@@ -177,13 +191,15 @@ impl Universe {
         if self.outnumbers(next) {
             return self.present_owners();
         }
-        // A machine outside the cluster may have missed generations of Nodes, so it cannot tell who the voters are. After its
-        // return, it trusts a checkpoint that leaves it its addresses.
+
+        // A machine outside the cluster may have missed generations of Nodes, so it cannot tell who the
+        // voters are. After its return, it trusts a checkpoint that leaves it its addresses.
         let me = self.notary.me;
         if !self.presence.may_vote(me) && !self.presence.is_steady() && !self.ring.losers(next).contains(&me)
         {
             return BTreeSet::new();
         }
+
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
         let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
         // A peer that has become an owner after the checkpoint cannot sign it, so it abstains.
@@ -198,17 +214,21 @@ impl Universe {
         if !self.presence.is_steady() || has_signed(&self.notary.me) {
             return BTreeSet::new();
         }
-        // Most voters have signed. But this peer was not away, so it knows who else was present and must consent to its loss.
-        // Addresses from a revoked peer need no consent: it may have given them away behind a partition, unknown to the voters.
-        let mut losers = self.ring.losers_except_through(&(&self.presence.revoked - &staying), next);
+
+        // Most voters have signed. But this peer was not away, so it knows who else was present and must
+        // consent to its loss. Addresses from a revoked peer need no consent: it may have given them away
+        // behind a partition, unknown to the voters.
+        let removed_revoked = &self.presence.revoked - &staying;
+        let mut losers = self.ring.losers_except_through(&removed_revoked, next);
         losers.retain(|peer| !self.presence.was_away(*peer) && !has_signed(peer) && !self.has_yielded(*peer));
         losers
     }
 
-    /// Returns the voters that have not signed, or nobody if most have. `is_dropped` selects the owners that are to be removed.
+    /// Returns the voters that have not signed, or nobody if most have. `is_dropped` selects the owners that
+    /// are to be removed.
     ///
-    /// A peer that was away cannot know who the voters are now. But the oldest owners that it knows are voters, unless they were
-    /// removed.
+    /// A peer that was away cannot know who the voters are now. But the oldest owners that it knows are
+    /// voters, unless they were removed.
     pub(super) fn missing_voters(
         &self,
         has_signed: impl Fn(&PeerName) -> bool,
@@ -216,26 +236,45 @@ impl Universe {
     ) -> BTreeSet<PeerName> {
         let mut owners = self.electors();
         let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
-        // If one of the three oldest owners is gone, its place may have gone to an owner that this peer does not know.
+        // If one of the three oldest owners is gone, its place may have gone to an owner that this peer does
+        // not know.
         let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
         owners.retain(|peer| !is_gone(peer));
-        // A voter that abstains counts neither for nor against. That is an owner that consents to its own removal, or this peer
-        // if it has just returned and cannot know whether it is still a voter.
-        let abstains = |peer: &PeerName| {
-            if is_dropped(peer) {
-                has_signed(peer) || self.has_yielded(*peer)
-            } else if !self.presence.may_vote(self.notary.me) {
-                // A machine outside the cluster cannot tell whether an absent owner is outside, too, and will never sign.
-                !has_signed(peer) && self.presence.is_away(*peer)
-            } else {
-                *peer == self.notary.me && !has_signed(peer) && !knows_all && self.has_yielded(*peer)
+
+        // A voter that abstains counts neither for nor against. If all of the oldest owners abstain, the next
+        // oldest decide.
+        for group in owners.chunks(VOTERS) {
+            let mut signers = 0;
+            let mut missing = BTreeSet::new();
+            for &peer in group {
+                let signed = has_signed(&peer);
+                let abstains = if is_dropped(&peer) {
+                    // The owner consents to its own removal.
+                    signed || self.has_yielded(peer)
+                } else if !self.presence.may_vote(self.notary.me) {
+                    // A machine outside the cluster cannot tell whether an absent owner is outside, too, and
+                    // will never sign.
+                    !signed && self.presence.is_away(peer)
+                } else {
+                    // This peer has just returned, and cannot know whether it is still a voter.
+                    peer == self.notary.me && !signed && !knows_all && self.has_yielded(peer)
+                };
+                if abstains {
+                    continue;
+                }
+                if signed {
+                    signers += 1;
+                } else {
+                    missing.insert(peer);
+                }
             }
-        };
-        // If all of the oldest owners abstain, the next oldest decide.
-        let deciding = owners.chunks(VOTERS).find(|group| !group.iter().all(abstains)).unwrap_or_default();
-        let voters = deciding.iter().copied().filter(|peer| !abstains(peer));
-        let (signers, missing): (BTreeSet<_>, BTreeSet<_>) = voters.partition(&has_signed);
-        if signers.len() >= majority(signers.len() + missing.len()) { BTreeSet::new() } else { missing }
+
+            let voters = signers + missing.len();
+            if voters > 0 {
+                return if signers >= majority(voters) { BTreeSet::new() } else { missing };
+            }
+        }
+        BTreeSet::new()
     }
 
     fn has_yielded(&self, peer: PeerName) -> bool {
@@ -249,11 +288,14 @@ impl Universe {
     pub(super) fn adopt(&mut self, mut signed: SignedCheckpoint, ring: Ring) {
         self.note_removals(&signed.checkpoint, &ring);
         self.ring = ring;
+
         let known = signed.signatures.len();
         self.countersign(&mut signed);
         self.effects.changed |= signed.signatures.len() > known;
         self.effects.ring_changed = true;
-        // Keep the offer of a still later checkpoint. If it came again only after this peer is steady, this peer would refuse it.
+
+        // Keep the offer of a still later checkpoint. If it came again only after this peer is steady, this
+        // peer would refuse it.
         self.offer.take_if(|offer| offer.signed.checkpoint <= signed.checkpoint);
         self.base = Base::Checkpoint(signed);
         self.proposer = Proposer::default();
@@ -261,29 +303,33 @@ impl Universe {
         self.decisions.clear();
     }
 
-    /// Notes the present owners that own nothing in `next`, the ring of the checkpoint, because it removes them.
+    /// Notes the present owners that own nothing in `next`, the ring of the checkpoint, because it removes
+    /// them.
     fn note_removals(&mut self, checkpoint: &Checkpoint, next: &Ring) {
         let me = self.notary.me;
         let sizes = self.ring.sizes();
         let mut heirs: BTreeMap<PeerName, PeerName> = checkpoint.removed.iter().copied().collect();
-        // A checkpoint no longer lists a peer that was removed long ago. Its heir, which took over its addresses, is the new
-        // owner of its first address.
-        if let Some(successor) = self.ring.ranges_of(me).first().and_then(|span| next.owner_of(span.first()))
+        // A checkpoint no longer lists a peer that was removed long ago. Its heir, which took over its
+        // addresses, is the new owner of its first address.
+        if let Some(first_range) = self.ring.ranges_of(me).first()
+            && let Some(successor) = next.owner_of(first_range.first())
         {
             heirs.entry(me).or_insert(successor);
         }
+
         for (peer, heir) in heirs.into_iter().filter(|(peer, _)| !next.owners().contains(peer)) {
             if let Some(&addresses) = sizes.get(&peer) {
                 self.effects.removed.insert(peer, Inheritance { heir, addresses });
             } else if peer == me {
-                // Later donations of a former owner have taken all addresses from this peer before the checkpoint has.
+                // Later donations of a former owner have taken all addresses from this peer before the
+                // checkpoint has.
                 self.effects.removed.entry(me).or_insert(Inheritance { heir, addresses: 0 });
             }
         }
     }
 
-    /// Drops all signatures except those that others need: of the voters, and of the removed peers, who consent by signing. If
-    /// this peer is one of these and has adopted the checkpoint, adds its own.
+    /// Drops all signatures except those that others need: of the voters, and of the removed peers, who
+    /// consent by signing. If this peer is one of these and has adopted the checkpoint, adds its own.
     fn countersign(&self, signed: &mut SignedCheckpoint) {
         let SignedCheckpoint { checkpoint, signatures, .. } = signed;
         let voters = checkpoint.owners.iter().take(VOTERS).map(|owner| owner.name);

@@ -1,10 +1,10 @@
 //! Keeps the removals of a store from before 0.1.0 until the first checkpoint replaces them.
 //!
-//! That format has a [`Decision`] for each removed peer. It names the *heir*, which takes over the addresses, and has the
-//! signatures of other owners. Agents make no new decisions. They pass on those that are in force, because the voters need the
-//! same ring to agree on that checkpoint.
+//! That format has a [`Decision`] for each removed peer. It names the *heir*, which takes over the addresses,
+//! and has the signatures of other owners. Agents make no new decisions. They pass on those that are in
+//! force, because the voters need the same ring to agree on that checkpoint.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Decision, Removal};
@@ -14,47 +14,72 @@ use crate::effects::Inheritance;
 use crate::rejection::Rejection;
 use crate::ring::heirs_of;
 
+/// The result of [`Universe::merge_decisions`].
+#[derive(Debug, Default)]
+pub(super) struct MergedDecisions {
+    /// Addresses have passed to an heir.
+    pub(super) ring_changed: bool,
+    /// The error of the first removal that is not proven.
+    pub(super) rejection: Option<Rejection>,
+}
+
+/// Orders the decisions about one peer, by these fields in turn. All peers keep the highest decision.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct DecisionRank {
+    signatures_of_founders: usize,
+    signatures: usize,
+    /// Breaks a tie.
+    heir: PeerName,
+}
+
 impl Universe {
     /// Restores the finished removals. If this peer waited for one, it requests that removal again.
     pub(super) fn restore_decisions(&mut self, stored: BTreeMap<PeerName, Removal>) {
         let me = self.notary.me;
         for (peer, removal) in stored {
-            let is_requested = match &removal {
-                Removal::Decided(decision) => !decision.in_force && decision.heir == me,
-                Removal::Pending(opinions) => opinions.get(&me).is_some_and(|mine| mine.asks),
-            };
-            if is_requested {
-                self.requests.insert(peer);
-            } else if let Removal::Decided(decision @ Decision { in_force: true, .. }) = removal {
-                self.decisions.insert(peer, decision);
+            match removal {
+                Removal::Decided(decision) if decision.in_force => {
+                    self.decisions.insert(peer, decision);
+                }
+                Removal::Decided(decision) => {
+                    if decision.heir == me {
+                        self.requests.insert(peer);
+                    }
+                }
+                Removal::Pending(opinions) => {
+                    if opinions.get(&me).is_some_and(|mine| mine.asks) {
+                        self.requests.insert(peer);
+                    }
+                }
             }
         }
         self.ring.set_heirs(self.heirs());
     }
 
-    /// Merges the removals of another peer. Returns true if the ring has changed. Sets `refused` if one is not proven.
-    pub(super) fn merge_decisions(
-        &mut self,
-        theirs: &BTreeMap<PeerName, Removal>,
-        refused: &mut Option<Rejection>,
-    ) -> bool {
+    /// Merges the removals of another peer, and gives the addresses of the removed peers to their heirs.
+    pub(super) fn merge_decisions(&mut self, theirs: &BTreeMap<PeerName, Removal>) -> MergedDecisions {
         if theirs.is_empty() && self.decisions.is_empty() {
-            return false;
+            return MergedDecisions::default();
         }
+
         let members = self.ring.members();
         self.effects.peer_is_behind |=
-            self.decisions.keys().any(|it| members.contains(it) && !theirs.contains_key(it));
-        for (&peer, removal) in theirs.iter().filter(|(peer, _)| members.contains(peer)) {
-            if let Removal::Decided(decision) = removal
-                && decision.in_force
-                && let Err(rejection) = self.merge_decision(peer, decision)
-            {
-                refused.get_or_insert(rejection);
+            self.decisions.keys().any(|peer| members.contains(peer) && !theirs.contains_key(peer));
+
+        let mut rejection = None;
+        for (&peer, removal) in theirs {
+            let Removal::Decided(decision) = removal else { continue };
+            if !decision.in_force || !members.contains(&peer) {
+                continue;
+            }
+            if let Err(error) = self.merge_decision(peer, decision) {
+                rejection.get_or_insert(error);
             }
         }
-        self.apply_decisions()
+        MergedDecisions { ring_changed: self.apply_decisions(), rejection }
     }
 
+    /// Keeps another peer's decision to remove `peer`, if it is proven and ranks above the known one.
     fn merge_decision(&mut self, peer: PeerName, theirs: &Decision) -> Result<(), Rejection> {
         if let Some(ours) = self.decisions.get(&peer)
             && (ours.heir == theirs.heir || self.rank(ours) > self.rank(theirs))
@@ -62,6 +87,7 @@ impl Universe {
             return Ok(());
         }
         self.check_signatures(peer, theirs)?;
+
         // A peer that has just gone may only be restarting. A neighbour sends the decision again later.
         if self.presence.reaches(peer) || self.presence.is_away(peer) || self.owns_nothing() {
             self.decisions.insert(peer, theirs.clone());
@@ -70,23 +96,34 @@ impl Universe {
         Ok(())
     }
 
-    /// Checks that the signatures are genuine. If the removed peer is in reach, they must also be those of most voters.
+    /// Checks that the signatures are genuine. If the removed peer is in reach, they must also be those of
+    /// most voters.
     fn check_signatures(&self, peer: PeerName, decision: &Decision) -> Result<(), Rejection> {
-        let Decision { heir, ref acknowledged, .. } = *decision;
-        for (&by, signature) in acknowledged {
+        let heir = decision.heir;
+        let signatures = &decision.acknowledged;
+        for (&by, signature) in signatures {
             if !self.notary.has_acknowledged(by, peer, heir, signature) {
                 return Err(Rejection::Forged { by, what: "a removal" });
             }
         }
-        // If this peer has been connected and has reached the removed one all the time, no signatures can prove that it was
-        // gone.
-        let may_have_been_away = !self.presence.is_steady() || self.presence.was_away(peer);
-        let missing_voters = self.missing_voters(|by| acknowledged.contains_key(by), |owner| *owner == peer);
-        let is_proven = !self.presence.reaches(peer) || (may_have_been_away && missing_voters.is_empty());
-        if is_proven && !acknowledged.is_empty() && heir != peer {
-            return Ok(());
+
+        if signatures.is_empty() || heir == peer || !self.is_absence_proven(peer, decision) {
+            return Err(Rejection::Removal { peer, heir, by: signatures.keys().copied().collect() });
         }
-        Err(Rejection::Removal { peer, heir, by: acknowledged.keys().copied().collect() })
+        Ok(())
+    }
+
+    /// Returns true if `peer` is out of reach, or if most voters have signed that it was.
+    fn is_absence_proven(&self, peer: PeerName, decision: &Decision) -> bool {
+        if !self.presence.reaches(peer) {
+            return true;
+        }
+        // If this peer has been connected and has reached the removed one all the time, no signatures can
+        // prove that it was gone.
+        if self.presence.is_steady() && !self.presence.was_away(peer) {
+            return false;
+        }
+        self.missing_voters(|by| decision.acknowledged.contains_key(by), |owner| *owner == peer).is_empty()
     }
 
     /// Gives the addresses of removed peers to their heirs. Returns true if the ring has changed.
@@ -95,6 +132,7 @@ impl Universe {
         if heirs == *self.ring.heirs() {
             return false;
         }
+
         for (peer, addresses) in self.ring.sizes() {
             if let Some(heir) = heirs_of(&heirs, peer).last() {
                 self.effects.removed.insert(peer, Inheritance { heir, addresses });
@@ -104,13 +142,17 @@ impl Universe {
         self.ring.set_heirs(heirs)
     }
 
+    /// Returns the heir of each removed peer.
     fn heirs(&self) -> BTreeMap<PeerName, PeerName> {
-        self.decisions.iter().map(|(peer, it)| (*peer, it.heir)).collect()
+        self.decisions.iter().map(|(peer, decision)| (*peer, decision.heir)).collect()
     }
 
-    /// Returns the rank of a decision among those about one peer. All peers keep the one with the highest.
-    fn rank(&self, decision: &Decision) -> (usize, usize, PeerName) {
-        let signers: BTreeSet<PeerName> = decision.acknowledged.keys().copied().collect();
-        (signers.intersection(&self.founding.founders).count(), signers.len(), decision.heir)
+    fn rank(&self, decision: &Decision) -> DecisionRank {
+        let signers = decision.acknowledged.keys();
+        DecisionRank {
+            signatures_of_founders: signers.filter(|signer| self.founding.founders.contains(signer)).count(),
+            signatures: decision.acknowledged.len(),
+            heir: decision.heir,
+        }
     }
 }

@@ -1,21 +1,22 @@
 //! Tracks which peers are in reach, which have been away, and whether this peer was away itself.
 //!
-//! An owner is *away* once it has been out of reach for [`MIN_ABSENCE`]. This peer is *steady* once it has reached another owner
-//! for [`RETURN_PERIOD`] without a break. Until then, it may have been away itself. Voters remove only owners that are away, and
-//! only a steady peer objects to a removal because it saw the owner. An owner outside the cluster makes no peer steady, because it
-//! may have been cut off from the voters, too.
+//! An owner is *away* once it has been out of reach for [`MIN_ABSENCE`]. This peer is *steady* once it has
+//! reached another owner for [`RETURN_PERIOD`] without a break. Until then, it may have been away itself.
+//! Voters remove only owners that are away, and only a steady peer objects to a removal because it saw the
+//! owner. An owner outside the cluster makes no peer steady, because it may have been cut off from the
+//! voters, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 
-/// How long a peer must be out of reach to be *away*. Longer than a restart of an agent: a malicious member that requests a
-/// removal at that moment gets no signature.
+/// How long a peer must be out of reach to be *away*. Longer than a restart of an agent: a malicious member
+/// that requests a removal at that moment gets no signature.
 pub(crate) const MIN_ABSENCE: Duration = Duration::from_secs(5);
 
-/// How long a peer counts as just returned. In this time it receives what it has missed: neighbours compare their states
-/// every ten seconds.
+/// How long a peer counts as just returned. In this time it receives what it has missed: neighbours compare
+/// their states every ten seconds.
 pub(crate) const RETURN_PERIOD: Duration = Duration::from_secs(30);
 
 /// What this peer has seen of the owners.
@@ -37,39 +38,49 @@ pub(crate) struct Presence {
 
 impl Presence {
     pub(super) fn new(me: PeerName, now: Instant) -> Self {
-        let absent_since = BTreeMap::new();
-        let returned_at = BTreeMap::new();
-        let reachable = BTreeSet::new();
-        let outside = BTreeSet::new();
-        let revoked = BTreeSet::new();
-        Self { me, now, reachable, outside, revoked, absent_since, returned_at, steady_from: None }
+        Self {
+            me,
+            now,
+            reachable: BTreeSet::new(),
+            outside: BTreeSet::new(),
+            revoked: BTreeSet::new(),
+            absent_since: BTreeMap::new(),
+            returned_at: BTreeMap::new(),
+            steady_from: None,
+        }
     }
 
+    /// Advances the time, and forgets returns that are older than [`RETURN_PERIOD`].
     pub(crate) fn set_time(&mut self, now: Instant) {
         self.now = now;
         self.returned_at.retain(|_, at| now < *at + RETURN_PERIOD);
     }
 
+    /// Sets the peers in reach, and notes which of the `owners` have gone or returned.
     pub(crate) fn update(&mut self, owners: &BTreeSet<PeerName>, reachable: BTreeSet<PeerName>) {
         let now = self.now;
         self.reachable = reachable;
-        self.absent_since.retain(|peer, since| {
+
+        for (peer, since) in &self.absent_since {
             if self.reachable.contains(peer) && *since + MIN_ABSENCE <= now {
                 self.returned_at.insert(*peer, now);
             }
-            owners.contains(peer) && !self.reachable.contains(peer)
-        });
+        }
+        self.absent_since.retain(|peer, _| owners.contains(peer) && !self.reachable.contains(peer));
         for peer in owners.difference(&self.reachable).filter(|peer| **peer != self.me) {
             self.absent_since.entry(*peer).or_insert(now);
         }
-        if !owners.intersection(&self.reachable).any(|owner| self.may_vote(*owner)) {
-            self.steady_from = None;
-        } else {
+
+        let reaches_possible_voter = owners.intersection(&self.reachable).any(|owner| self.may_vote(*owner));
+        if reaches_possible_voter {
             self.steady_from.get_or_insert(now + RETURN_PERIOD);
+        } else {
+            self.steady_from = None;
         }
     }
 
-    /// Notes that this peer may have returned at that time. Returns true if it becomes steady later than it would have.
+    /// Notes that this peer may have returned at that time. Returns true if it becomes steady later than it
+    /// would have.
     pub(crate) fn note_return(&mut self, at: Instant) -> bool {
         let is_later = self.steady_from.is_some_and(|from| from < at + RETURN_PERIOD);
         if is_later {

@@ -1,11 +1,12 @@
 //! The vote on the next checkpoint: single-decree [Paxos](paxos).
 //!
-//! Each peer gossips one signed [`Opinion`], with its requests for removals and its vote. The voters are the oldest owners. They
-//! remove only owners that are *away*: out of reach for some seconds. The peer that requested the removal is the *heir*, and gets
-//! the addresses.
+//! Each peer gossips one signed [`Opinion`], with its requests for removals and its vote. The voters are the
+//! oldest owners. They remove only owners that are *away*: out of reach for some seconds. The peer that
+//! requested the removal is the *heir*, and gets the addresses.
 //!
-//! A checkpoint may replace voters. As in Raft's joint consensus, it needs a majority of its own voters and a majority of the
-//! former ones that it keeps. So two checkpoints with one number have a common voter, unless one removes most voters.
+//! A checkpoint may replace voters. As in Raft's joint consensus, it needs a majority of its own voters and a
+//! majority of the former ones that it keeps. So two checkpoints with one number have a common voter, unless
+//! one removes most voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,33 +16,40 @@ use weave_proto::PeerName;
 use weave_proto::peer::checkpoint::{
     Base, Checkpoint, MAX_ENTRIES, MAX_EVIDENCE, Opinion, SignedCheckpoint, Stance,
 };
-use weave_proto::peer::ipam::{Accepted, Donation, MAX_DONATIONS, Vote};
+use weave_proto::peer::ipam::{Accepted, Donation, MAX_DONATIONS, Signature, Vote};
 
 use super::{Universe, VOTERS};
 use crate::paxos::{self, Proposer, Votes, majority};
 use crate::rejection::Rejection;
 
-/// How long the first voter waits before it opens a ballot. Requests of one command arrive in this time, and get one checkpoint.
+/// How long the first voter waits before it opens a ballot. Requests of one command arrive in this time, and
+/// get one checkpoint.
 const PROPOSAL_DELAY: Duration = Duration::from_millis(500);
 
-/// The number of donations that make the first checkpoint due. Each node that joins gets one, so most meshes start without a vote.
+/// The number of donations that make the first checkpoint due. Each node that joins gets one, so most meshes
+/// start without a vote.
 const DONATIONS_BEFORE_FIRST: usize = 256;
 /// The number of donations that make a later checkpoint due.
 const DONATIONS_BEFORE_NEXT: usize = 64;
 /// A vote takes time for each owner. So a checkpoint also waits for one donation per this many owners.
 const OWNERS_PER_DONATION: usize = 4;
 
-/// How many numbers a checkpoint skips if most voters are gone. So it is later than any that they made before they went.
+/// How many numbers a checkpoint skips if most voters are gone. So it is later than any that they made before
+/// they went.
 pub(super) const FORCED_SKIP: u64 = 256;
 
-/// How many removed peers a checkpoint lists, and how many donations it keeps as evidence, unless it adds more itself.
-const REMEMBERED: usize = 16;
+/// How many removed peers a checkpoint lists, and how many donations it keeps as evidence, unless it adds
+/// more itself.
+const MAX_REMEMBERED: usize = 16;
 
-/// How far a ballot's round may be above those of the other voters. Otherwise one malicious voter could use up all numbers.
+/// How far a ballot's round may be above those of the other voters. Otherwise one malicious voter could use
+/// up all numbers.
 const MAX_ROUND_LEAD: u64 = 1 << 32;
 
-/// The most names and entries in the opinions of peers that are no voters. An opinion itself counts as [`OPINION_SIZE`].
+/// The most names and entries in the opinions of peers that are no voters. An opinion itself counts as
+/// [`OPINION_SIZE`].
 const MAX_OPINIONS_SIZE: usize = 1 << 18;
+/// The cost of an opinion without its lists, in the unit of [`MAX_OPINIONS_SIZE`]. It limits their number.
 const OPINION_SIZE: usize = 256;
 
 /// The peers to remove, each with its heir.
@@ -50,24 +58,27 @@ type Heirs = BTreeMap<PeerName, PeerName>;
 impl Universe {
     /// Keeps the latest opinion of each peer.
     pub(super) fn merge_opinions(&mut self, theirs: BTreeMap<PeerName, Opinion>) -> Result<(), Rejection> {
-        // Only a malicious peer has two opinions with one version. The signature selects the same one on all peers.
-        let order = |opinion: &Opinion| (opinion.version, opinion.signature);
-        self.effects.peer_is_behind |=
-            self.opinions.iter().any(|(peer, ours)| theirs.get(peer).map(order) < Some(order(ours)));
+        self.effects.peer_is_behind |= self
+            .opinions
+            .iter()
+            .any(|(peer, ours)| theirs.get(peer).is_none_or(|theirs| precedence(theirs) < precedence(ours)));
+
         let mut total: usize = self.opinions.values().map(opinion_size).sum();
         for (peer, opinion) in theirs {
-            if let Some(ours) = self.opinions.get(&peer)
-                && (order(ours) >= order(&opinion)
-                    || (peer == self.notary.me && ours.version == opinion.version))
-            {
-                continue;
+            if let Some(ours) = self.opinions.get(&peer) {
+                let is_own_version = peer == self.notary.me && ours.version == opinion.version;
+                if is_own_version || precedence(ours) >= precedence(&opinion) {
+                    continue;
+                }
             }
+
             total += opinion_size(&opinion);
-            // Any member can send opinions, so their size is limited. Those of the voters are always kept, or no vote could
-            // end.
+            // Any member can send opinions, so their size is limited. Those of the voters are always kept, or
+            // no vote could end.
             if total > MAX_OPINIONS_SIZE && !self.voters_after(&self.due_removals()).contains(&peer) {
                 continue;
             }
+
             if !self.notary.has_opinion(peer, self.checkpoint_number(), &opinion) {
                 return Err(Rejection::Forged { by: peer, what: "a vote" });
             }
@@ -77,7 +88,8 @@ impl Universe {
         Ok(())
     }
 
-    /// Updates this peer's opinion. Adopts the checkpoint that it has accepted, if that is chosen, and then returns true.
+    /// Updates this peer's opinion. Adopts the checkpoint that it has accepted, if that is chosen, and then
+    /// returns true.
     pub(super) fn vote(&mut self, rng: &mut impl Rng) -> bool {
         let me = self.notary.me;
         let last_version = self.opinions.get(&me).map_or(0, |opinion| opinion.version);
@@ -90,6 +102,7 @@ impl Universe {
             self.opinions.insert(me, opinion);
             self.effects.changed = true;
         }
+
         let Some(signed) = self.chosen() else { return false };
         let Ok(ring) = self.ring.rebased(signed.checkpoint.clone()) else { return false };
         self.adopt(signed, ring);
@@ -108,15 +121,17 @@ impl Universe {
         if !is_due && self.opinions.is_empty() {
             return;
         }
+
         let voters = self.voters_after(&heirs);
         let Some(rank) = voters.iter().position(|voter| *voter == me) else { return };
-        if paxos::follow(mine, &self.other_votes(&voters, mine), |it| self.may_accept(it)) {
+        if paxos::follow(mine, &self.other_votes(&voters, mine), |proposal| self.may_accept(proposal)) {
             self.proposer.yield_to_others(rng, now);
         }
         if !is_due || !self.is_quorum(&voters, |voter| self.presence.reaches(*voter)) {
             self.proposer = Proposer::default();
             return;
         }
+
         // A proposal may become outdated, so a proposer also repeats its own ballot.
         if self.proposer.schedule_turn(rank, PROPOSAL_DELAY, now) <= now {
             paxos::open_ballot(mine, me);
@@ -127,14 +142,15 @@ impl Universe {
         });
     }
 
-    /// Returns the requested removals of peers that are away. Returns none unless most of the remaining owners are in reach,
-    /// because otherwise this peer may be the one that is cut off.
+    /// Returns the requested removals of peers that are away. Returns none unless most of the remaining
+    /// owners are in reach, because otherwise this peer may be the one that is cut off.
     fn due_removals(&self) -> Heirs {
         let mut heirs = self.requested_removals();
         if heirs.is_empty() {
             return heirs;
         }
-        let staying: Vec<_> = self.electors().into_iter().filter(|it| !heirs.contains_key(it)).collect();
+        let mut staying = self.electors();
+        staying.retain(|owner| !heirs.contains_key(owner));
         if !is_majority(&staying, |owner| self.presence.reaches(*owner)) {
             return Heirs::new();
         }
@@ -145,7 +161,8 @@ impl Universe {
     /// Returns the owners out of reach, of which more must return before the voters can remove these `peers`.
     pub(crate) fn awaited_for_removal(&self, peers: &BTreeSet<PeerName>) -> BTreeSet<PeerName> {
         let is_present = |owner: &PeerName| self.presence.reaches(*owner);
-        let mut needed: Vec<_> = self.electors().into_iter().filter(|it| !peers.contains(it)).collect();
+        let mut needed = self.electors();
+        needed.retain(|owner| !peers.contains(owner));
         if is_majority(&needed, is_present) {
             needed.truncate(VOTERS);
             if self.is_quorum(&needed, is_present) {
@@ -155,8 +172,8 @@ impl Universe {
         needed.into_iter().filter(|owner| !is_present(owner)).collect()
     }
 
-    /// Returns whether a vote is due: to remove peers, to replace the later checkpoint of a smaller mesh that was cut off (to
-    /// *overtake* it), to convert an old store, or to shorten the ring.
+    /// Returns whether a vote is due: to remove peers, to replace the later checkpoint of a smaller mesh that
+    /// was cut off (to *overtake* it), to convert an old store, or to shorten the ring.
     fn needs_checkpoint(&self, heirs: &Heirs) -> bool {
         !heirs.is_empty()
             || self.must_overtake()
@@ -164,12 +181,16 @@ impl Universe {
             || self.must_settle_donations()
     }
 
-    /// Returns true if the ring has removals or a base from an earlier format of the store, and a checkpoint can replace them.
+    /// Returns true if the ring has removals or a base from an earlier format of the store, and a checkpoint
+    /// can replace them.
     fn can_replace_old_format(&self) -> bool {
+        if !self.ring.heirs().is_empty() {
+            return true;
+        }
         // The owners of an imported ring may know more of it than this peer.
-        let reaches_all = || self.ring.owners().iter().all(|owner| self.presence.reaches(*owner));
-        let is_imported = matches!(self.base, Base::Imported(_));
-        !self.ring.heirs().is_empty() || (is_imported && self.presence.is_steady() && reaches_all())
+        matches!(self.base, Base::Imported(_))
+            && self.presence.is_steady()
+            && self.ring.owners().iter().all(|owner| self.presence.reaches(*owner))
     }
 
     /// Returns true if donations have piled up, or their numbers run out.
@@ -177,11 +198,15 @@ impl Universe {
         let least =
             if self.checkpoint_number() == 0 { DONATIONS_BEFORE_FIRST } else { DONATIONS_BEFORE_NEXT };
         let limit = least.max(self.ring.owners().len() / OWNERS_PER_DONATION);
-        // A checkpoint has at most `MAX_ENTRIES` entries, and each donation can add two. A peer may have cut the ring into nearly
-        // so many pieces. Then the remaining room is kept for the checkpoint that removes that peer.
-        let has_room =
-            || self.ring.ranges().values().map(Vec::len).sum::<usize>() <= MAX_ENTRIES - 2 * MAX_DONATIONS;
-        (self.ring.donations().len() > limit || self.ring.lacks_numbers()) && has_room()
+        if self.ring.donations().len() <= limit && !self.ring.lacks_numbers() {
+            return false;
+        }
+
+        // A checkpoint has at most `MAX_ENTRIES` entries, and each donation can add two. A peer may have cut
+        // the ring into nearly so many pieces. Then the remaining room is kept for the checkpoint that
+        // removes that peer.
+        let entries: usize = self.ring.ranges().values().map(Vec::len).sum();
+        entries <= MAX_ENTRIES - 2 * MAX_DONATIONS
     }
 
     /// Returns the voters of a checkpoint with these removals.
@@ -197,48 +222,61 @@ impl Universe {
         owners.filter(|owner| self.presence.may_vote(*owner)).take(VOTERS).collect()
     }
 
-    /// Returns true if both majorities of the joint consensus agree: most of the new `voters`, and most of the present voters
-    /// that stay among them.
+    /// Returns true if both majorities of the joint consensus agree: most of the new `voters`, and most of
+    /// the present voters that stay among them.
     fn is_quorum(&self, voters: &[PeerName], agrees: impl Fn(&PeerName) -> bool) -> bool {
-        let former: Vec<_> = self.current_voters().into_iter().filter(|it| voters.contains(it)).collect();
+        let mut former = self.current_voters();
+        former.retain(|voter| voters.contains(voter));
         is_majority(voters, &agrees) && is_majority(&former, &agrees)
     }
 
-    /// Returns the votes of the other voters. Leaves out a vote whose round is more than [`MAX_ROUND_LEAD`] ahead of the rest,
-    /// because following it could use up all rounds.
+    /// Returns the votes of the other voters. Leaves out a vote whose round is more than [`MAX_ROUND_LEAD`]
+    /// ahead of the rest, because following it could use up all rounds.
     fn other_votes(&self, voters: &[PeerName], mine: &Vote<Checkpoint>) -> Votes<'_, Checkpoint> {
-        let others = voters.iter().filter(|voter| **voter != self.notary.me);
-        let mut votes: BTreeMap<_, _> =
-            others.filter_map(|it| Some((*it, &self.opinions.get(it)?.stance.vote))).collect();
-        // One voter may be malicious. So the limit rises only with the own round, or with one that both other voters have
-        // reached.
+        let mut votes = Votes::new();
+        for &voter in voters {
+            if voter != self.notary.me
+                && let Some(opinion) = self.opinions.get(&voter)
+            {
+                votes.insert(voter, &opinion.stance.vote);
+            }
+        }
+
+        // One voter may be malicious. So the limit rises only with the own round, or with one that both other
+        // voters have reached.
         let shared = if votes.len() > 1 { votes.values().map(|vote| round(vote)).min() } else { None };
         let highest = shared.unwrap_or(0).max(round(mine)).saturating_add(MAX_ROUND_LEAD);
         votes.retain(|_, vote| round(vote) <= highest);
         votes
     }
 
-    /// Returns true if the checkpoint takes addresses only from peers that are away and to be removed, and keeps the order
-    /// of the voters.
+    /// Returns true if the checkpoint takes addresses only from peers that are away and to be removed, and
+    /// keeps the order of the voters.
     fn may_accept(&self, checkpoint: &Checkpoint) -> bool {
         let accepted = self.opinions.get(&self.notary.me).and_then(|mine| mine.stance.vote.accepted.as_ref());
         if accepted.is_some_and(|accepted| accepted.value == *checkpoint) {
             return true;
         }
+
         let Ok(next) = self.ring.rebased(checkpoint.clone()) else { return false };
         let staying: BTreeSet<PeerName> = checkpoint.owners.iter().map(|owner| owner.name).collect();
         let requested = self.requested_removals();
         let oldest = self.electors().into_iter().filter(|owner| staying.contains(owner));
         let keeps_voters = oldest.zip(self.voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter);
-        let may_lose = |peer: &PeerName| self.presence.is_away(*peer) && requested.contains_key(peer);
         let lead = checkpoint.number.saturating_sub(self.checkpoint_number());
-        (1..=FORCED_SKIP).contains(&lead) && keeps_voters && self.ring.losers(&next).iter().all(may_lose)
+        if !(1..=FORCED_SKIP).contains(&lead) || !keeps_voters {
+            return false;
+        }
+
+        let losers = self.ring.losers(&next);
+        losers.iter().all(|peer| self.presence.is_away(*peer) && requested.contains_key(peer))
     }
 
     /// Returns what to propose in this peer's open ballot, or `None` to wait for more promises.
     ///
-    /// Paxos must repeat an earlier proposal that may have been chosen. But the voters no longer accept one that removes a peer
-    /// which has returned. Such a proposal is dropped as soon as their promises show that it was not chosen.
+    /// Paxos must repeat an earlier proposal that may have been chosen. But the voters no longer accept one
+    /// that removes a peer which has returned. Such a proposal is dropped as soon as their promises show that
+    /// it was not chosen.
     fn proposal(
         &self,
         voters: &[PeerName],
@@ -259,8 +297,8 @@ impl Universe {
             if self.is_quorum(&its_voters, may_have_accepted) {
                 return if self.may_accept(earlier) { Some(earlier.clone()) } else { None };
             }
-            // A voter that is removed, or is to be removed, may have completed the proposal's majority. Then the proposal is
-            // repeated if it can still be chosen.
+            // A voter that is removed, or is to be removed, may have completed the proposal's majority. Then
+            // the proposal is repeated if it can still be chosen.
             if self.is_quorum(&its_voters, |voter| may_have_accepted(voter) || is_given_up(voter))
                 && self.is_quorum(&its_voters, |voter| promises.contains_key(voter))
                 && self.may_accept(earlier)
@@ -277,21 +315,30 @@ impl Universe {
             || !is_majority(&self.current_voters(), |voter| self.presence.reaches(*voter));
         let step = if is_forced { FORCED_SKIP } else { 1 };
         let mut checkpoint = self.ring.checkpoint(self.checkpoint_number() + step, heirs);
-        // Peers keep the signatures of the first owners, whether or not they know which owners are outside the cluster.
+
+        // Peers keep the signatures of the first owners, whether or not they know which owners are outside
+        // the cluster.
         checkpoint.owners.sort_by_key(|owner| !self.presence.may_vote(owner.name));
+
         // The checkpoint also lists some earlier removals, so that such a peer learns its heir if it returns.
         let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
         let earlier = earlier.filter(|(peer, _)| !heirs.contains_key(peer));
-        checkpoint.removed.extend(earlier.take(REMEMBERED.saturating_sub(heirs.len())));
+        checkpoint.removed.extend(earlier.take(MAX_REMEMBERED.saturating_sub(heirs.len())));
         checkpoint
     }
 
     /// Returns the checkpoint that this peer has accepted, if a quorum has accepted it in the same ballot.
     fn chosen(&self) -> Option<SignedCheckpoint> {
         let mine = self.opinions.get(&self.notary.me)?.stance.vote.accepted.as_ref()?;
-        let agreeing = self.opinions.iter().filter(|(_, it)| it.stance.vote.accepted.as_ref() == Some(mine));
-        let signatures: BTreeMap<_, _> =
-            agreeing.filter_map(|(by, it)| Some((*by, it.stance.approval?))).collect();
+        let mut signatures = BTreeMap::new();
+        for (&by, Opinion { stance, .. }) in &self.opinions {
+            if stance.vote.accepted.as_ref() == Some(mine)
+                && let Some(approval) = stance.approval
+            {
+                signatures.insert(by, approval);
+            }
+        }
+
         let is_chosen = self.is_quorum(&self.voters_of(&mine.value), |voter| signatures.contains_key(voter));
         if !is_chosen {
             return None;
@@ -299,13 +346,14 @@ impl Universe {
         Some(SignedCheckpoint { checkpoint: mine.value.clone(), signatures, evidence: self.evidence() })
     }
 
-    /// Returns the last donations, the latest first. They show a peer that has missed one that the giver consented to its loss.
+    /// Returns the last donations, the latest first. They show a peer that has missed one that the giver
+    /// consented to its loss.
     fn evidence(&self) -> Vec<Donation> {
         let mut evidence: Vec<Donation> = self.ring.donations().copied().collect();
         evidence.sort_unstable_by(|a, b| b.cmp(a));
         evidence.truncate(MAX_EVIDENCE);
         if let Base::Checkpoint(last) = &self.base {
-            evidence.extend(last.evidence.iter().take(REMEMBERED.saturating_sub(evidence.len())));
+            evidence.extend(last.evidence.iter().take(MAX_REMEMBERED.saturating_sub(evidence.len())));
         }
         evidence
     }
@@ -322,8 +370,17 @@ fn round(vote: &Vote<Checkpoint>) -> u64 {
     vote.promised.max(accepted).map_or(0, |ballot| ballot.round)
 }
 
+/// Orders the opinions of one peer. Only a malicious peer has two with one version. The signature selects the
+/// same one on all peers.
+const fn precedence(opinion: &Opinion) -> (u64, Signature) {
+    (opinion.version, opinion.signature)
+}
+
+/// Returns how much the opinion counts towards [`MAX_OPINIONS_SIZE`].
 fn opinion_size(opinion: &Opinion) -> usize {
-    let accepted = opinion.stance.vote.accepted.as_ref().map(|accepted| &accepted.value);
-    let checkpoint = accepted.map_or(0, |it| it.owners.len() + it.entries.len() + it.removed.len());
-    OPINION_SIZE + opinion.stance.removes.len() + checkpoint
+    let mut size = OPINION_SIZE + opinion.stance.removes.len();
+    if let Some(Accepted { value: checkpoint, .. }) = &opinion.stance.vote.accepted {
+        size += checkpoint.owners.len() + checkpoint.entries.len() + checkpoint.removed.len();
+    }
+    size
 }
