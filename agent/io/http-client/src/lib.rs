@@ -18,14 +18,14 @@ use weave_os::task;
 
 /// How long Docker or podman may take for one answer.
 pub const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// Their longest answer in bytes. The list of a thousand containers has a tenth of it.
+/// Limits their response, in bytes. The list of a thousand containers has a tenth of it.
 const MAX_ANSWER: u64 = 32 << 20;
 
 /// Reads the body of a response while it arrives. Dropping it closes the connection.
 pub type BodyReader = StreamReader<BoxStream<'static, io::Result<Bytes>>, Bytes>;
 
-/// Sends `GET path` on a new connection, and returns when the header of the response is here. The caller must limit the time, and
-/// the length of the body.
+/// Sends `GET path` on a new connection, and returns when the header of the response is here. The caller must
+/// limit the time, and the length of the body.
 pub async fn get(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     path: &str,
@@ -33,8 +33,10 @@ pub async fn get(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // An error of the connection also ends the response or its body, so it is reported there.
     let connection_task = task::spawn("HTTP client", connection.map(drop));
+
     let request = Request::get(path).header(header::HOST, "localhost").body(Body::empty())?;
     let (head, body) = sender.send_request(request).await?.into_parts();
+
     let chunks = Body::new(body).into_data_stream().map_err(move |error| {
         // The closure owns the task, so the task runs for as long as the body exists.
         let _owned = &connection_task;

@@ -1,12 +1,13 @@
 //! Creates, locks, checks and opens the store's file.
 //!
-//! A new store is created under a temporary name and then renamed. So `weave.redb` is always complete, also after a power
-//! failure. A lock on the directory prevents that two agents create a store at once.
+//! A new store is created under a temporary name and then renamed. So `weave.redb` is always complete, also
+//! after a power failure. A lock on the directory prevents that two agents create a store at once.
 //!
-//! redb's pages have checksums, but redb checks them only after a crash, and then silently rolls a damaged commit back. The store
-//! must never lose a successful commit without an error. So it first checks a copy of the file in memory ([`check`]), which
-//! detects damage and leaves the file unchanged. After that check, redb can only roll back a commit that a crash interrupted. The
-//! agent has sent no answer that depends on such a commit.
+//! redb's pages have checksums, but redb checks them only after a crash, and then silently rolls a damaged
+//! commit back. The store must never lose a successful commit without an error. So it first checks a copy of
+//! the file in memory ([`check`]), which detects damage and leaves the file unchanged. After that check, redb
+//! can only roll back a commit that a crash interrupted. The agent has sent no answer that depends on such a
+//! commit.
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -21,7 +22,8 @@ use redb::{Builder, Database, DatabaseError, StorageBackend, StorageError};
 
 use super::{FILE_NAME, Store, StoreError, migrations, table};
 
-/// Maximum size of redb's cache. The agent reads the file only at the start, and a commit needs a few dozen pages.
+/// Maximum size of redb's cache. The agent reads the file only at the start, and a commit needs a few dozen
+/// pages.
 const CACHE_BYTES: usize = 1024 * 1024;
 /// The file format that redb writes.
 pub(super) const REDB_VERSION: u8 = 3;
@@ -30,11 +32,13 @@ pub(super) const REDB_VERSION_OFFSETS: [usize; 2] = [64, 192];
 /// Only root may read the identity.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
-/// Time to wait for another process to release the lock. The kernel frees a killed agent's memory within milliseconds, or
-/// a second or two on a machine that is short of memory.
+/// Time to wait for another process to release the lock. The kernel frees a killed agent's memory within
+/// milliseconds, or a second or two on a machine that is short of memory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two attempts to get the lock.
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+/// How often a file is read that an agent has open. A commit during the read can make the copy look damaged.
+const MAX_READ_ATTEMPTS: usize = 3;
 
 pub(super) fn builder() -> Builder {
     let mut builder = Builder::new();
@@ -42,8 +46,8 @@ pub(super) fn builder() -> Builder {
     builder
 }
 
-/// Calls `open` until the store is no longer in use, for at most [`LOCK_TIMEOUT`]. A killed agent keeps its lock until the
-/// kernel has freed its memory.
+/// Calls `open` until the store is no longer in use, for at most [`LOCK_TIMEOUT`]. A killed agent keeps its
+/// lock until the kernel has freed its memory.
 pub(super) fn open_with_retry(
     data_dir: &Path,
     open: impl Fn() -> Result<Store, StoreError>,
@@ -82,10 +86,11 @@ impl Presence {
         &self.path
     }
 
-    /// Returns [`StoreError::Gone`] if the file was deleted or replaced. Ignores other errors of the file system.
+    /// Returns [`StoreError::Gone`] if the file was deleted or replaced. Ignores other errors of the file
+    /// system.
     pub fn check(&self) -> Result<(), StoreError> {
         let gone = match std::fs::metadata(&self.path) {
-            Ok(found) => (found.dev(), found.ino()) != (self.device, self.inode),
+            Ok(found) => found.dev() != self.device || found.ino() != self.inode,
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         if gone { Err(StoreError::Gone { path: self.path.clone() }) } else { Ok(()) }
@@ -109,26 +114,30 @@ pub fn is_in_use(data_dir: &Path) -> bool {
     matches!(lock(data_dir), Err(StoreError::InUse { .. }))
 }
 
-/// Returns all files of stores in `data_dir`, for `weave reset`: the one in use, archived ones and incomplete ones.
+/// Returns all files of stores in `data_dir`, for `weave reset`: the one in use, archived ones and incomplete
+/// ones.
 pub fn files(data_dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(data_dir) else { return Vec::new() };
-    let is_store = |name: &str| {
-        name.strip_prefix(FILE_NAME).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-    };
-    let mut files: Vec<PathBuf> = entries
-        .flatten()
-        .filter(|entry| entry.file_name().to_str().is_some_and(is_store))
-        .map(|entry| entry.path())
-        .collect();
+    let mut files = Vec::new();
+    for entry in entries.flatten() {
+        if entry.file_name().to_str().is_some_and(is_store_name) {
+            files.push(entry.path());
+        }
+    }
     files.sort();
     files
+}
+
+fn is_store_name(name: &str) -> bool {
+    name.strip_prefix(FILE_NAME).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// Returns a checked copy in memory of the file at `path`. Creates the file first if it does not exist.
 pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
     match std::fs::metadata(path) {
         Ok(_) => {}
-        // Create the store only if nothing is at the path. A dangling symbolic link is an error for the operator to correct.
+        // Create the store only if nothing is at the path. A dangling symbolic link is an error for the
+        // operator to correct.
         Err(error) if error.kind() == io::ErrorKind::NotFound && path.symlink_metadata().is_err() => {
             create(path)?;
         }
@@ -142,26 +151,37 @@ pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
 
 /// Returns a checked copy in memory of a file that an agent may have open.
 pub(super) fn read_in_use(path: &Path) -> Result<Database, StoreError> {
-    // A commit during the read can make the copy look damaged.
-    let read = || check(path, || {});
-    read().or_else(|_| read()).or_else(|_| read())
+    for _ in 1..MAX_READ_ATTEMPTS {
+        if let Ok(copy) = check(path, || {}) {
+            return Ok(copy);
+        }
+    }
+    check(path, || {})
 }
 
-/// Opens the file at `path` for writing. The inner error says why the file can only be read. This happens if an error made the
-/// file system read-only.
-pub(super) fn open(path: &Path) -> Result<io::Result<Database>, StoreError> {
+/// The result of [`open`].
+pub(super) enum Opened {
+    Writable(Database),
+    /// The file can only be read, for this reason. An error of the disk can make the file system read-only.
+    ReadOnly(io::Error),
+}
+
+/// Opens the file at `path` for writing.
+pub(super) fn open(path: &Path) -> Result<Opened, StoreError> {
     match builder().open(path) {
-        Ok(database) => Ok(Ok(database)),
-        Err(DatabaseError::Storage(StorageError::Io(error))) => Ok(Err(error)),
+        Ok(database) => Ok(Opened::Writable(database)),
+        Err(DatabaseError::Storage(StorageError::Io(error))) => Ok(Opened::ReadOnly(error)),
         Err(DatabaseError::DatabaseAlreadyOpen) => Err(StoreError::InUse { path: path.to_owned() }),
         Err(error) => Err(StoreError::damaged(path, error)),
     }
 }
 
-/// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes of a node.
+/// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes
+/// of a node.
 fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError> {
     let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
-    // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content was lost.
+    // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content
+    // was lost.
     if bytes.is_empty() {
         return Err(StoreError::damaged(path, "it is empty"));
     }
@@ -173,13 +193,15 @@ fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError
             supported: REDB_VERSION.into(),
         });
     }
+
     let copy = InMemoryBackend::new();
     copy.set_len(bytes.len() as u64)
         .and_then(|()| copy.write(0, &bytes))
         .map_err(|error| StoreError::damaged(path, error))?;
     drop(bytes);
 
-    // redb calls the repair callback if the file was not closed properly. In that case it verifies the checksums itself.
+    // redb calls the repair callback if the file was not closed properly. In that case it verifies the
+    // checksums itself.
     let crashed = Arc::new(AtomicBool::new(false));
     let repaired = Arc::clone(&crashed);
     let mut database = builder()
@@ -197,8 +219,8 @@ fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError
     }
 }
 
-/// Returns the file format if it is later than [`REDB_VERSION`]. redb itself reports such a file as damaged. But damage would not
-/// raise the version in both commit slots alike.
+/// Returns the file format if it is later than [`REDB_VERSION`]. redb itself reports such a file as damaged.
+/// But damage would not raise the version in both commit slots alike.
 fn later_format(bytes: &[u8]) -> Option<u8> {
     let version = *bytes.get(REDB_VERSION_OFFSETS[0])?;
     let second = *bytes.get(REDB_VERSION_OFFSETS[1])?;

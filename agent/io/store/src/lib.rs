@@ -4,9 +4,9 @@
 //!   event loop --commit(ops)--> one transaction --fdatasync--> returns: answers that depend on the ops may be sent
 //! ```
 //!
-//! No address may be given out twice. So [`Store::commit`] returns only when the changes are on the disk. A batch is
-//! saved as a whole or not at all. A damaged file is an error. The store never drops unreadable rows, and never
-//! replaces a damaged file by an empty one.
+//! No address may be given out twice. So [`Store::commit`] returns only when the changes are on the disk. A
+//! batch is saved as a whole or not at all. A damaged file is an error. The store never drops unreadable
+//! rows, and never replaces a damaged file by an empty one.
 //!
 //! | table | key | value (JSON) | holds |
 //! |---|---|---|---|
@@ -24,18 +24,19 @@
 //! | `ways` | the name | | the last path to each of them |
 //! | `members` | `lists`, `policies`, `previous-policies`, `request` | | of a locked mesh: the trusted admin key and its lists, the policies, and this peer's request to be admitted |
 //!
-//! Values are JSON, so that a new field needs no migration: it has a default, and older versions ignore it. Speed does not
-//! matter, because the disk takes most of a commit's time.
+//! Values are JSON, so that a new field needs no migration: it has a default, and older versions ignore it.
+//! Speed does not matter, because the disk takes most of a commit's time.
 //!
 //! **One process.** [`Store::open`] locks the data directory (`flock`) until the store is dropped.
 //!
-//! **A deleted file** would still accept writes, but a restart would not find them. So each commit checks that the open
-//! file is still the one in the directory, and fails if it is not.
+//! **A deleted file** would still accept writes, but a restart would not find them. So each commit checks
+//! that the open file is still the one in the directory, and fails if it is not.
 //!
-//! **A failed commit** (a full disk, or a file system that became read-only) leaves the file unchanged. The store keeps
-//! the changes in memory and writes them with the next successful commit. Until then the agent must not send answers
-//! that depend on them. After a failed write redb refuses all others, so the store opens the file again first. If the file
-//! can be read but not written at the start, the store reads from a copy in memory and goes on in the same way.
+//! **A failed commit** (a full disk, or a file system that became read-only) leaves the file unchanged. The
+//! store keeps the changes in memory and writes them with the next successful commit. Until then the agent
+//! must not send answers that depend on them. After a failed write redb refuses all others, so the store
+//! opens the file again first. If the file can be read but not written at the start, the store reads from a
+//! copy in memory and goes on in the same way.
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
@@ -46,32 +47,28 @@ mod members;
 mod migrations;
 mod rows;
 mod table;
+mod writer;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::sync::{Mutex, MutexGuard};
 
 pub use error::StoreError;
 pub use file::{Presence, files, is_in_use};
-pub use members::SavedMembership;
-pub use members::SavedRequest;
-use redb::Database;
+pub use members::{SavedMembership, SavedRequest};
 pub use rows::Loaded;
 use table::{Changes, Table};
 use weave_os::sync::lock;
-use weave_proto::peer::ipam::IpamPhase;
 use weave_proto::peer::members::PolicyBundle;
 pub use weave_router::StoreOp;
 use weave_state_files::identity::Machine;
+pub use writer::RETRY_INTERVAL;
+use writer::Writer;
 
 /// The name of the store's file in the data directory.
 pub(crate) const FILE_NAME: &str = "weave.redb";
 
-/// Minimum time between a failed write and the next attempt. Each attempt opens the file again, which takes
-/// milliseconds.
-pub const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
+/// The open store, which holds the lock on its data directory.
 pub struct Store {
     presence: Presence,
     writer: Mutex<Writer>,
@@ -79,51 +76,21 @@ pub struct Store {
     lock: File,
 }
 
-/// The open file, and the changes that are not in it.
-struct Writer {
-    /// `None` after a failed write. A copy in memory if the file could not be written at the start.
-    database: Option<Database>,
-    unsaved: Changes,
-    /// `None` if the last write has succeeded.
-    failure: Option<WriteFailure>,
-    /// Whether the mesh is locked, which decides the schema.
-    is_locked: bool,
-}
-
-/// A failed write. Until the next attempt, each commit returns its error.
-struct WriteFailure {
-    time: Instant,
-    error: Arc<WriteError>,
-}
-
-#[derive(Debug, thiserror::Error)]
-enum WriteError {
-    #[error(transparent)]
-    ReadOnly(std::io::Error),
-    #[error(transparent)]
-    Open(#[from] redb::DatabaseError),
-    #[error(transparent)]
-    Transaction(#[from] redb::Error),
-}
-
-impl WriteFailure {
-    fn new(error: WriteError) -> Self {
-        Self { time: Instant::now(), error: Arc::new(error) }
-    }
-}
-
 impl Store {
-    /// Opens the store in `data_dir`, or creates it. Reads all rows, and saves the number of this start. If the store was
-    /// made on another machine, archives it and creates a new one with a new identity. If another process uses the store,
-    /// waits for some seconds.
+    /// Opens the store in `data_dir`, or creates it. Reads all rows, and saves the number of this start. If
+    /// the store was made on another machine, archives it and creates a new one with a new identity. If
+    /// another process uses the store, waits for some seconds.
     ///
     /// # Errors
-    /// Returns an error if the store is in use, damaged, unusable or of another format. The file is then unchanged.
+    /// Returns an error if the store is in use, damaged, unusable or of another format. The file is then
+    /// unchanged.
     pub fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
         let store =
             file::open_with_retry(data_dir, || Self::open_or_create(data_dir, file::lock(data_dir)?))?;
         let found = rows::load(&store)?;
-        if let Some(identity) = found.identity.as_ref().filter(|known| !known.machine.may_be(machine)) {
+        if let Some(identity) = &found.identity
+            && !identity.machine.may_be(machine)
+        {
             let old = identity.name()?;
             let lock = store.close();
             file::archive(data_dir, &old.to_string())?;
@@ -155,16 +122,15 @@ impl Store {
     fn copy_of(path: &Path) -> Result<Self, StoreError> {
         let copy = file::read_in_use(path)?;
         migrations::check_schema(&copy, path)?;
-        let writer =
-            Writer { database: Some(copy), unsaved: Changes::new(), failure: None, is_locked: false };
+        let writer = Writer::new(copy);
         let unlocked = File::open(path).map_err(|error| StoreError::unusable(path, error))?;
         Ok(Self { presence: Presence::new(path)?, writer: Mutex::new(writer), lock: unlocked })
     }
 
     /// Makes this node start as a new peer next time: renames the store's file and returns its new path.
     ///
-    /// If the mesh has removed the peer, returns `None` and keeps the file. The next start creates a new identity anyway, and
-    /// needs the stored ring.
+    /// If the mesh has removed the peer, returns `None` and keeps the file. The next start creates a new
+    /// identity anyway, and needs the stored ring.
     pub fn archive(data_dir: &Path) -> Result<Option<PathBuf>, StoreError> {
         let store = Self::open_or_create(data_dir, file::lock(data_dir)?)?;
         let found = rows::load(&store)?;
@@ -172,12 +138,14 @@ impl Store {
         if name.is_some_and(|name| found.ipam.heir_of(name).is_some()) {
             return Ok(None);
         }
+
         let _lock = store.close();
         let suffix = name.map_or_else(|| "nobody".to_owned(), |name| name.to_string());
         file::archive(data_dir, &suffix).map(Some)
     }
 
-    /// Returns the stored peer if it shares a range with other peers. `None` also if the store is missing or unreadable.
+    /// Returns the stored peer if it shares a range with other peers. `None` also if the store is missing or
+    /// unreadable.
     pub fn mesh_member(data_dir: &Path) -> Option<weave_proto::PeerName> {
         let found = Self::peek(data_dir)?;
         let name = found.identity?.name().ok()?;
@@ -186,9 +154,11 @@ impl Store {
         if is_member { Some(name) } else { None }
     }
 
-    /// Returns the number of members in the stored list. `None` if the store has no list, or is missing or unreadable.
+    /// Returns the number of members in the stored list. `None` if the store has no list, or is missing or
+    /// unreadable.
     pub fn member_count(data_dir: &Path) -> Option<usize> {
-        Self::peek(data_dir)?.members.lists.lists.iter().map(|signed| signed.list.members.len()).max()
+        let lists = Self::peek(data_dir)?.members.lists.lists;
+        lists.iter().map(|signed| signed.list.members.len()).max()
     }
 
     /// Reads an existing store, without counting a start.
@@ -196,7 +166,9 @@ impl Store {
         if !data_dir.join(FILE_NAME).is_file() {
             return None;
         }
-        rows::load(&Self::open_or_create(data_dir, file::lock(data_dir).ok()?).ok()?).ok()
+        let lock = file::lock(data_dir).ok()?;
+        let store = Self::open_or_create(data_dir, lock).ok()?;
+        rows::load(&store).ok()
     }
 
     fn open_or_create(data_dir: &Path, lock: File) -> Result<Self, StoreError> {
@@ -204,11 +176,10 @@ impl Store {
         let copy = file::read_or_create(&path)?;
         // redb writes to each file that it opens, so a store of another format must be refused before that.
         migrations::check_schema(&copy, &path)?;
-        let (database, failure) = match file::open(&path)? {
-            Ok(database) => (database, None),
-            Err(read_only) => (copy, Some(WriteFailure::new(WriteError::ReadOnly(read_only)))),
+        let writer = match file::open(&path)? {
+            file::Opened::Writable(database) => Writer::new(database),
+            file::Opened::ReadOnly(error) => Writer::read_only(copy, error),
         };
-        let writer = Writer { database: Some(database), unsaved: Changes::new(), failure, is_locked: false };
         Ok(Self { presence: Presence::new(&path)?, writer: Mutex::new(writer), lock })
     }
 
@@ -217,20 +188,19 @@ impl Store {
         self.lock
     }
 
-    /// Saves all of `ops` in one transaction, together with those that failed before. They are on the disk when it returns.
-    /// Does nothing if there are none. Blocks while the disk writes, typically 0.1 to 10 ms.
+    /// Saves all of `ops` in one transaction, together with those that failed before. They are on the disk
+    /// when it returns. Does nothing if there are none. Blocks while the disk writes, typically 0.1 to 10 ms.
     ///
     /// # Errors
-    /// Returns [`StoreError::Commit`] if the changes could not be written. The next commit tries again. Changes that
-    /// only describe other peers cause no error, because no answer depends on them.
+    /// Returns [`StoreError::Commit`] if the changes could not be written. The next commit tries again.
+    /// Changes that only describe other peers cause no error, because no answer depends on them.
     pub fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
         let mut changes = Changes::new();
         // Encode only the last state of the allocator: it replaces the earlier ones, and encoding is slow.
         let last_state = ops.iter().rposition(StoreOp::is_ipam_state);
         for (index, op) in ops.into_iter().enumerate() {
             if !op.is_ipam_state() || Some(index) == last_state {
-                changes.extend(self.writer().schema_after(&op).into_iter().flat_map(migrations::schema_row));
-                rows::add_changes(&mut changes, op)?;
+                self.writer().add_changes(&mut changes, op)?;
             }
         }
         self.apply(changes)
@@ -243,9 +213,9 @@ impl Store {
         let was_locked = writer.is_locked;
         let mut changes = writer.unsaved.clone();
         for op in ops {
-            changes.extend(writer.schema_after(&op).into_iter().flat_map(migrations::schema_row));
-            rows::add_changes(&mut changes, op)?;
+            writer.add_changes(&mut changes, op)?;
         }
+
         let earlier = std::mem::replace(&mut writer.unsaved, changes);
         let Err(reason) = writer.write(self.path()) else { return Ok(()) };
         writer.unsaved = earlier;
@@ -266,6 +236,7 @@ impl Store {
         if writer.unsaved.is_empty() {
             return Ok(());
         }
+
         self.presence.check()?;
         let Err(reason) = writer.write(self.path()) else { return Ok(()) };
         // No answer depends on the saved peers and paths, so they can wait for the next commit.
@@ -294,51 +265,6 @@ impl Store {
         let database = writer.database.as_ref();
         let database = database.ok_or_else(|| StoreError::damaged(self.path(), "it could not be written"))?;
         table::read(database, table).map_err(|error| StoreError::damaged(self.path(), error))
-    }
-}
-
-impl Writer {
-    /// Returns the schema that the store needs after a change. `None` if the present one is enough.
-    fn schema_after(&mut self, op: &StoreOp) -> Option<u32> {
-        if let StoreOp::Members(lists) = op {
-            self.is_locked = members::is_locked(lists);
-            return Some(if self.is_locked { migrations::SCHEMA } else { migrations::UNLOCKED_SCHEMA });
-        }
-        let StoreOp::Ipam(weave_ipam::StoreOp::PutState(state)) = op else { return None };
-        if matches!(state.phase, IpamPhase::Checkpointed(_)) && !self.is_locked {
-            return Some(migrations::UNLOCKED_SCHEMA);
-        }
-        None
-    }
-
-    /// Writes all unsaved changes, or returns the reason why this failed.
-    fn write(&mut self, path: &Path) -> Result<(), Arc<WriteError>> {
-        if let Some(failure) = &self.failure {
-            if failure.time.elapsed() < RETRY_INTERVAL {
-                return Err(Arc::clone(&failure.error));
-            }
-            // The database may be the copy in memory. The changes must go to the file.
-            self.database = None;
-        }
-
-        self.failure = self.try_write(path).err().map(WriteFailure::new);
-        match &self.failure {
-            None => Ok(()),
-            Some(failure) => Err(Arc::clone(&failure.error)),
-        }
-    }
-
-    /// Opens the file if it is closed, and writes. After an error it stays closed.
-    fn try_write(&mut self, path: &Path) -> Result<(), WriteError> {
-        let database = match self.database.take() {
-            Some(database) => database,
-            None => file::builder().open(path)?,
-        };
-        rows::keep_previous_policies(&database, &mut self.unsaved)?;
-        table::write(&database, &self.unsaved)?;
-        self.unsaved.clear();
-        self.database = Some(database);
-        Ok(())
     }
 }
 

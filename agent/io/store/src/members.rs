@@ -40,6 +40,8 @@ impl SavedMembership {
 
 /// Returns whether the latest list is locked, or the node waits for its first one.
 pub(super) fn is_locked(stored: &StoredLists) -> bool {
-    let latest = stored.lists.iter().map(|signed| signed.list.locked).max();
-    latest.map_or_else(|| stored.admin_key.is_some(), |locked| locked.value)
+    match stored.lists.iter().map(|signed| signed.list.locked).max() {
+        Some(latest) => latest.value,
+        None => stored.admin_key.is_some(),
+    }
 }

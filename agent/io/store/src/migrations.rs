@@ -1,7 +1,7 @@
 //! Reads the stores of earlier releases, and refuses those of later ones.
 //!
-//! The *schema* is a number in the store that says which formats its rows may have. Only one row differs between releases: the
-//! row `state` of the table `ipam`, which holds the ring.
+//! The *schema* is a number in the store that says which formats its rows may have. Only one row differs
+//! between releases: the row `state` of the table `ipam`, which holds the ring.
 //!
 //! | schema | written by | the ring is stored as |
 //! |---|---|---|
@@ -10,8 +10,9 @@
 //! | 2 | 0.1.0 and later | also with a checkpoint, a vote on one, or a converted list of preview 1 |
 //! | 3 | releases after 0.2.0, while the mesh is locked | in schema 2 |
 //!
-//! A store keeps schema 1 until its ring needs schema 2, so that earlier releases can open it for as long as possible.
-//! Schema 3 keeps those releases from starting that would ignore the member list. `weave unlock` returns to schema 2.
+//! A store keeps schema 1 until its ring needs schema 2, so that earlier releases can open it for as long as
+//! possible. Schema 3 keeps those releases from starting that would ignore the member list. `weave unlock`
+//! returns to schema 2.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -31,6 +32,8 @@ use super::table::{self, Changes, Table};
 pub(super) const SCHEMA: u32 = 3;
 /// The highest schema of a node whose mesh is not locked.
 pub(super) const UNLOCKED_SCHEMA: u32 = 2;
+/// The schema of a new store.
+const FIRST_SCHEMA: u32 = 1;
 
 /// The key of the schema's row in the table `meta`.
 const KEY: &str = "schema";
@@ -40,7 +43,8 @@ const KEY: &str = "schema";
 struct UnsignedUniverse {
     founding: Founding,
     ring: Vec<UnsignedEntry>,
-    /// The removals of peers. One that is decided names the *heir*: the peer that gets the removed one's addresses.
+    /// The removals of peers. One that is decided names the *heir*: the peer that gets the removed one's
+    /// addresses.
     removals: BTreeMap<PeerName, Value>,
 }
 
@@ -65,7 +69,8 @@ impl UnsignedUniverse {
         PeerName::deserialize(self.removals.get(&peer)?.pointer("/Decided/heir")?).ok()
     }
 
-    /// Converts an entry. A removed owner's addresses belong to its heir, but the stored entry may not show that yet.
+    /// Converts an entry. A removed owner's addresses belong to its heir, but the stored entry may not show
+    /// that yet.
     fn import(&self, stored: &UnsignedEntry) -> ImportedEntry {
         let UnsignedEntry { token, owner, version, era: Era { takeovers } } = *stored;
         let mut entry = ImportedEntry { token, owner, takeovers, version };
@@ -85,20 +90,21 @@ impl UnsignedUniverse {
 
 /// Returns the rows of a new store. It has no ring, so schema 1 is enough.
 pub(super) fn initial_rows() -> Changes {
-    schema_row(1)
+    schema_row(FIRST_SCHEMA)
 }
 
 pub(super) fn schema_row(schema: u32) -> Changes {
     Changes::from([((Table::Meta, KEY.to_owned()), Some(schema.to_string().into_bytes()))])
 }
 
-/// Refuses a store that has no schema, or one that this version cannot read. `copy` has the content of the file at `path`.
+/// Refuses a store that has no schema, or one that this version cannot read. `copy` has the content of the
+/// file at `path`.
 pub(super) fn check_schema(copy: &Database, path: &Path) -> Result<(), StoreError> {
     let rows = table::read(copy, Table::Meta).map_err(|error| StoreError::damaged(path, error))?;
     let row = rows.iter().find(|(key, _)| key == KEY);
     match row.and_then(|(_, value)| serde_json::from_slice::<u32>(value).ok()) {
         None | Some(0) => Err(StoreError::damaged(path, "it does not say which schema it has")),
-        Some(1..=SCHEMA) => Ok(()),
+        Some(FIRST_SCHEMA..=SCHEMA) => Ok(()),
         Some(found) => {
             Err(StoreError::TooNew { path: path.to_owned(), layer: "schema", found, supported: SCHEMA })
         }
@@ -112,6 +118,7 @@ pub(super) fn decode_state(row: Value) -> serde_json::Result<IpamState> {
     if !is_from_preview_1 {
         return serde_json::from_value(row);
     }
+
     let old = UnsignedUniverse::deserialize(founded)?;
     let base = Base::Imported(old.ring.iter().map(|entry| old.import(entry)).collect());
     let universe = UniverseState { founding: old.founding, donations: Vec::new(), removals: BTreeMap::new() };

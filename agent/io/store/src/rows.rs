@@ -29,6 +29,9 @@ const POLICIES: &str = "policies";
 pub(super) const PREVIOUS_POLICIES: &str = "previous-policies";
 const REQUEST: &str = "request";
 
+/// The UID of a new identity. A UID counts the starts of its peer.
+pub(super) const FIRST_START: PeerUid = PeerUid(1);
+
 /// The state from the last run, and this peer's identity.
 #[derive(Debug, Clone)]
 pub struct Loaded {
@@ -73,7 +76,7 @@ impl StoredRows {
         let identity = match identity {
             Some(row) if row.machine.may_be(machine) => row.identity()?,
             Some(_) => return Self::default().preview(machine),
-            None => Identity::generate(PeerUid(1))?,
+            None => Identity::generate(FIRST_START)?,
         };
         Ok(Loaded { identity, ipam, targets, peers, paths, outside, trust, members })
     }
@@ -136,16 +139,18 @@ pub(super) fn save_start(
     replaced: Option<PeerName>,
 ) -> Result<(Store, Loaded), StoreError> {
     let old = found.identity.as_ref().map(IdentityRow::identity).transpose()?;
-    // A peer has an heir if the mesh has removed it. Any other known peer keeps its key, and counts this start in its UID.
+    // A peer has an heir if the mesh has removed it. Any other known peer keeps its key, and counts this
+    // start in its UID.
     let identity = match &old {
         Some(old) if found.ipam.heir_of(old.name()).is_some() => replace_removed(old.name())?,
         Some(old) => old.clone().with_uid(PeerUid(old.uid().0.saturating_add(1))),
-        None => Identity::generate(PeerUid(1))?,
+        None => Identity::generate(FIRST_START)?,
     };
     let machine = match found.identity {
         Some(row) => machine.clone().or(row.machine),
         None => machine.clone(),
     };
+
     if let Some(old) = replaced {
         tracing::warn!(
             old = %old,
@@ -160,6 +165,7 @@ pub(super) fn save_start(
              would not be detected; start each agent with its own --machine-id"
         );
     }
+
     let is_known = old.as_ref().is_some_and(|old| old.key() == identity.key());
     let mut changes = Changes::new();
     put(&mut changes, Table::Identity, SELF, &IdentityRow::new(&identity, machine))?;
@@ -173,9 +179,10 @@ pub(super) fn save_start(
         let request = members.successor_request(&old, &identity);
         put_request(&mut changes, members.request.insert(request))?;
     }
+
     match store.apply(changes) {
-        // A known peer must start even if the disk is full. It then uses its last start number again. The first contact
-        // with the mesh corrects that (`weave_topology::own_advertisement`).
+        // A known peer must start even if the disk is full. It then uses its last start number again. The
+        // first contact with the mesh corrects that (`weave_topology::own_advertisement`).
         Err(error @ StoreError::Commit { .. }) if is_known => {
             tracing::warn!(%error, "cannot save the number of this start");
         }
@@ -185,10 +192,10 @@ pub(super) fn save_start(
     Ok((store, Loaded { identity, ipam, targets, peers, paths, outside, trust, members }))
 }
 
-/// Generates the identity of the peer that replaces a removed one on this node. The new peer keeps the old one's ring, so
-/// that it cannot found another universe. It owns no addresses.
+/// Generates the identity of the peer that replaces a removed one on this node. The new peer keeps the old
+/// one's ring, so that it cannot found another universe. It owns no addresses.
 fn replace_removed(old: PeerName) -> Result<Identity, IdentityError> {
-    let new = Identity::generate(PeerUid(1))?;
+    let new = Identity::generate(FIRST_START)?;
     tracing::warn!(%old, new = %new.name(), "this peer was removed from the mesh; the node joins again as a new peer");
     Ok(new)
 }
@@ -255,7 +262,8 @@ fn add_ipam_changes(changes: &mut Changes, op: weave_ipam::StoreOp) -> Result<()
     Ok(())
 }
 
-/// Returns the key of an allocation's row. NUL is a safe separator, because both parts come from environment variables.
+/// Returns the key of an allocation's row. NUL is a safe separator, because both parts come from environment
+/// variables.
 fn attachment_key(key: &AttachmentKey) -> String {
     format!("{}\0{}", key.container, key.interface)
 }
@@ -278,9 +286,12 @@ fn delete(changes: &mut Changes, table: Table, key: String) {
 
 fn read_state(store: &Store) -> Result<Option<IpamState>, StoreError> {
     let Some(row) = read_one::<serde_json::Value>(store, Table::Ipam, STATE)? else { return Ok(None) };
-    let damaged =
-        |error| StoreError::damaged(store.path(), format!("ipam {STATE:?} cannot be read: {error}"));
-    migrations::decode_state(row).map(Some).map_err(damaged)
+    match migrations::decode_state(row) {
+        Ok(state) => Ok(Some(state)),
+        Err(error) => {
+            Err(StoreError::damaged(store.path(), format!("ipam {STATE:?} cannot be read: {error}")))
+        }
+    }
 }
 
 pub(super) fn read_one<T: DeserializeOwned>(

@@ -50,17 +50,18 @@ pub(super) fn write(database: &Database, changes: &Changes) -> Result<(), redb::
     transaction.set_durability(Durability::Immediate)?;
     transaction.set_two_phase_commit(false);
     // The changes are sorted by table, so each table is opened once.
-    let changes: Vec<_> = changes.iter().map(|((table, key), value)| (*table, key.as_str(), value)).collect();
-    for rows in changes.chunk_by(|(table, ..), (next_table, ..)| table == next_table) {
-        let (table, ..) = rows[0];
+    let changes: Vec<_> = changes.iter().collect();
+    for rows in changes.chunk_by(|((table, _), _), ((next_table, _), _)| table == next_table) {
+        let ((table, _), _) = rows[0];
         let mut table = transaction.open_table(table.definition())?;
-        for (_, key, value) in rows {
+        for ((_, key), value) in rows {
             match value {
-                Some(value) => table.insert(key, value.as_slice())?,
-                None => table.remove(key)?,
+                Some(value) => table.insert(key.as_str(), value.as_slice())?,
+                None => table.remove(key.as_str())?,
             };
         }
     }
+
     transaction.commit()?;
     Ok(())
 }

@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Instant;
 
 use tempfile::TempDir;
 use weave_ipam::{Allocation, FreedAddress};

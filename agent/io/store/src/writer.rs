@@ -1,0 +1,112 @@
+//! Writes changes to the store's file, and keeps them for another attempt if that fails.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use redb::Database;
+use weave_proto::peer::ipam::IpamPhase;
+use weave_router::StoreOp;
+
+use super::table::{self, Changes};
+use super::{StoreError, file, members, migrations, rows};
+
+/// Minimum time between a failed write and the next attempt. Each attempt opens the file again, which takes
+/// milliseconds.
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The open file, and the changes that are not in it.
+pub(super) struct Writer {
+    /// `None` after a failed write. A copy in memory if the file could not be written at the start.
+    pub(super) database: Option<Database>,
+    pub(super) unsaved: Changes,
+    /// `None` if the last write has succeeded.
+    pub(super) failure: Option<WriteFailure>,
+    /// Whether the mesh is locked, which decides the schema.
+    pub(super) is_locked: bool,
+}
+
+/// A failed write. Until the next attempt, each commit returns its error.
+pub(super) struct WriteFailure {
+    pub(super) time: Instant,
+    error: Arc<WriteError>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WriteError {
+    #[error(transparent)]
+    ReadOnly(std::io::Error),
+    #[error(transparent)]
+    Open(#[from] redb::DatabaseError),
+    #[error(transparent)]
+    Transaction(#[from] redb::Error),
+}
+
+impl WriteFailure {
+    fn new(error: WriteError) -> Self {
+        Self { time: Instant::now(), error: Arc::new(error) }
+    }
+}
+
+impl Writer {
+    pub(super) const fn new(database: Database) -> Self {
+        Self { database: Some(database), unsaved: Changes::new(), failure: None, is_locked: false }
+    }
+
+    /// Returns a writer for a file that `error` keeps from being written. It reads from `copy` until the next
+    /// attempt.
+    pub(super) fn read_only(copy: Database, error: std::io::Error) -> Self {
+        Self { failure: Some(WriteFailure::new(WriteError::ReadOnly(error))), ..Self::new(copy) }
+    }
+
+    /// Adds the rows that `op` changes, and the schema that they need.
+    pub(super) fn add_changes(&mut self, changes: &mut Changes, op: StoreOp) -> Result<(), StoreError> {
+        if let Some(schema) = self.schema_after(&op) {
+            changes.extend(migrations::schema_row(schema));
+        }
+        rows::add_changes(changes, op)
+    }
+
+    /// Returns the schema that the store needs after a change. `None` if the present one is enough.
+    fn schema_after(&mut self, op: &StoreOp) -> Option<u32> {
+        if let StoreOp::Members(lists) = op {
+            self.is_locked = members::is_locked(lists);
+            return Some(if self.is_locked { migrations::SCHEMA } else { migrations::UNLOCKED_SCHEMA });
+        }
+        let StoreOp::Ipam(weave_ipam::StoreOp::PutState(state)) = op else { return None };
+        if matches!(state.phase, IpamPhase::Checkpointed(_)) && !self.is_locked {
+            return Some(migrations::UNLOCKED_SCHEMA);
+        }
+        None
+    }
+
+    /// Writes all unsaved changes, or returns the reason why this failed.
+    pub(super) fn write(&mut self, path: &Path) -> Result<(), Arc<WriteError>> {
+        if let Some(failure) = &self.failure {
+            if failure.time.elapsed() < RETRY_INTERVAL {
+                return Err(Arc::clone(&failure.error));
+            }
+            // The database may be the copy in memory. The changes must go to the file.
+            self.database = None;
+        }
+
+        self.failure = self.try_write(path).err().map(WriteFailure::new);
+        match &self.failure {
+            None => Ok(()),
+            Some(failure) => Err(Arc::clone(&failure.error)),
+        }
+    }
+
+    /// Opens the file if it is closed, and writes. After an error it stays closed.
+    fn try_write(&mut self, path: &Path) -> Result<(), WriteError> {
+        let database = match self.database.take() {
+            Some(database) => database,
+            None => file::builder().open(path)?,
+        };
+        rows::keep_previous_policies(&database, &mut self.unsaved)?;
+        table::write(&database, &self.unsaved)?;
+        self.unsaved.clear();
+        self.database = Some(database);
+        Ok(())
+    }
+}
