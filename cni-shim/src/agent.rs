@@ -1,7 +1,7 @@
 //! Sends a request to the agent and reads the answer: one JSON line each, before a deadline.
 //!
-//! The socket of an agent that is stopped or hangs still exists. So each step can block: the connect if the queue of
-//! connections is full, the write, and the read. The kernel's socket timeouts limit all of them.
+//! The socket of an agent that is stopped or hangs still exists. So each step can block: the connect if the
+//! queue of connections is full, the write, and the read. The kernel's socket timeouts limit all of them.
 
 use std::fmt;
 use std::io::{self, IoSlice, Read, Write};
@@ -33,6 +33,14 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// CRI-O sends STATUS twice per second, so a later answer is of no use.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// A request passes at most the pod's network namespace and a netlink socket.
+const MAX_DESCRIPTORS: usize = 2;
+
+/// Bytes per read. Most responses fit into one.
+const READ_SIZE: usize = 4096;
+
+const NANOSECONDS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Why the agent did not answer.
 #[derive(Debug)]
@@ -82,7 +90,8 @@ impl From<AgentUnavailable> for CniError {
     }
 }
 
-/// Sends `call` to the agent that listens in `run_dir`, and returns the answer. A refusal by the agent is an answer, too.
+/// Sends `call` to the agent that listens in `run_dir`, and returns the answer. A refusal by the agent is an
+/// answer, too.
 ///
 /// # Errors
 /// Returns an error if there is no agent, or no valid answer in time.
@@ -99,6 +108,7 @@ pub fn request(
         }
         Call::Status => (STATUS_TIMEOUT, ErrorCode::NotAvailable),
     };
+
     let socket = run_dir.join(SOCKET);
     let deadline = Deadline(Instant::now() + timeout);
     let attempt = || exchange(&socket, call.clone(), descriptors, deadline);
@@ -174,11 +184,12 @@ fn send(
     descriptors: &[BorrowedFd<'_>],
     deadline: Deadline,
 ) -> Result<(), ExchangeError> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
         return Err(ExchangeError::TooManyDescriptors(descriptors.len()));
     }
+
     let sent = sendmsg(stream.as_fd(), &[IoSlice::new(line)], &mut control, SendFlags::NOSIGNAL)
         .map_err(|error| ExchangeError::Send(error.into()))?;
     // The kernel passes the descriptors with the first byte. A long line may need more writes.
@@ -188,7 +199,7 @@ fn send(
 
 fn receive(stream: &mut UnixStream, deadline: Deadline) -> Result<Vec<u8>, ExchangeError> {
     let mut answer = Vec::new();
-    let mut buffer = [0; 4096];
+    let mut buffer = [0; READ_SIZE];
     loop {
         stream.set_read_timeout(Some(deadline.remaining()?)).map_err(ExchangeError::Socket)?;
         let length = match stream.read(&mut buffer) {
@@ -226,7 +237,7 @@ impl Deadline {
 pub fn now() -> BootTime {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let time = clock_gettime(ClockId::Boottime);
-    let nanoseconds =
-        u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000_000 + u64::try_from(time.tv_nsec).unwrap_or(0);
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanoseconds = seconds * NANOSECONDS_PER_SECOND + u64::try_from(time.tv_nsec).unwrap_or(0);
     BootTime { boot: boot.trim().to_owned(), nanoseconds }
 }

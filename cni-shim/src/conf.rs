@@ -1,7 +1,9 @@
 //! Parses the network configuration on standard input.
 //!
-//! The CNI specification demands that plugins ignore unknown keys. A known key with a value that weave does not support
-//! is an error, because the operator would not notice that the setting has no effect.
+//! The CNI specification demands that plugins ignore unknown keys. A known key with a value that weave does
+//! not support is an error, because the operator would not notice that the setting has no effect.
+
+mod misspellings;
 
 use std::io::Read;
 use std::net::{IpAddr, Ipv6Addr};
@@ -16,35 +18,8 @@ use weave_proto::local::cni::{
 };
 
 use crate::env::is_cni_name;
-
-/// All versions of the CNI specification, oldest first.
-pub(crate) const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
-
-/// An index into [`VERSIONS`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Version(usize);
-
-impl Version {
-    /// The first version with chains of plugins, and with interfaces in a result.
-    pub(crate) const V0_3: Self = Self(2);
-    /// The first version with CHECK.
-    pub(crate) const V0_4: Self = Self(4);
-    /// The first version whose results do not name the address family.
-    pub(crate) const V1_0: Self = Self(5);
-    /// The first version with GC, STATUS and the MTU of an interface.
-    pub(crate) const V1_1: Self = Self(6);
-    pub(crate) const NEWEST: Self = Self(VERSIONS.len() - 1);
-
-    /// Parses a version, which must be one of [`VERSIONS`]. An empty text means the oldest.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let text = if text.is_empty() { VERSIONS[0] } else { text };
-        VERSIONS.iter().position(|&version| version == text).map(Self)
-    }
-
-    pub(crate) const fn text(self) -> &'static str {
-        VERSIONS[self.0]
-    }
-}
+use crate::version::{VERSIONS, Version};
+pub(crate) use misspellings::warnings;
 
 #[derive(Debug)]
 pub(crate) struct Conf {
@@ -72,8 +47,9 @@ pub(crate) struct Conf {
 impl Conf {
     /// Returns the settings with the address that the runtime requests, if any. A prefix length is ignored.
     ///
-    /// The request is in the capability `ips`, or else in `argument`: the value of `IP` in CNI_ARGS (CONVENTIONS.md of CNI). It
-    /// is an IPv4 address, an IPv6 address, or both. The IPv6 address ends with the IPv4 address, so it requests that one too.
+    /// The request is in the capability `ips`, or else in `argument`: the value of `IP` in CNI_ARGS
+    /// (CONVENTIONS.md of CNI). It is an IPv4 address, an IPv6 address, or both. The IPv6 address ends with
+    /// the IPv4 address, so it requests that one too.
     ///
     /// # Errors
     /// Returns an error if an address is invalid, or if there are several that are not such a pair.
@@ -83,13 +59,14 @@ impl Conf {
             ([], Some(argument)) => argument.to_owned(),
             (ips, _) => ips.join(","),
         };
-        let parse = |text: &str| text.parse::<IpAddr>().ok().or_else(|| Some(split_prefix(text)?.0));
-        let addresses: Option<Vec<_>> = text.split(',').map(parse).collect();
-        let embedded = |ipv6: Ipv6Addr| ipv6.octets().last_chunk::<4>().copied().map(IpAddr::from);
+
+        let addresses: Option<Vec<_>> = text.split(',').map(parse_requested_address).collect();
         let (address, ipv6_address) = match addresses.as_deref() {
             Some(&[ipv4 @ IpAddr::V4(_)]) => (Some(ipv4), None),
-            Some(&[IpAddr::V6(ipv6)]) => (embedded(ipv6), Some(ipv6.into())),
-            Some(&[ipv4, IpAddr::V6(ipv6)] | &[IpAddr::V6(ipv6), ipv4]) if embedded(ipv6) == Some(ipv4) => {
+            Some(&[IpAddr::V6(ipv6)]) => (embedded_ipv4(ipv6), Some(ipv6.into())),
+            Some(&[ipv4, IpAddr::V6(ipv6)] | &[IpAddr::V6(ipv6), ipv4])
+                if embedded_ipv4(ipv6) == Some(ipv4) =>
+            {
                 (Some(ipv4), Some(ipv6.into()))
             }
             _ => {
@@ -99,6 +76,19 @@ impl Conf {
         };
         Ok(Settings { address, ipv6_address, ..self.settings.clone() })
     }
+}
+
+/// Parses an address with or without a prefix length.
+fn parse_requested_address(text: &str) -> Option<IpAddr> {
+    match split_prefix(text) {
+        Some((address, _)) => Some(address),
+        None => text.parse().ok(),
+    }
+}
+
+/// Returns the IPv4 address with which an IPv6 address ends.
+fn embedded_ipv4(ipv6: Ipv6Addr) -> Option<IpAddr> {
+    ipv6.octets().last_chunk::<4>().copied().map(IpAddr::from)
 }
 
 /// A JSON object of the configuration, and its place for error messages: empty, or `ipam.`.
@@ -127,33 +117,6 @@ fn shortened(text: &str) -> String {
     } else {
         text.chars().take(MAX_SHOWN).chain(['…']).collect()
     }
-}
-
-/// Keys of this plugin that the CNI specification does not define.
-const OWN_KEYS: [&str; 7] = ["bridge", "mtu", "hairpinMode", "isGateway", "ipMasq", "runDir", "dataDir"];
-
-/// Returns a warning for each unknown key that resembles one of [`OWN_KEYS`], such as `MTU` or `hairpin`.
-pub(crate) fn warnings(input: &[u8]) -> Vec<String> {
-    let Ok(object) = serde_json::from_slice::<Map<String, Value>>(input) else { return Vec::new() };
-
-    let mut warnings = Vec::new();
-    for key in object.keys() {
-        if !OWN_KEYS.contains(&key.as_str())
-            && let Some(own) = OWN_KEYS.into_iter().find(|own| resembles(key, own))
-        {
-            warnings.push(format!("the key {key:?} of the configuration is ignored: did you mean {own:?}?"));
-        }
-    }
-    warnings
-}
-
-/// Returns true if two keys differ only in case, `_` and `-`, or if one contains the other.
-fn resembles(key: &str, own: &str) -> bool {
-    let normalized = |key: &str| key.to_lowercase().replace(['_', '-'], "");
-    let key = normalized(key);
-    let own = normalized(own);
-    // A short key may be a part of others by chance.
-    key == own || (key.len() > 4 && (key.contains(&own) || own.contains(&key)))
 }
 
 /// The section `ipam`, if the agent assigns the address.
@@ -198,23 +161,27 @@ pub(crate) fn read_input() -> Result<Vec<u8>, CniError> {
     Ok(input)
 }
 
+/// Parses and checks a configuration.
 pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
     let object = serde_json::from_slice(input).map_err(|error| {
         CniError::new(ErrorCode::Decode, format!("cannot read the configuration: {error}"))
     })?;
     let mut section = Section { path: "", object };
+
     let version = version(&section.take::<String>("cniVersion")?.unwrap_or_default())?;
     let network: String = section.take("name")?.unwrap_or_default();
     if !is_cni_name(&network) {
         return Err(invalid(format!("invalid network name {network:?}"))
             .with_details("name: a letter or digit, then letters, digits, '_', '.' and '-'"));
     }
+
     let runtime_config = lower_case(section.take("runtimeConfig")?.unwrap_or_default());
     let (delegate, ipam) = ipam(section.take("ipam")?.unwrap_or_default())?;
     let dns = section.take("dns")?;
     // Drafts of version 1.1.0 had the second name.
     let valid: Option<Vec<RawAttachment>> =
         section.take("cni.dev/valid-attachments")?.or(section.take("cni.dev/attachments")?);
+
     Ok(Conf {
         version,
         network,
@@ -240,8 +207,8 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
     })
 }
 
-/// Parses the section `ipam`. Returns the name of another IPAM plugin, or the settings for the agent. The keys of
-/// another plugin are not checked.
+/// Parses the section `ipam`. Returns the name of another IPAM plugin, or the settings for the agent. The
+/// keys of another plugin are not checked.
 fn ipam(object: Map<String, Value>) -> Result<(Option<String>, RawIpam), CniError> {
     let mut section = Section { path: "ipam.", object };
     let plugin: Option<String> = section.take("type")?;
@@ -269,14 +236,15 @@ fn version(text: &str) -> Result<Version, CniError> {
 fn unsupported_setting(section: &mut Section) -> Result<Option<CniError>, CniError> {
     let is_gateway = section.take("isGateway")? == Some(true);
     let ip_masq = section.take("ipMasq")? == Some(true);
-    let error = |key: &str, remedy: &str| unsupported(key, &Value::Bool(true), remedy);
-    Ok(if is_gateway {
-        Some(error("isGateway", "remove it: the bridge always has the node's address"))
-    } else if ip_masq {
-        Some(error("ipMasq", "remove it: the agent masquerades traffic that leaves the network"))
-    } else {
-        None
-    })
+    if is_gateway {
+        let remedy = "remove it: the bridge always has the node's address";
+        return Ok(Some(unsupported("isGateway", &Value::Bool(true), remedy)));
+    }
+    if ip_masq {
+        let remedy = "remove it: the agent masquerades traffic that leaves the network";
+        return Ok(Some(unsupported("ipMasq", &Value::Bool(true), remedy)));
+    }
+    Ok(None)
 }
 
 /// Returns the error if the runtime requests a MAC address or a range for the pod.
@@ -293,29 +261,35 @@ fn unsupported(key: &str, value: &Value, remedy: &str) -> CniError {
 
 /// Converts all keys to lower case. containerd writes `Servers` where CRI-O writes `servers`.
 fn lower_case(object: Map<String, Value>) -> Map<String, Value> {
-    let lower =
-        |value| if let Value::Object(inner) = value { Value::Object(lower_case(inner)) } else { value };
-    object.into_iter().map(|(key, value)| (key.to_lowercase(), lower(value))).collect()
+    let mut lowered = Map::new();
+    for (key, mut value) in object {
+        if let Value::Object(inner) = value {
+            value = Value::Object(lower_case(inner));
+        }
+        lowered.insert(key.to_lowercase(), value);
+    }
+    lowered
 }
 
 /// Reads the DNS settings that the runtime passes for the capability `dns`.
 fn runtime_dns(value: &Value) -> Option<Dns> {
-    let list = |key: &str| -> Vec<String> {
-        let values = value.get(key).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        values.iter().filter_map(Value::as_str).map(str::to_owned).collect()
-    };
     let dns = Dns {
-        nameservers: list("servers"),
+        nameservers: string_list(value, "servers"),
         domain: String::new(),
-        search: list("searches"),
-        options: list("options"),
+        search: string_list(value, "searches"),
+        options: string_list(value, "options"),
     };
     if dns.is_empty() { None } else { Some(dns) }
 }
 
+/// Returns the strings in the list at `key`. Ignores values of other types.
+fn string_list(object: &Value, key: &str) -> Vec<String> {
+    let Some(Value::Array(values)) = object.get(key) else { return Vec::new() };
+    values.iter().filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
 fn routes(raw: Vec<RawRoute>) -> Result<Vec<Route>, CniError> {
-    let route = |raw: RawRoute| Ok(Route { dst: cidr("ipam.routes", &raw.dst)?, gw: raw.gw });
-    raw.into_iter().map(route).collect()
+    raw.into_iter().map(|route| Ok(Route { dst: cidr("ipam.routes", &route.dst)?, gw: route.gw })).collect()
 }
 
 /// Parses `ADDRESS/PREFIX`. The prefix length may be too large for the address.

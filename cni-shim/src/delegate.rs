@@ -1,10 +1,11 @@
-//! Calls another CNI plugin: the IPAM plugin that the configuration names in `ipam.type`, or `portmap` for podman.
+//! Calls another CNI plugin: the IPAM plugin that the configuration names in `ipam.type`, or `portmap` for
+//! podman.
 //!
 //! As the CNI specification demands, the plugin is found in CNI_PATH, and gets the shim's environment.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde::Deserialize;
@@ -12,9 +13,13 @@ use serde_json::Value;
 use weave_proto::local::cni::{CniError, DelegatedAddress, ErrorCode};
 
 use crate::conf::{Dns, split_prefix};
-use crate::env::Environment;
+use crate::env::{Environment, Verb};
 use crate::result::{CniResult, ResultRoute};
 
+/// The bits of a file's mode that let its owner, its group or others execute it.
+const EXECUTE_BITS: u32 = 0o111;
+
+/// An installed plugin, and what it is called with.
 pub(crate) struct Delegate<'a> {
     name: &'a str,
     program: PathBuf,
@@ -53,36 +58,32 @@ impl<'a> Delegate<'a> {
                 format!("required environment variable missing: CNI_PATH, to find the CNI plugin {name:?}");
             return Err(CniError::new(ErrorCode::InvalidEnvironment, msg));
         }
-        let is_executable =
-            |file: std::fs::Metadata| file.is_file() && file.permissions().mode() & 0o111 != 0;
+
         let mut candidates = environment.path.iter().map(|dir| dir.join(name));
-        let program = candidates.find(|path| path.metadata().is_ok_and(is_executable)).ok_or_else(|| {
+        let Some(program) = candidates.find(|path| is_executable(path)) else {
             let dirs: Vec<_> = environment.path.iter().map(|dir| dir.display().to_string()).collect();
             let msg = format!("there is no CNI plugin {name:?} in CNI_PATH {}", dirs.join(":"));
-            CniError::new(ErrorCode::Io, msg)
-        })?;
+            return Err(CniError::new(ErrorCode::Io, msg));
+        };
         Ok(Self { name, program, environment, input })
     }
 
-    /// Calls ADD and returns the address. Unless the result has exactly one valid address, calls DEL and returns an error.
+    /// Calls ADD and returns the address. Unless the result has exactly one valid address, calls DEL and
+    /// returns an error.
     pub(crate) fn add(&self) -> Result<Lease, CniError> {
-        let output = self.run("ADD")?;
-        let result = serde_json::from_slice::<Value>(&output)
-            .map_err(|error| self.invalid_answer(&error))
-            .and_then(|value| CniResult::read(&value));
-        let lease = result.and_then(|result| self.lease(result));
-        lease.map_err(|error| self.release_after_failure(error))
+        let output = self.run(Verb::Add)?;
+        self.parse_lease(&output).map_err(|error| self.release_after_failure(error))
     }
 
     /// Calls DEL, CHECK, GC or STATUS.
-    pub(crate) fn forward(&self, verb: &str) -> Result<(), CniError> {
+    pub(crate) fn forward(&self, verb: Verb) -> Result<(), CniError> {
         self.run(verb).map(drop)
     }
 
-    /// Calls DEL because ADD failed, so that the plugin releases the address. Returns the error of ADD. If DEL fails
-    /// too, its error is in the details.
+    /// Calls DEL because ADD failed, so that the plugin releases the address. Returns the error of ADD. If
+    /// DEL fails too, its error is in the details.
     pub(crate) fn release_after_failure(&self, error: CniError) -> CniError {
-        match self.forward("DEL") {
+        match self.forward(Verb::Del) {
             Ok(()) => error,
             Err(release_error) => {
                 let details = format!("{} its address was not released: {release_error}", error.details);
@@ -91,7 +92,11 @@ impl<'a> Delegate<'a> {
         }
     }
 
-    fn lease(&self, result: CniResult) -> Result<Lease, CniError> {
+    /// Parses the plugin's output for ADD.
+    fn parse_lease(&self, output: &[u8]) -> Result<Lease, CniError> {
+        let document: Value = serde_json::from_slice(output).map_err(|error| self.invalid_answer(&error))?;
+        let result = CniResult::read(&document)?;
+
         let [ip] = result.ips.as_slice() else {
             let count = result.ips.len();
             let msg = format!(
@@ -100,33 +105,26 @@ impl<'a> Delegate<'a> {
             );
             return Err(CniError::new(ErrorCode::InvalidConfig, msg));
         };
-        let invalid =
-            || self.invalid_answer(&format!("{:?} is not an address with a prefix length", ip.address));
-        let (address, prefix) = split_prefix(&ip.address).ok_or_else(invalid)?;
+        let Some((address, prefix)) = split_prefix(&ip.address) else {
+            return Err(
+                self.invalid_answer(&format!("{:?} is not an address with a prefix length", ip.address))
+            );
+        };
         let given = DelegatedAddress { address, prefix, gateway: ip.gateway };
         Ok(Lease { given, routes: result.routes, dns: result.dns })
     }
 
-    fn run(&self, verb: &str) -> Result<Vec<u8>, CniError> {
-        let failed = |error: std::io::Error| {
+    /// Runs the plugin, and returns its standard output.
+    fn run(&self, verb: Verb) -> Result<Vec<u8>, CniError> {
+        let verb = verb.name();
+        let output = self.execute(verb).map_err(|error| {
             let msg = format!("cannot run the CNI plugin {}: {error}", self.program.display());
             CniError::new(ErrorCode::Io, msg)
-        };
-        let mut child = Command::new(&self.program)
-            .envs(self.environment.variables())
-            .env("CNI_COMMAND", verb)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .map_err(failed)?;
-        if let Some(mut stdin) = child.stdin.take() {
-            // A plugin may succeed without reading all of its input.
-            let _unread = stdin.write_all(self.input);
-        }
-        let output = child.wait_with_output().map_err(failed)?;
+        })?;
         if output.status.success() {
             return Ok(output.stdout);
         }
+
         Err(match serde_json::from_slice::<PluginError>(&output.stdout) {
             Ok(error) => CniError {
                 code: ErrorCode::from(error.code),
@@ -141,8 +139,26 @@ impl<'a> Delegate<'a> {
         })
     }
 
+    fn execute(&self, command: &str) -> std::io::Result<std::process::Output> {
+        let mut child = Command::new(&self.program)
+            .envs(self.environment.variables())
+            .env("CNI_COMMAND", command)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // A plugin may succeed without reading all of its input.
+            let _unread = stdin.write_all(self.input);
+        }
+        child.wait_with_output()
+    }
+
     fn invalid_answer(&self, reason: &dyn std::fmt::Display) -> CniError {
         let msg = format!("cannot read the answer of the CNI plugin {}: {reason}", self.name);
         CniError::new(ErrorCode::Decode, msg)
     }
+}
+
+fn is_executable(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & EXECUTE_BITS != 0)
 }

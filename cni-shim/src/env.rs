@@ -40,8 +40,12 @@ const LABELS: &str = "WEAVE_LABELS";
 /// Longest interface name in bytes: IFNAMSIZ without the final zero.
 const MAX_INTERFACE_NAME: usize = 15;
 
+/// Nomad shows this many characters of an allocation's ID.
+const NOMAD_SHORT_ID_LEN: usize = 8;
+
 impl Environment {
-    /// Parses the environment of this process. Returns `None` without CNI_COMMAND: an operator started the program.
+    /// Parses the environment of this process. Returns `None` without CNI_COMMAND: an operator started the
+    /// program.
     pub(crate) fn read() -> Option<Result<Self, crate::Failure>> {
         let variables: Vec<_> = std::env::vars_os().collect();
         let has_command = variables.iter().any(|(name, value)| name == "CNI_COMMAND" && !value.is_empty());
@@ -52,35 +56,34 @@ impl Environment {
     }
 
     pub(crate) fn parse(variables: &[(OsString, OsString)]) -> Result<Self, CniError> {
-        let value = |name: &str| {
-            let found = variables.iter().find(|(key, _)| key == name);
-            found.map(|(_, value)| value.to_string_lossy().into_owned()).unwrap_or_default()
+        let command = variable(variables, "CNI_COMMAND");
+        let Some(verb) = Verb::ALL.into_iter().find(|verb| verb.name() == command) else {
+            return Err(environment_error(format!("unknown CNI_COMMAND: {command:?}")));
         };
-        let command = value("CNI_COMMAND");
-        let verb = match command.as_str() {
-            "ADD" => Verb::Add,
-            "DEL" => Verb::Del,
-            "CHECK" => Verb::Check,
-            "GC" => Verb::Gc,
-            "STATUS" => Verb::Status,
-            "VERSION" => Verb::Version,
-            unknown => return Err(environment_error(format!("unknown CNI_COMMAND: {unknown:?}"))),
-        };
-        let missing: Vec<_> = verb.required().iter().copied().filter(|name| value(name).is_empty()).collect();
+
+        let mut missing = verb.required().to_vec();
+        missing.retain(|name| variable(variables, name).is_empty());
         if !missing.is_empty() {
             let variables = if missing.len() == 1 { "variable" } else { "variables" };
             let missing = missing.join(", ");
             return Err(environment_error(format!("required environment {variables} missing: {missing}"))
                 .with_details(format!("CNI_COMMAND is {command}")));
         }
-        let key = AttachmentKey { container: value("CNI_CONTAINERID"), interface: value("CNI_IFNAME") };
+
+        let key = AttachmentKey {
+            container: variable(variables, "CNI_CONTAINERID"),
+            interface: variable(variables, "CNI_IFNAME"),
+        };
         if verb.has_interface() {
             check_container_id(&key.container)?;
             check_interface_name(&key.interface)?;
         }
-        let path =
-            std::env::split_paths(&value("CNI_PATH")).filter(|dir| !dir.as_os_str().is_empty()).collect();
-        Ok(Self { verb, key, netns: value("CNI_NETNS"), args: parse_args(&value("CNI_ARGS"), verb)?, path })
+
+        let netns = variable(variables, "CNI_NETNS");
+        let args = parse_args(&variable(variables, "CNI_ARGS"), verb)?;
+        let path = variable(variables, "CNI_PATH");
+        let path = std::env::split_paths(&path).filter(|dir| !dir.as_os_str().is_empty()).collect();
+        Ok(Self { verb, key, netns, args, path })
     }
 
     /// Returns the variables that another plugin needs to find the container.
@@ -108,17 +111,17 @@ impl Environment {
 
     /// Returns the container's DNS names. podman passes the name of a container as that of a pod.
     pub(crate) fn names(&self) -> Vec<String> {
-        let names = self.arg(DNS_NAMES).or_else(|| self.arg("K8S_POD_NAME"));
-        let names = names.into_iter().flat_map(|names| names.split(',')).map(str::to_owned);
-        names.chain(self.nomad_names().into_iter().flatten()).collect()
-    }
-
-    /// Returns the names of an allocation of Nomad: its own, and that of all allocations of its group.
-    fn nomad_names(&self) -> Option<[String; 2]> {
-        let (job, group) = self.nomad_job_and_group()?;
-        let workload = nomad_workload(job, group);
-        // Nomad shows the first eight characters of an allocation's ID.
-        Some([format!("{workload}-{:.8}", self.key.container), workload])
+        let mut names = Vec::new();
+        if let Some(list) = self.arg(DNS_NAMES).or_else(|| self.arg("K8S_POD_NAME")) {
+            names.extend(list.split(',').map(str::to_owned));
+        }
+        // An allocation of Nomad has a name of its own, and that of all allocations of its group.
+        if let Some((job, group)) = self.nomad_job_and_group() {
+            let workload = nomad_workload(job, group);
+            names.push(format!("{workload}-{:.NOMAD_SHORT_ID_LEN$}", self.key.container));
+            names.push(workload);
+        }
+        names
     }
 
     /// Returns the job and the group of an allocation of Nomad, shortened to the length of a label.
@@ -134,26 +137,52 @@ impl Environment {
         Some((job, group))
     }
 
-    fn nomad_labels(&self) -> impl Iterator<Item = (String, String)> {
-        let (job, group) = self.nomad_job_and_group().unzip();
-        let labels = [(NOMAD_NAMESPACE, self.arg("NOMAD_NAMESPACE")), (NOMAD_JOB, job), (NOMAD_GROUP, group)];
-        labels.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned())))
-    }
-
     /// Returns the container's labels, or an error if one is invalid.
     pub(crate) fn labels(&self) -> Result<ContainerLabels, CniError> {
-        let parse = |label| {
-            parse_label(label).map_err(|remedy| {
-                environment_error(format!("invalid label {label:?} in {LABELS} of CNI_ARGS"))
-                    .with_details(remedy.to_string())
-            })
-        };
-        let own = self.arg(LABELS).into_iter().flat_map(|labels| labels.split(',')).map(parse);
-        own.chain(self.nomad_labels().map(Ok)).collect()
+        let mut labels = Vec::new();
+        if let Some(list) = self.arg(LABELS) {
+            for label in list.split(',') {
+                let parsed = parse_label(label).map_err(|remedy| {
+                    environment_error(format!("invalid label {label:?} in {LABELS} of CNI_ARGS"))
+                        .with_details(remedy.to_string())
+                })?;
+                labels.push(parsed);
+            }
+        }
+
+        if let Some(namespace) = self.arg("NOMAD_NAMESPACE") {
+            labels.push((NOMAD_NAMESPACE.to_owned(), namespace.to_owned()));
+        }
+        if let Some((job, group)) = self.nomad_job_and_group() {
+            labels.push((NOMAD_JOB.to_owned(), job.to_owned()));
+            labels.push((NOMAD_GROUP.to_owned(), group.to_owned()));
+        }
+        Ok(labels.into_iter().collect())
     }
 }
 
+/// Returns the value of an environment variable. The CNI specification treats a missing one as empty.
+fn variable(variables: &[(OsString, OsString)], name: &str) -> String {
+    let found = variables.iter().find(|(key, _)| key == name);
+    found.map(|(_, value)| value.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
 impl Verb {
+    const ALL: [Self; 6] = [Self::Add, Self::Del, Self::Check, Self::Gc, Self::Status, Self::Version];
+
+    /// Returns the value of CNI_COMMAND.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Add => "ADD",
+            Self::Del => "DEL",
+            Self::Check => "CHECK",
+            Self::Gc => "GC",
+            Self::Status => "STATUS",
+            Self::Version => "VERSION",
+        }
+    }
+
+    /// Returns the variables that the verb needs.
     const fn required(self) -> &'static [&'static str] {
         match self {
             Self::Add | Self::Check => &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
@@ -168,7 +197,8 @@ impl Verb {
     }
 }
 
-/// Returns true for a valid container id or network name: a letter or digit, then letters, digits, `_`, `.` and `-`.
+/// Returns true for a valid container id or network name: a letter or digit, then letters, digits, `_`, `.`
+/// and `-`.
 pub(crate) fn is_cni_name(text: &str) -> bool {
     let mut bytes = text.bytes();
     bytes.next().is_some_and(|first| first.is_ascii_alphanumeric())
@@ -196,7 +226,8 @@ fn check_interface_name(name: &str) -> Result<(), CniError> {
     Err(environment_error(format!("invalid CNI_IFNAME: {name:?} {problem}")))
 }
 
-/// Parses `KEY=VALUE;KEY=VALUE`. DEL ignores invalid pairs, because an error would keep the pod's network alive.
+/// Parses `KEY=VALUE;KEY=VALUE`. DEL ignores invalid pairs, because an error would keep the pod's network
+/// alive.
 fn parse_args(text: &str, verb: Verb) -> Result<Vec<(String, String)>, CniError> {
     let mut args = Vec::new();
     for pair in text.split(';').filter(|pair| !pair.is_empty()) {

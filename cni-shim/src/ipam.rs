@@ -1,7 +1,7 @@
 //! The verbs of `weave-ipam`: assigns an address of the weave network to an interface of another CNI plugin.
 
 use weave_proto::local::cni::{
-    Address, Allocate, Answer, Call, CniError, Del, Gc, PendingDel, Release, Settings, Verify,
+    Allocate, Answer, Call, CniError, Del, Gc, PendingDel, Release, Settings, Verify,
 };
 
 use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
@@ -27,12 +27,13 @@ pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, 
     Ok(None)
 }
 
-/// Requests an address. Keys outside the section `ipam`, such as `bridge`, `mtu` and `ipMasq`, belong to the plugin
-/// that calls this one, and are ignored.
+/// Requests an address. Keys outside the section `ipam`, such as `bridge`, `mtu` and `ipMasq`, belong to the
+/// plugin that calls this one, and are ignored.
 fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniError> {
     if let Some(error) = &conf.unsupported_request {
         return Err(error.clone());
     }
+
     let Settings { subnet, address, ipv6_address, .. } = conf.requested_settings(environment.arg("IP"))?;
     let call = Allocate {
         key: environment.key.clone(),
@@ -42,15 +43,18 @@ fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniE
         pod: environment.pod(),
         settings: Settings { subnet, address, ipv6_address, ..Settings::default() },
     };
-    let addresses = match request_or_refuse(&conf.run_dir, Call::Allocate(call), &[])? {
+    let mut addresses = match request_or_refuse(&conf.run_dir, Call::Allocate(call), &[])? {
         Answer::Allocated(allocated) => allocated.addresses,
         other @ (Answer::Attached(_) | Answer::Done | Answer::Refused(_)) => return Err(unexpected(&other)),
     };
-    let with_gateway = |address: Address| {
-        let configured = conf.gateway.filter(|gateway| gateway.is_ipv4() == address.address.is_ipv4());
-        Address { gateway: configured.or(address.gateway), ..address }
-    };
-    let addresses: Vec<_> = addresses.into_iter().map(with_gateway).collect();
+
+    if let Some(gateway) = conf.gateway {
+        for address in &mut addresses {
+            if address.address.is_ipv4() == gateway.is_ipv4() {
+                address.gateway = Some(gateway);
+            }
+        }
+    }
     let routes = conf.settings.routes.as_deref().unwrap_or_default();
     let mut result = CniResult::from_addresses(&addresses, routes);
     result.dns = conf.dns.clone().unwrap_or_default();
@@ -74,6 +78,9 @@ fn check(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
     let result = conf.prev_result.as_ref().map(CniResult::read).transpose()?.unwrap_or_default();
     let addresses = result.ips.iter().map(address).collect::<Result<_, CniError>>()?;
     let call = Call::Verify(Verify { key: environment.key.clone(), addresses });
-    // A stopped agent keeps its addresses.
-    request(&conf.run_dir, call, &[]).map_or(Ok(()), expect_done)
+    match request(&conf.run_dir, call, &[]) {
+        Ok(answer) => expect_done(answer),
+        // A stopped agent keeps its addresses.
+        Err(_unavailable) => Ok(()),
+    }
 }

@@ -15,22 +15,27 @@ use crate::verbs::check_version;
 pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, CniError> {
     check_version(environment.verb, conf.version)?;
     let netns = &environment.netns;
-    let failed =
-        |reason: String| CniError::new(ErrorCode::Io, format!("the interface lo of {netns:?} {reason}"));
     match environment.verb {
         Verb::Add => {
             let started = PodNetns::open(netns)?.set_loopback_up();
-            started.map_err(|error| failed(format!("cannot be set up: {error}")))?;
-            let earlier = conf.prev_result.as_ref().map(CniResult::read).transpose()?;
-            Ok(Some(earlier.unwrap_or_else(|| result(netns)).to_json(conf.version)))
+            started.map_err(|error| failure(netns, &format!("cannot be set up: {error}")))?;
+            let result = match &conf.prev_result {
+                Some(earlier) => CniResult::read(earlier)?,
+                None => result(netns),
+            };
+            Ok(Some(result.to_json(conf.version)))
         }
         Verb::Check => match PodNetns::open(netns)?.is_up("lo") {
             Ok(true) => Ok(None),
-            Ok(false) => Err(failed("is down".to_owned())),
-            Err(error) => Err(failed(format!("cannot be read: {error}"))),
+            Ok(false) => Err(failure(netns, "is down")),
+            Err(error) => Err(failure(netns, &format!("cannot be read: {error}"))),
         },
         Verb::Del | Verb::Gc | Verb::Status | Verb::Version => Ok(None),
     }
+}
+
+fn failure(netns: &str, reason: &str) -> CniError {
+    CniError::new(ErrorCode::Io, format!("the interface lo of {netns:?} {reason}"))
 }
 
 /// Returns the interface with its IPv4 address. The kernel adds `::1` only if the pod has IPv6.

@@ -1,18 +1,20 @@
-//! `weave-net`, the CNI plugin. Under the name `weave-ipam` it is an IPAM plugin for other CNI plugins. It is also the
-//! network driver `weave` for podman 5, which no longer uses CNI ([`netavark`]). Under the name `loopback` it stands in for
-//! the standard plugin ([`loopback`]), and under the name `portmap` it starts that plugin ([`portmap`]).
+//! `weave-net`, the CNI plugin. Under the name `weave-ipam` it is an IPAM plugin for other CNI plugins. It is
+//! also the network driver `weave` for podman 5, which no longer uses CNI ([`netavark`]). Under the name
+//! `loopback` it stands in for the standard plugin ([`loopback`]), and under the name `portmap` it starts
+//! that plugin ([`portmap`]).
 //!
 //! The container runtime starts this program for each pod, with the verb in the environment and the network's
 //! configuration on standard input. The program is a shim: the agent does the work.
 //!
 //! 1. It checks the environment ([`mod@env`]) and the configuration ([`conf`]).
-//! 2. It opens the pod's network namespace, and a netlink socket inside it ([`netns`]). With these two descriptors the
-//!    agent can configure the pod without the capability SYS_ADMIN, which it would need to enter the namespace.
+//! 2. It opens the pod's network namespace, and a netlink socket inside it ([`netns`]). With these two
+//!    descriptors the agent can configure the pod without the capability SYS_ADMIN, which it would need to
+//!    enter the namespace.
 //! 3. It sends the request and the descriptors to the agent's unix socket ([`agent`]).
 //! 4. It prints the agent's answer in the format of the configured CNI version ([`result`]).
 //!
-//! A pod can be deleted while the agent is down. Then the shim removes the pod's veth pair and leaves a file for the agent
-//! ([`pending_del`]).
+//! A pod can be deleted while the agent is down. Then the shim removes the pod's veth pair and leaves a file
+//! for the agent ([`pending_del`]).
 //!
 //! The shim has few dependencies, so that it starts in about a millisecond.
 
@@ -26,6 +28,7 @@ mod pending_del;
 mod portmap;
 mod result;
 mod verbs;
+mod version;
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -36,8 +39,8 @@ use serde_json::Value;
 use weave_cni::{agent, netns};
 use weave_proto::local::cni::CniError;
 
-use crate::conf::{VERSIONS, Version};
 use crate::env::{Environment, Verb};
+use crate::version::{VERSIONS, Version};
 
 /// The JSON document that the shim prints on standard output. `None` for verbs without output.
 type ShimOutput = Option<Value>;
@@ -50,6 +53,7 @@ fn main() -> ExitCode {
         print(&Failure::from(portmap::execute()).document());
         return ExitCode::FAILURE;
     }
+
     let first = arguments.next().unwrap_or_default();
     if first == "--version" || first == "-V" {
         return print_line(concat!("weave-net ", env!("CARGO_PKG_VERSION")));
@@ -58,6 +62,7 @@ fn main() -> ExitCode {
     if let Some(exit) = netavark::run(&first.to_string_lossy(), netns.to_string_lossy().into_owned()) {
         return exit;
     }
+
     let Some(environment) = Environment::read() else { return print_usage() };
     match environment.and_then(|environment| run(&environment, name)) {
         Ok(None) => ExitCode::SUCCESS,
@@ -76,12 +81,14 @@ fn run(environment: &Environment, name: &str) -> Result<ShimOutput, Failure> {
         let document = VersionDocument { cni_version: Version::NEWEST.text(), supported_versions: &VERSIONS };
         return Ok(serde_json::to_value(document).ok());
     }
+
     let input = conf::read_input()?;
     let conf = conf::parse(&input)?;
     for warning in conf::warnings(&input) {
         // Runtimes log the standard error of plugins. Some close it, which is not an error.
         let _ = writeln!(std::io::stderr().lock(), "weave-net: {warning}");
     }
+
     let version = conf.version.text();
     let output = match name {
         "weave-ipam" => ipam::run(environment, &conf),

@@ -1,7 +1,7 @@
 //! The netavark plugin: podman 5 calls it for networks with the driver `weave`.
 //!
-//! netavark passes a subcommand as argument, and a JSON document on standard input. The plugin converts it to a CNI call.
-//! So containers are attached in the same way, whichever runtime starts them:
+//! netavark passes a subcommand as argument, and a JSON document on standard input. The plugin converts it to
+//! a CNI call. So containers are attached in the same way, whichever runtime starts them:
 //!
 //! | subcommand | effect |
 //! |---|---|
@@ -10,23 +10,28 @@
 //! | `teardown NETNS` | `portmap` removes the ports, then the CNI verb DEL |
 //! | `info` | prints the version |
 
+mod ports;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
 use crate::conf::{self, Conf};
-use crate::delegate::Delegate;
 use crate::env::{Environment, Verb};
+use crate::result::CniResult;
 use crate::{print, verbs};
+use ports::{PortMapping, call_portmap};
 
 /// The version of netavark's interface for plugins.
 const API_VERSION: &str = "1.0.0";
 
-/// The network name that the agent stores for all podman containers. GC removes only attachments of its own network, so another
-/// runtime's GC keeps these.
+/// The network name that the agent stores for all podman containers. GC removes only attachments of its own
+/// network, so another runtime's GC keeps these.
 const NETWORK: &str = "podman";
 
 /// The CNI version between this plugin and `portmap`. All versions of `portmap` in use support it.
@@ -35,12 +40,15 @@ const CNI_VERSION: &str = "1.0.0";
 /// The options of a network. They are keys of the CNI configuration, too.
 const OPTIONS: [&str; 3] = ["mtu", "runDir", "dataDir"];
 
-/// The key in a network's `ipam_options` that gives its containers the agent's DNS server. podman clears `dns_enabled` in a network
-/// without its IPAM, and the plugin of 0.2.0 would refuse a new key in `options`.
+/// The key in a network's `ipam_options` that gives its containers the agent's DNS server. podman clears
+/// `dns_enabled` in a network without its IPAM, and the plugin of 0.2.0 would refuse a new key in `options`.
 const AGENT_DNS: &str = "weave_dns";
 
 /// Where `portmap` is searched, after the directory of this program.
 const PLUGIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
+
+/// podman adds this many characters of the container's ID as an alias.
+const SHORT_ID_LEN: usize = 12;
 
 /// What netavark passes for a container.
 #[derive(Debug, Deserialize)]
@@ -60,15 +68,25 @@ struct NetworkOptions {
     static_mac: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
-struct PortMapping {
-    container_port: u16,
-    host_port: u16,
-    host_ip: String,
-    /// One or more, separated by commas.
-    protocol: String,
-    /// The number of consecutive ports.
-    range: u16,
+/// The output of `setup`.
+#[derive(Debug, Serialize)]
+struct StatusBlock {
+    dns_search_domains: Vec<String>,
+    dns_server_ips: Vec<String>,
+    interfaces: BTreeMap<String, InterfaceStatus>,
+}
+
+#[derive(Debug, Serialize)]
+struct InterfaceStatus {
+    mac_address: Option<String>,
+    subnets: Vec<Subnet>,
+}
+
+#[derive(Debug, Serialize)]
+struct Subnet {
+    gateway: Option<IpAddr>,
+    /// The address with its prefix length.
+    ipnet: String,
 }
 
 /// The output of `info`.
@@ -87,20 +105,21 @@ struct ErrorDocument {
 /// Performs a subcommand. Returns `None` if it is none of netavark's.
 pub(crate) fn run(subcommand: &str, netns: String) -> Option<ExitCode> {
     let result = match subcommand {
-        "info" => return Some(print(&Info { api_version: API_VERSION, version: env!("CARGO_PKG_VERSION") })),
-        "create" => read_input().and_then(create),
-        "setup" => read_input().and_then(|container| setup(&container, netns)),
-        "teardown" => read_input().and_then(|container| teardown(&container, netns)),
+        "info" => Ok(print(&Info { api_version: API_VERSION, version: env!("CARGO_PKG_VERSION") })),
+        "create" => read_input().and_then(create).map(|network| print(&network)),
+        "setup" => read_input().and_then(|container| setup(&container, netns)).map(|status| print(&status)),
+        "teardown" => {
+            read_input().and_then(|container| teardown(&container, netns)).map(|()| ExitCode::SUCCESS)
+        }
         _ => return None,
     };
-    Some(match result {
-        Ok(Value::Null) => ExitCode::SUCCESS,
-        Ok(document) => print(&document),
+    match result {
+        Ok(exit) => Some(exit),
         Err(error) => {
             print(&ErrorDocument { error: error.to_string() });
-            ExitCode::FAILURE
+            Some(ExitCode::FAILURE)
         }
-    })
+    }
 }
 
 fn read_input<T: for<'a> Deserialize<'a>>() -> Result<T, CniError> {
@@ -109,7 +128,8 @@ fn read_input<T: for<'a> Deserialize<'a>>() -> Result<T, CniError> {
     })
 }
 
-/// Checks a new network, and returns it with podman's DNS server and IPAM switched off. That IPAM would refuse `podman run --ip`.
+/// Checks a new network, and returns it with podman's DNS server and IPAM switched off. That IPAM would
+/// refuse `podman run --ip`.
 fn create(mut network: Map<String, Value>) -> Result<Value, CniError> {
     conf(&network)?;
     for (key, value) in &network {
@@ -122,17 +142,27 @@ fn create(mut network: Map<String, Value>) -> Result<Value, CniError> {
             return Err(unsupported(&format!("the setting {key} {value} for a network")));
         }
     }
-    let mut ipam_options = json!({ "driver": "none" });
-    if network.insert("dns_enabled".to_owned(), json!(false)) == Some(json!(true)) {
-        ipam_options[AGENT_DNS] = json!("true");
+
+    let had_dns = network.insert("dns_enabled".to_owned(), Value::Bool(false)) == Some(Value::Bool(true));
+    let mut ipam_options = Map::new();
+    ipam_options.insert("driver".to_owned(), "none".into());
+    if had_dns {
+        ipam_options.insert(AGENT_DNS.to_owned(), "true".into());
     }
-    network.insert("ipam_options".to_owned(), ipam_options);
+    network.insert("ipam_options".to_owned(), Value::Object(ipam_options));
     Ok(Value::Object(network))
 }
 
 /// Returns whether a setting has the empty value of its type.
 fn is_unset(value: &Value) -> bool {
-    ["null", "false", "\"\"", "[]", "{}"].contains(&value.to_string().as_str())
+    match value {
+        Value::Null => true,
+        Value::Bool(is_set) => !is_set,
+        Value::Number(_) => false,
+        Value::String(text) => text.is_empty(),
+        Value::Array(list) => list.is_empty(),
+        Value::Object(object) => object.is_empty(),
+    }
 }
 
 fn unsupported(what: &str) -> CniError {
@@ -141,102 +171,103 @@ fn unsupported(what: &str) -> CniError {
     )
 }
 
-fn setup(container: &Container, netns: String) -> Result<Value, CniError> {
+/// Attaches the container and publishes its ports.
+fn setup(container: &Container, netns: String) -> Result<StatusBlock, CniError> {
     let environment = environment(container, Verb::Add, netns);
     let NetworkOptions { static_ips, static_mac, .. } = &container.network_options;
-    if let Some(mac) = static_mac.as_ref().filter(|mac| !mac.is_empty() && !environment.key.is_own_mac(mac)) {
+    if let Some(mac) = static_mac
+        && !mac.is_empty()
+        && !environment.key.is_own_mac(mac)
+    {
         return Err(unsupported(&format!("a container with the fixed MAC address {mac}")));
     }
+
     let conf = Conf { ips: static_ips.clone().unwrap_or_default(), ..conf(&container.network)? };
     let result = verbs::run(&environment, &conf, &[])?.unwrap_or_default();
-    if let Err(error) = call_portmap(container, &environment, &result) {
+    if let Err(error) = call_portmap(container.port_mappings(), &environment, Some(&result)) {
         // netavark calls no teardown after a failed setup.
         let _first_error_counts = teardown(container, environment.netns);
         return Err(error);
     }
-    // Convert the CNI result to netavark's form. The pod's interface is the last one in the result.
-    let interface = &container.network_options.interface_name;
-    let mut interfaces = result["interfaces"].as_array().into_iter().flatten();
-    let mac = interfaces.rfind(|one| one["name"] == *interface).map(|one| &one["mac"]);
-    let addresses = result["ips"].as_array().into_iter().flatten();
-    let subnets: Vec<_> =
-        addresses.map(|it| json!({ "ipnet": it["address"], "gateway": it["gateway"] })).collect();
-    // podman prefers a network's server even to `podman run --dns`. So a network with `--disable-dns` names none.
-    let has_dns = container.network.get("ipam_options").is_some_and(|options| options[AGENT_DNS] == "true");
-    let dns_list = |key: &str| match result["dns"][key].as_array() {
-        Some(list) if has_dns => list.clone(),
-        Some(_) | None => Vec::new(),
+    Ok(status_block(container, CniResult::read(&result)?))
+}
+
+/// Converts the result of ADD to netavark's form.
+fn status_block(container: &Container, result: CniResult) -> StatusBlock {
+    let name = container.network_options.interface_name.clone();
+    // The pod's interface is the last one in the result.
+    let pod_end = result.interfaces.into_iter().rfind(|interface| interface.name == name);
+    let interface = InterfaceStatus {
+        mac_address: pod_end.map(|interface| interface.mac),
+        subnets: result.ips.into_iter().map(|ip| Subnet { gateway: ip.gateway, ipnet: ip.address }).collect(),
     };
-    let mut search = dns_list("search");
+
+    // podman prefers a network's server even to `podman run --dns`. So a network with `--disable-dns` names
+    // none.
+    let has_dns = container.network.get("ipam_options").is_some_and(|options| options[AGENT_DNS] == "true");
+    let mut dns = if has_dns { result.dns } else { conf::Dns::default() };
     // podman drops the host's search domains if a network has its own.
-    if !search.is_empty() {
-        for domain in search_domains(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()) {
-            if !search.iter().any(|known| known == domain) {
-                search.push(domain.into());
+    if !dns.search.is_empty() {
+        let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+        for domain in search_domains(&resolv_conf) {
+            if !dns.search.iter().any(|known| known == domain) {
+                dns.search.push(domain.to_owned());
             }
         }
     }
-    Ok(json!({
-        "dns_search_domains": search,
-        "dns_server_ips": dns_list("nameservers"),
-        "interfaces": { interface: { "mac_address": mac, "subnets": subnets } },
-    }))
+
+    StatusBlock {
+        dns_search_domains: dns.search,
+        dns_server_ips: dns.nameservers,
+        interfaces: BTreeMap::from([(name, interface)]),
+    }
 }
 
 /// Removes the published ports and the attachment. An error of one step does not prevent the other.
-fn teardown(container: &Container, netns: String) -> Result<Value, CniError> {
+fn teardown(container: &Container, netns: String) -> Result<(), CniError> {
     let environment = environment(container, Verb::Del, netns);
-    let unpublished = call_portmap(container, &environment, &Value::Null);
+    let unpublished = call_portmap(container.port_mappings(), &environment, None);
     verbs::run(&environment, &conf(&container.network)?, &[])?;
-    unpublished.map(|()| Value::Null)
+    unpublished
 }
 
 /// Returns the CNI configuration for a network of podman.
 fn conf(network: &Map<String, Value>) -> Result<Conf, CniError> {
-    let mut conf = json!({ "cniVersion": CNI_VERSION, "name": NETWORK });
-    for (key, value) in network.get("options").and_then(Value::as_object).into_iter().flatten() {
+    let mut conf = Map::new();
+    conf.insert("cniVersion".to_owned(), CNI_VERSION.into());
+    conf.insert("name".to_owned(), NETWORK.into());
+
+    let options = network.get("options").and_then(Value::as_object).cloned().unwrap_or_default();
+    for (key, value) in options {
         if !OPTIONS.contains(&key.as_str()) {
             let msg = format!("a network of weave has no option {key:?}, only {}", OPTIONS.join(", "));
             return Err(CniError::new(ErrorCode::UnsupportedField, msg));
         }
         // podman passes numbers as text.
         let number = value.as_str().and_then(|text| text.parse::<u32>().ok());
-        conf[key] = number.map_or_else(|| value.clone(), Value::from);
+        conf.insert(key, number.map_or(value, Value::from));
     }
-    conf::parse(conf.to_string().as_bytes())
+    conf::parse(Value::Object(conf).to_string().as_bytes())
 }
 
+/// Returns the variables that a CNI runtime would set for this container.
 fn environment(container: &Container, verb: Verb, netns: String) -> Environment {
     let interface = container.network_options.interface_name.clone();
     let key = AttachmentKey { container: container.container_id.clone(), interface };
+
     // `weave setup-cni --bin-dir` installs this program where the node has its other plugins.
     let program = std::env::current_exe().ok();
     let own_dir = program.as_deref().and_then(Path::parent).map(Path::to_owned);
     let path = own_dir.into_iter().chain(PLUGIN_DIRS.map(PathBuf::from)).collect();
-    // podman adds the first twelve characters of the container's ID as an alias. DNS finds these without an entry.
-    let aliases = container.network_options.aliases.iter().flatten();
-    let aliases = aliases.filter(|alias| container.container_id.get(..12) != Some(alias));
-    let names: Vec<_> = container.container_name.iter().chain(aliases).map(String::as_str).collect();
-    Environment { verb, key, netns, args: vec![(crate::env::DNS_NAMES.to_owned(), names.join(","))], path }
-}
 
-/// Publishes the container's ports for ADD, or removes them for DEL. `result` is that of ADD, and null for DEL.
-fn call_portmap(container: &Container, environment: &Environment, result: &Value) -> Result<(), CniError> {
-    let mappings: Vec<_> = container.port_mappings.iter().flatten().flat_map(PortMapping::to_cni).collect();
-    if mappings.is_empty() {
-        return Ok(());
+    let mut names = Vec::from_iter(container.container_name.as_deref());
+    for alias in container.network_options.aliases.as_deref().unwrap_or_default() {
+        // DNS finds the short ID without an entry.
+        if container.container_id.get(..SHORT_ID_LEN) != Some(alias) {
+            names.push(alias);
+        }
     }
-    // `portmap` has one chain per container and name. So each network of a container needs its own name.
-    let name = format!("{NETWORK}-{}", environment.key.interface);
-    let mut conf = json!({
-        "cniVersion": CNI_VERSION, "name": name, "type": "portmap", "snat": true,
-        "runtimeConfig": { "portMappings": mappings },
-    });
-    if !result.is_null() {
-        conf["prevResult"] = result.clone();
-    }
-    let verb = if environment.verb == Verb::Add { "ADD" } else { "DEL" };
-    Delegate::find("portmap", environment, conf.to_string().as_bytes())?.forward(verb)
+    Environment { verb, key, netns, args: vec![(crate::env::DNS_NAMES.to_owned(), names.join(","))], path }
 }
 
 /// Returns the search domains of a resolv.conf. Its last line with `search` or `domain` counts.
@@ -250,19 +281,9 @@ fn search_domains(resolv_conf: &str) -> Vec<&str> {
     Vec::new()
 }
 
-impl PortMapping {
-    /// Returns one mapping per protocol and port.
-    fn to_cni(&self) -> Vec<Value> {
-        let mut mappings = Vec::new();
-        let port_pairs = (self.host_port..=u16::MAX).zip(self.container_port..=u16::MAX);
-        for (host, container) in port_pairs.take(self.range.max(1).into()) {
-            for protocol in self.protocol.split(',') {
-                mappings.push(json!({
-                    "hostPort": host, "containerPort": container, "protocol": protocol, "hostIP": self.host_ip,
-                }));
-            }
-        }
-        mappings
+impl Container {
+    fn port_mappings(&self) -> &[PortMapping] {
+        self.port_mappings.as_deref().unwrap_or_default()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Starts the standard plugin `portmap` that weave's image has installed.
 //!
-//! Distributions link that plugin dynamically. The node may have an older C library, or musl, and then no pod would start. So the
-//! plugin runs with the loader and the libraries that came with it.
+//! Distributions link that plugin dynamically. The node may have an older C library, or musl, and then no pod
+//! would start. So the plugin runs with the loader and the libraries that came with it.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;

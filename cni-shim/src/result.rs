@@ -1,7 +1,7 @@
 //! Converts results of ADD between the JSON formats of all CNI versions.
 //!
-//! [`CniResult`] has the fields of version 1.1.0. Unknown fields that other plugins added to interfaces and routes are
-//! kept.
+//! [`CniResult`] has the fields of version 1.1.0. Unknown fields that other plugins added to interfaces and
+//! routes are kept.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use weave_proto::local::cni::{AddResult, Address, CniError, Device, ErrorCode, Route, mac_to_text};
 
-use crate::conf::{Dns, Version};
+use crate::conf::Dns;
+use crate::version::Version;
+
+/// The fields that version 1.1.0 added to an interface, except `mtu`.
+const INTERFACE_FIELDS_1_1: [&str; 2] = ["socketPath", "pciID"];
+/// The fields that version 1.1.0 added to a route.
+const ROUTE_FIELDS_1_1: [&str; 5] = ["mtu", "advmss", "priority", "table", "scope"];
 
 /// A result of ADD: of this plugin, of an earlier one in the chain, or of another IPAM plugin.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -56,27 +62,70 @@ pub(crate) struct ResultRoute {
 }
 
 /// The addresses of one family in versions 0.1.0 and 0.2.0.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct OldIp {
     ip: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
     gateway: Option<IpAddr>,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     routes: Vec<ResultRoute>,
 }
 
+/// A result as it is printed. Each version has only some of the fields.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ResultDocument<'a> {
+    cni_version: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ip4: Option<OldIp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ip6: Option<OldIp>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    interfaces: Vec<Interface>,
+    /// `None` before version 0.3.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ips: Option<Vec<IpDocument<'a>>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    routes: Vec<ResultRoute>,
+    #[serde(skip_serializing_if = "Dns::is_empty")]
+    dns: Dns,
+}
+
+/// An [`Ip`] as it is printed.
+#[derive(Debug, Serialize)]
+struct IpDocument<'a> {
+    address: &'a str,
+    /// `None` since version 1.0.0.
+    #[serde(rename = "version", skip_serializing_if = "Option::is_none")]
+    family: Option<Family>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gateway: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    interface: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+enum Family {
+    #[serde(rename = "4")]
+    V4,
+    #[serde(rename = "6")]
+    V6,
+}
+
+impl Family {
+    /// Returns the family of an address or a range. Texts of other plugins are passed on without parsing.
+    fn of(cidr: &str) -> Self {
+        if cidr.contains(':') { Self::V6 } else { Self::V4 }
+    }
+}
+
 impl CniResult {
+    /// Returns the result for a pod in the namespace `netns` that the agent has attached.
     pub(crate) fn from_attached(attached: &AddResult, netns: &str) -> Self {
-        let interface = |device: &Device, sandbox: &str| Interface {
-            name: device.name.clone(),
-            mac: mac_to_text(device.mac),
-            mtu: device.mtu,
-            sandbox: sandbox.to_owned(),
-            others: Map::new(),
-        };
         let interfaces = vec![
-            interface(&attached.bridge, ""),
-            interface(&attached.host, ""),
-            interface(&attached.pod, netns),
+            Interface::from(&attached.bridge),
+            Interface::from(&attached.host),
+            Interface { sandbox: netns.to_owned(), ..Interface::from(&attached.pod) },
         ];
         let pod = interfaces.len() - 1;
         Self {
@@ -126,42 +175,35 @@ impl CniResult {
         earlier
     }
 
+    /// Returns the result in the format of `version`, with sorted keys.
     pub(crate) fn to_json(&self, version: Version) -> Value {
-        let mut document = json!({ "cniVersion": version.text() });
+        let mut document = ResultDocument {
+            cni_version: version.text(),
+            dns: self.dns.clone(),
+            ..ResultDocument::default()
+        };
         if version < Version::V0_3 {
             // The oldest versions have no lists, but one address per family.
-            for (key, v6) in [("ip4", false), ("ip6", true)] {
-                if let Some(ip) = self.ips.iter().find(|ip| is_v6(&ip.address) == v6) {
-                    document[key] = self.to_old_json(ip);
-                }
-            }
+            document.ip4 = self.old_ip(Family::V4);
+            document.ip6 = self.old_ip(Family::V6);
         } else {
-            if !self.interfaces.is_empty() {
-                document["interfaces"] = self.interfaces.iter().map(|one| one.to_json(version)).collect();
-            }
-            document["ips"] = self.ips.iter().map(|ip| ip.to_json(version)).collect();
-            if !self.routes.is_empty() {
-                document["routes"] = self.routes.iter().map(|route| route.to_json(version)).collect();
-            }
+            document.interfaces =
+                self.interfaces.iter().map(|interface| interface.for_version(version)).collect();
+            document.ips = Some(self.ips.iter().map(|ip| ip.for_version(version)).collect());
+            document.routes = self.routes.iter().map(|route| route.for_version(version)).collect();
         }
-        if !self.dns.is_empty() {
-            document["dns"] = json!(self.dns);
-        }
-        document
+        json!(document)
     }
 
-    /// Returns an address and the routes of its family in the format of 0.1.0 and 0.2.0.
-    fn to_old_json(&self, ip: &Ip) -> Value {
-        let mut old = json!({ "ip": ip.address });
-        if let Some(gateway) = ip.gateway {
-            old["gateway"] = json!(gateway);
-        }
-        let is_same_family = |route: &&ResultRoute| is_v6(&route.dst) == is_v6(&ip.address);
-        let routes: Vec<_> = self.routes.iter().filter(is_same_family).collect();
-        if !routes.is_empty() {
-            old["routes"] = routes.iter().map(|route| route.to_json(Version::V0_3)).collect();
-        }
-        old
+    /// Returns the first address and the routes of a family, in the format of 0.1.0 and 0.2.0.
+    fn old_ip(&self, family: Family) -> Option<OldIp> {
+        let ip = self.ips.iter().find(|ip| Family::of(&ip.address) == family)?;
+        let routes = self.routes.iter().filter(|route| Family::of(&route.dst) == family);
+        Some(OldIp {
+            ip: ip.address.clone(),
+            gateway: ip.gateway,
+            routes: routes.map(|route| route.for_version(Version::V0_3)).collect(),
+        })
     }
 }
 
@@ -171,29 +213,27 @@ impl Ip {
         Self { address: format!("{address}/{prefix}"), gateway: *gateway, interface }
     }
 
-    fn to_json(&self, version: Version) -> Value {
-        let mut document = json!({ "address": self.address });
-        if version < Version::V1_0 {
-            document["version"] = json!(if is_v6(&self.address) { "6" } else { "4" });
-        }
-        if let Some(gateway) = self.gateway {
-            document["gateway"] = json!(gateway);
-        }
-        if let Some(interface) = self.interface {
-            document["interface"] = json!(interface);
-        }
-        document
+    fn for_version(&self, version: Version) -> IpDocument<'_> {
+        let family = if version < Version::V1_0 { Some(Family::of(&self.address)) } else { None };
+        IpDocument { address: &self.address, family, gateway: self.gateway, interface: self.interface }
+    }
+}
+
+impl From<&Device> for Interface {
+    fn from(device: &Device) -> Self {
+        Self { name: device.name.clone(), mac: mac_to_text(device.mac), mtu: device.mtu, ..Self::default() }
     }
 }
 
 impl Interface {
-    fn to_json(&self, version: Version) -> Value {
-        let mut one = self.clone();
+    /// Returns a copy without the fields that `version` lacks.
+    fn for_version(&self, version: Version) -> Self {
+        let mut interface = self.clone();
         if version < Version::V1_1 {
-            one.mtu = None;
-            one.others.retain(|key, _| key != "socketPath" && key != "pciID");
+            interface.mtu = None;
+            interface.others.retain(|key, _| !INTERFACE_FIELDS_1_1.contains(&key.as_str()));
         }
-        json!(one)
+        interface
     }
 }
 
@@ -204,13 +244,13 @@ impl From<&Route> for ResultRoute {
 }
 
 impl ResultRoute {
-    fn to_json(&self, version: Version) -> Value {
-        let mut one = self.clone();
+    /// Returns a copy without the fields that `version` lacks.
+    fn for_version(&self, version: Version) -> Self {
+        let mut route = self.clone();
         if version < Version::V1_1 {
-            let new_fields = ["mtu", "advmss", "priority", "table", "scope"];
-            one.others.retain(|key, _| !new_fields.contains(&key.as_str()));
+            route.others.retain(|key, _| !ROUTE_FIELDS_1_1.contains(&key.as_str()));
         }
-        json!(one)
+        route
     }
 }
 
@@ -221,10 +261,6 @@ fn without_nulls(value: &Value) -> Value {
         map.retain(|_, inner| !inner.is_null());
     }
     value
-}
-
-fn is_v6(cidr: &str) -> bool {
-    cidr.contains(':')
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The verbs of `weave-net`: ADD, DEL, CHECK, GC and STATUS. Each becomes a request to the agent.
 //!
-//! If the configuration names another IPAM plugin, the *delegate*, each verb is also passed to that plugin. The delegate then
-//! chooses the pod's address, and its answer to ADD is a `Lease`.
+//! If the configuration names another IPAM plugin, the *delegate*, each verb is also passed to that plugin.
+//! The delegate then chooses the pod's address, and its answer to ADD is a `Lease`.
 
 use std::os::fd::BorrowedFd;
 
@@ -14,11 +14,12 @@ use weave_proto::names::{SECOND, USUAL};
 use weave_proto::ports::DNS_ADDRESS;
 
 use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
-use crate::conf::{Conf, Dns, Version, cidr, split_prefix};
+use crate::conf::{Conf, Dns, cidr, split_prefix};
 use crate::delegate::{Delegate, Lease};
 use crate::env::{Environment, Verb};
 use crate::netns::{NetnsError, PodNetns};
 use crate::result::{CniResult, Interface, ResultRoute};
+use crate::version::Version;
 use crate::{ShimOutput, pending_del};
 
 pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<ShimOutput, CniError> {
@@ -33,7 +34,7 @@ pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Resul
         Verb::Status => {
             let delegate = delegate?;
             perform(&conf.run_dir, Call::Status, &[])?;
-            delegate.map_or(Ok(()), |delegate| delegate.forward("STATUS"))?;
+            forward(Ok(delegate), Verb::Status)?;
         }
         Verb::Version => {}
     }
@@ -50,14 +51,16 @@ pub(crate) fn check_version(verb: Verb, version: Version) -> Result<(), CniError
     if version >= since {
         return Ok(());
     }
-    let verb = format!("{verb:?}").to_uppercase();
+
+    let verb = verb.name();
     let since = since.text();
     let msg =
         format!("config version {:?} does not allow {verb}, which exists since {since}", version.text());
     Err(CniError::new(ErrorCode::IncompatibleVersion, msg))
 }
 
-/// Returns an error if the configuration or the runtime wants something for the pod that weave does not support.
+/// Returns an error if the configuration or the runtime wants something for the pod that weave does not
+/// support.
 fn refuse_unsupported(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
     if let Some(error) = conf.unsupported_setting.as_ref().or(conf.unsupported_request.as_ref()) {
         return Err(error.clone());
@@ -79,6 +82,7 @@ fn add(
     refuse_unsupported(environment, conf)?;
     let previous = conf.prev_result.as_ref().map(CniResult::read).transpose()?;
     let netns = PodNetns::open(&environment.netns)?;
+
     let lease = delegate.map(Delegate::add).transpose()?;
     let attached =
         add_call(environment, conf, lease.as_ref(), begun).and_then(|call| attach(conf, call, &netns));
@@ -86,6 +90,7 @@ fn add(
         Some(delegate) => delegate.release_after_failure(error),
         None => error,
     })?;
+
     let mut result = CniResult::from_attached(&attached, &environment.netns);
     result.dns = conf.dns.clone().or_else(|| lease.map(|lease| lease.dns)).unwrap_or_default();
     if let Some(previous) = previous {
@@ -139,23 +144,27 @@ fn attach(conf: &Conf, call: Add, netns: &PodNetns) -> Result<AddResult, CniErro
     }
 }
 
-/// Removes the pod's veth pair and the agent's attachment, then releases the address of another IPAM plugin. An error of one
-/// step does not prevent the other.
+/// Removes the pod's veth pair and the agent's attachment, then releases the address of another IPAM plugin.
+/// An error of one step does not prevent the other.
 fn del(environment: &Environment, conf: &Conf, delegate: FoundDelegate<'_>) -> Result<(), CniError> {
     let begun = now();
     // This fails before anything is removed, because a DEL for the node's own namespace is a mistake.
     let netns = pod_to_delete(&environment.netns)?;
     let del = Del { key: environment.key.clone(), network: conf.network.clone(), begun };
     let detached = detach(conf, del, netns.as_ref());
-    let released = forward(delegate, "DEL");
+    let released = forward(delegate, Verb::Del);
     detached.and(released)
 }
 
 /// The other IPAM plugin, if the configuration names one, or why it cannot be called.
 type FoundDelegate<'a> = Result<Option<Delegate<'a>>, CniError>;
 
-fn forward(delegate: FoundDelegate<'_>, verb: &str) -> Result<(), CniError> {
-    delegate?.map_or(Ok(()), |delegate| delegate.forward(verb))
+/// Passes the verb to the other IPAM plugin, if there is one.
+fn forward(delegate: FoundDelegate<'_>, verb: Verb) -> Result<(), CniError> {
+    match delegate? {
+        Some(delegate) => delegate.forward(verb),
+        None => Ok(()),
+    }
 }
 
 /// Opens the pod's namespace. Returns `None` if it no longer exists or cannot be entered.
@@ -165,8 +174,8 @@ fn pod_to_delete(path: &str) -> Result<Option<PodNetns>, CniError> {
     }
     match PodNetns::open(path) {
         Ok(netns) => Ok(Some(netns)),
-        Err(own @ NetnsError::Own(_)) => Err(own.into()),
-        Err(NetnsError::Gone(_) | NetnsError::Inaccessible(_)) => Ok(None),
+        Err(own @ NetnsError::Own { .. }) => Err(own.into()),
+        Err(NetnsError::Gone { .. } | NetnsError::Inaccessible { .. }) => Ok(None),
     }
 }
 
@@ -206,8 +215,9 @@ fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>
     let result = CniResult::read(prev_result)?;
     let netns = PodNetns::open(&environment.netns)?;
     if let Some(delegate) = delegate {
-        delegate.forward("CHECK")?;
+        delegate.forward(Verb::Check)?;
     }
+
     let expected = expected(&result, environment)?;
     let call = Check { key: environment.key.clone(), network: conf.network.clone(), expected };
     match request(&conf.run_dir, Call::Check(call), &netns.descriptors()) {
@@ -218,13 +228,15 @@ fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>
     }
 }
 
-/// Returns the part of the runtime's result that describes this attachment. Other plugins of the chain may have added
-/// interfaces and addresses.
+/// Returns the part of the runtime's result that describes this attachment. Other plugins of the chain may
+/// have added interfaces and addresses.
 fn expected(result: &CniResult, environment: &Environment) -> Result<ExpectedAttachment, CniError> {
-    let is_pod_end = |one: &Interface| !one.sandbox.is_empty() && one.name == environment.key.interface;
-    let pod_end = result.interfaces.iter().position(is_pod_end);
+    let pod_end = result
+        .interfaces
+        .iter()
+        .position(|interface| !interface.sandbox.is_empty() && interface.name == environment.key.interface);
     let addresses = result.ips.iter().filter(|ip| ip.interface.is_none() || ip.interface == pod_end);
-    let host_ends = result.interfaces.iter().filter(|one| is_host_end(one));
+    let host_ends = result.interfaces.iter().filter(|interface| is_host_end(interface));
     Ok(ExpectedAttachment {
         host: host_ends.map(device).collect::<Result<_, CniError>>()?,
         pod: pod_end.map(|position| device(&result.interfaces[position])).transpose()?,
@@ -262,6 +274,6 @@ fn invalid_result(what: &str) -> CniError {
 fn gc(conf: &Conf, delegate: FoundDelegate<'_>) -> Result<(), CniError> {
     let gc = Gc { network: conf.network.clone(), begun: now(), valid: conf.valid.clone() };
     let collected = perform(&conf.run_dir, Call::Gc(gc), &[]);
-    let forwarded = forward(delegate, "GC");
+    let forwarded = forward(delegate, Verb::Gc);
     collected.and(forwarded)
 }

@@ -1,3 +1,5 @@
+use serde_json::json;
+
 use super::*;
 
 #[test]
@@ -5,8 +7,10 @@ fn range_of_ports_has_one_mapping_per_port_and_protocol() {
     let mapping = json!({
         "container_port": 80, "host_port": 65534, "host_ip": "127.0.0.1", "protocol": "tcp,udp", "range": 3,
     });
-    let mappings = PortMapping::deserialize(mapping).unwrap().to_cni();
+    let mappings = json!(PortMapping::deserialize(mapping).unwrap().to_cni());
     let summary: Vec<_> = mappings
+        .as_array()
+        .unwrap()
         .iter()
         .map(|one| {
             format!("{} {} {} {}", one["hostIP"], one["hostPort"], one["containerPort"], one["protocol"])

@@ -1,7 +1,7 @@
 use weave_proto::local::cni::Route;
 
 use super::*;
-use crate::conf::VERSIONS;
+use crate::version::VERSIONS;
 
 fn attached() -> AddResult {
     let link =

@@ -1,0 +1,125 @@
+//! Reads, sets up and deletes a device by its name, with rtnetlink(7).
+//!
+//! The shim needs only these three requests, so it encodes them itself and links no netlink library.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendFlags, recv, send};
+
+const RTM_DELLINK: u16 = 17;
+const RTM_GETLINK: u16 = 18;
+const RTM_SETLINK: u16 = 19;
+const NLMSG_ERROR: u16 = 2;
+const NLM_F_REQUEST: u16 = 1;
+const NLM_F_ACK: u16 = 4;
+const IFLA_ADDRESS: u16 = 1;
+const IFLA_IFNAME: u16 = 3;
+const IFF_UP: u32 = 1;
+const IFF_LOWER_UP: u32 = 1 << 16;
+
+/// Offset of `nlmsg_type` in a message.
+const TYPE_OFFSET: usize = 4;
+/// Length of `struct nlmsghdr`.
+const NLMSG_HDRLEN: usize = 16;
+/// Length of `struct ifinfomsg`.
+const IFINFOMSG_LEN: usize = 16;
+/// Length of both headers. Attributes follow them.
+const HEADERS: usize = NLMSG_HDRLEN + IFINFOMSG_LEN;
+/// Each attribute begins with its length and its type, in two bytes each. Attributes are also aligned to this
+/// length.
+const ATTRIBUTE_HEADER: usize = 4;
+/// Offset of `ifi_flags` in a message. Only `ifi_change` follows it in the headers.
+const FLAGS_OFFSET: usize = HEADERS - 2 * size_of::<u32>();
+/// The kernel's largest netlink datagram, in bytes.
+const MAX_REPLY: usize = 32 * 1024;
+
+/// Returns the MAC address of a device. `None` if it does not exist.
+pub(super) fn mac(socket: &OwnedFd, name: &str) -> io::Result<Option<[u8; 6]>> {
+    let reply = exchange(socket, &device_request(RTM_GETLINK, name))?;
+    Ok(device_mac(&reply))
+}
+
+/// Returns whether a device exists and has `IFF_LOWER_UP`.
+pub(super) fn has_carrier(socket: &OwnedFd, name: &str) -> io::Result<bool> {
+    let reply = exchange(socket, &device_request(RTM_GETLINK, name))?;
+    let Some(flags) = read_bytes(&reply, FLAGS_OFFSET) else { return Ok(false) };
+    Ok(u32::from_ne_bytes(flags) & IFF_LOWER_UP != 0)
+}
+
+/// Sets a device up, if it exists.
+pub(super) fn set_up(socket: &OwnedFd, name: &str) -> io::Result<()> {
+    let mut request = device_request(RTM_SETLINK, name);
+    // Set `ifi_flags`, and the same bit in `ifi_change`, the mask of the flags that change.
+    request[FLAGS_OFFSET..HEADERS].copy_from_slice([IFF_UP.to_ne_bytes(); 2].as_flattened());
+    exchange(socket, &request).map(drop)
+}
+
+/// Deletes a device, if it exists.
+pub(super) fn delete(socket: &OwnedFd, name: &str) -> io::Result<()> {
+    exchange(socket, &device_request(RTM_DELLINK, name)).map(drop)
+}
+
+/// Encodes a request for a device (rtnetlink(7)): header, empty `ifinfomsg`, and the device's name as an
+/// attribute.
+fn device_request(kind: u16, name: &str) -> Vec<u8> {
+    // The name ends with a zero byte.
+    let attribute = ATTRIBUTE_HEADER + name.len() + 1;
+    let length = HEADERS + attribute.next_multiple_of(ATTRIBUTE_HEADER);
+    let flags = if kind == RTM_GETLINK { NLM_F_REQUEST } else { NLM_F_REQUEST | NLM_F_ACK };
+
+    let mut message = Vec::with_capacity(length);
+    message.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
+    message.extend_from_slice(&kind.to_ne_bytes());
+    message.extend_from_slice(&flags.to_ne_bytes());
+    message.resize(HEADERS, 0);
+
+    message.extend_from_slice(&u16::try_from(attribute).unwrap_or(u16::MAX).to_ne_bytes());
+    message.extend_from_slice(&IFLA_IFNAME.to_ne_bytes());
+    message.extend_from_slice(name.as_bytes());
+    message.resize(length, 0);
+    message
+}
+
+/// Sends a request and returns the reply. The reply is empty if the device does not exist.
+fn exchange(socket: &OwnedFd, request: &[u8]) -> io::Result<Vec<u8>> {
+    send(socket, request, SendFlags::empty())?;
+    let mut reply = vec![0; MAX_REPLY];
+    let (length, _) = recv(socket, reply.as_mut_slice(), RecvFlags::empty())?;
+    reply.truncate(length);
+    if read_u16(&reply, TYPE_OFFSET) != Some(NLMSG_ERROR) {
+        return Ok(reply);
+    }
+
+    // A negated errno follows the header. 0 acknowledges the request.
+    let code = read_bytes(&reply, NLMSG_HDRLEN).map_or(0, i32::from_ne_bytes);
+    if code == 0 || -code == Errno::NODEV.raw_os_error() {
+        return Ok(Vec::new());
+    }
+    Err(io::Error::from_raw_os_error(-code))
+}
+
+/// Returns the MAC address in a reply about a device.
+fn device_mac(reply: &[u8]) -> Option<[u8; 6]> {
+    let mut offset = HEADERS;
+    loop {
+        let length = usize::from(read_u16(reply, offset)?);
+        let kind = read_u16(reply, offset + size_of::<u16>())?;
+        if length < ATTRIBUTE_HEADER {
+            return None;
+        }
+        if kind == IFLA_ADDRESS {
+            return reply.get(offset + ATTRIBUTE_HEADER..offset + length)?.try_into().ok();
+        }
+        offset += length.next_multiple_of(ATTRIBUTE_HEADER);
+    }
+}
+
+fn read_u16(bytes: &[u8], offset: usize) -> Option<u16> {
+    read_bytes(bytes, offset).map(u16::from_ne_bytes)
+}
+
+fn read_bytes<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
+}
