@@ -1,11 +1,12 @@
-//! ADD: creates the pod's veth pair, assigns its address, activates the firewall rules, and configures the pod.
+//! ADD: creates the pod's veth pair, assigns its address, activates the firewall rules, and configures the
+//! pod.
 //!
-//! Writing the address to the disk takes longest. So the veth pair is created at the same time: its name and MAC addresses
-//! depend only on the attachment. The pod's end stays down until the firewall rules are active, so no packet passes
-//! unchecked.
+//! Writing the address to the disk takes longest. So the veth pair is created at the same time: its name and
+//! MAC addresses depend only on the attachment. The pod's end stays down until the firewall rules are active,
+//! so no packet passes unchecked.
 //!
-//! The request comes from the *shim*, the CNI plugin `weave-net`. Its field `given` is set if another IPAM plugin has already
-//! assigned the pod's address.
+//! The request comes from the *shim*, the CNI plugin `weave-net`. Its field `given` is set if another IPAM
+//! plugin has already assigned the pod's address.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -79,11 +80,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
         self.forget_failures();
 
-        // A pod with the address of another IPAM plugin gets no DNS names, because other nodes cannot reach it.
+        // A pod with the address of another IPAM plugin gets no DNS names, because other nodes cannot reach
+        // it.
         if add.given.is_none()
             && let Some(names) = &self.names
         {
-            let addresses: Vec<_> = attached.addresses.iter().map(|it| it.address).collect();
+            let addresses: Vec<_> = attached.addresses.iter().map(|assigned| assigned.address).collect();
             names.set_container(&add.key, &addresses, &add.names);
         }
         if is_attached_interface(&add.key.interface) {
@@ -115,8 +117,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.not_ready(reason).with_details("the agent is starting, or `weave status` shows the reason")
     }
 
-    /// Returns an error if the pod is already attached. If it is stored but its veth pair is gone, removes the
-    /// port's state and accepts the ADD.
+    /// Returns an error if the pod is already attached. If it is stored but its veth pair is gone, removes
+    /// the port's state and accepts the ADD.
     async fn refuse_attached(&self, key: &AttachmentKey) -> Result<(), CniError> {
         let Some(port) = self.stored_port(key).await? else { return Ok(()) };
         let name = port.host_interface.clone();
@@ -198,13 +200,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if plan.bridge.has_multicast {
             let pod = Arc::clone(pod);
             let interface = plan.add.key.interface.clone();
-            let addresses: Vec<_> = result.addresses.iter().map(|it| it.address).collect();
+            let addresses: Vec<_> = result.addresses.iter().map(|assigned| assigned.address).collect();
             self.blocking(move || add_multicast_routes(&pod, &interface, &addresses)).await?;
         }
         Ok(result)
     }
 
-    /// Creates the veth pair and stores the address at the same time. If the device's name is taken, retries with the next.
+    /// Creates the veth pair and stores the address at the same time. If the device's name is taken, retries
+    /// with the next.
     async fn create_veth_and_address(
         &self,
         plan: &AddPlan<'_>,
@@ -260,7 +263,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             .with_details("does another program create devices named vethwepl…?"))
     }
 
-    /// Assigns an address, or takes that of the other IPAM plugin. Stores it together with the port, after the description.
+    /// Assigns an address, or takes that of the other IPAM plugin. Stores it together with the port, after
+    /// the description.
     async fn assign_address(
         &self,
         plan: &AddPlan<'_>,
@@ -294,8 +298,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok(port)
     }
 
-    /// Removes what a failed ADD has created. Returns the error of ADD. What cannot be removed is added to its details,
-    /// and left to the DEL that the runtime sends after a failed ADD.
+    /// Removes what a failed ADD has created. Returns the error of ADD. What cannot be removed is added to
+    /// its details, and left to the DEL that the runtime sends after a failed ADD.
     async fn undo(
         &self,
         key: &AttachmentKey,
@@ -304,7 +308,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         error: CniError,
     ) -> CniError {
         let mut failures = Vec::new();
-        // A pod with several networks has a routing rule for the address. It is not removed with the veth pair.
+        // A pod with several networks has a routing rule for the address. It is not removed with the veth
+        // pair.
         if let Some(address) = created.port.as_ref().map(|port| port.address) {
             let pod = Arc::clone(pod);
             let ipv6 = self.ipv6();

@@ -1,7 +1,8 @@
 //! Stores the attachments that the allocator does not know completely, one file each.
 //!
-//! These are pods whose address another IPAM plugin assigned, addresses that `weave-ipam` assigned for interfaces
-//! of other plugins, Docker's endpoints, and containers with labels. All other pods are in the store, and need no file.
+//! These are pods whose address another IPAM plugin assigned, addresses that `weave-ipam` assigned for
+//! interfaces of other plugins, Docker's endpoints, and containers with labels. All other pods are in the
+//! store, and need no file.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -17,6 +18,10 @@ use weave_proto::local::cni::{
 
 /// The place of the files in the data directory. Released versions have written there, so the name must stay.
 const DIRECTORY: &str = "cni/records";
+
+// Only root may use the data directory.
+const DIR_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
 
 /// What a file says about an attachment.
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,22 +65,23 @@ impl Attachment {
     }
 
     pub(crate) fn is_interface_of(&self, sandbox: &str) -> bool {
-        self.joined.as_ref().is_some_and(|it| it.has_interface && it.sandbox == sandbox)
+        self.joined.as_ref().is_some_and(|joined| joined.has_interface && joined.sandbox == sandbox)
     }
 
     /// Returns the attachment whose interface this endpoint uses, if it has none itself.
     pub(crate) fn shared_interface<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        let joined = self.joined.as_ref().filter(|it| !it.has_interface)?;
+        let joined = self.joined.as_ref().filter(|joined| !joined.has_interface)?;
         all.iter().find(|other| other.is_interface_of(&joined.sandbox))
     }
 
     /// Returns whether this endpoint has used the interface of another one, which is gone.
     pub(crate) fn has_lost_interface(&self, all: &[Self]) -> bool {
-        self.joined.as_ref().is_some_and(|it| !it.has_interface) && self.shared_interface(all).is_none()
+        self.joined.as_ref().is_some_and(|joined| !joined.has_interface)
+            && self.shared_interface(all).is_none()
     }
 
-    /// Returns whether the file exists only for the container's name and labels. It then names no network, so that no GC of
-    /// `weave-ipam` takes it for its own.
+    /// Returns whether the file exists only for the container's name and labels. It then names no network, so
+    /// that no GC of `weave-ipam` takes it for its own.
     pub const fn is_only_description(&self) -> bool {
         self.network.is_empty() && self.port.is_none()
     }
@@ -106,8 +112,8 @@ impl AttachmentFiles {
         Self(data_dir.join(DIRECTORY))
     }
 
-    /// Writes an attachment. It is on the disk when the method returns, unless it is only a description: no container survives a
-    /// power failure.
+    /// Writes an attachment. It is on the disk when the method returns, unless it is only a description: no
+    /// container survives a power failure.
     pub fn put(&self, attachment: &Attachment) -> Result<(), FileError> {
         self.write(attachment).map_err(|error| FileError {
             action: "write",
@@ -117,14 +123,14 @@ impl AttachmentFiles {
     }
 
     fn write(&self, attachment: &Attachment) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        DirBuilder::new().recursive(true).mode(DIR_MODE).create(&self.0)?;
         let mut document = serde_json::to_vec(attachment)?;
         document.push(b'\n');
         let path = self.path(&attachment.key);
         if attachment.is_only_description() {
-            weave_files::replace_without_sync(&path, &document, 0o600)
+            weave_files::replace_without_sync(&path, &document, FILE_MODE)
         } else {
-            weave_files::replace(&path, &document, 0o600)
+            weave_files::replace(&path, &document, FILE_MODE)
         }
     }
 
@@ -142,9 +148,16 @@ impl AttachmentFiles {
     /// Returns all attachments that have a file.
     pub fn list(&self) -> Vec<Attachment> {
         let Ok(entries) = std::fs::read_dir(&self.0) else { return Vec::new() };
-        // The name of a file that is still being written starts with a dot.
-        let is_complete = |entry: &std::fs::DirEntry| !entry.file_name().as_encoded_bytes().starts_with(b".");
-        entries.filter_map(Result::ok).filter(is_complete).filter_map(|entry| read(&entry.path())).collect()
+        let mut attachments = Vec::new();
+        for entry in entries.flatten() {
+            // The name of a file that is still being written starts with a dot.
+            if !entry.file_name().as_encoded_bytes().starts_with(b".")
+                && let Some(attachment) = read(&entry.path())
+            {
+                attachments.push(attachment);
+            }
+        }
+        attachments
     }
 
     fn path(&self, key: &AttachmentKey) -> PathBuf {
@@ -152,24 +165,37 @@ impl AttachmentFiles {
     }
 }
 
-/// Returns the ports of pods whose address another IPAM plugin assigned. The node's desired state needs them in
-/// addition to those in the store.
+/// Returns the ports of pods whose address another IPAM plugin assigned. The node's desired state needs them
+/// in addition to those in the store.
 pub fn external_ports(data_dir: &Path) -> Vec<PodPort> {
     AttachmentFiles::new(data_dir).list().into_iter().filter_map(|attachment| attachment.port).collect()
 }
 
-/// Returns the addresses of Docker's endpoints without an interface, each with that of its container's interface.
+/// Returns the addresses of Docker's endpoints without an interface, each with that of its container's
+/// interface.
 pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAddr> {
     // This runs whenever a container starts, so a node without Docker skips the files.
     if !pods.iter().any(|port| port.pod.as_ref().is_some_and(|name| name.starts_with("docker/"))) {
         return BTreeMap::new();
     }
+
     let all = AttachmentFiles::new(data_dir).list();
-    let address = |attachment: &Attachment| {
-        let joined = attachment.joined.as_ref()?;
-        pods.iter().find(|pod| pod.netns == joined.id).map(|pod| pod.address)
-    };
-    all.iter().filter_map(|it| address(it).zip(address(it.shared_interface(&all)?))).collect()
+    let mut translations = BTreeMap::new();
+    for attachment in &all {
+        if let Some(shared) = attachment.shared_interface(&all)
+            && let Some(from) = endpoint_address(attachment, pods)
+            && let Some(to) = endpoint_address(shared, pods)
+        {
+            translations.insert(from, to);
+        }
+    }
+    translations
+}
+
+/// Returns the address of an endpoint of Docker that has joined its container.
+fn endpoint_address(attachment: &Attachment, pods: &[PodPort]) -> Option<IpAddr> {
+    let joined = attachment.joined.as_ref()?;
+    pods.iter().find(|pod| pod.netns == joined.id).map(|pod| pod.address)
 }
 
 fn read(path: &Path) -> Option<Attachment> {

@@ -1,8 +1,8 @@
 //! CHECK: verifies that a pod can still use the network that ADD set up.
 //!
-//! Compares three sources: the stored attachment, the runtime's copy of ADD's result (`prevResult`), and the kernel on both
-//! sides of the veth pair. Later plugins of the chain may have changed the pod since, and CRI-O sends CHECK right after every
-//! ADD. So only what interrupts the pod's network is an error:
+//! Compares three sources: the stored attachment, the runtime's copy of ADD's result (`prevResult`), and the
+//! kernel on both sides of the veth pair. Later plugins of the chain may have changed the pod since, and
+//! CRI-O sends CHECK right after every ADD. So only what interrupts the pod's network is an error:
 //!
 //! | a later plugin | allowed | an error |
 //! |---|---|---|
@@ -49,21 +49,25 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(port) = self.stored_port(key).await? else {
             return Err(difference(&format!("{key} is not attached: it was never added, or was deleted")));
         };
+
         let reported = reported_address(&check.expected, &port, &bridge);
-        let address = reported.map_or(port.address, |one| one.address);
+        let address = reported.map_or(port.address, |reported| reported.address);
         check_prev_result(&check.expected, &key.interface, &port, address)?;
-        let gateway = reported.and_then(|one| one.gateway).or(bridge.address);
+        let gateway = reported.and_then(|reported| reported.gateway).or(bridge.address);
+
         let name = port.host_interface.clone();
         let found = self.with_netlink(move |host| find_device(host, &name)).await?;
         let Some(host_end) = found.filter(|device| device.is_host_end_of(key)) else {
             return Err(difference(&format!("device {} on the node is gone", port.host_interface)));
         };
         let pod_end = self.read_pod_end(Arc::clone(&pod), &key.interface, address, gateway).await?;
+
         let host = &host_end.name;
         expect_equal(&format!("the bridge of {host}"), host_end.bridge.unwrap_or(0), bridge.index)?;
         let host_mac = mac_or_empty(host_end.mac);
         expect_equal(&format!("the MAC address of {host}"), host_mac, mac_to_text(key.host_mac()))?;
         check_ends(&host_end, &pod_end.device)?;
+
         check_address(&pod_end, address)?;
         if let Some(gateway) = gateway {
             check_neighbour(&pod_end, &port, gateway, &bridge)?;
@@ -82,7 +86,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         bridge: &BridgeInfo,
     ) -> Result<(), CniError> {
         let gateway = IpAddr::V6(IPV6_GATEWAY);
-        let Some(reported) = check.expected.addresses.iter().find(|one| one.gateway == Some(gateway)) else {
+        let Some(reported) = check.expected.addresses.iter().find(|listed| listed.gateway == Some(gateway))
+        else {
             return Ok(());
         };
         let pod_end = self.read_pod_end(pod, &check.key.interface, reported.address, Some(gateway)).await?;
@@ -106,10 +111,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Checks that an attachment still has the address that `weave-ipam` assigned.
     pub(super) async fn verify(&self, verify: &Verify) -> Result<(), CniError> {
         let key = &verify.key;
-        let allocation = self.addresses.lookup(key.clone()).await?;
-        let address =
-            allocation.ok_or_else(|| difference(&format!("{key} has no address of this network")))?.address;
-        if verify.addresses.is_empty() || verify.addresses.iter().any(|one| one.address == address) {
+        let Some(allocation) = self.addresses.lookup(key.clone()).await? else {
+            return Err(difference(&format!("{key} has no address of this network")));
+        };
+        let address = allocation.address;
+        if verify.addresses.is_empty() || verify.addresses.iter().any(|listed| listed.address == address) {
             return Ok(());
         }
         Err(difference(&format!("{key} has the address {address}, which the prevResult does not list")))
@@ -122,9 +128,11 @@ fn reported_address<'a>(
     port: &PodPort,
     bridge: &BridgeInfo,
 ) -> Option<&'a Address> {
-    let find = |address: IpAddr| result.addresses.iter().find(|one| one.address == address);
-    let ipv6 = bridge.ipv6.and_then(|range| range.address(port.address));
-    find(port.address).or_else(|| find(ipv6?.into()))
+    if let Some(ipv4) = result.addresses.iter().find(|listed| listed.address == port.address) {
+        return Some(ipv4);
+    }
+    let ipv6 = bridge.ipv6?.address(port.address)?;
+    result.addresses.iter().find(|listed| listed.address == ipv6)
 }
 
 /// Compares the runtime's copy of ADD's result with the stored attachment.
@@ -138,7 +146,7 @@ fn check_prev_result(
         format!("{interface} in the pod")
     } else if !expected.host.iter().any(|device| device.name == port.host_interface) {
         port.host_interface.clone()
-    } else if !expected.addresses.iter().any(|one| one.address == address) {
+    } else if !expected.addresses.iter().any(|listed| listed.address == address) {
         format!("the address {address}")
     } else {
         return Ok(());
@@ -172,8 +180,8 @@ fn check_address(pod_end: &PodInterface, address: IpAddr) -> Result<(), CniError
     Err(difference(&format!("{name} in the pod lacks {address}/{prefix}, it has {found:?}")))
 }
 
-/// Checks the gateway's neighbour entry. The kernel removes it when the interface gets another MAC address. The pod then
-/// uses ARP or neighbour discovery, which the bridge answers for its own address.
+/// Checks the gateway's neighbour entry. The kernel removes it when the interface gets another MAC address.
+/// The pod then uses ARP or neighbour discovery, which the bridge answers for its own address.
 fn check_neighbour(
     pod_end: &PodInterface,
     port: &PodPort,
@@ -189,7 +197,8 @@ fn check_neighbour(
     expect_equal(&entry, mac_or_empty(pod_end.gateway_mac), mac_to_text(bridge.mac))
 }
 
-/// Checks the routes through the gateway, and that replies leave by the interface on which the requests arrive.
+/// Checks the routes through the gateway, and that replies leave by the interface on which the requests
+/// arrive.
 fn check_gateway(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> Result<(), CniError> {
     let name = &pod_end.device.name;
     // Routes of other plugins in the chain have another gateway, or none.
@@ -219,7 +228,8 @@ fn difference(msg: &str) -> CniError {
     CniError::new(ErrorCode::Differs, msg)
 }
 
-/// Reads the state of the pod's interface. `address` is the pod's. Returns `None` if there is no such interface.
+/// Reads the state of the pod's interface. `address` is the pod's. Returns `None` if there is no such
+/// interface.
 fn read_interface(
     pod: &Netlink,
     name: &str,
@@ -228,12 +238,14 @@ fn read_interface(
 ) -> Result<Option<PodInterface>, KernelError> {
     let Some(device) = find_device(pod, name)? else { return Ok(None) };
     let index = device.index;
+
     let messages =
         pod.list_objects("the pod's addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
     let addresses: Vec<_> = messages.iter().filter_map(|message| parse_address(message, index)).collect();
-    let routes = routes::list(pod)?.into_iter().filter(|one| one.interface == index);
+    let routes = routes::list(pod)?.into_iter().filter(|found| found.interface == index);
     let neighbours = permanent_neighbours(pod)?;
-    let neighbour = neighbours.iter().find(|one| one.device == index && Some(one.address) == gateway);
+    let neighbour = neighbours.iter().find(|entry| entry.device == index && Some(entry.address) == gateway);
+
     // The kernel refuses this request for an address that the pod does not have.
     let reply_interface = match gateway {
         Some(gateway) if addresses.contains(&Cidr::host(address)) => {
@@ -244,8 +256,8 @@ fn read_interface(
     Ok(Some(PodInterface {
         device,
         addresses,
-        routes: routes.map(|one| one.route).collect(),
-        gateway_mac: neighbour.map(|one| one.mac),
+        routes: routes.map(|found| found.route).collect(),
+        gateway_mac: neighbour.map(|entry| entry.mac),
         reply_interface,
     }))
 }

@@ -1,8 +1,9 @@
 //! DEL: removes a pod's veth pair, the state of its port, its file and its address, in this order.
 //!
-//! The stored attachment names the veth pair. Without it, the veth pair is searched by the names that this attachment can have, and
-//! recognised by its alias. If it is not found, and the shim could open the pod's namespace, the pod's end is removed.
-//! Any of these objects may be gone already. DEL succeeds if nothing is left.
+//! The stored attachment names the veth pair. Without it, the veth pair is searched by the names that this
+//! attachment can have, and recognised by its alias. If it is not found, and the shim could open the pod's
+//! namespace, the pod's end is removed. Any of these objects may be gone already. DEL succeeds if nothing is
+//! left.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -80,6 +81,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let allocation = self.addresses.lookup(key.clone()).await?;
         let port = allocation.as_ref().and_then(|allocation| allocation.port.clone());
         let port = port.or_else(|| self.files.get(key)?.port);
+
         let search = VethSearch::new(request, port.as_ref(), &self.boot, self.paths.names);
         let ipv6 = self.ipv6();
         let removal = self.with_netlink(move |host| search.remove(host, pod.as_deref(), ipv6)).await?;
@@ -87,6 +89,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             tracing::info!(container = %key, "ignored a DEL that is older than the attachment");
             return Ok(());
         }
+
         if let Some(names) = &self.names {
             names.remove_container(key);
         }
@@ -97,6 +100,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             })?;
         }
         self.remove_attachment_file(key).await?;
+
         // The node's own addresses have reserved keys, and no DEL frees them.
         if key.is_reserved() {
             return Ok(());
@@ -139,11 +143,17 @@ struct VethSearch {
 impl VethSearch {
     fn new(request: DetachRequest<'_>, port: Option<&PodPort>, boot: &str, own_names: &Names) -> Self {
         let key = request.key.clone();
-        let mut names = Vec::from_iter(port.map(|port| port.host_interface.clone()));
-        names.extend(request.host_interface.map(str::to_owned));
+        let mut names = Vec::new();
+        if let Some(port) = port {
+            names.push(port.host_interface.clone());
+        }
+        if let Some(name) = request.host_interface {
+            names.push(name.to_owned());
+        }
         if port.is_none() {
             names.extend((0..MAX_NAME_ATTEMPTS).map(|attempt| key.host_interface(own_names, attempt)));
         }
+
         let address = port.map(|port| port.address);
         Self { key, begun: request.begun.clone(), boot: boot.to_owned(), names, address }
     }
@@ -155,7 +165,8 @@ impl VethSearch {
         ipv6: Option<Ipv6Range>,
     ) -> Result<VethRemoval, KernelError> {
         let removal = self.remove_veth(host, pod)?;
-        // The kernel removes routes with their veth pair, but not the routing rule of a pod with several networks.
+        // The kernel removes routes with their veth pair, but not the routing rule of a pod with several
+        // networks.
         if removal == VethRemoval::Removed
             && let Some(pod) = pod
             && let Some(address) = self.address

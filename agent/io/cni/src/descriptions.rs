@@ -1,7 +1,8 @@
-//! Stores the *description* of each container: its name and its labels, from which its identity follows without Kubernetes.
+//! Stores the *description* of each container: its name and its labels, from which its identity follows
+//! without Kubernetes.
 //!
-//! A CNI runtime and `weave attach` pass the description with the ADD. Docker and podman do not, so the agent asks them when the
-//! container has started. A description is in the attachment's file, and ends with it.
+//! A CNI runtime and `weave attach` pass the description with the ADD. Docker and podman do not, so the agent
+//! asks them when the container has started. A description is in the attachment's file, and ends with it.
 
 use std::collections::BTreeMap;
 
@@ -51,8 +52,8 @@ impl AttachedContainer {
     }
 }
 
-/// Returns whether podman has attached a container. It does not name itself. Of the runtimes with such IDs, only podman names
-/// no pod.
+/// Returns whether podman has attached a container. It does not name itself. Of the runtimes with such IDs,
+/// only podman names no pod.
 pub(super) fn is_of_podman(key: &AttachmentKey, pod: Option<&str>) -> bool {
     key.container.len() == PODMAN_ID_LEN
         && key.container.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -66,25 +67,37 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// # Errors
     /// Returns an error if the agent is stopping.
     pub async fn containers(&self) -> Result<Vec<AttachedContainer>, CniError> {
-        // An ADD writes the file before it stores the address. So in this order, no container lacks its description.
+        // An ADD writes the file before it stores the address. So in this order, no container lacks its
+        // description.
         let allocations = self.addresses.list().await?;
-        let mut ports: BTreeMap<_, _> =
-            allocations.into_iter().filter_map(|it| Some((it.key, it.port?))).collect();
-        let mut descriptions = BTreeMap::new();
+        let mut ports = BTreeMap::new();
+        for allocation in allocations {
+            if let Some(port) = allocation.port {
+                ports.insert(allocation.key, port);
+            }
+        }
+
         let files = self.files.clone();
         let all = self.blocking(move || files.list()).await;
         let lost: Vec<_> =
-            all.iter().filter(|it| it.has_lost_interface(&all)).map(|it| it.key.clone()).collect();
+            all.iter().filter(|file| file.has_lost_interface(&all)).map(|file| file.key.clone()).collect();
+        let mut descriptions = BTreeMap::new();
         for Attachment { key, port, description, .. } in all {
-            ports.extend(port.map(|port| (key.clone(), port)));
-            descriptions.extend(description.map(|description| (key, description)));
+            if let Some(port) = port {
+                ports.insert(key.clone(), port);
+            }
+            if let Some(description) = description {
+                descriptions.insert(key, description);
+            }
         }
-        let container = |(key, port)| {
+
+        let mut containers = Vec::new();
+        for (key, port) in ports {
             let description = descriptions.remove(&key);
             let has_lost_interface = lost.contains(&key);
-            AttachedContainer { key, port, description, has_lost_interface }
-        };
-        Ok(ports.into_iter().map(container).collect())
+            containers.push(AttachedContainer { key, port, description, has_lost_interface });
+        }
+        Ok(containers)
     }
 
     /// Replaces the description of a container. Returns when network policies use it.
@@ -109,19 +122,22 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Returns the description that an ADD must store. `None` if there is nothing to store.
     pub(super) fn description_of(&self, add: &Add) -> Option<ContainerDescription> {
-        // A further address of a container has the labels of its others. Without them, it would escape their policies.
+        // A further address of a container has the labels of its others. Without them, it would escape their
+        // policies.
         if is_attached_interface(&add.key.interface) {
-            let mut siblings =
-                self.files.list().into_iter().filter(|it| it.key.container == add.key.container);
-            if let Some(description) = siblings.find_map(|sibling| sibling.description) {
-                return Some(description);
+            for sibling in self.files.list() {
+                if sibling.key.container == add.key.container && sibling.description.is_some() {
+                    return sibling.description;
+                }
             }
         }
+
         // A file delays the ADD. The name of a pod needs none, because it is stored with the address.
         let needs_name = self.names.is_some() && add.pod.is_none() && !is_of_podman(&add.key, None);
-        let description =
-            ContainerDescription { name: add.names.first().cloned(), labels: add.labels.clone() };
-        (needs_name || !add.labels.is_empty()).then_some(description)
+        if !needs_name && add.labels.is_empty() {
+            return None;
+        }
+        Some(ContainerDescription { name: add.names.first().cloned(), labels: add.labels.clone() })
     }
 
     /// Writes a description to the attachment's file. The caller holds the attachment's lock.

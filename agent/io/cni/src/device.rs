@@ -1,8 +1,8 @@
 //! Finds and removes the network devices of pods.
 //!
 //! Each attachment has a veth pair. The alias of its *host end*, the end on the node, names the attachment,
-//! and says when its ADD started ([`DeviceAlias`]). So the agent recognises the pair without any file, and an operator
-//! sees the pod in `ip link`.
+//! and says when its ADD started ([`DeviceAlias`]). So the agent recognises the pair without any file, and an
+//! operator sees the pod in `ip link`.
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "other attributes of kernel objects are ignored")]
 
@@ -73,8 +73,8 @@ impl DeviceAlias {
         self.network == shortened(network)
     }
 
-    /// Returns true if the device's ADD started after `time`. `boot` is the current boot id. Devices do not survive a
-    /// reboot, so every device is newer than a time of another boot.
+    /// Returns true if the device's ADD started after `time`. `boot` is the current boot id. Devices do not
+    /// survive a reboot, so every device is newer than a time of another boot.
     pub(super) fn is_newer_than(&self, time: &BootTime, boot: &str) -> bool {
         time.boot != boot || self.begun > time.nanoseconds
     }
@@ -110,8 +110,8 @@ pub(super) struct FoundDevice {
 }
 
 impl FoundDevice {
-    /// Returns true if this is the attachment's end on the node. Without an alias, the MAC address decides: the kernel
-    /// sets the alias a moment after it has created the device.
+    /// Returns true if this is the attachment's end on the node. Without an alias, the MAC address decides:
+    /// the kernel sets the alias a moment after it has created the device.
     pub(super) fn is_host_end_of(&self, key: &AttachmentKey) -> bool {
         match &self.alias {
             Some(alias) => self.is_veth && alias.label == key.label(),

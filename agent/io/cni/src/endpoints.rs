@@ -1,11 +1,13 @@
 //! Attaches containers of Docker, whose interfaces are called endpoints.
 //!
-//! Docker requests an address, then an interface, and then moves the interface into the container and configures it itself.
-//! The first request names only the MAC address. So the key of the attachment is derived from the MAC address. The port's
-//! field `netns` holds the endpoint's ID, because Docker names no network namespace.
+//! Docker requests an address, then an interface, and then moves the interface into the container and
+//! configures it itself. The first request names only the MAC address. So the key of the attachment is
+//! derived from the MAC address. The port's field `netns` holds the endpoint's ID, because Docker names no
+//! network namespace.
 //!
-//! A container has one endpoint per network, but Docker refuses a second interface whose address is inside a route of the first.
-//! So the veth pair of a further endpoint stays unused on the node, and the firewall translates its address.
+//! A container has one endpoint per network, but Docker refuses a second interface whose address is inside a
+//! route of the first. So the veth pair of a further endpoint stays unused on the node, and the firewall
+//! translates its address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,12 +23,25 @@ use super::device::{MAX_NAME_ATTEMPTS, find_device};
 use super::pod::{CreateError, VethPlan, create_veth};
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
-/// The network's name in files and aliases. A container runtime that cleans up its own networks keeps these attachments.
+/// The network's name in files and aliases. A container runtime that cleans up its own networks keeps these
+/// attachments.
 const NETWORK: &str = "weave-docker";
 /// How the container ID of an endpoint ends. No ID of CNI has an `@`.
 const ID_SUFFIX: &str = "@docker";
 /// The prefix of an interface's name until Docker moves it into the container.
 const TEMPORARY_PREFIX: &str = "vethdock";
+
+/// Docker shows this many characters of an ID.
+const SHORT_ID_LEN: usize = 12;
+
+/// The interface that Docker must move into a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndpointInterface {
+    /// Its present name on the node.
+    pub name: String,
+    /// Whether Docker has requested an IPv6 address for it.
+    pub has_ipv6: bool,
+}
 
 /// Returns whether an attachment belongs to Docker.
 pub(super) fn is_endpoint(key: &AttachmentKey) -> bool {
@@ -63,7 +78,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok((bridge, address))
     }
 
-    /// Assigns an address to the interface with this MAC address: `wanted`, the former one of the container `name`, or any.
+    /// Assigns an address to the interface with this MAC address: `wanted`, the former one of the container
+    /// `name`, or any.
     ///
     /// # Errors
     /// Returns an error if the address is not available, or a running container has the MAC address.
@@ -86,9 +102,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
             self.detach_now(&key).await?;
         }
+
         // With the file, the address is freed after a reboot, also if no interface follows.
-        let written = self.write_attachment(self.endpoint_attachment(&key)).await.map_err(CniError::from);
-        written.inspect_err(|error| self.note_failure(&key.container, error))?;
+        if let Err(error) = self.write_attachment(self.endpoint_attachment(&key)).await {
+            let error = CniError::from(error);
+            self.note_failure(&key.container, &error);
+            return Err(error);
+        }
         match self.allocate_for(name, &key, wanted, None).await {
             Ok(allocation) => Ok(allocation.address),
             Err(error) => {
@@ -98,7 +118,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Notes that an interface also gets IPv6. Returns the address that [`Self::request_address`] has assigned.
+    /// Notes that an interface also gets IPv6. Returns the address that [`Self::request_address`] has
+    /// assigned.
     ///
     /// # Errors
     /// Returns an error if there is none, or the attachment's file cannot be written.
@@ -116,13 +137,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Attachment::new(key.clone(), NETWORK.to_owned(), self.now(), None)
     }
 
-    /// Frees an address for which no interface was created. Any other address was freed with its endpoint, and may belong to another
-    /// container now.
+    /// Frees an address for which no interface was created. Any other address was freed with its endpoint,
+    /// and may belong to another container now.
     pub async fn release_address(&self, address: IpAddr) -> Result<(), CniError> {
         self.remove_endpoint_if(|allocation| allocation.address == address && allocation.port.is_none()).await
     }
 
-    /// Creates the veth pair of an endpoint whose address was requested with this MAC address, and activates its guard.
+    /// Creates the veth pair of an endpoint whose address was requested with this MAC address, and activates
+    /// its guard.
     ///
     /// # Errors
     /// Returns an error if there is no such address, or the kernel refuses. Then the address is free.
@@ -130,10 +152,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let (bridge, _) = self.ready_bridge().await?;
         let key = key_of(mac);
         let _lock = self.locks.lock(&key).await;
-        let Some(allocation) = self.addresses.lookup(key.clone()).await?.filter(|it| it.address == address)
-        else {
+        let allocation = self.addresses.lookup(key.clone()).await?;
+        let Some(allocation) = allocation.filter(|allocation| allocation.address == address) else {
             return Err(failed(format!("weave has not assigned {address} to this container")));
         };
+
         match allocation.port {
             // Docker repeats a request if the agent has restarted meanwhile.
             Some(port) if port.netns == id => self.ports.attach(port, None).await.map_err(failed),
@@ -176,6 +199,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Err(CreateError::HostNameTaken | CreateError::PodNameTaken) => continue,
                 Err(CreateError::Kernel(error)) => return Err(error.into()),
             }
+
             let port = PortPlan { host_interface, mac, netns: id.to_owned(), pod: None };
             let allocation = self.addresses.allocate(key.clone(), None, Some(port.clone())).await?;
             tracing::info!(container = %key, address = %allocation.address, "attached a container of Docker");
@@ -185,31 +209,43 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Err(failed(format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken")))
     }
 
-    /// Notes that an endpoint belongs to the network namespace `sandbox`. Returns the name of the interface that Docker must move
-    /// there, and whether it has an IPv6 address. `None` if the container has an interface of weave already.
-    pub async fn join_endpoint(&self, id: &str, sandbox: &str) -> Result<Option<(String, bool)>, CniError> {
+    /// Notes that an endpoint belongs to the network namespace `sandbox`. Returns the interface that Docker
+    /// must move there. `None` if the container has an interface of weave already.
+    pub async fn join_endpoint(
+        &self,
+        id: &str,
+        sandbox: &str,
+    ) -> Result<Option<EndpointInterface>, CniError> {
         let unknown = || failed(format!("weave has no endpoint {id}"));
         let key = self.find_endpoint(|allocation| has_id(allocation, id)).await?.ok_or_else(unknown)?.key;
         let _lock = self.locks.lock(&key).await;
         let port = self.stored_port(&key).await?.filter(|port| port.netns == id).ok_or_else(unknown)?;
+
         let own = self.files.get(&key).unwrap_or_else(|| self.endpoint_attachment(&key));
         let has_ipv6 = own.has_ipv6;
-        let is_first = |it: &Attachment| !sandbox.is_empty() && it.key != key && it.is_interface_of(sandbox);
-        let first = self.files.list().into_iter().find(is_first);
+        let first = self
+            .files
+            .list()
+            .into_iter()
+            .find(|other| !sandbox.is_empty() && other.key != key && other.is_interface_of(sandbox));
         if first.as_ref().is_some_and(|first| first.has_ipv6 != has_ipv6) {
             return Err(failed(
                 "a container's networks of weave share one interface: give IPv6 to all of them, or to none",
             ));
         }
+
         let joined =
             JoinedEndpoint { id: id.to_owned(), sandbox: sandbox.to_owned(), has_interface: first.is_none() };
         self.write_attachment(Attachment { joined: Some(joined), ..own }).await?;
         if first.is_none() {
-            return Ok(Some((temporary_name(self.paths.names, &port.host_interface), has_ipv6)));
+            let name = temporary_name(self.paths.names, &port.host_interface);
+            return Ok(Some(EndpointInterface { name, has_ipv6 }));
         }
-        // The node reads the files when a port changes. So the port gets a name now, until Docker reports the real one.
+
+        // The node reads the files when a port changes. So the port gets a name now, until Docker reports the
+        // real one.
         let mut port = PortPlan::from(port);
-        port.pod.get_or_insert_with(|| format!("docker/{id:.12}"));
+        port.pod.get_or_insert_with(|| format!("docker/{id:.SHORT_ID_LEN$}"));
         self.addresses.allocate(key.clone(), None, Some(port)).await?;
         self.ports.update_containers().await.map_err(failed)?;
         Ok(None)
@@ -220,7 +256,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.remove_endpoint_if(|allocation| has_id(allocation, id)).await
     }
 
-    /// Returns the name of each endpoint's container, by the endpoint's ID. `None` if the name or the labels are not known yet.
+    /// Returns the name of each endpoint's container, by the endpoint's ID. `None` if the name or the labels
+    /// are not known yet.
     ///
     /// # Errors
     /// Returns an error if the agent is stopping.
@@ -230,7 +267,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             if let Some(port) = port
                 && is_endpoint(&key)
             {
-                let is_described = self.files.get(&key).is_some_and(|it| it.description.is_some());
+                let is_described = self.files.get(&key).is_some_and(|file| file.description.is_some());
                 let name = if is_described { container_name(&port) } else { None };
                 names.insert(port.netns.clone(), name.map(ToOwned::to_owned));
             }
@@ -259,8 +296,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.ports.update_containers().await.map_err(failed)
     }
 
-    /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. `weave ps` shows the first name.
-    /// It replaces the first name of an earlier call.
+    /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. `weave ps` shows the
+    /// first name. It replaces the first name of an earlier call.
     pub async fn name_endpoint(
         &self,
         id: &str,
@@ -276,14 +313,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let allocation =
             self.addresses.lookup(key.clone()).await?.filter(|allocation| has_id(allocation, id));
         let Some(port) = allocation.and_then(|allocation| allocation.port) else { return Ok(()) };
+
         if let Some(registry) = &self.names {
             if let Some(earlier) = container_name(&port) {
                 registry.remove_container_name(&key, earlier);
             }
             registry.add_container(&key, Some(container), addresses, names);
-            // Save the names now, because Docker is not asked for them again. `weave status` shows a failure to save.
+            // Save the names now, because Docker is not asked for them again. `weave status` shows a failure
+            // to save.
             let _ = registry.save().await;
         }
+
         let pod = Some(format!("docker/{}", names.first().map_or(id, String::as_str)));
         let port = PortPlan { host_interface: port.host_interface, mac: port.mac, netns: port.netns, pod };
         self.addresses.allocate(key.clone(), None, Some(port)).await?;

@@ -1,6 +1,8 @@
-//! Makes the node not ready while all new pods fail for a reason that no other check knows, such as a missing kernel module.
+//! Makes the node not ready while all new pods fail for a reason that no other check knows, such as a missing
+//! kernel module.
 //!
-//! Only a further pod can show that such a fault has ended. So STATUS ignores this state, and the runtime goes on trying.
+//! Only a further pod can show that such a fault has ended. So STATUS ignores this state, and the runtime
+//! goes on trying.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,9 +15,11 @@ use super::{AddressAllocator, Cni, PortManager};
 
 /// The fewest different pods that must fail. One pod's own settings must not make its node not ready.
 const MIN_PODS: usize = 3;
-/// The shortest time from the first failure to the last. Pods that are deleted together during their start fail within a moment.
+/// The shortest time from the first failure to the last. Pods that are deleted together during their start
+/// fail within a moment.
 const MIN_DURATION: Duration = Duration::from_secs(5);
-/// Failures are forgotten after this time without a further one. It is longer than the delay of the alert `WeaveNotReady`.
+/// Failures are forgotten after this time without a further one. It is longer than the delay of the alert
+/// `WeaveNotReady`.
 const FAILURES_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The failures since the last pod that was attached.
@@ -32,12 +36,14 @@ impl FailureSeries {
         if self.pods.len() < MIN_PODS {
             self.pods.insert(pod.to_owned());
         }
-        now >= *self.began.get_or_insert(now) + MIN_DURATION && self.pods.len() == MIN_PODS
+        let began = *self.began.get_or_insert(now);
+        now >= began + MIN_DURATION && self.pods.len() == MIN_PODS
     }
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Notes that a pod was not attached. Ignores errors of the request, and those that the status explains already.
+    /// Notes that a pod was not attached. Ignores errors of the request, and those that the status explains
+    /// already.
     pub(super) fn note_failure(&self, pod: &str, error: &CniError) {
         if !matches!(error.code, ErrorCode::Kernel | ErrorCode::Io) || self.addresses.ready().is_err() {
             return;

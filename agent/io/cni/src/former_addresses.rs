@@ -1,7 +1,9 @@
-//! Gives a restarted container of Docker or podman its address back. Programs such as nginx look a name up only once.
+//! Gives a restarted container of Docker or podman its address back. Programs such as nginx look a name up
+//! only once.
 //!
-//! The address is not reserved meanwhile, but the allocator gives out freed addresses last. A *holder* is the ID of a container of
-//! podman, or the name of one of Docker. Compose keeps that name when it replaces a container.
+//! The address is not reserved meanwhile, but the allocator gives out freed addresses last. A *holder* is the
+//! ID of a container of podman, or the name of one of Docker. Compose keeps that name when it replaces a
+//! container.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -20,10 +22,13 @@ const MAX_REMEMBERED: usize = 1024;
 pub(super) struct FormerAddresses(VecDeque<(IpAddr, String)>);
 
 impl FormerAddresses {
-    /// Notes a freed address. Its earlier holder does not get it back, because clients may still expect the later one there.
+    /// Notes a freed address. Its earlier holder does not get it back, because clients may still expect the
+    /// later one there.
     pub(super) fn add(&mut self, address: IpAddr, holder: Option<&str>) {
         self.0.retain(|(other, _)| *other != address);
-        self.0.extend(holder.map(|holder| (address, holder.to_owned())));
+        if let Some(holder) = holder {
+            self.0.push_back((address, holder.to_owned()));
+        }
         if self.0.len() > MAX_REMEMBERED {
             self.0.pop_front();
         }
@@ -31,7 +36,7 @@ impl FormerAddresses {
 
     /// Removes and returns the address that a holder has freed last.
     fn take(&mut self, holder: &str) -> Option<IpAddr> {
-        let index = self.0.iter().rposition(|(_, its)| its == holder)?;
+        let index = self.0.iter().rposition(|(_, last_holder)| last_holder == holder)?;
         self.0.remove(index).map(|(address, _)| address)
     }
 }

@@ -1,12 +1,12 @@
 //! Waits until packets pass between the bridge and a new pod.
 //!
-//! After the pod's end is up, work queues of the kernel do the rest, one step after the other. The end on the node gets
-//! its carrier and may send. The bridge then enables the port. If this is the only port, the bridge itself gets its
-//! carrier. This usually takes a millisecond, and much longer on a busy machine. If ADD returned earlier, the pod's
-//! first packets would be lost.
+//! After the pod's end is up, work queues of the kernel do the rest, one step after the other. The end on the
+//! node gets its carrier and may send. The bridge then enables the port. If this is the only port, the bridge
+//! itself gets its carrier. This usually takes a millisecond, and much longer on a busy machine. If ADD
+//! returned earlier, the pod's first packets would be lost.
 //!
-//! The kernel may enable a port before it has noticed that it has no carrier, and disable it again. So the port's
-//! state counts only if the port may send.
+//! The kernel may enable a port before it has noticed that it has no carrier, and disable it again. So the
+//! port's state counts only if the port may send.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use netlink_packet_route::link::{
 };
 use weave_kernel::{KernelError, Netlink};
 
-/// Delays between two checks in milliseconds. They last one second in total, because the kernel's work queue runs at
-/// least once per second.
+/// Delays between two checks in milliseconds. They last one second in total, because the kernel's work queue
+/// runs at least once per second.
 const CHECK_DELAYS_MS: [u64; 11] = [0, 1, 1, 2, 4, 8, 16, 32, 64, 256, 640];
 
-/// Waits until packets pass in both directions between a bridge and its port. Returns false if they still do not after
-/// a second. Blocks the thread.
+/// Waits until packets pass in both directions between a bridge and its port. Returns false if they still do
+/// not after a second. Blocks the thread.
 pub(super) fn wait_for_forwarding(host: &Netlink, bridge: &str, port: &str) -> Result<bool, KernelError> {
     for delay in CHECK_DELAYS_MS {
         std::thread::sleep(Duration::from_millis(delay));
@@ -41,11 +41,13 @@ fn may_send(device: &LinkMessage) -> bool {
 
 /// Returns true if the device is a port that its bridge has enabled.
 fn is_enabled_port(device: &LinkMessage) -> bool {
-    let infos = device.attributes.iter().find_map(|attribute| {
-        if let LinkAttribute::LinkInfo(infos) = attribute { Some(infos) } else { None }
-    });
-    let port = infos.into_iter().flatten().find_map(|info| {
-        if let LinkInfo::PortData(InfoPortData::BridgePort(port)) = info { Some(port) } else { None }
-    });
-    port.is_some_and(|port| port.contains(&InfoBridgePort::State(BridgePortState::Forwarding)))
+    for attribute in &device.attributes {
+        let LinkAttribute::LinkInfo(infos) = attribute else { continue };
+        for info in infos {
+            if let LinkInfo::PortData(InfoPortData::BridgePort(port)) = info {
+                return port.contains(&InfoBridgePort::State(BridgePortState::Forwarding));
+            }
+        }
+    }
+    false
 }

@@ -1,14 +1,15 @@
 //! GC: removes attachments and addresses that no container uses any more. The agent also does this by itself.
 //!
-//! The runtime sends GC with a list of the attachments in use, for one network. A node can have several weave networks,
-//! each with its own runtime. So GC removes only what certainly belongs to its network. The alias of a veth pair names the
-//! network. If an address has no veth pair, the attachment's file does.
+//! The runtime sends GC with a list of the attachments in use, for one network. A node can have several weave
+//! networks, each with its own runtime. So GC removes only what certainly belongs to its network. The alias
+//! of a veth pair names the network. If an address has no veth pair, the attachment's file does.
 //!
-//! At the start there is no list. Then the agent frees the addresses of pods whose veth pairs are gone, which are all pods
-//! after a reboot. A pod with a veth pair keeps its address.
+//! At the start there is no list. Then the agent frees the addresses of pods whose veth pairs are gone, which
+//! are all pods after a reboot. A pod with a veth pair keeps its address.
 //!
-//! No runtime deletes what `weave attach` has attached. So the agent regularly looks for such containers that are gone.
-//! It also looks for container interfaces (*endpoints*) that Docker has moved back to the node while the agent was down.
+//! No runtime deletes what `weave attach` has attached. So the agent regularly looks for such containers that
+//! are gone. It also looks for container interfaces (*endpoints*) that Docker has moved back to the node
+//! while the agent was down.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,13 +30,15 @@ const MAX_PARALLEL: usize = 16;
 
 /// How often the agent looks for containers that are gone. Their addresses are rarely needed sooner.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
-/// How often it looks while there are containers of `weave attach`. Their DNS names must disappear soon after they end.
+/// How often it looks while there are containers of `weave attach`. Their DNS names must disappear soon after
+/// they end.
 const ATTACHED_INTERVAL: Duration = Duration::from_secs(1);
 /// How long Docker may take to move a new interface into its container.
 const DOCKER_START_NANOSECONDS: u64 = 60_000_000_000;
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Removes the network's pods that are not in the list. Continues after an error, and returns the first one.
+    /// Removes the network's pods that are not in the list. Continues after an error, and returns the first
+    /// one.
     pub(super) async fn gc(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         // Both sets come from one list of the veth pairs, because a veth pair can disappear at any time.
@@ -50,23 +53,24 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 stale.insert(key);
             }
         }
+
         let freed = self.detach_without_veth(without_veth).await;
         stale.extend(self.unlisted_veths(gc).await?);
         freed.and(self.detach_all(stale, &gc.begun).await)
     }
 
-    /// Releases the addresses that `weave-ipam` assigned in this network, and that are not in the list. Continues after
-    /// an error, and returns the first one.
+    /// Releases the addresses that `weave-ipam` assigned in this network, and that are not in the list.
+    /// Continues after an error, and returns the first one.
     pub(super) async fn prune(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         let mut stale = self.files.list();
-        stale.retain(|it| it.port.is_none() && it.network == gc.network);
-        stale.retain(|it| !valid.contains(&it.key) && !it.begun.is_after(&gc.begun));
-        self.detach_all(stale.into_iter().map(|it| it.key), &gc.begun).await
+        stale.retain(|file| file.port.is_none() && file.network == gc.network);
+        stale.retain(|file| !valid.contains(&file.key) && !file.begun.is_after(&gc.begun));
+        self.detach_all(stale.into_iter().map(|file| file.key), &gc.begun).await
     }
 
-    /// Frees the addresses of pods whose veth pairs are gone, and those that `weave-ipam` assigned before a reboot. Runs at
-    /// the start, before the first request. Logs errors.
+    /// Frees the addresses of pods whose veth pairs are gone, and those that `weave-ipam` assigned before a
+    /// reboot. Runs at the start, before the first request. Logs errors.
     pub(super) async fn free_stale_addresses(&self) {
         let mut stale: BTreeSet<_> = match self.stored_pods(|_| true).await {
             Ok(pods) => pods.into_iter().filter(|(_, device)| device.is_none()).map(|(key, _)| key).collect(),
@@ -83,6 +87,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if stale.is_empty() {
             return;
         }
+
         let count = stale.len();
         match self.detach_all(stale, &self.now()).await {
             Ok(()) => tracing::info!(count, "ipalloc: freed addresses that no container uses"),
@@ -92,7 +97,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Removes the names of containers that have lost their address: while the agent was down, or because this peer was removed.
+    /// Removes the names of containers that have lost their address: while the agent was down, or because
+    /// this peer was removed.
     pub(super) async fn remove_stale_names(&self) {
         let Some(names) = &self.names else { return };
         let Ok(allocations) = self.addresses.list().await else { return };
@@ -119,7 +125,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Frees the containers of `weave attach` and of Docker that are gone. Returns whether there were any of `weave attach`.
+    /// Frees the containers of `weave attach` and of Docker that are gone. Returns whether there were any of
+    /// `weave attach`.
     async fn free_ended_containers(&self) -> bool {
         // This fails while the agent stops. Its next start frees the addresses.
         let Ok(containers) = self.stored_pods(ends_without_del).await else { return false };
@@ -136,9 +143,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
         if !back_on_node.is_empty() {
             let all = self.files.list();
-            back_on_node
-                .retain(|key| !all.iter().any(|it| it.key == *key && it.shared_interface(&all).is_some()));
+            back_on_node.retain(|key| {
+                !all.iter().any(|file| file.key == *key && file.shared_interface(&all).is_some())
+            });
         }
+
         // A newer interface is on the node because Docker has not moved it into its container yet.
         let mut created_before = self.now();
         created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
@@ -156,7 +165,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         &self,
         is_wanted: impl Fn(&AttachmentKey) -> bool,
     ) -> Result<Vec<(AttachmentKey, Option<FoundDevice>)>, CniError> {
-        // The veth pairs are listed after the attachments. So a pod that is being added now is not taken for one without a veth pair.
+        // The veth pairs are listed after the attachments. So a pod that is being added now is not taken for
+        // one without a veth pair.
         let mut keys = BTreeSet::new();
         for allocation in self.addresses.list().await? {
             if allocation.port.is_some() && !allocation.key.is_reserved() {
@@ -183,8 +193,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok(pods)
     }
 
-    /// Returns the network's veth pairs that are not in the list, also those without a stored attachment: a crash may have
-    /// interrupted their ADD, or the store may be lost.
+    /// Returns the network's veth pairs that are not in the list, also those without a stored attachment: a
+    /// crash may have interrupted their ADD, or the store may be lost.
     async fn unlisted_veths(&self, gc: &Gc) -> Result<Vec<AttachmentKey>, CniError> {
         let devices = self.with_netlink(devices_with_alias).await?;
         let valid: BTreeSet<_> = gc.valid.iter().map(AttachmentKey::label).collect();
@@ -198,7 +208,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         &self,
         keys: impl IntoIterator<Item = AttachmentKey>,
     ) -> Result<(), CniError> {
-        // Detaching skips veth pairs that are newer than the given time. With the time of the boot, it skips every one.
+        // Detaching skips veth pairs that are newer than the given time. With the time of the boot, it skips
+        // every one.
         self.detach_all(keys, &BootTime { boot: self.boot.clone(), nanoseconds: 0 }).await
     }
 
@@ -215,6 +226,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let results = join_all(requests.map(|request| self.detach(request, None))).await;
             errors.extend(results.into_iter().filter_map(Result::err));
         }
+
         let others = errors.len().saturating_sub(1);
         match errors.into_iter().next() {
             None => Ok(()),

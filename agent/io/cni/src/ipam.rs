@@ -1,7 +1,7 @@
 //! Assigns addresses for `weave-ipam`, which other CNI plugins call for their own interfaces.
 //!
-//! The addresses come from the same allocator as those of pods. Such an interface has no veth pair with an alias. So the
-//! attachment's file says to which network the address belongs.
+//! The addresses come from the same allocator as those of pods. Such an interface has no veth pair with an
+//! alias. So the attachment's file says to which network the address belongs.
 
 use std::net::IpAddr;
 
@@ -15,8 +15,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Assigns an address. A second request for the same interface returns the same address.
     ///
     /// # Errors
-    /// Returns an error if there is no free address, or if the interface belongs to a pod of `weave-net`. Then nothing
-    /// has changed.
+    /// Returns an error if there is no free address, or if the interface belongs to a pod of `weave-net`.
+    /// Then nothing has changed.
     pub(super) async fn allocate(
         &self,
         allocate: &Allocate,
@@ -52,7 +52,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 tracing::info!(container = %key, %address, pod, netns, "ipalloc: assigned an address for another CNI plugin");
                 Ok(Allocated { addresses: with_gateways(address, &bridge) })
             }
-            // The interface keeps the address that an earlier request has assigned, in that request's network.
+            // The interface keeps the address that an earlier request has assigned, in that request's
+            // network.
             Err(error) if existing.is_some() => {
                 if let Some(attachment) = earlier_file {
                     self.write_attachment(attachment).await?;
@@ -66,7 +67,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Releases an address. Succeeds if there is none. The address of a `weave-net` pod stays: only DEL releases it.
+    /// Releases an address. Succeeds if there is none. The address of a `weave-net` pod stays: only DEL
+    /// releases it.
     pub(super) async fn release(&self, release: &Release, shim: ShimConnection<'_>) -> Result<(), CniError> {
         let _lock = self.locks.lock(&release.key).await;
         shim.check_connected()?;
@@ -82,7 +84,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 }
 
-/// Returns an assigned address and, if pods have IPv6, the IPv6 address that follows from it. Their gateway is the node.
+/// Returns an assigned address and, if pods have IPv6, the IPv6 address that follows from it. Their gateway
+/// is the node.
 fn with_gateways(address: IpAddr, bridge: &BridgeInfo) -> Vec<Address> {
     let mut addresses = vec![Address { address, prefix: bridge.range.prefix(), gateway: bridge.address }];
     if let Some(range) = bridge.ipv6

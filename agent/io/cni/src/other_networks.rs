@@ -1,7 +1,8 @@
 //! Finds the interfaces that containers have in other networks, such as Docker's `docker_gwbridge`.
 //!
-//! The agent cannot enter a container's network namespace. But the host end of a veth pair has the ID of that namespace, and the
-//! kernel lists the devices for such an ID (`IFLA_TARGET_NETNSID`). This works with every runtime.
+//! The agent cannot enter a container's network namespace. But the host end of a veth pair has the ID of that
+//! namespace, and the kernel lists the devices for such an ID (`IFLA_TARGET_NETNSID`). This works with every
+//! runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,8 @@ use super::device::{FoundDevice, devices_with_alias};
 use super::{AddressAllocator, Cni, PortManager};
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Returns the interfaces that lead out of a container but not to the bridge, for each of these host interfaces.
+    /// Returns the interfaces that lead out of a container but not to the bridge, for each of these host
+    /// interfaces.
     ///
     /// # Errors
     /// Returns an error if the kernel does not list the devices.
@@ -22,24 +24,29 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         &self,
         host_interfaces: BTreeSet<String>,
     ) -> Result<BTreeMap<String, Vec<String>>, KernelError> {
-        self.with_netlink(move |host| {
-            let host_ends = devices_with_alias(host)?;
-            let own_ends: BTreeSet<_> = host_ends.iter().map(|end| (end.peer_netns, end.peer)).collect();
-            let mut found = BTreeMap::new();
-            for end in host_ends.iter().filter(|end| host_interfaces.contains(&end.name)) {
-                let Some(netns) = end.peer_netns else { continue };
-                let mut others = devices_in(host, netns)?;
-                others.retain(|it| leads_out(it) && !own_ends.contains(&(Some(netns), Some(it.index))));
-                found.insert(end.name.clone(), others.into_iter().map(|it| it.name).collect());
-            }
-            Ok(found)
-        })
-        .await
+        self.with_netlink(move |host| find_other_interfaces(host, &host_interfaces)).await
     }
 }
 
-/// Returns whether a device's packets continue in another namespace, as with veth, macvlan and ipvlan. A port of a bridge in
-/// the container does not count, because it leads to a nested container.
+fn find_other_interfaces(
+    host: &Netlink,
+    host_interfaces: &BTreeSet<String>,
+) -> Result<BTreeMap<String, Vec<String>>, KernelError> {
+    let host_ends = devices_with_alias(host)?;
+    let own_ends: BTreeSet<_> = host_ends.iter().map(|end| (end.peer_netns, end.peer)).collect();
+
+    let mut found = BTreeMap::new();
+    for end in host_ends.iter().filter(|end| host_interfaces.contains(&end.name)) {
+        let Some(netns) = end.peer_netns else { continue };
+        let mut others = devices_in(host, netns)?;
+        others.retain(|device| leads_out(device) && !own_ends.contains(&(Some(netns), Some(device.index))));
+        found.insert(end.name.clone(), others.into_iter().map(|device| device.name).collect());
+    }
+    Ok(found)
+}
+
+/// Returns whether a device's packets continue in another namespace, as with veth, macvlan and ipvlan. A port
+/// of a bridge in the container does not count, because it leads to a nested container.
 const fn leads_out(device: &FoundDevice) -> bool {
     device.is_up && device.peer_netns.is_some() && device.bridge.is_none()
 }
@@ -52,8 +59,12 @@ fn devices_in(host: &Netlink, netns: i32) -> Result<Vec<FoundDevice>, KernelErro
         Err(error) if error.errno() == Some(Errno::INVAL) => Vec::new(),
         other => other?,
     };
-    let device = |message: &RouteNetlinkMessage| {
-        if let RouteNetlinkMessage::NewLink(device) = message { Some(device.into()) } else { None }
-    };
-    Ok(messages.iter().filter_map(device).collect())
+
+    let mut devices = Vec::new();
+    for message in &messages {
+        if let RouteNetlinkMessage::NewLink(device) = message {
+            devices.push(FoundDevice::from(device));
+        }
+    }
+    Ok(devices)
 }

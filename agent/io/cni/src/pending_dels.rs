@@ -1,8 +1,8 @@
 //! Performs the DELs that the shim, the CNI plugin `weave-net`, saved as files while the agent was down.
 //!
-//! This happens before the first request, before each ADD, and whenever a file appears. Each file is read again under
-//! the lock of its attachment, so that the DEL runs only once. It is removed after the DEL has succeeded. After an
-//! error it stays for the next time.
+//! This happens before the first request, before each ADD, and whenever a file appears. Each file is read
+//! again under the lock of its attachment, so that the DEL runs only once. It is removed after the DEL has
+//! succeeded. After an error it stays for the next time.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,9 @@ use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PENDING_DELS, 
 
 use super::del::DetachRequest;
 use super::{AddressAllocator, Cni, PortManager};
+
+/// Bytes per read of inotify events. One event has at most 272.
+const EVENT_BUFFER_SIZE: usize = 4096;
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Performs all pending DELs. Logs errors.
@@ -34,6 +37,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             CniError::new(ErrorCode::Io, format!("cannot read the pending DEL {}: {error}", path.display()))
         })?;
         let Some(pending) = pending.filter(|pending| pending.del.key == *key) else { return Ok(()) };
+
         if pending.ipam_only {
             self.release_locked(key).await?;
         } else {
@@ -42,8 +46,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 .await?;
         }
         tracing::info!(container = %key, "performed a DEL from the time when the agent was down");
-        // The removal must be on the disk. If the file came back after a crash, it could free an address that the
-        // container got since.
+
+        // The removal must be on the disk. If the file came back after a crash, it could free an address that
+        // the container got since.
         let failure = format!("cannot remove the pending DEL {}", path.display());
         let removed = self.blocking(move || weave_files::remove(&path)).await;
         removed.map_err(|error| CniError::new(ErrorCode::Io, format!("{failure}: {error}")))
@@ -65,9 +70,10 @@ pub async fn watch<A: AddressAllocator, P: PortManager>(cni: Arc<Cni<A, P>>) -> 
     inotify::add_watch(&watcher, &dir, inotify::WatchFlags::MOVED_TO)?;
     #[expect(deprecated, reason = "unsound only for types whose descriptor may change; an OwnedFd's cannot")]
     let watcher = AsyncFd::new(watcher)?;
+
     // For files that appeared before the watch.
     cni.run_pending_dels().await;
-    let mut events = vec![0; 4096];
+    let mut events = vec![0; EVENT_BUFFER_SIZE];
     loop {
         let mut ready = watcher.readable().await?;
         // The events are read only to remove them from the queue.
@@ -85,17 +91,20 @@ fn pending(dir: &Path) -> Vec<AttachmentKey> {
     let mut paths: Vec<_> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
     paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
     paths.sort();
+
     let mut keys = Vec::new();
     for path in paths {
         match read(&path) {
-            Ok(pending) => keys.extend(pending.map(|pending| pending.del.key)),
+            Ok(Some(pending)) => keys.push(pending.del.key),
+            Ok(None) => {}
             Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read a pending DEL"),
         }
     }
     keys
 }
 
-/// Reads a pending DEL. `None` if the file is missing or invalid. Renames an invalid file, so that it is reported only once.
+/// Reads a pending DEL. `None` if the file is missing or invalid. Renames an invalid file, so that it is
+/// reported only once.
 fn read(path: &Path) -> std::io::Result<Option<PendingDel>> {
     // With the last two errors, the shim cannot have written such a file either.
     const MISSING: [ErrorKind; 3] =

@@ -1,9 +1,10 @@
-//! Derives a pod's MTU, gateway and routes from the network configuration and the node's bridge. The parameter `given` is the
-//! address that another IPAM plugin has assigned, if the configuration names one.
+//! Derives a pod's MTU, gateway and routes from the network configuration and the node's bridge. The
+//! parameter `given` is the address that another IPAM plugin has assigned, if the configuration names one.
 //!
-//! A pod's interface has its address as a /32 or /128. One route leads to the gateway, which is the node's address on
-//! the bridge, and the default route leads through it. The configuration can name other routes instead of the default
-//! one. The network's own range is then routed too, because an interface is expected to reach its own subnet.
+//! A pod's interface has its address as a /32 or /128. One route leads to the gateway, which is the node's
+//! address on the bridge, and the default route leads through it. The configuration can name other routes
+//! instead of the default one. The network's own range is then routed too, because an interface is expected
+//! to reach its own subnet.
 //!
 //! A pod's IPv6 address gets its routes in the same way. Its gateway is [`IPV6_GATEWAY`].
 
@@ -21,8 +22,6 @@ const IPV4_MIN_MTU: u32 = 68;
 
 /// Checks that the configuration does not contradict the node. An error has both values and the remedy.
 pub(super) fn check_settings(settings: &Settings, bridge: &BridgeInfo) -> Result<(), CniError> {
-    let refuse =
-        |msg: String, remedy: &str| Err(CniError::new(ErrorCode::InvalidConfig, msg).with_details(remedy));
     if let Some(name) = settings.bridge.as_ref().filter(|&name| *name != bridge.name) {
         let msg =
             format!("bridge: the configuration wants {name:?}, the agent's bridge is {:?}", bridge.name);
@@ -53,13 +52,18 @@ pub(super) fn check_settings(settings: &Settings, bridge: &BridgeInfo) -> Result
     Ok(())
 }
 
+fn refuse(msg: String, remedy: &str) -> Result<(), CniError> {
+    Err(CniError::new(ErrorCode::InvalidConfig, msg).with_details(remedy))
+}
+
 /// Refuses a result without the requested IPv6 address.
 pub(super) fn check_result(settings: &Settings, addresses: &[Address]) -> Result<(), CniError> {
-    let is_missing = |wanted: &IpAddr| addresses.iter().all(|it| it.address != *wanted);
-    let Some(wanted) = settings.ipv6_address.filter(is_missing) else { return Ok(()) };
+    let Some(wanted) = settings.ipv6_address else { return Ok(()) };
+    if addresses.iter().any(|assigned| assigned.address == wanted) {
+        return Ok(());
+    }
     let msg = format!("cannot use the requested address {wanted}: the container can have no IPv6");
-    Err(CniError::new(ErrorCode::InvalidConfig, msg)
-        .with_details("enable IPv6 in its network namespace, with an MTU of at least 1280"))
+    refuse(msg, "enable IPv6 in its network namespace, with an MTU of at least 1280")
 }
 
 /// Returns the MTU of a pod's veth pair: that of the network, or a smaller one from the configuration.
@@ -85,10 +89,16 @@ pub(super) fn routes(
     let Some(wanted) = &settings.routes else {
         return Ok(vec![Route { dst: default_destination(gateway), gw: Some(gateway) }]);
     };
-    let to_subnet = subnet(given, bridge).map(|dst| Route { dst, gw: Some(gateway) });
-    let mut routes = Vec::from_iter(to_subnet);
+
+    let mut routes = Vec::new();
+    if let Some(dst) = subnet(given, bridge) {
+        routes.push(Route { dst, gw: Some(gateway) });
+    }
     for route in wanted.iter().filter(|route| route.dst.first().is_ipv4() == gateway.is_ipv4()) {
-        if let Some(other) = route.gw.filter(|&other| other != gateway && Some(other) != bridge.address) {
+        if let Some(other) = route.gw
+            && other != gateway
+            && Some(other) != bridge.address
+        {
             let msg = format!(
                 "the route to {} has the gateway {other}, but a pod's gateway is {gateway}",
                 route.dst
@@ -103,8 +113,8 @@ pub(super) fn routes(
     Ok(routes)
 }
 
-/// Returns the IPv6 routes of a pod. `None` if it gets no IPv6 address: the node has none, another IPAM plugin has chosen
-/// the pod's address, or the configuration's MTU is too small.
+/// Returns the IPv6 routes of a pod. `None` if it gets no IPv6 address: the node has none, another IPAM
+/// plugin has chosen the pod's address, or the configuration's MTU is too small.
 pub(super) fn ipv6_routes(
     settings: &Settings,
     given: Option<&DelegatedAddress>,
@@ -125,15 +135,17 @@ pub(super) fn subnet(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> O
     subnet.filter(|subnet| subnet.len() > 1)
 }
 
-/// Returns the broadcast address of a pod's interface. The allocator gives the range's last address to no pod.
+/// Returns the broadcast address of a pod's interface. The allocator gives the range's last address to no
+/// pod.
 pub(super) fn broadcast(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<Ipv4Addr> {
     let IpAddr::V4(last) = bridge.range.last() else { return None };
     if bridge.has_multicast && given.is_none() { Some(last) } else { None }
 }
 
-/// Returns the routes for the main table of a pod that already has other networks with the routes `others`. As with the
-/// reference plugins, the first network with a route to a destination keeps it. So another network usually has the
-/// default route. This network's own range then needs a route too, unless another interface leads to the same gateway.
+/// Returns the routes for the main table of a pod that already has other networks with the routes `others`.
+/// As with the reference plugins, the first network with a route to a destination keeps it. So another
+/// network usually has the default route. This network's own range then needs a route too, unless another
+/// interface leads to the same gateway.
 pub(super) fn additional_routes(
     routes: &[Route],
     subnet: Option<Cidr>,

@@ -1,11 +1,11 @@
 //! Creates a pod's veth pair and configures the pod's end.
 //!
 //! One netlink message creates the pair with its names, MAC addresses and MTU. It also puts one end into the
-//! bridge and the other into the pod's namespace. So no end is ever renamed or moved. udev, which may change the MAC
-//! address of new devices, does not touch one that was set at creation.
+//! bridge and the other into the pod's namespace. So no end is ever renamed or moved. udev, which may change
+//! the MAC address of new devices, does not touch one that was set at creation.
 //!
-//! Both ends have no automatic IPv6 addresses. Otherwise the kernel would send packets from them, such as duplicate
-//! address detection, and the firewall rules of the port would drop these packets.
+//! Both ends have no automatic IPv6 addresses. Otherwise the kernel would send packets from them, such as
+//! duplicate address detection, and the firewall rules of the port would drop these packets.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -80,8 +80,8 @@ impl From<KernelError> for CreateError {
     }
 }
 
-/// Creates a pod's veth pair. The end on the node is up and a port of the bridge. The pod's end is down. Without `pod`, that
-/// end stays on the node, for Docker to move. After an error there is no veth pair.
+/// Creates a pod's veth pair. The end on the node is up and a port of the bridge. The pod's end is down.
+/// Without `pod`, that end stays on the node, for Docker to move. After an error there is no veth pair.
 pub(super) fn create_veth(
     host: &Netlink,
     pod: Option<&PodNetns>,
@@ -89,7 +89,10 @@ pub(super) fn create_veth(
 ) -> Result<(), CreateError> {
     let name = &plan.host_interface;
     let alias = DeviceAlias::new(&plan.key, &plan.network, &plan.begun).to_string();
-    let settings = [LinkAttribute::IfAlias(alias)].into_iter().chain(no_ipv6_addresses(plan.mtu));
+    let mut settings = vec![LinkAttribute::IfAlias(alias)];
+    if let Some(setting) = no_ipv6_addresses(plan.mtu) {
+        settings.push(setting);
+    }
     let changes = vec![
         ChangeRequest::create(
             format!("create the device {name} for {}", plan.key),
@@ -101,6 +104,7 @@ pub(super) fn create_veth(
         ),
         ChangeRequest::modify(format!("set the device {name} up"), set_device(name, None, LinkFlags::Up)),
     ];
+
     match host.apply(changes) {
         Ok(()) => Ok(()),
         Err(error) if error.errno() == Some(Errno::EXIST) => {
@@ -125,7 +129,10 @@ fn veth(plan: &VethPlan, namespace: Option<std::os::fd::RawFd>) -> LinkMessage {
         LinkAttribute::Address(plan.pod_mac.to_vec()),
         LinkAttribute::Mtu(plan.mtu),
     ];
-    peer.attributes.extend(namespace.map(LinkAttribute::NetNsFd));
+    if let Some(namespace) = namespace {
+        peer.attributes.push(LinkAttribute::NetNsFd(namespace));
+    }
+
     let mut message = LinkMessage::default();
     message.attributes = vec![
         LinkAttribute::IfName(plan.host_interface.clone()),
@@ -165,16 +172,17 @@ fn no_ipv6_addresses(mtu: u32) -> Option<LinkAttribute> {
     Some(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(none)]))
 }
 
-/// Returns the setting `arp_notify`: the interface sends ARP when its MAC address changes. The agent learns the new
-/// address from that message, also if the pod only waits for connections.
+/// Returns the setting `arp_notify`: the interface sends ARP when its MAC address changes. The agent learns
+/// the new address from that message, also if the pod only waits for connections.
 fn arp_notify() -> LinkAttribute {
     let mut settings = InetDevConf::default();
     settings.arp_notify = 1;
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])])
 }
 
-/// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the routes in the
-/// main table. These are fewer than planned if the pod has other networks. After an error the caller removes the veth pair.
+/// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the
+/// routes in the main table. These are fewer than planned if the pod has other networks. After an error the
+/// caller removes the veth pair.
 pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, KernelError> {
     let name = &plan.interface;
     let index = interface_index(pod, name)?;
@@ -188,16 +196,20 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
     changes.push(ChangeRequest::modify("set lo of the pod up", set_device("lo", None, LinkFlags::Up)));
     let up = set_device(name, None, LinkFlags::Up);
     changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
-    changes.extend(plan.broadcast.map(|address| routes::broadcast(index, address)));
+
+    if let Some(address) = plan.broadcast {
+        changes.push(routes::broadcast(index, address));
+    }
     changes.push(add_address(index, plan));
+
     // This comes after the interface is up, because with `arp_notify` going up would send ARP too.
     let notify = set_device(name, Some(arp_notify()), LinkFlags::empty());
     changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));
     add_gateway(pod, plan, index, changes)
 }
 
-/// Adds an IPv6 address to the interface that [`configure`] has set up, with its gateway and routes. Returns the routes in
-/// the main table. `None` if the pod's namespace has IPv6 disabled.
+/// Adds an IPv6 address to the interface that [`configure`] has set up, with its gateway and routes. Returns
+/// the routes in the main table. `None` if the pod's namespace has IPv6 disabled.
 pub(super) fn add_ipv6(pod: &PodNetns, plan: &PodPlan) -> Result<Option<Vec<Route>>, KernelError> {
     let index = interface_index(pod, &plan.interface)?;
     match pod.netlink.apply(vec![add_address(index, plan)]) {
@@ -207,8 +219,9 @@ pub(super) fn add_ipv6(pod: &PodNetns, plan: &PodPlan) -> Result<Option<Vec<Rout
     }
 }
 
-/// Routes the pod's multicast through the interface, in the families of its `addresses`. A container of `weave attach` is already
-/// running and may use groups, so multicast that already leaves by another interface keeps its route.
+/// Routes the pod's multicast through the interface, in the families of its `addresses`. A container of
+/// `weave attach` is already running and may use groups, so multicast that already leaves by another
+/// interface keeps its route.
 pub(super) fn add_multicast_routes(
     pod: &PodNetns,
     interface: &str,
@@ -250,7 +263,8 @@ pub(super) fn add_dns_route(pod: &PodNetns, interface: &str, gateway: IpAddr) ->
     }
 }
 
-/// Makes the `changes`, and then adds the gateway's neighbour entry and the routes. Returns those in the main table.
+/// Makes the `changes`, and then adds the gateway's neighbour entry and the routes. Returns those in the main
+/// table.
 fn add_gateway(
     pod: &PodNetns,
     plan: &PodPlan,

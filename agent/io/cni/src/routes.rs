@@ -1,19 +1,19 @@
 //! Creates the routes inside a pod, and lists them for CHECK.
 //!
-//! A pod with one network has all its routes in the main table. If the pod already has other networks, their routes
-//! stay unchanged ([`super::plan::additional_routes`]). The new interface then gets its own routing table, for packets
-//! that the pod sends from the interface's address:
+//! A pod with one network has all its routes in the main table. If the pod already has other networks, their
+//! routes stay unchanged ([`super::plan::additional_routes`]). The new interface then gets its own routing
+//! table, for packets that the pod sends from the interface's address:
 //!
 //! ```text
 //!   rule   from ADDRESS       lookup 678400 + the interface's index
 //!   table  678400 + …         default via the gateway on the interface
 //! ```
-//! So a reply leaves by the interface on which the request arrived. The firewall rules of each port accept only its own
-//! source address. As on any host with several addresses, a UDP server must reply from the address that received the
-//! request (`IP_PKTINFO`).
+//! So a reply leaves by the interface on which the request arrived. The firewall rules of each port accept
+//! only its own source address. As on any host with several addresses, a UDP server must reply from the
+//! address that received the request (`IP_PKTINFO`).
 //!
-//! A further interface of `weave attach` also gets *standby* routes: copies of the routes through the same gateway, with a
-//! higher metric. So the container keeps its network if the first address is detached.
+//! A further interface of `weave attach` also gets *standby* routes: copies of the routes through the same
+//! gateway, with a higher metric. So the container keeps its network if the first address is detached.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -36,14 +36,16 @@ use weave_proto::{Cidr, Ipv6Range};
 use super::is_attached_interface;
 use super::plan::{PodPlan, additional_routes, default_destination};
 
-/// The number of an interface's own routing table is this plus the interface's index. Operators and other plugins use
-/// much lower numbers.
+/// The number of an interface's own routing table is this plus the interface's index. Operators and other
+/// plugins use much lower numbers.
 const FIRST_TABLE: u32 = 678_400;
 
-/// The priority of the rules that select these tables. The rule for the main table has 32766, so it comes later.
+/// The priority of the rules that select these tables. The rule for the main table has 32766, so it comes
+/// later.
 const RULE_PRIORITY: u32 = 6784;
 
-/// The destinations of multicast and broadcast in IPv4. Without a route of their own, they follow a pod's default route.
+/// The destinations of multicast and broadcast in IPv4. Without a route of their own, they follow a pod's
+/// default route.
 pub const IPV4_GROUPS: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
 /// The bit that locks the MTU of a route.
 const LOCK_MTU: u32 = 1 << RTAX_MTU;
@@ -51,6 +53,10 @@ const LOCK_MTU: u32 = 1 << RTAX_MTU;
 /// The metric that the kernel gives an IPv6 route without one.
 const IPV6_METRIC: u32 = 1024;
 
+/// The metric of the route for IPv6 multicast: the lowest, so that it precedes the kernel's own.
+const IPV6_MULTICAST_METRIC: u32 = 1;
+
+/// A route that the pod has.
 pub(super) struct FoundRoute {
     pub(super) route: Route,
     /// The index of the interface.
@@ -113,6 +119,7 @@ fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> RoutePla
     in_own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
     in_own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
     changes.push(create(plan, &default, in_own_table));
+
     let mut rule = rule_from(plan.address);
     rule.header.action = RuleAction::ToTable;
     rule.attributes.push(RuleAttribute::Table(FIRST_TABLE + index));
@@ -143,8 +150,8 @@ fn of_other_networks(existing: Vec<FoundRoute>, index: u32, gateway: IpAddr) -> 
     others
 }
 
-/// Returns the change that routes the agent's DNS address through the interface with this index. Each interface has its own
-/// metric, so a route remains if another interface is removed.
+/// Returns the change that routes the agent's DNS address through the interface with this index. Each
+/// interface has its own metric, so a route remains if another interface is removed.
 pub(super) fn dns(index: u32, gateway: IpAddr) -> ChangeRequest {
     let mut route = on_link(index, &Route { dst: Cidr::host(DNS_ADDRESS.into()), gw: Some(gateway) });
     route.attributes.push(RouteAttribute::Priority(index));
@@ -160,24 +167,25 @@ pub(super) fn groups(address: IpAddr) -> impl Iterator<Item = Cidr> {
 /// Returns the change that routes one of the [`groups`] through the interface with this index.
 ///
 /// The route for IPv6 precedes the kernel's own, and has the smallest MTU. So the pod fragments large packets
-/// itself. Encrypted or narrow paths need fragments, and a VXLAN device in a bridge makes them only for IPv4 multicast.
+/// itself. Encrypted or narrow paths need fragments, and a VXLAN device in a bridge makes them only for IPv4
+/// multicast.
 pub(super) fn multicast(index: u32, dst: Cidr) -> ChangeRequest {
     let mut route = message(index, &Route { dst, gw: None });
     if dst.first().is_ipv6() {
         route.header.table = RT_TABLE_LOCAL;
         route.attributes.extend([
-            RouteAttribute::Priority(1),
+            RouteAttribute::Priority(IPV6_MULTICAST_METRIC),
             RouteAttribute::Metrics(vec![RouteMetric::Mtu(IPV6_MIN_MTU)]),
         ]);
     }
     ChangeRequest::create(format!("add a route to {dst}"), RouteNetlinkMessage::NewRoute(route))
 }
 
-/// Returns the change that routes the range's broadcast address. It must come before the interface's address, so that the
-/// route precedes the one that the kernel adds.
+/// Returns the change that routes the range's broadcast address. It must come before the interface's address,
+/// so that the route precedes the one that the kernel adds.
 ///
-/// With a locked MTU, packets do not have the flag "don't fragment". A VXLAN device in a bridge treats this destination
-/// as unicast, and would drop packets with that flag if they exceed the path's MTU.
+/// With a locked MTU, packets do not have the flag "don't fragment". A VXLAN device in a bridge treats this
+/// destination as unicast, and would drop packets with that flag if they exceed the path's MTU.
 pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> ChangeRequest {
     let mut route = message(index, &Route { dst: Cidr::host(address.into()), gw: None });
     route.header.table = RT_TABLE_LOCAL;
@@ -186,18 +194,23 @@ pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> ChangeRequest {
     ChangeRequest::append(format!("add a route to {address}"), RouteNetlinkMessage::NewRoute(route))
 }
 
-/// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Most pods have none, and a rule
-/// without routes has no effect. So errors do not matter.
+/// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Most pods have none,
+/// and a rule without routes has no effect. So errors do not matter.
 pub(super) fn remove_rules(pod: &Netlink, address: IpAddr, ipv6: Option<Ipv6Range>) {
-    let twin = ipv6.and_then(|range| range.address(address)).map(IpAddr::V6);
-    for address in [address].into_iter().chain(twin) {
-        let step = format!("remove the routing rule for packets from {address}");
-        let removal = ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)));
-        let _no_effect = pod.apply(vec![removal]);
+    remove_rule(pod, address);
+    if let Some(twin) = ipv6.and_then(|range| range.address(address)) {
+        remove_rule(pod, twin.into());
     }
 }
 
-/// Returns the index of the interface by which the pod sends packets from `from` to `to`. `None` without a route.
+fn remove_rule(pod: &Netlink, address: IpAddr) {
+    let step = format!("remove the routing rule for packets from {address}");
+    let removal = ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)));
+    let _no_effect = pod.apply(vec![removal]);
+}
+
+/// Returns the index of the interface by which the pod sends packets from `from` to `to`. `None` without a
+/// route.
 pub(super) fn output_interface(pod: &Netlink, from: IpAddr, to: IpAddr) -> Result<Option<u32>, KernelError> {
     match pod.output_index(Some(from), to) {
         Ok(index) => Ok(index),
@@ -214,7 +227,8 @@ fn rule_from(address: IpAddr) -> RuleMessage {
     rule
 }
 
-/// Returns the message for a route whose gateway has no route itself. The kernel accepts it with `RTNH_F_ONLINK`.
+/// Returns the message for a route whose gateway has no route itself. The kernel accepts it with
+/// `RTNH_F_ONLINK`.
 fn on_link(index: u32, route: &Route) -> RouteMessage {
     let mut message = message(index, route);
     message.header.flags = RouteFlags::Onlink;
@@ -254,7 +268,7 @@ fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {
     }
 
     let is_ipv6 = route.header.address_family == AddressFamily::Inet6;
-    let any = if is_ipv6 { IpAddr::from([0_u8; 16]) } else { IpAddr::from([0_u8; 4]) };
+    let any = if is_ipv6 { IpAddr::from(Ipv6Addr::UNSPECIFIED) } else { IpAddr::from(Ipv4Addr::UNSPECIFIED) };
     let dst = Cidr::new(destination.unwrap_or(any), route.header.destination_prefix_length).ok()?;
     Some(FoundRoute {
         route: Route { dst, gw: gateway },

@@ -1,7 +1,8 @@
 //! Accepts requests of the CNI shim (the plugins `weave-net` and `weave-ipam`) on a unix socket.
 //!
-//! Each connection carries one request and one answer. An invalid or incomplete request is answered with an error. If
-//! the answer to an ADD cannot be delivered, the runtime reports that the ADD failed. So the pod is detached again.
+//! Each connection carries one request and one answer. An invalid or incomplete request is answered with an
+//! error. If the answer to an ADD cannot be delivered, the runtime reports that the ADD failed. So the pod is
+//! detached again.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -31,7 +32,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the agent waits for running requests when it stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause after an error of `accept`. The usual cause is a lack of file descriptors, which running requests soon free.
+/// Pause after an error of `accept`. The usual cause is a lack of file descriptors, which running requests
+/// soon free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Requests that run at the same time. Further connections wait in the kernel's queue.
@@ -39,6 +41,12 @@ const MAX_REQUESTS: usize = 512;
 
 /// Descriptors of a request: the network namespace and the netlink socket.
 const DESCRIPTORS: usize = 2;
+
+/// Bytes per read. Only the list of a GC on a full node needs several.
+const READ_SIZE: usize = 16 * 1024;
+
+/// The mode of the run directory. Each socket in it has its own.
+const RUN_DIR_MODE: u32 = 0o755;
 
 /// The listening socket.
 #[derive(Debug)]
@@ -52,32 +60,35 @@ pub struct Server<A, P> {
 pub(super) struct ShimConnection<'a>(&'a UnixStream);
 
 impl ShimConnection<'_> {
-    /// Returns an error if the shim has disconnected. The runtime then counts the request as failed, except for a DEL,
-    /// which the shim has saved.
+    /// Returns an error if the shim has disconnected. The runtime then counts the request as failed, except
+    /// for a DEL, which the shim has saved.
     pub(super) fn check_connected(self) -> Result<(), CniError> {
         let mut byte = [0_u8; 1];
         match recv(self.0.as_fd(), byte.as_mut_slice(), RecvFlags::PEEK | RecvFlags::DONTWAIT) {
             Err(rustix::io::Errno::AGAIN) => Ok(()),
-            // The shim sends nothing after its request. So the socket is readable only if the shim has closed it.
+            // The shim sends nothing after its request. So the socket is readable only if the shim has closed
+            // it.
             Ok(_) | Err(_) => Err(CniError::new(ErrorCode::TryAgain, "the CNI shim has disconnected")),
         }
     }
 }
 
 impl<A: AddressAllocator, P: PortManager> Server<A, P> {
-    /// Opens the socket, for root only. Connections wait in the kernel's queue until [`Self::run`] accepts them.
+    /// Opens the socket, for root only. Connections wait in the kernel's queue until [`Self::run`] accepts
+    /// them.
     pub fn bind(cni: Arc<Cni<A, P>>) -> io::Result<Self> {
         let listener = listen(&cni.paths.run_dir)?;
         Ok(Self { cni, listener })
     }
 
-    /// Performs pending DELs and frees stale addresses, then accepts requests until `stop` is done. Waits for running
-    /// requests at the end.
+    /// Performs pending DELs and frees stale addresses, then accepts requests until `stop` is done. Waits for
+    /// running requests at the end.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         self.cni.run_pending_dels().await;
         self.cni.free_stale_addresses().await;
         self.cni.remove_stale_names().await;
         self.cni.has_started.send_replace(true);
+
         let mut requests = JoinSet::new();
         let cleanup = self.cni.watch_ended_containers();
         let expiry = self.cni.expire_failures();
@@ -100,6 +111,7 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
                 },
             }
         }
+
         drop(self.listener);
         let finish = async {
             while let Some(finished) = requests.join_next().await {
@@ -119,7 +131,7 @@ fn log_panic(finished: Result<(), tokio::task::JoinError>) {
 }
 
 fn listen(run_dir: &Path) -> io::Result<UnixListener> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o755).create(run_dir)?;
+    std::fs::DirBuilder::new().recursive(true).mode(RUN_DIR_MODE).create(run_dir)?;
     let listener = weave_files::listen(&run_dir.join(SOCKET))?;
     listener.set_nonblocking(true)?;
     UnixListener::from_std(listener)
@@ -135,10 +147,12 @@ async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream:
             return;
         }
     };
+
     let pod = pod_netns(descriptors);
     let started = Instant::now();
     let answer = perform(cni, &request.call, pod.clone(), ShimConnection(&stream)).await;
     recorder().count_cni(verb(&request.call), answer.is_ok(), started.elapsed());
+
     let answer = answer.unwrap_or_else(Answer::Refused);
     let is_delivered = send(&mut stream, &answer).await;
     if let Call::Add(add) = &request.call
@@ -177,7 +191,8 @@ async fn perform<A: AddressAllocator, P: PortManager>(
     match call {
         Call::Add(add) => {
             let pod = pod?.ok_or_else(|| invalid("ADD without the pod's descriptors"))?;
-            // This comes before ADD takes its lock, because each pending DEL needs the lock of its own attachment.
+            // This comes before ADD takes its lock, because each pending DEL needs the lock of its own
+            // attachment.
             cni.run_pending_dels().await;
             return cni.add(add, &pod, shim).await.map(Answer::Attached);
         }
@@ -275,7 +290,7 @@ fn receive_part(
     line: &mut Vec<u8>,
     descriptors: &mut Vec<OwnedFd>,
 ) -> io::Result<usize> {
-    let mut buffer = [0; 16 * 1024];
+    let mut buffer = [0; READ_SIZE];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received =

@@ -1,7 +1,7 @@
 //! STATUS: reports whether ADD would succeed.
 //!
-//! CRI-O sends STATUS twice per second until it succeeds, and containerd every few seconds. So it only reads what the
-//! agent already knows.
+//! CRI-O sends STATUS twice per second until it succeeds, and containerd every few seconds. So it only reads
+//! what the agent already knows.
 
 use std::fmt;
 

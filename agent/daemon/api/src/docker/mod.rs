@@ -27,6 +27,7 @@ use axum::extract::State;
 use http::{StatusCode, Uri, header};
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
+use weave_cni_server::endpoints::EndpointInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_controllers::identity::docker::describe_leaving;
 use weave_proto::Cidr;
@@ -160,7 +161,9 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let interface = self.cni.join_endpoint(id, sandbox).await.map_err(refusal)?;
         self.endpoints.lock().await.insert(id.to_owned());
         self.joined.notify_one();
-        let Some((interface, has_ipv6)) = interface else { return Ok(Response::Empty {}) };
+        let Some(EndpointInterface { name: interface, has_ipv6 }) = interface else {
+            return Ok(Response::Empty {});
+        };
 
         let ipv6_gateway =
             if has_ipv6 && bridge.ipv6.is_some() { Some(ipv6_twin(&bridge, gateway)?) } else { None };

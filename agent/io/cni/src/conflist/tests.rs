@@ -1,5 +1,10 @@
-use super::*;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
 use weave_proto::names::USUAL;
+
+use super::plugins::LOOPBACK;
+use super::*;
 
 fn conflist(chained: Vec<ChainedPlugin>) -> Conflist {
     Conflist { paths: Paths::default(), chained }

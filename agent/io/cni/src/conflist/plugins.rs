@@ -1,0 +1,195 @@
+//! Finds the standard CNI plugins that are installed, and the CNI versions that they support.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+/// The CNI version that all current runtimes and plugins support.
+pub(super) const VERSION: &str = "1.0.0";
+
+/// The CNI version with GC and STATUS. A runtime uses it only if all plugins of the chain support it.
+pub(super) const NEWEST_VERSION: &str = "1.1.0";
+
+/// How long a plugin may take to print the versions that it supports.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between two checks whether that plugin has exited. It usually needs a few milliseconds.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The standard plugin that containerd calls for each pod. The shim can stand in for it.
+pub(super) const LOOPBACK: &str = "loopback";
+
+/// An installed standard plugin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChainedPlugin {
+    /// The plugin.
+    pub plugin: StandardPlugin,
+    /// Whether it supports CNI version 1.1.0.
+    pub supports_newest: bool,
+}
+
+/// A plugin of the package containernetworking-plugins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StandardPlugin {
+    /// Forwards host ports.
+    Portmap,
+    /// Limits a pod's bandwidth.
+    Bandwidth,
+}
+
+impl StandardPlugin {
+    /// All plugins, in the order in which they run.
+    pub const ALL: [Self; 2] = [Self::Portmap, Self::Bandwidth];
+
+    /// Returns the name of its binary.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Portmap => "portmap",
+            Self::Bandwidth => "bandwidth",
+        }
+    }
+
+    /// Returns what does not work without the plugin.
+    const fn consequence(self) -> &'static str {
+        match self {
+            Self::Portmap => "hostPort of pods has no effect",
+            Self::Bandwidth => "the bandwidth annotations of pods have no effect",
+        }
+    }
+}
+
+/// A plugin that is not installed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the CNI plugin {plugin} is not in {dir}: {consequence}{}", self.hint())]
+pub struct MissingPlugin {
+    pub(super) plugin: &'static str,
+    pub(super) dir: PathBuf,
+    pub(super) consequence: &'static str,
+    pub(super) is_in_debian_dir: bool,
+}
+
+/// The directory for plugins in Debian, both for the package and for containerd.
+const DEBIAN_PLUGIN_DIR: &str = "/usr/lib/cni";
+
+impl MissingPlugin {
+    /// Returns `None` if the plugin is installed.
+    fn find(bin_dir: &Path, plugin: &'static str, consequence: &'static str) -> Option<Self> {
+        if is_installed(bin_dir, plugin) {
+            return None;
+        }
+
+        let is_in_debian_dir = Path::new(DEBIAN_PLUGIN_DIR).join(plugin).is_file();
+        Some(Self { plugin, dir: bin_dir.to_owned(), consequence, is_in_debian_dir })
+    }
+
+    fn hint(&self) -> String {
+        if !self.is_in_debian_dir {
+            return "; install it there (Debian's package containernetworking-plugins has it)".to_owned();
+        }
+        format!(
+            " (it is in {DEBIAN_PLUGIN_DIR}: if the container runtime looks there, install with --bin-dir {DEBIAN_PLUGIN_DIR})"
+        )
+    }
+}
+
+/// Returns true if the directory has this plugin. A link counts without its target, because the agent's
+/// container sees only this directory of the node.
+pub(super) fn is_installed(bin_dir: &Path, plugin: &str) -> bool {
+    bin_dir.join(plugin).symlink_metadata().is_ok_and(|file| !file.is_dir())
+}
+
+/// Describes the standard plugins that are symbolic links without a target. Only a program on the host can
+/// see their targets.
+pub fn broken_links(bin_dir: &Path) -> impl Iterator<Item = String> {
+    let mut warnings = Vec::new();
+    for name in StandardPlugin::ALL.into_iter().map(StandardPlugin::name).chain([LOOPBACK]) {
+        let path = bin_dir.join(name);
+        if path.is_symlink() && !path.exists() {
+            warnings.push(format!(
+                "the CNI plugin {} is a broken symbolic link, so containers may not start: install its target, or \
+                 remove the link and run `weave setup-cni`",
+                path.display()
+            ));
+        }
+    }
+    warnings.into_iter()
+}
+
+pub(super) fn installed_plugins(bin_dir: &Path) -> impl Iterator<Item = StandardPlugin> {
+    StandardPlugin::ALL.into_iter().filter(|plugin| is_installed(bin_dir, plugin.name()))
+}
+
+/// Returns the standard plugins that the configuration must leave out.
+pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPlugin)> {
+    let mut all = Vec::new();
+    for plugin in StandardPlugin::ALL {
+        if let Some(missing) = MissingPlugin::find(bin_dir, plugin.name(), plugin.consequence()) {
+            all.push((plugin, missing));
+        }
+    }
+    all
+}
+
+/// Returns the installed standard plugins, and the missing ones. The configuration must name only installed
+/// plugins, or the runtime refuses it.
+pub fn find_standard_plugins(bin_dir: &Path) -> (Vec<ChainedPlugin>, Vec<MissingPlugin>) {
+    let mut chained = Vec::new();
+    for plugin in installed_plugins(bin_dir) {
+        let versions = versions(&bin_dir.join(plugin.name())).unwrap_or_default();
+        let supports_newest = versions.iter().any(|version| version == NEWEST_VERSION);
+        chained.push(ChainedPlugin { plugin, supports_newest });
+    }
+
+    let mut missing: Vec<_> =
+        missing_chained_plugins(bin_dir).into_iter().map(|(_, missing)| missing).collect();
+    if let Some(loopback) = MissingPlugin::find(bin_dir, LOOPBACK, "containerd cannot start any pod") {
+        missing.push(loopback);
+    }
+    (chained, missing)
+}
+
+/// The input of the verb VERSION.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct VersionRequest {
+    cni_version: &'static str,
+}
+
+/// The output of the verb VERSION.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct VersionResponse {
+    #[serde(default)]
+    supported_versions: Vec<String>,
+}
+
+/// Calls a plugin with VERSION, and returns the versions that it supports. Ends a plugin that takes too long.
+fn versions(plugin: &Path) -> io::Result<Vec<String>> {
+    let request = serde_json::to_vec(&VersionRequest { cni_version: VERSION })?;
+    let mut process = Command::new(plugin)
+        .env_clear()
+        .env("CNI_COMMAND", "VERSION")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()?;
+    if let Some(mut input) = process.stdin.take() {
+        // This fails if the plugin does not read its input.
+        let _ = input.write_all(&request);
+    }
+
+    let deadline = Instant::now() + VERSION_TIMEOUT;
+    while process.try_wait()?.is_none() {
+        if Instant::now() >= deadline {
+            process.kill()?;
+            process.wait()?;
+            return Err(ErrorKind::TimedOut.into());
+        }
+        std::thread::sleep(EXIT_POLL_INTERVAL);
+    }
+
+    let response: VersionResponse = serde_json::from_slice(&process.wait_with_output()?.stdout)?;
+    Ok(response.supported_versions)
+}

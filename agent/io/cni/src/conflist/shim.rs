@@ -1,0 +1,58 @@
+//! Installs the CNI shim in the directory of plugins, under each of its names.
+
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use weave_proto::Names;
+
+use super::plugins::{LOOPBACK, is_installed};
+
+const IPAM_SHIM: &str = "weave-ipam";
+
+/// The mode of plugins and of their directory.
+const PLUGIN_MODE: u32 = 0o755;
+/// The bits of a mode that let the owner, the group and others execute a file.
+const EXECUTE_BITS: u32 = 0o111;
+
+/// Returns the plugin `loopback` in `bin_dir` if it is a copy of the installed shim.
+pub fn own_loopback(names: &Names, bin_dir: &Path) -> Option<PathBuf> {
+    let loopback = bin_dir.join(LOOPBACK);
+    let shim = bin_dir.join(names.plugin);
+    let is_copy = !loopback.is_symlink() && std::fs::read(&loopback).ok()? == std::fs::read(shim).ok()?;
+    if is_copy { Some(loopback) } else { None }
+}
+
+/// Copies the program `shim` into `bin_dir`, under both names of the shim, and as `loopback` unless another
+/// program has that name. Changes nothing if it is already installed.
+///
+/// # Errors
+/// Returns an error if `shim` cannot be read, or `bin_dir` cannot be written to.
+pub fn install_shim(names: &Names, shim: &Path, bin_dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(PLUGIN_MODE).create(bin_dir)?;
+    let binary = std::fs::read(shim)?;
+    let path = bin_dir.join(names.plugin);
+
+    // This is a copy. With a link, `cp` of the standard plugin would overwrite the shim.
+    if !is_installed(bin_dir, LOOPBACK) || own_loopback(names, bin_dir).is_some() {
+        install_program(&bin_dir.join(LOOPBACK), &binary)?;
+    }
+    install_program(&path, &binary)?;
+
+    let ipam = bin_dir.join(IPAM_SHIM);
+    // With second names, this program belongs to Weave Net.
+    if names.are_second() || std::fs::read_link(&ipam).is_ok_and(|target| target == Path::new(names.plugin)) {
+        return Ok(());
+    }
+    weave_files::replace_with_link(&ipam, Path::new(names.plugin))
+}
+
+/// Writes an executable file, unless it has this content already.
+pub fn install_program(path: &Path, binary: &[u8]) -> io::Result<()> {
+    let is_same = std::fs::read(path).is_ok_and(|installed| installed == binary);
+    if is_same && std::fs::metadata(path)?.permissions().mode() & EXECUTE_BITS == EXECUTE_BITS {
+        return Ok(());
+    }
+    weave_files::replace(path, binary, PLUGIN_MODE)
+}
