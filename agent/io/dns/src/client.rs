@@ -18,6 +18,8 @@ use crate::PORT;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most resolvers that are used, as in the C library.
 const MAX_RESOLVERS: usize = 3;
+/// Length of the ID with which a message begins, in bytes.
+const ID_LEN: usize = 2;
 /// Where the agent answers the node's own programs, with `--host-dns`.
 pub(crate) const HOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 67, 83));
 
@@ -35,11 +37,14 @@ pub fn resolvers(path: &Path) -> io::Result<Vec<SocketAddr>> {
     let (mut config, _skipped_lines) = resolv_conf::Config::parse_with_errors(without_bom);
     // The entry of `--host-dns` is the agent itself.
     config.nameservers.retain(|server| *server != ScopedIp::from(HOST_ADDRESS));
-    let socket = |resolver: ScopedIp| match resolver {
+    Ok(config.get_nameservers_or_local().into_iter().take(MAX_RESOLVERS).map(socket_address).collect())
+}
+
+fn socket_address(resolver: ScopedIp) -> SocketAddr {
+    match resolver {
         ScopedIp::V6(address, Some(device)) => SocketAddrV6::new(address, PORT, 0, scope_id(&device)).into(),
         ScopedIp::V4(_) | ScopedIp::V6(_, None) => SocketAddr::new(resolver.into(), PORT),
-    };
-    Ok(config.get_nameservers_or_local().into_iter().take(MAX_RESOLVERS).map(socket).collect())
+    }
 }
 
 /// Returns the index of the device after the `%` of an IPv6 address. 0 if there is no such device.
@@ -47,26 +52,36 @@ fn scope_id(device: &str) -> u32 {
     device.parse().or_else(|_| weave_kernel::sys::device_index(device)).unwrap_or(0)
 }
 
-/// Sends a request, and returns the answer with the same ID. Each request has its own socket, and so a random port.
+/// Sends a request, and returns the answer with the same ID. Each request has its own socket, and so a random
+/// port.
 pub(crate) async fn exchange(
     server: SocketAddr,
     request: &[u8],
     transport: Transport,
 ) -> io::Result<Vec<u8>> {
-    if transport == Transport::Tcp {
-        let mut stream = TcpStream::connect(server).await?;
-        write_message(&mut stream, request).await?;
-        return read_message(&mut stream).await;
+    match transport {
+        Transport::Udp => exchange_udp(server, request).await,
+        Transport::Tcp => exchange_tcp(server, request).await,
     }
+}
+
+async fn exchange_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(server).await?;
+    write_message(&mut stream, request).await?;
+    read_message(&mut stream).await
+}
+
+async fn exchange_udp(server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(request).await?;
-    // Some resolvers send more than the request allows. The client gets all of it, as it would without this server.
+
+    // Some resolvers send more than the request allows. The client gets all of it, as it would without this
+    // server.
     let mut answer = Vec::with_capacity(u16::MAX.into());
-    // The first two bytes of a message are its ID.
-    while answer.len() <= 2 || answer.get(..2) != request.get(..2) {
+    while answer.len() <= ID_LEN || answer.get(..ID_LEN) != request.get(..ID_LEN) {
         answer.clear();
         socket.recv_buf(&mut answer).await?;
     }
@@ -99,6 +114,7 @@ pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io:
 pub async fn lookup(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
     let name = Name::from_labels(name.strip_suffix('.').unwrap_or(name).split('.').map(str::as_bytes));
     let name = name.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+
     let mut addresses = Vec::new();
     for kind in [RecordType::A, RecordType::AAAA] {
         let request = query(name.clone(), kind)?;
@@ -106,7 +122,7 @@ pub async fn lookup(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
             timeout(LOOKUP_TIMEOUT, exchange((server, PORT).into(), &request, Transport::Tcp)).await??;
         let answer = Message::from_vec(&answer).map_err(io::Error::other)?;
         let code = answer.metadata.response_code;
-        if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&code) {
+        if !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
             return Err(io::Error::other(format!("the server answers: {code}")));
         }
         addresses.extend(answer.answers.iter().filter_map(|record| record.data.ip_addr()));

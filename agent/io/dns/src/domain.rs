@@ -5,12 +5,21 @@ use std::str::FromStr;
 
 use weave_proto::peer::directory::{MAX_NAME_LEN, MAX_NAMES, is_valid_name};
 
-/// The longest domain in bytes. With the longest name, it has the 253 bytes that DNS allows.
-const MAX_DOMAIN_LEN: usize = 252 - MAX_NAME_LEN;
+/// The longest name that DNS allows, in bytes and without a final dot.
+const MAX_FQDN_LEN: usize = 253;
+/// The longest domain in bytes. It leaves room for the longest name and a dot.
+const MAX_DOMAIN_LEN: usize = MAX_FQDN_LEN - MAX_NAME_LEN - 1;
 
 /// A domain in lower case, without a final dot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Domain(String);
+
+/// The error for a text that is no valid domain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "write a domain such as weave.local, with at most {MAX_DOMAIN_LEN} letters, digits, '-', '_' and dots"
+)]
+pub struct InvalidDomain;
 
 /// Why a name cannot be added.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +60,8 @@ impl Domain {
         }
     }
 
-    /// Returns the part of a name before this domain. It is empty for the domain itself. `None` for names outside.
+    /// Returns the part of a name before this domain. It is empty for the domain itself. `None` for names
+    /// outside.
     pub fn strip<'a>(&self, name: &'a str) -> Option<&'a str> {
         let rest = name.strip_suffix(self.0.as_str())?;
         if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
@@ -59,16 +69,14 @@ impl Domain {
 }
 
 impl FromStr for Domain {
-    type Err = String;
+    type Err = InvalidDomain;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let domain = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
         if is_valid_name(&domain) && domain.len() <= MAX_DOMAIN_LEN {
             Ok(Self(domain))
         } else {
-            Err(format!(
-                "write a domain such as weave.local, with at most {MAX_DOMAIN_LEN} letters, digits, '-', '_' and dots"
-            ))
+            Err(InvalidDomain)
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Passes queries to the host's resolvers, always in the order of their file, because they may know different names.
+//! Passes queries to the host's resolvers, always in the order of their file, because they may know different
+//! names.
 //!
-//! A query without an answer says little about a resolver: a packet may be lost, or the servers of one domain may be down.
-//! So the resolver is then probed with a query for the root. A resolver is *down* only if it ignores that query, too.
+//! A query without an answer says little about a resolver: a packet may be lost, or the servers of one domain
+//! may be down. So the resolver is then probed with a query for the root. A resolver is *down* only if it
+//! ignores that query, too.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,16 +22,22 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use crate::client::{Transport, exchange, query, resolvers};
 use crate::domain::Domain;
 
-/// How long a resolver may take if another follows. Clients wait five seconds, so the next resolver can still answer in time.
+/// How long a resolver may take if another follows. Clients wait five seconds, so the next resolver can still
+/// answer in time.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a resolver that is down may take. It is still asked, so that it is used as soon as it returns.
 const DOWN_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long the last resolver may take. It is less than a client's five seconds, so that the client still gets SERVFAIL.
+/// How long the last resolver may take. It is less than a client's five seconds, so that the client still
+/// gets SERVFAIL.
 const LAST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The minimum interval between two rounds of probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of queries in a row that must fail before the status warns. A host without any resolver may need none.
+/// The number of queries in a row that must fail before the status warns. A host without any resolver may
+/// need none.
 const MIN_FAILURES: usize = 10;
+/// The response code is in these bits of this byte of a message (RFC 1035 section 4.1.1).
+const RCODE_OFFSET: usize = 3;
+const RCODE_MASK: u8 = 0x0f;
 
 /// The host's resolvers, and which of them are down.
 #[derive(Debug)]
@@ -50,10 +58,14 @@ impl Forwarder {
         own_address: watch::Receiver<Option<IpAddr>>,
         notes: Notes,
     ) -> Self {
-        let down = watch::Sender::default();
-        let failures = AtomicUsize::new(0);
-        let needs_probe = Notify::new();
-        Self { resolv_conf, own_address, notes, down, failures, needs_probe }
+        Self {
+            resolv_conf,
+            own_address,
+            notes,
+            down: watch::Sender::default(),
+            failures: AtomicUsize::new(0),
+            needs_probe: Notify::new(),
+        }
     }
 
     /// Returns the first answer that is no failure, or else the last failure. `None` if no resolver answers.
@@ -74,6 +86,7 @@ impl Forwarder {
                 Err(_) => self.needs_probe.notify_one(),
             }
         }
+
         if last_answer.is_none() {
             self.failures.fetch_add(1, Ordering::Relaxed);
             self.needs_probe.notify_one();
@@ -103,6 +116,7 @@ impl Forwarder {
         let resolvers = self.resolvers()?;
         let request = query(Name::root(), RecordType::NS)?;
         self.down.send_modify(|down| down.retain(|resolver| resolvers.contains(resolver)));
+
         let mut error = "it names only this server".to_owned();
         for resolver in resolvers {
             let Err(cause) = self.ask(resolver, &request, Transport::Udp, RESOLVER_TIMEOUT).await else {
@@ -139,9 +153,9 @@ impl Forwarder {
     }
 }
 
-/// Returns whether an answer has the code SERVFAIL, NOTIMP or REFUSED. The C library then asks the next resolver.
+/// Returns whether an answer has the code SERVFAIL, NOTIMP or REFUSED. The C library then asks the next
+/// resolver.
 fn is_failure(answer: &[u8]) -> bool {
-    // The code is the lower half of the fourth byte (RFC 1035 section 4.1.1).
-    let code = answer.get(3).map(|flags| ResponseCode::from_low(flags & 0x0f));
+    let code = answer.get(RCODE_OFFSET).map(|flags| ResponseCode::from_low(flags & RCODE_MASK));
     matches!(code, Some(ResponseCode::ServFail | ResponseCode::NotImp | ResponseCode::Refused))
 }

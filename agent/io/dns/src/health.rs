@@ -1,7 +1,8 @@
 //! Leaves unhealthy replicas out of DNS responses.
 //!
-//! Only the responding node knows whether a name has a healthy replica for its client. So the names of an unhealthy container stay in
-//! its node's listing, next to a *mark*: an entry without an address, which has no effect on older agents.
+//! Only the responding node knows whether a name has a healthy replica for its client. So the names of an
+//! unhealthy container stay in its node's listing, next to a *mark*: an entry without an address, which has
+//! no effect on older agents.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,7 +10,8 @@ use weave_proto::peer::directory::{Listing, NameEntry};
 
 const MARK_SUFFIX: &str = ".unhealthy";
 
-/// Both addresses of a container have the same mark, because its IPv6 address ends with its IPv4 address.
+/// Returns the mark of a container. Both its addresses have the same, because the IPv6 one ends with the IPv4
+/// one.
 pub(crate) fn mark(address: IpAddr) -> NameEntry {
     let bits = match address {
         IpAddr::V4(address) => address.to_bits(),

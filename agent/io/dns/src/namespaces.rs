@@ -1,7 +1,8 @@
 //! Finds the namespace of the container behind a DNS name.
 //!
-//! A container's identity names its namespace. But names and identities travel apart, and agents of 0.2.0 list no identities
-//! without a folder of policies. The name that Compose gives a container, `PROJECT-SERVICE-NUMBER`, then stands in.
+//! A container's identity names its namespace. But names and identities travel apart, and agents of 0.2.0
+//! list no identities without a folder of policies. The name that Compose gives a container,
+//! `PROJECT-SERVICE-NUMBER`, then stands in.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +10,8 @@ use std::net::IpAddr;
 use weave_proto::identity::{COMPOSE_SERVICE, Identified, IdentityTable};
 use weave_proto::peer::directory::{Directory, Entries, NameEntry};
 
-/// Returns the namespace of an entry of `entries`. `None` if it is unknown, or if the name belongs to no container.
+/// Returns the namespace of an entry of `entries`. `None` if it is unknown, or if the name belongs to no
+/// container.
 pub(crate) fn namespace_of(
     entry: &NameEntry,
     entries: &Entries,
@@ -19,7 +21,8 @@ pub(crate) fn namespace_of(
         return None;
     }
     if let Identified::Known(identity) = identities.of(entry.address) {
-        // The identity may be that of another holder of the address. A container of Compose always has its own name in DNS.
+        // The identity may be that of another holder of the address. A container of Compose always has its
+        // own name in DNS.
         let is_same_container = !identity.labels.contains_key(COMPOSE_SERVICE)
             || identity.name == entry.container
             || has_name(entries, entry.address, &identity.name.to_ascii_lowercase());
@@ -36,9 +39,9 @@ pub fn shared_service(directory: &Directory, identities: &IdentityTable) -> Opti
     let mut first_namespaces = BTreeMap::new();
     for entries in directory.values().map(|peer| &peer.listing.entries) {
         for entry in &entries.names {
-            if let Some(namespace) = namespace_of(entry, entries, identities)
-                && *first_namespaces.entry(&entry.name).or_insert_with(|| namespace.clone()) != namespace
-            {
+            let Some(namespace) = namespace_of(entry, entries, identities) else { continue };
+            let first = first_namespaces.entry(&entry.name).or_insert_with(|| namespace.clone());
+            if *first != namespace {
                 return Some(entry.name.clone());
             }
         }
@@ -46,7 +49,8 @@ pub fn shared_service(directory: &Directory, identities: &IdentityTable) -> Opti
     None
 }
 
-/// Returns the project in a name such as `shop-db-1` or `shop_db_1`, if the same address also has the name of the service.
+/// Returns the project in a name such as `shop-db-1` or `shop_db_1`, if the same address also has the name of
+/// the service.
 fn compose_project<'a>(entry: &'a NameEntry, entries: &Entries) -> Option<&'a str> {
     let (rest, number) = entry.name.rsplit_once(['-', '_'])?;
     number.parse::<u32>().ok()?;

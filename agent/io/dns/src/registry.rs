@@ -1,7 +1,7 @@
 //! Keeps the DNS names that were added on this node, in memory and in a file.
 //!
-//! Names come with a container's interface, or from `weave dns-add`. `entries` returns them for this peer's *listing*: its part
-//! of the directory, which gossip carries to the other peers.
+//! Names come with a container's interface, or from `weave dns-add`. `entries` returns them for this peer's
+//! *listing*: its part of the directory, which gossip carries to the other peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -23,7 +23,8 @@ use weave_state_files::data_dir::{DNS_NAMES, DataFile, json};
 
 use crate::domain::{Domain, NameError};
 
-/// The minimum interval between two writes. An ADD does not wait for them, and containers that start together share one.
+/// The minimum interval between two writes. An ADD does not wait for them, and containers that start together
+/// share one.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time until a failed write is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,9 +85,12 @@ impl NameRegistry {
     /// Returns an error if a name is invalid, or the node would have too many.
     pub fn add(&self, selection: &NameSelection) -> Result<(), NameError> {
         // The new names get the container's ID from an earlier name of the same interface.
-        let has_same_interface = |one: &&Registration| one.attachment == selection.attachment;
-        let container =
-            self.names.borrow().iter().find(has_same_interface).and_then(|one| one.container.clone());
+        let container = self
+            .names
+            .borrow()
+            .iter()
+            .find(|earlier| earlier.attachment == selection.attachment)
+            .and_then(|earlier| earlier.container.clone());
         self.register(selection, container.as_deref())
     }
 
@@ -126,8 +130,8 @@ impl NameRegistry {
         self.add_container(attachment, None, addresses, names);
     }
 
-    /// Adds names of a container's interface. Skips those that cannot be added, because the container must still start.
-    /// `container` replaces the attachment's ID in lists.
+    /// Adds names of a container's interface. Skips those that cannot be added, because the container must
+    /// still start. `container` replaces the attachment's ID in lists.
     pub fn add_container(
         &self,
         attachment: &AttachmentKey,
@@ -159,35 +163,41 @@ impl NameRegistry {
     pub fn remove(&self, selection: &NameSelection) -> Result<bool, NameError> {
         let names = self.relative(&selection.names)?;
         let addresses = &selection.addresses;
-        Ok(self.remove_if(|one| {
-            one.attachment == selection.attachment
-                && (names.is_empty() || names.contains(&one.name))
-                && (addresses.is_empty() || addresses.contains(&one.address))
+        Ok(self.remove_if(|known| {
+            known.attachment == selection.attachment
+                && (names.is_empty() || names.contains(&known.name))
+                && (addresses.is_empty() || addresses.contains(&known.address))
         }))
     }
 
     /// Removes the names of a container's interface.
     pub fn remove_container(&self, attachment: &AttachmentKey) {
         self.set_invalid(attachment, None);
-        self.remove_if(|one| one.attachment.as_ref() == Some(attachment));
+        self.remove_if(|known| known.attachment.as_ref() == Some(attachment));
     }
 
     /// Removes one name of a container's interface, and the warning if that name was invalid.
     pub fn remove_container_name(&self, attachment: &AttachmentKey, name: &str) {
-        let Ok(name) = self.domain.relative(name) else { return self.set_invalid(attachment, None) };
-        self.remove_if(|one| one.attachment.as_ref() == Some(attachment) && one.name == name);
+        let Ok(name) = self.domain.relative(name) else {
+            self.set_invalid(attachment, None);
+            return;
+        };
+        self.remove_if(|known| known.attachment.as_ref() == Some(attachment) && known.name == name);
     }
 
     /// Returns the interfaces that have names.
     pub fn containers(&self) -> BTreeSet<AttachmentKey> {
-        self.names.borrow().iter().filter_map(|one| one.attachment.clone()).collect()
+        self.names.borrow().iter().filter_map(|known| known.attachment.clone()).collect()
     }
 
     /// Notes why a container lacks a name, or forgets that. The status shows one such container.
     fn set_invalid(&self, attachment: &AttachmentKey, error: Option<NameError>) {
         let mut invalid = lock(&self.invalid);
-        invalid.remove(attachment);
-        invalid.extend(error.map(|error| (attachment.clone(), error)));
+        match error {
+            Some(error) => invalid.insert(attachment.clone(), error),
+            None => invalid.remove(attachment),
+        };
+
         let first = invalid.first_key_value();
         let warning = first.map(|(key, error)| format!("the container {key} lacks a DNS name: {error}"));
         self.notes.set(ProblemKind::InvalidName, warning);
@@ -196,7 +206,7 @@ impl NameRegistry {
     fn remove_if(&self, is_selected: impl Fn(&Registration) -> bool) -> bool {
         let is_changed = self.names.send_if_modified(|all| {
             let before = all.len();
-            all.retain(|one| !is_selected(one));
+            all.retain(|known| !is_selected(known));
             all.len() < before
         });
         if is_changed {
@@ -208,19 +218,23 @@ impl NameRegistry {
     /// Returns the addresses to which the names of a container's interface lead.
     pub fn addresses_of(&self, attachment: &AttachmentKey) -> BTreeSet<IpAddr> {
         let names = self.names.borrow();
-        let of_interface = names.iter().filter(|one| one.attachment.as_ref() == Some(attachment));
-        of_interface.map(|one| one.address).collect()
+        let of_interface = names.iter().filter(|known| known.attachment.as_ref() == Some(attachment));
+        of_interface.map(|known| known.address).collect()
     }
 
     /// Fills in the DNS names and the runtime's container ID of each allocation.
     pub fn describe(&self, allocations: &mut [AllocationStatus]) {
-        let mut by_address: BTreeMap<_, _> = allocations.iter_mut().map(|it| (it.address, it)).collect();
+        let mut by_address: BTreeMap<_, _> =
+            allocations.iter_mut().map(|allocation| (allocation.address, allocation)).collect();
         for Registration { name, address, attachment, container } in self.names.borrow().iter() {
-            if let (Some(allocation), Some(key)) = (by_address.get_mut(address), attachment)
+            if let Some(allocation) = by_address.get_mut(address)
+                && let Some(key) = attachment
                 && key.container == allocation.container
             {
                 allocation.names.push(name.clone());
-                allocation.runtime_id = allocation.runtime_id.take().or_else(|| container.clone());
+                if allocation.runtime_id.is_none() {
+                    allocation.runtime_id.clone_from(container);
+                }
             }
         }
     }
@@ -288,7 +302,7 @@ async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
 fn parse(reader: BufReader<File>) -> io::Result<BTreeSet<Registration>> {
     let names: BTreeSet<Registration> = json(reader)?;
     // Other peers close a link on which an invalid listing arrives.
-    if names.len() > MAX_NAMES || !names.iter().all(|one| is_valid_name(&one.name)) {
+    if names.len() > MAX_NAMES || !names.iter().all(|registration| is_valid_name(&registration.name)) {
         return Err(io::Error::other("it has invalid or too many names"));
     }
     Ok(names)

@@ -8,53 +8,32 @@
 //! 4. `HOST.node`
 //! 5. the container whose ID begins with these twelve digits, which are also its default host name
 //!
-//! A name with dots that lacks the domain can be an outside name, so it has a narrower rule: [`Scope::dotted`].
+//! A name with dots that lacks the domain can be an outside name, so it has a narrower rule:
+//! [`Scope::dotted`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weave_proto::Nickname;
 use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
-use weave_proto::peer::directory::{CONTAINER_LEN, Entries, Listing, NameEntry, is_valid_name};
+use weave_proto::peer::directory::{CONTAINER_LEN, Entries, Listing, NameEntry};
 
 use crate::namespaces::namespace_of;
+use crate::node_names::{NODES, NodeNames};
 use crate::services::{Services, announcement_name, is_announcement};
 
-/// The last label of the nodes' names.
-const NODES: &str = "node";
-/// Marks a container's host name in the directory. It holds only in its namespace, because it is often that of a real host.
+/// Marks a container's host name in the directory. It holds only in its namespace, because it is often that
+/// of a real host.
 pub const HOST_NAME_SUFFIX: &str = "._host";
 /// The domain of the containers on podman's own bridges.
 const PODMAN_SUFFIX: &str = ".dns.podman";
 /// Follows the project in the name of Compose's default network. Docker answers `NAME.NETWORK`.
 const DEFAULT_NETWORK_SUFFIX: &str = "_default";
-/// Top-level domains in which programs often use names of two labels. A project `dev` must not take `web.dev` from all others.
+/// Top-level domains in which programs often use names of two labels. A project `dev` must not take `web.dev`
+/// from all others.
 const COMMON_DOMAINS: [&str; 10] = ["ai", "app", "co", "com", "dev", "edu", "gov", "io", "net", "org"];
-
-/// The nodes' DNS names without the domain, by their own addresses in the range.
-pub type NodeNames = BTreeMap<IpAddr, String>;
 
 /// The names of the networks of weave that each container of Docker on this node is in, by its addresses.
 pub type ClientNetworks = BTreeMap<IpAddr, BTreeSet<String>>;
-
-/// Returns the DNS name for a node's nickname, such as `hub.node` for `Hub.example.com`.
-pub fn node_name(nickname: &str) -> Option<String> {
-    // The first numbers of an address are the same on many nodes.
-    let host = if nickname.parse::<IpAddr>().is_ok() { nickname } else { nickname.split('.').next()? };
-    let host = host.to_ascii_lowercase().replace(|it: char| !it.is_ascii_alphanumeric() && it != '_', "-");
-    Some(format!("{host}.{NODES}")).filter(|name| is_valid_name(name))
-}
-
-/// Returns the names of the nodes with these nicknames. If the first labels of two are equal, their whole nicknames count.
-pub fn node_names(nicknames: &BTreeMap<IpAddr, Nickname>) -> NodeNames {
-    let mut counts = BTreeMap::<_, usize>::new();
-    nicknames.values().for_each(|it| *counts.entry(node_name(it.as_str())).or_default() += 1);
-    let name = |nickname: &str| {
-        let short = node_name(nickname);
-        if counts[&short] == 1 { short } else { node_name(&nickname.replace('.', "-")) }
-    };
-    nicknames.iter().filter_map(|(&address, nickname)| Some((address, name(nickname.as_str())?))).collect()
-}
 
 /// The names of the mesh as one client sees them.
 pub(crate) struct Scope<'a> {
@@ -69,6 +48,12 @@ pub(crate) struct Scope<'a> {
     pub(crate) is_starting: bool,
 }
 
+/// An address of a name, and the namespace of the container that has it.
+struct Holder {
+    address: IpAddr,
+    namespace: String,
+}
+
 impl Scope<'_> {
     /// Returns the addresses of a name without the domain. `None` if the mesh does not have the name.
     pub(crate) fn addresses(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
@@ -79,7 +64,8 @@ impl Scope<'_> {
             .or_else(|| self.by_id(name))
     }
 
-    /// Returns the addresses of a name with dots that was asked for without the domain. `None` if it is an outside name.
+    /// Returns the addresses of a name with dots that was asked for without the domain. `None` if it is an
+    /// outside name.
     ///
     /// A container's name hides an outside name only from its own namespace, and only while it runs.
     pub(crate) fn dotted(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
@@ -91,7 +77,8 @@ impl Scope<'_> {
             .or_else(|| self.in_own_network(name))
     }
 
-    /// Returns the addresses of `NAME.NETWORK` in the client's namespace, if the client is in that network. Both parts may have dots.
+    /// Returns the addresses of `NAME.NETWORK` in the client's namespace, if the client is in that network.
+    /// Both parts may have dots.
     fn in_own_network(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
         self.networks.get(&self.client)?.iter().find_map(|network| {
             let first = name.strip_suffix(network.to_ascii_lowercase().as_str())?.strip_suffix('.')?;
@@ -114,14 +101,11 @@ impl Scope<'_> {
         if holders.is_empty() {
             return None;
         }
-        let namespace = self
-            .identities
-            .namespace_of(self.client)
-            .map(str::to_owned)
-            .or_else(|| self.client_namespace())?;
-        non_empty(
-            holders.into_iter().filter(|(_, its)| *its == namespace).map(|(address, _)| address).collect(),
-        )
+        let namespace = match self.identities.namespace_of(self.client) {
+            Some(namespace) => namespace.to_owned(),
+            None => self.client_namespace()?,
+        };
+        non_empty(addresses_in(holders, &namespace))
     }
 
     fn by_host_name(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
@@ -138,9 +122,13 @@ impl Scope<'_> {
         non_empty(entries.filter(|entry| entry.container == id).map(|entry| entry.address).collect())
     }
 
-    /// Returns the addresses of a name of two labels that was asked for without the domain. `None` if it is an outside name.
+    /// Returns the addresses of a name of two labels that was asked for without the domain. `None` if it is
+    /// an outside name.
     fn short_qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let (_, last) = name.rsplit_once('.').filter(|(first, _)| !first.contains('.'))?;
+        let (first, last) = name.rsplit_once('.')?;
+        if first.contains('.') {
+            return None;
+        }
         let addresses = self.qualified(name)?;
         if COMMON_DOMAINS.contains(&last) && self.client_namespace().as_deref() != Some(last) {
             return None;
@@ -158,26 +146,41 @@ impl Scope<'_> {
         non_empty(self.nodes.iter().filter(|(_, node)| *node == name).map(|(&address, _)| address).collect())
     }
 
-    /// Returns whether the addresses of a name depend on something that the agent expects to learn in a moment.
+    /// Returns whether the addresses of a name depend on something that the agent expects to learn in a
+    /// moment.
     pub(crate) fn must_wait(&self, name: &str) -> bool {
         let name = name.strip_suffix(PODMAN_SUFFIX).unwrap_or(name);
-        let namespaces = self.services.namespace_count(name);
-        let is_service =
-            || namespaces > 0 || self.holders(name).iter().any(|(_, its)| its != DEFAULT_NAMESPACE);
-        let lacks_own =
-            |namespace: String| self.in_namespace(name, &namespace).is_none_or(|own| own.is_empty());
         match self.identities.of(self.client) {
             Identified::Pending => {
-                is_service()
+                self.is_service(name)
                     || !self.holders(&format!("{name}{HOST_NAME_SUFFIX}")).is_empty()
                     || (name.contains('.') && !self.holders(name).is_empty())
             }
-            // Docker starts containers before its API answers. The node and the containers of podman have names without it.
-            Identified::Unknown if namespaces > 1 && !self.is_node() && self.client_entry().is_none() => true,
+            // Docker starts containers before its API answers. The node and the containers of podman have
+            // names without it.
+            Identified::Unknown
+                if self.services.namespace_count(name) > 1
+                    && !self.is_node()
+                    && self.client_entry().is_none() =>
+            {
+                true
+            }
             Identified::Unknown | Identified::Known(_) => {
-                self.is_starting && is_service() && self.client_namespace().is_some_and(lacks_own)
+                self.is_starting && self.is_service(name) && self.is_missing_in_own_namespace(name)
             }
         }
+    }
+
+    /// Returns whether a namespace other than `default` has this name.
+    fn is_service(&self, name: &str) -> bool {
+        self.services.namespace_count(name) > 0
+            || self.holders(name).iter().any(|holder| holder.namespace != DEFAULT_NAMESPACE)
+    }
+
+    /// Returns true if the client has a namespace, and the name has no address there.
+    fn is_missing_in_own_namespace(&self, name: &str) -> bool {
+        let Some(namespace) = self.client_namespace() else { return false };
+        self.in_namespace(name, &namespace).is_none_or(|own| own.is_empty())
     }
 
     /// Returns `None` for the node itself, and for containers that belong to no project.
@@ -187,7 +190,7 @@ impl Scope<'_> {
             None if self.is_node() => return None,
             None => self.client_entry().and_then(|(entry, all)| namespace_of(entry, all, self.identities))?,
         };
-        (namespace != DEFAULT_NAMESPACE).then_some(namespace)
+        if namespace == DEFAULT_NAMESPACE { None } else { Some(namespace) }
     }
 
     fn is_node(&self) -> bool {
@@ -196,23 +199,32 @@ impl Scope<'_> {
 
     /// Returns one name of the client's container, and all entries of its node.
     fn client_entry(&self) -> Option<(&NameEntry, &Entries)> {
-        let is_client = |entry: &&NameEntry| entry.address == self.client && !entry.container.is_empty();
-        self.listings.iter().find_map(|it| Some((it.entries.names.iter().find(is_client)?, &it.entries)))
+        for Listing { entries, .. } in self.listings {
+            for entry in &entries.names {
+                if entry.address == self.client && !entry.container.is_empty() {
+                    return Some((entry, entries));
+                }
+            }
+        }
+        None
     }
 
     /// Returns the addresses of a name in a namespace. `None` if the namespace has no such service.
     fn in_namespace(&self, name: &str, namespace: &str) -> Option<BTreeSet<IpAddr>> {
-        let own = self.holders(name).into_iter().filter(|(_, its)| its == namespace);
-        non_empty(own.map(|(address, _)| address).collect()).or_else(|| {
-            let announcement = announcement_name(name, namespace);
-            let is_known = self.services.contains(name, namespace)
-                || self
-                    .listings
-                    .iter()
-                    .any(|listing| listing.entries.named(&announcement).any(is_announcement));
-            // With `weave dns-add`, the operator can name a successor for a service that has left the namespace.
-            is_known.then(|| self.in_all_namespaces(&format!("{name}.{namespace}")))
-        })
+        let running = addresses_in(self.holders(name), namespace);
+        if !running.is_empty() {
+            return Some(running);
+        }
+        if !self.services.contains(name, namespace) && !self.is_announced(name, namespace) {
+            return None;
+        }
+        // With `weave dns-add`, the operator can name a successor for a service that has left the namespace.
+        Some(self.in_all_namespaces(&format!("{name}.{namespace}")))
+    }
+
+    fn is_announced(&self, name: &str, namespace: &str) -> bool {
+        let announcement = announcement_name(name, namespace);
+        self.listings.iter().any(|listing| listing.entries.named(&announcement).any(is_announcement))
     }
 
     fn in_all_namespaces(&self, name: &str) -> BTreeSet<IpAddr> {
@@ -221,19 +233,25 @@ impl Scope<'_> {
     }
 
     /// Returns the addresses of a name whose namespaces are known, each with its namespace.
-    fn holders(&self, name: &str) -> Vec<(IpAddr, String)> {
+    fn holders(&self, name: &str) -> Vec<Holder> {
         let mut holders = Vec::new();
         for Listing { entries, .. } in self.listings {
             for entry in entries.named(name) {
-                holders.extend(namespace_of(entry, entries, self.identities).map(|it| (entry.address, it)));
+                if let Some(namespace) = namespace_of(entry, entries, self.identities) {
+                    holders.push(Holder { address: entry.address, namespace });
+                }
             }
         }
         holders
     }
 }
 
+fn addresses_in(holders: Vec<Holder>, namespace: &str) -> BTreeSet<IpAddr> {
+    holders.into_iter().filter(|holder| holder.namespace == namespace).map(|holder| holder.address).collect()
+}
+
 fn non_empty(addresses: BTreeSet<IpAddr>) -> Option<BTreeSet<IpAddr>> {
-    (!addresses.is_empty()).then_some(addresses)
+    if addresses.is_empty() { None } else { Some(addresses) }
 }
 
 #[cfg(test)]

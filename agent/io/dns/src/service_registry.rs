@@ -18,10 +18,12 @@ use crate::services::Services;
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 /// How often an unchanged directory is read, so that running services do not expire.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
-/// The pause after reading the directory is so many times as long as the reading. That bounds the load in a large mesh.
+/// The pause after reading the directory is so many times as long as the reading. That bounds the load in a
+/// large mesh.
 const PAUSE_FACTOR: u32 = 50;
 /// The longest pause. A reading also seems long if the agent was suspended during it.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
+const SECONDS_PER_DAY: u64 = 24 * 3600;
 
 /// The services of all namespaces. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -72,6 +74,7 @@ impl ServiceRegistry {
     pub fn set_unhealthy(&self, addresses: impl Iterator<Item = std::net::IpAddr>) {
         let marks = Vec::from_iter(addresses.map(crate::health::mark));
         if self.unhealthy.send_replace(marks.clone()) != marks {
+            // The marks are a part of the listing, so wake the subscribers.
             self.services.send_modify(|_| {});
         }
     }
@@ -131,8 +134,9 @@ impl ServiceRegistry {
     }
 }
 
+/// Returns the days since 1970.
 fn today() -> u64 {
-    unix_time() / (24 * 3600)
+    unix_time() / SECONDS_PER_DAY
 }
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
-//! Remembers which names each namespace has, also while no container with the name runs. It has no I/O and no clock.
+//! Remembers which names each namespace has, also while no container with the name runs. It has no I/O and no
+//! clock.
 //!
-//! Such a name is a *service*. A container never gets another namespace's addresses for a service of its own namespace.
+//! Such a name is a *service*. A container never gets another namespace's addresses for a service of its own
+//! namespace.
 //!
-//! A node learns services from the directory, and from what its runtimes plan to start. It also *announces* its own services in
-//! its listing, as `db.shop._service` with the address 0.0.0.0. So a node that has never seen the service run knows it, too.
+//! A node learns services from the directory, and from what its runtimes plan to start. It also *announces*
+//! its own services in its listing, as `db.shop._service` with the address 0.0.0.0. So a node that has never
+//! seen the service run knows it, too.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +23,8 @@ const ANNOUNCEMENT_SUFFIX: &str = "._service";
 const LIFETIME_DAYS: u64 = 35;
 /// The most services that a node announces. The rest of its listing is for containers.
 const MAX_ANNOUNCED: usize = 256;
-/// The most services that are kept although the directory lacks them. Jobs with random names would add them without end.
+/// The most services that are kept although the directory lacks them. Jobs with random names would add them
+/// without end.
 const MAX_ABSENT: usize = 10_000;
 
 /// When a service was last seen, in days since 1970. With so coarse a time, the file rarely changes.
@@ -34,7 +38,15 @@ struct LastSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Services(BTreeMap<String, BTreeMap<String, LastSeen>>);
 
-/// Returns whether an entry of a listing only announces a service or an unhealthy container, and is not a DNS name.
+/// A service, as [`Services::iter`] lists it.
+struct Service<'a> {
+    name: &'a str,
+    namespace: &'a str,
+    seen: LastSeen,
+}
+
+/// Returns whether an entry of a listing only announces a service or an unhealthy container, and is not a DNS
+/// name.
 pub fn is_announcement(entry: &NameEntry) -> bool {
     announced_service(entry).is_some() || crate::health::is_mark(entry)
 }
@@ -64,15 +76,17 @@ impl Services {
     /// Notes a service that this node runs or plans to run. Returns whether that has changed anything.
     pub(crate) fn add_local(&mut self, name: &str, namespace: &str, today: u64) -> bool {
         let now = LastSeen { in_mesh: today, on_this_node: Some(today) };
-        self.last_seen(&name.to_ascii_lowercase(), namespace)
-            .is_some_and(|seen| std::mem::replace(seen, now) != now)
+        let Some(seen) = self.last_seen(&name.to_ascii_lowercase(), namespace) else { return false };
+        std::mem::replace(seen, now) != now
     }
 
     /// Returns the times of a service, which is added if it is new. `None` if it cannot be a service.
     fn last_seen(&mut self, name: &str, namespace: &str) -> Option<&mut LastSeen> {
-        let is_service = namespace != DEFAULT_NAMESPACE && is_valid_name(name);
-        is_service
-            .then(|| self.0.entry(name.to_owned()).or_default().entry(namespace.to_owned()).or_default())
+        if namespace == DEFAULT_NAMESPACE || !is_valid_name(name) {
+            return None;
+        }
+        let namespaces = self.0.entry(name.to_owned()).or_default();
+        Some(namespaces.entry(namespace.to_owned()).or_default())
     }
 
     /// Adds the services of the directory, and forgets old ones. Returns whether that has changed anything.
@@ -96,29 +110,33 @@ impl Services {
         is_changed
     }
 
-    /// Forgets expired and surplus services. None expires while a container of its namespace runs here, and may ask for it.
+    /// Forgets expired and surplus services. None expires while a container of its namespace runs here, and
+    /// may ask for it.
     fn forget_old(
         &mut self,
         listed: &BTreeSet<(&str, String)>,
         identities: &IdentityTable,
         today: u64,
     ) -> bool {
-        let in_use: BTreeSet<_> =
-            identities.local.values().flatten().map(|it| it.namespace.as_str()).collect();
-        let mut absent: Vec<_> = self
-            .iter()
-            .filter(|&(name, namespace, _)| !listed.contains(&(name, namespace.to_owned())))
-            .collect();
-        let mut sizes = BTreeMap::<_, usize>::new();
-        absent.iter().for_each(|&(_, namespace, _)| *sizes.entry(namespace).or_default() += 1);
+        let mut absent: Vec<_> = self.iter().collect();
+        absent.retain(|service| !listed.contains(&(service.name, service.namespace.to_owned())));
+
         // The surplus is at the end, so a namespace with many random names displaces only its own.
-        absent.sort_by_key(|&(_, namespace, seen)| (sizes[namespace], Reverse(seen.in_mesh)));
+        let mut sizes = BTreeMap::<_, usize>::new();
+        for service in &absent {
+            *sizes.entry(service.namespace).or_default() += 1;
+        }
+        absent.sort_by_key(|service| (sizes[service.namespace], Reverse(service.seen.in_mesh)));
+
+        let local_containers = identities.local.values().flatten();
+        let in_use: BTreeSet<_> = local_containers.map(|container| container.namespace.as_str()).collect();
         let mut old = Vec::new();
-        for (index, (name, namespace, seen)) in absent.into_iter().enumerate() {
+        for (index, Service { name, namespace, seen }) in absent.into_iter().enumerate() {
             if index >= MAX_ABSENT || (is_expired(seen.in_mesh, today) && !in_use.contains(namespace)) {
                 old.push((name.to_owned(), namespace.to_owned()));
             }
         }
+
         for (name, namespace) in &old {
             if let Some(namespaces) = self.0.get_mut(name) {
                 namespaces.remove(namespace);
@@ -131,20 +149,24 @@ impl Services {
     /// Returns the entries that announce this node's services, the most recent first.
     pub(crate) fn announcements(&self, today: u64) -> Vec<NameEntry> {
         let mut names = BTreeSet::new();
-        for (name, namespace, seen) in self.iter() {
-            if let Some(day) = seen.on_this_node.filter(|&day| !is_expired(day, today)) {
+        for Service { name, namespace, seen } in self.iter() {
+            if let Some(day) = seen.on_this_node
+                && !is_expired(day, today)
+            {
                 names.insert((Reverse(day), announcement_name(name, namespace)));
             }
         }
+
         let valid = names.into_iter().map(|(_, name)| name).filter(|name| is_valid_name(name));
-        let entry =
-            |name| NameEntry { name, address: Ipv4Addr::UNSPECIFIED.into(), container: String::new() };
-        valid.take(MAX_ANNOUNCED).map(entry).collect()
+        valid
+            .take(MAX_ANNOUNCED)
+            .map(|name| NameEntry { name, address: Ipv4Addr::UNSPECIFIED.into(), container: String::new() })
+            .collect()
     }
 
-    fn iter(&self) -> impl Iterator<Item = (&str, &str, LastSeen)> {
+    fn iter(&self) -> impl Iterator<Item = Service<'_>> {
         self.0.iter().flat_map(|(name, namespaces)| {
-            namespaces.iter().map(|(namespace, &seen)| (name.as_str(), namespace.as_str(), seen))
+            namespaces.iter().map(|(namespace, &seen)| Service { name, namespace, seen })
         })
     }
 }
@@ -160,15 +182,18 @@ fn listed_services<'a>(listings: &[&'a Listing], identities: &IdentityTable) -> 
         for entry in &entries.names {
             if let Some((name, namespace)) = announced_service(entry) {
                 services.insert((name, namespace.to_owned()));
-            } else if !is_name_of_replica(entry, identities) {
-                services.extend(namespace_of(entry, entries, identities).map(|it| (entry.name.as_str(), it)));
+            } else if !is_name_of_replica(entry, identities)
+                && let Some(namespace) = namespace_of(entry, entries, identities)
+            {
+                services.insert((entry.name.as_str(), namespace));
             }
         }
     }
     services
 }
 
-/// Returns whether Compose has made up the name for one container, as `shop-db-1`. No other project has such a name.
+/// Returns whether Compose has made up the name for one container, as `shop-db-1`. No other project has such
+/// a name.
 fn is_name_of_replica(entry: &NameEntry, identities: &IdentityTable) -> bool {
     let Identified::Known(identity) = identities.of(entry.address) else { return false };
     identity.name == entry.name

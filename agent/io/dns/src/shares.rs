@@ -1,9 +1,10 @@
 //! Limits what each client may use of the DNS server, so that one container cannot starve the others.
 //!
-//! A `Pool` limits what a client holds at one time: forwarded queries, or TCP connections. The part of it that a client may
-//! hold is its *quota*. `QueryRates` counts how many queries a client sends.
+//! A `Pool` limits what a client holds at one time: forwarded queries, or TCP connections. The part of it
+//! that a client may hold is its *quota*. `QueryRates` counts how many queries a client sends.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,24 +12,50 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use weave_os::sync::lock;
 
-/// The time for which a client's queries are counted. It is short, because a client above the limit waits so long.
+/// The time for which a client's queries are counted. It is short, because a client above the limit waits so
+/// long.
 pub(crate) const RATE_INTERVAL: Duration = Duration::from_millis(100);
 /// The most queries of one client in that time. They take about a fifth of a processor.
 pub(crate) const MAX_QUERIES: usize = 1000;
 
-/// The client that has last used up a quota, and what it has too much of.
-pub(crate) type Excess = watch::Sender<Option<(IpAddr, &'static str)>>;
+/// What a client can use up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Quota {
+    ForwardedQueries,
+    Connections,
+    QueryRate,
+}
+
+impl fmt::Display for Quota {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::ForwardedQueries => "queries that wait for the host's resolvers",
+            Self::Connections => "TCP connections",
+            Self::QueryRate => "queries per second",
+        })
+    }
+}
+
+/// A client that has used up a quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Excess {
+    pub(crate) client: IpAddr,
+    pub(crate) quota: Quota,
+}
+
+/// Publishes the last [`Excess`].
+pub(crate) type ExcessSender = watch::Sender<Option<Excess>>;
 
 /// A number of slots. A client gets one while it holds fewer than are free.
 ///
-/// So a single busy client gets half of them. Three busy clients soon hold a quarter each, and a quarter stays free.
+/// So a single busy client gets half of them. Three busy clients soon hold a quarter each, and a quarter
+/// stays free.
 #[derive(Debug, Clone)]
 pub(crate) struct Pool {
     size: usize,
-    /// What a slot stands for, in the words of the status.
-    subject: &'static str,
+    quota: Quota,
     held: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
-    excess: Excess,
+    excess: ExcessSender,
 }
 
 /// A slot of a [`Pool`]. Dropping it frees it.
@@ -39,8 +66,8 @@ pub(crate) struct Slot {
 }
 
 impl Pool {
-    pub(crate) fn new(size: usize, subject: &'static str, excess: Excess) -> Self {
-        Self { size, subject, held: Arc::default(), excess }
+    pub(crate) fn new(size: usize, quota: Quota, excess: ExcessSender) -> Self {
+        Self { size, quota, held: Arc::default(), excess }
     }
 
     /// Takes a slot. If the client has its quota, returns `None` and reports the client that holds the most.
@@ -48,7 +75,7 @@ impl Pool {
         let mut held = lock(&self.held);
         if held.get(&client).copied().unwrap_or(0) >= self.free(&held) {
             let largest = held.iter().max_by_key(|&(_, count)| count);
-            self.excess.send_replace(largest.map(|(&client, _)| (client, self.subject)));
+            self.excess.send_replace(largest.map(|(&client, _)| Excess { client, quota: self.quota }));
             return None;
         }
         *held.entry(client).or_default() += 1;
@@ -82,26 +109,34 @@ impl Drop for Slot {
 /// Counts the queries of each client.
 #[derive(Debug)]
 pub(crate) struct QueryRates {
-    /// The start of the current interval, and its counts.
-    counts: Mutex<(Instant, BTreeMap<IpAddr, usize>)>,
-    excess: Excess,
+    interval: Mutex<Interval>,
+    excess: ExcessSender,
+}
+
+/// The queries of one [`RATE_INTERVAL`].
+#[derive(Debug)]
+struct Interval {
+    start: Instant,
+    counts: BTreeMap<IpAddr, usize>,
 }
 
 impl QueryRates {
-    pub(crate) fn new(excess: Excess, now: Instant) -> Self {
-        Self { counts: Mutex::new((now, BTreeMap::new())), excess }
+    pub(crate) fn new(excess: ExcessSender, now: Instant) -> Self {
+        Self { interval: Mutex::new(Interval { start: now, counts: BTreeMap::new() }), excess }
     }
 
-    /// Counts a query, and returns how many the client has sent in this interval. Reports a client above [`MAX_QUERIES`].
+    /// Counts a query, and returns how many the client has sent in this interval. Reports a client above
+    /// [`MAX_QUERIES`].
     pub(crate) fn add_query(&self, client: IpAddr, now: Instant) -> usize {
-        let (start, counts) = &mut *lock(&self.counts);
-        if now >= *start + RATE_INTERVAL {
-            (*start, *counts) = (now, BTreeMap::new());
+        let mut interval = lock(&self.interval);
+        if now >= interval.start + RATE_INTERVAL {
+            *interval = Interval { start: now, counts: BTreeMap::new() };
         }
-        let count = counts.entry(client).or_default();
+
+        let count = interval.counts.entry(client).or_default();
         *count += 1;
         if *count > MAX_QUERIES {
-            self.excess.send_replace(Some((client, "queries per second")));
+            self.excess.send_replace(Some(Excess { client, quota: Quota::QueryRate }));
         }
         *count
     }
@@ -117,11 +152,15 @@ mod tests {
 
     #[test]
     fn busy_clients_get_equal_shares_and_leave_slots_free() {
-        let pool = Pool::new(120, "slots", Excess::default());
+        let pool = Pool::new(120, Quota::Connections, ExcessSender::default());
         let take_all = |number| std::iter::from_fn(|| pool.take(client(number))).collect::<Vec<_>>();
         let mut slots: Vec<_> = (0..5).map(take_all).collect();
         assert_eq!(slots[0].len(), 60);
-        assert_eq!(*pool.excess.borrow(), Some((client(0), "slots")), "the last client holds the fewest");
+        assert_eq!(
+            *pool.excess.borrow(),
+            Some(Excess { client: client(0), quota: Quota::Connections }),
+            "the last client holds the fewest"
+        );
         assert!(!slots[0][0].is_within_quota() && slots[4][0].is_within_quota());
         for number in (0..5).cycle().take(500) {
             slots[usize::from(number)].pop();
@@ -136,11 +175,11 @@ mod tests {
     #[test]
     fn queries_count_per_client_and_interval() {
         let now = Instant::now();
-        let rates = QueryRates::new(Excess::default(), now);
+        let rates = QueryRates::new(ExcessSender::default(), now);
         assert!((1..=MAX_QUERIES).all(|count| rates.add_query(client(1), now) == count));
         assert_eq!((rates.add_query(client(2), now), *rates.excess.borrow()), (1, None));
         rates.add_query(client(1), now);
-        assert_eq!(*rates.excess.borrow(), Some((client(1), "queries per second")));
+        assert_eq!(*rates.excess.borrow(), Some(Excess { client: client(1), quota: Quota::QueryRate }));
         assert_eq!(rates.add_query(client(1), now + RATE_INTERVAL), 1);
     }
 }

@@ -1,7 +1,8 @@
 //! Answers DNS queries from the directory. It has no socket and no clock.
 //!
-//! A *listing* is one peer's part of the directory. For the containers' domain and reverse queries about their addresses, this
-//! module always answers, if only with NXDOMAIN. Other queries go to the host's resolvers unless the directory has the name.
+//! A *listing* is one peer's part of the directory. For the containers' domain and reverse queries about
+//! their addresses, this module always answers, if only with NXDOMAIN. Other queries go to the host's
+//! resolvers unless the directory has the name.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -21,6 +22,13 @@ use crate::services::is_announcement;
 /// The longest answer by UDP with EDNS in bytes. It fits into the smallest packet of IPv6.
 pub(crate) const MAX_UDP_ANSWER: u16 = 1232;
 
+// The serial number of the SOA record, and its times in seconds. No server copies the zone, so they have no
+// effect.
+const SOA_SERIAL: u32 = 1;
+const SOA_REFRESH: i32 = 3600;
+const SOA_RETRY: i32 = 600;
+const SOA_EXPIRE: i32 = 86400;
+
 /// The settings of the containers' domain.
 #[derive(Debug, Clone)]
 pub struct Zone {
@@ -34,7 +42,8 @@ pub struct Zone {
 struct Found {
     /// The DNS records of all types.
     records: Vec<RData>,
-    /// Whether this server answers even without a DNS record of the requested type. If not, the host's resolvers are asked.
+    /// Whether this server answers even without a DNS record of the requested type. If not, the host's
+    /// resolvers are asked.
     is_authoritative: bool,
 }
 
@@ -59,24 +68,34 @@ impl Zone {
         if request.version() > 0 {
             return Some(response(request, ResponseCode::BADVERS));
         }
+
         let Found { records, is_authoritative } = self.find(query, scope, ranges);
-        let is_asked = |data: &RData| [data.record_type(), RecordType::ANY].contains(&query.query_type);
-        let asked = records.iter().filter(|data| query.query_class == DNSClass::IN && is_asked(data));
-        let answers: Vec<_> =
-            asked.map(|data| Record::from_rdata(query.name.clone(), self.ttl, data.clone())).collect();
+        let mut answers = Vec::new();
+        for data in &records {
+            let has_type = query.query_type == data.record_type() || query.query_type == RecordType::ANY;
+            if has_type && query.query_class == DNSClass::IN {
+                answers.push(Record::from_rdata(query.name.clone(), self.ttl, data.clone()));
+            }
+        }
         if answers.is_empty() && !is_authoritative {
             return None;
         }
-        // NXDOMAIN would say that no name below this one exists either (RFC 8020). A namespace gets it nevertheless: after
-        // an empty answer for `shop.weave.local`, musl would not try its other search domains for a host `shop`.
+
+        // NXDOMAIN would say that no name below this one exists either (RFC 8020). A namespace gets it
+        // nevertheless: after an empty answer for `shop.weave.local`, musl would not try its other search
+        // domains for a host `shop`.
         let exists = !records.is_empty() || self.has_names_below(&query.name, scope.listings);
         let mut answer =
             response(request, if exists { ResponseCode::NoError } else { ResponseCode::NXDomain });
         // A caching resolver keeps a negative answer only with the SOA record (RFC 2308).
-        if answers.is_empty() && self.domain.strip(&text(&query.name)).is_some() {
-            answer.authorities.extend(self.soa());
+        if answers.is_empty()
+            && self.domain.strip(&text(&query.name)).is_some()
+            && let Some(soa) = self.soa()
+        {
+            answer.authorities.push(soa);
         }
-        (answer.metadata.authoritative, answer.answers) = (true, answers);
+        answer.metadata.authoritative = true;
+        answer.answers = answers;
         Some(answer)
     }
 
@@ -85,46 +104,59 @@ impl Zone {
         if let Ok(network) = query.name.parse_arpa_name()
             && network.prefix_len() == family_bits(network.addr())
         {
-            let node = scope.nodes.get(&network.addr()).map(String::as_str);
-            let name =
-                reverse_name(network.addr(), scope.listings).or(node).and_then(|name| self.absolute(name));
-            let records = Vec::from_iter(name.map(|name| RData::PTR(PTR(name))));
-            let is_authoritative = ranges.iter().any(|range| range.contains(network.addr()));
-            return Found { records, is_authoritative };
+            return self.find_reverse(network.addr(), scope, ranges);
         }
+
         let name = text(&query.name);
         let relative = self.domain.strip(&name);
-        let addresses = match (relative, query.name.iter().count()) {
-            (Some(""), _) => {
+        let addresses = match relative {
+            Some("") => {
                 return Found {
                     records: Vec::from_iter(self.soa().map(|soa| soa.data)),
                     is_authoritative: true,
                 };
             }
-            (Some(relative), _) => scope.addresses(relative),
+            Some(relative) => scope.addresses(relative),
             // As in Weave Net, a single label is also found without a search domain.
-            (None, 1) => scope.addresses(&name),
-            (None, _) => scope.dotted(&name),
+            None if query.name.iter().count() == 1 => scope.addresses(&name),
+            None => scope.dotted(&name),
         };
-        // A name that is down, or has only IPv4, must not get the address of another host from the host's resolvers.
+
+        // A name that is down, or has only IPv4, must not get the address of another host from the host's
+        // resolvers.
         let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
         let is_authoritative = relative.is_some() || (asks_for_address && addresses.is_some());
-        let addresses = prefer_healthy(addresses.into_iter().flatten().collect(), scope.listings);
+        let addresses = prefer_healthy(Vec::from_iter(addresses.unwrap_or_default()), scope.listings);
         Found { records: addresses.into_iter().map(RData::from).collect(), is_authoritative }
+    }
+
+    /// Finds the name of a container's or a node's address.
+    fn find_reverse(&self, address: IpAddr, scope: &Scope<'_>, ranges: &[Cidr]) -> Found {
+        let node = scope.nodes.get(&address).map(String::as_str);
+        let mut records = Vec::new();
+        if let Some(name) = reverse_name(address, scope.listings).or(node)
+            && let Some(name) = self.absolute(name)
+        {
+            records.push(RData::PTR(PTR(name)));
+        }
+        Found { records, is_authoritative: ranges.iter().any(|range| range.contains(address)) }
     }
 
     fn has_names_below(&self, name: &Name, listings: &[&Listing]) -> bool {
         let text = text(name);
         let Some(parent) = self.domain.strip(&text) else { return false };
-        let is_below = |name: &str| name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'));
-        parent.is_empty()
-            || listings.iter().flat_map(|it| &it.entries.names).any(|entry| is_below(&entry.name))
+        if parent.is_empty() {
+            return true;
+        }
+        let mut entries = listings.iter().flat_map(|listing| &listing.entries.names);
+        entries.any(|entry| entry.name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.')))
     }
 
-    /// Returns the SOA record of the domain. No server copies the zone, so the serial number and its times have no meaning.
+    /// Returns the SOA record of the domain.
     fn soa(&self) -> Option<Record> {
         let domain = Name::from_labels(self.domain.to_string().split('.').map(str::as_bytes)).ok()?;
-        let soa = SOA::new(domain.clone(), self.absolute("nobody")?, 1, 3600, 600, 86400, self.ttl);
+        let mailbox = self.absolute("nobody")?;
+        let soa = SOA::new(domain.clone(), mailbox, SOA_SERIAL, SOA_REFRESH, SOA_RETRY, SOA_EXPIRE, self.ttl);
         Some(Record::from_rdata(domain, self.ttl, RData::SOA(soa)))
     }
 
@@ -133,9 +165,11 @@ impl Zone {
     }
 }
 
-/// Returns the name for a reverse query. It is always the same one, because programs compare it with their configuration.
+/// Returns the name for a reverse query. It is always the same one, because programs compare it with their
+/// configuration.
 ///
-/// Names of containers come first, and of these the longest. With Compose, that is the container's own: `shop-db-1`, not `db`.
+/// Names of containers come first, and of these the longest. With Compose, that is the container's own:
+/// `shop-db-1`, not `db`.
 pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Option<&'a str> {
     let entries = listings.iter().flat_map(|listing| &listing.entries.names);
     let entries = entries.filter(|entry| {
@@ -146,7 +180,8 @@ pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Opt
     best.map(|entry| entry.name.as_str())
 }
 
-/// Returns a name in lower case and without the final dot. A dot inside a label becomes a character that no name has.
+/// Returns a name in lower case and without the final dot. A dot inside a label becomes a character that no
+/// name has.
 fn text(name: &Name) -> String {
     let label = |label| String::from_utf8_lossy(label).replace('.', "?").to_ascii_lowercase();
     name.iter().map(label).collect::<Vec<_>>().join(".")
@@ -156,7 +191,8 @@ fn text(name: &Name) -> String {
 pub(crate) fn response(request: &Message, code: ResponseCode) -> Message {
     let mut response = Message::response(request.metadata.id, request.metadata.op_code);
     response.metadata = Metadata::response_from_request(&request.metadata);
-    (response.metadata.response_code, response.metadata.recursion_available) = (code, true);
+    response.metadata.response_code = code;
+    response.metadata.recursion_available = true;
     response.queries.clone_from(&request.queries);
     if request.edns.is_some() {
         let mut edns = Edns::new();

@@ -1,6 +1,7 @@
 //! Receives the queries of the node's programs on the loopback device.
 //!
-//! Only names that end with the mesh's domain go to the agent's server. So a container named `mail` cannot replace the host `mail`.
+//! Only names that end with the mesh's domain go to the agent's server. So a container named `mail` cannot
+//! replace the host `mail`.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hickory_proto::op::{Message, MessageType, ResponseCode};
+use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
@@ -17,15 +18,16 @@ use weave_os::task::TaskGroup;
 use weave_reporting::notes::Notes;
 
 use super::error::HostDnsError;
-use crate::PORT;
-use crate::RESOLV_CONF;
 use crate::client::{HOST_ADDRESS, Transport, exchange, query, read_message, write_message};
 use crate::domain::Domain;
 use crate::forwarder::Forwarder;
+use crate::message::parse_query;
 use crate::server::Server;
 use crate::zone::{MAX_UDP_ANSWER, response};
+use crate::{PORT, RESOLV_CONF};
 
-/// The most queries by UDP that wait for an answer. Each has a socket. Further ones get SERVFAIL, and go to the program's next server.
+/// The most queries by UDP that wait for an answer. Each has a socket. Further ones get SERVFAIL, and go to
+/// the program's next server.
 const MAX_WAITING: usize = 128;
 /// The most TCP connections. Further ones are closed.
 const MAX_STREAMS: usize = 16;
@@ -45,19 +47,30 @@ pub(super) struct Listener {
     forwards: AtomicBool,
 }
 
+/// The listener's sockets.
+pub(super) struct Sockets {
+    udp: UdpSocket,
+    tcp: TcpListener,
+}
+
 /// Opens the listener's sockets.
-pub(super) async fn bind() -> Result<(UdpSocket, TcpListener), HostDnsError> {
+pub(super) async fn bind() -> Result<Sockets, HostDnsError> {
     let address = (HOST_ADDRESS, PORT);
-    tokio::try_join!(UdpSocket::bind(address), TcpListener::bind(address)).map_err(HostDnsError::Listen)
+    let udp = UdpSocket::bind(address).await.map_err(HostDnsError::Listen)?;
+    let tcp = TcpListener::bind(address).await.map_err(HostDnsError::Listen)?;
+    Ok(Sockets { udp, tcp })
 }
 
 /// Returns whether a resolver on this node finds the domain's DNS record of type SOA.
 pub(super) async fn knows_domain(resolver: IpAddr, domain: &Domain) -> bool {
-    let ask = async {
-        let request = query(Name::from_ascii(format!("{domain}.")).ok()?, RecordType::SOA).ok()?;
-        Message::from_vec(&ask_local(resolver, &request, Transport::Udp).await?).ok()
-    };
-    ask.await.is_some_and(|answer| !answer.answers.is_empty())
+    ask_for_soa(resolver, domain).await.is_some_and(|answer| !answer.answers.is_empty())
+}
+
+async fn ask_for_soa(resolver: IpAddr, domain: &Domain) -> Option<Message> {
+    let name = Name::from_ascii(format!("{domain}.")).ok()?;
+    let request = query(name, RecordType::SOA).ok()?;
+    let answer = ask_local(resolver, &request, Transport::Udp).await?;
+    Message::from_vec(&answer).ok()
 }
 
 async fn ask_local(server: IpAddr, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -76,7 +89,7 @@ impl Listener {
     }
 
     /// Answers queries. Never returns.
-    pub(super) async fn serve(self: &Arc<Self>, (udp, tcp): (UdpSocket, TcpListener)) {
+    pub(super) async fn serve(self: &Arc<Self>, Sockets { udp, tcp }: Sockets) {
         tokio::join!(self.serve_udp(Arc::new(udp)), self.serve_tcp(tcp), self.forwarder.watch(&self.domain));
     }
 
@@ -98,11 +111,12 @@ impl Listener {
             if !client.ip().is_loopback() {
                 continue;
             }
-            let Some(request) = parse(&bytes) else { continue };
+            let Some(request) = parse_query(&bytes) else { continue };
             if waiting.len() >= MAX_WAITING {
                 let _ = socket.send_to(&failure(&request, ResponseCode::ServFail), client).await;
                 continue;
             }
+
             let listener = Arc::clone(self);
             let socket = Arc::clone(&socket);
             waiting.spawn(async move {
@@ -135,7 +149,7 @@ impl Listener {
 
     async fn serve_message(&self, stream: &mut TcpStream) -> io::Result<()> {
         let bytes = read_message(stream).await?;
-        let request = parse(&bytes).ok_or(io::ErrorKind::InvalidData)?;
+        let request = parse_query(&bytes).ok_or(io::ErrorKind::InvalidData)?;
         write_message(stream, &self.answer(&request, &bytes, Transport::Tcp).await).await
     }
 
@@ -152,10 +166,6 @@ impl Listener {
         };
         answer.unwrap_or_else(|| failure(request, ResponseCode::ServFail))
     }
-}
-
-fn parse(bytes: &[u8]) -> Option<Message> {
-    Message::from_vec(bytes).ok().filter(|message| message.metadata.message_type == MessageType::Query)
 }
 
 fn failure(request: &Message, code: ResponseCode) -> Vec<u8> {

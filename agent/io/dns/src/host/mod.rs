@@ -5,10 +5,11 @@
 //!   program ── first server of /etc/resolv.conf ──> listener ─┬─ a name of the domain ─┘
 //!                                                             └─ any other name ──> the file's other servers
 //! ```
-//! The listener has an address of the loopback device. Without an agent, the kernel refuses a query at once, and the program asks
-//! its next server. A container that has a copy of the file does the same.
+//! The listener has an address of the loopback device. Without an agent, the kernel refuses a query at once,
+//! and the program asks its next server. A container that has a copy of the file does the same.
 //!
-//! Entries in `/etc/hosts` would need no listener. But podman copies that file, so its containers would keep outdated addresses.
+//! Entries in `/etc/hosts` would need no listener. But podman copies that file, so its containers would keep
+//! outdated addresses.
 
 mod error;
 mod listener;
@@ -26,7 +27,7 @@ use tokio::time::sleep;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::error::HostDnsError;
-use self::listener::Listener;
+use self::listener::{Listener, Sockets};
 pub use self::resolv_conf::set_resolv_conf_entry;
 pub use self::resolved::ROUTING_MARKER;
 use self::resolved::RoutingDomain;
@@ -56,7 +57,8 @@ pub struct HostDns {
 }
 
 impl HostDns {
-    /// Runs until the agent stops. The routing domain then stays, so that the mesh's names are not sent to outside servers.
+    /// Runs until the agent stops. The routing domain then stays, so that the mesh's names are not sent to
+    /// outside servers.
     pub async fn run(self, mut shutdown: watch::Receiver<bool>) {
         tokio::select! {
             _ = async { tokio::join!(self.maintain(), self.report_loop()) } => {}
@@ -68,28 +70,41 @@ impl HostDns {
         }
     }
 
+    /// Serves the node's programs. If that is off or impossible, undoes the changes of an earlier start
+    /// instead.
     async fn maintain(&self) {
         let mut routing = RoutingDomain::new(&self.run_dir);
-        let (listener, sockets) = loop {
-            let failure = match &self.server {
-                _ if !self.is_enabled => None,
-                None => Some(HostDnsError::NoServer),
-                Some(server) => match listener::bind().await {
-                    Ok(sockets) => break (Listener::new(Arc::clone(server), self.domain.clone()), sockets),
-                    Err(reason) => Some(reason),
-                },
-            };
-            let undone = resolv_conf::apply(false).await.and(routing.remove().await);
-            let leftover = undone.err().map(|reason| format!("cannot undo --host-dns: {reason}"));
-            let warning = failure.map(|reason| self.warning(&reason)).or(leftover);
+        loop {
+            let mut warning = None;
+            if self.is_enabled {
+                match self.open_listener().await {
+                    Ok((listener, sockets)) => {
+                        tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing));
+                        return;
+                    }
+                    Err(reason) => warning = Some(self.warning(&reason)),
+                }
+            }
+
+            let entry_removed = resolv_conf::set_entry(false).await;
+            let routing_removed = routing.remove().await;
+            if let Err(reason) = entry_removed.and(routing_removed) {
+                warning.get_or_insert_with(|| format!("cannot undo --host-dns: {reason}"));
+            }
+
             let is_done = warning.is_none();
             self.notes.set(ProblemKind::HostDns, warning);
             if is_done {
                 return;
             }
             sleep(RETRY_INTERVAL).await;
-        };
-        tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing));
+        }
+    }
+
+    async fn open_listener(&self) -> Result<(Arc<Listener>, Sockets), HostDnsError> {
+        let server = self.server.as_ref().ok_or(HostDnsError::NoServer)?;
+        let sockets = listener::bind().await?;
+        Ok((Listener::new(Arc::clone(server), self.domain.clone()), sockets))
     }
 
     /// Restores the host's settings whenever they change. Never returns.
@@ -99,7 +114,8 @@ impl HostDns {
             // Before the node has an address, it has neither devices nor names.
             if let Some(server) = self.server_address() {
                 let routed = routing.apply(&self.domain, server).await;
-                let failure = routed.and(self.configure_file(listener, &mut routing).await).err();
+                let configured = self.configure_file(listener, &mut routing).await;
+                let failure = routed.and(configured).err();
                 // A single failure is normal while another program restarts.
                 let lasting = if has_failed { failure.as_ref() } else { None };
                 self.notes.set(ProblemKind::HostDns, lasting.map(|reason| self.warning(reason)));
@@ -117,27 +133,39 @@ impl HostDns {
     ) -> Result<(), HostDnsError> {
         let text = resolv_conf::read().map_err(HostDnsError::ReadFile)?;
         let servers = resolv_conf::other_servers(&text);
-        // Such a resolver may take its own servers from the file. The two would then pass queries to each other.
+        // Such a resolver may take its own servers from the file. The two would then pass queries to each
+        // other.
         let local = servers.iter().copied().find(|&server| resolv_conf::is_on_this_node(server));
         listener.set_forwarding(local.is_none());
-        resolv_conf::apply(local.is_none()).await?;
+        resolv_conf::set_entry(local.is_none()).await?;
 
         match local {
             Some(local) if servers.first() != Some(&local) => {
                 Err(HostDnsError::LocalResolverNotFirst { local })
             }
-            Some(resolved::STUB_ADDRESS) if !resolved::is_running() => Err(HostDnsError::ResolvedNotRunning),
-            Some(resolved::STUB_ADDRESS) if !routing.confirm(&self.domain).await => {
-                Err(HostDnsError::ResolvedGetsNoAnswer)
-            }
-            Some(local)
-                if local != resolved::STUB_ADDRESS && !listener::knows_domain(local, &self.domain).await =>
-            {
-                Err(HostDnsError::DomainNotForwarded { local, domain: self.domain.clone() })
-            }
+            Some(local) => self.check_local_resolver(local, routing).await,
             None if resolv_conf::rotates(&text) => Err(HostDnsError::Rotates),
-            Some(_) | None => Ok(()),
+            None => Ok(()),
         }
+    }
+
+    /// Checks that the node's own resolver finds the mesh's names.
+    async fn check_local_resolver(
+        &self,
+        local: IpAddr,
+        routing: &mut RoutingDomain,
+    ) -> Result<(), HostDnsError> {
+        if local == resolved::STUB_ADDRESS {
+            if !resolved::is_running() {
+                return Err(HostDnsError::ResolvedNotRunning);
+            }
+            if !routing.confirm(&self.domain).await {
+                return Err(HostDnsError::ResolvedGetsNoAnswer);
+            }
+        } else if !listener::knows_domain(local, &self.domain).await {
+            return Err(HostDnsError::DomainNotForwarded { local, domain: self.domain.clone() });
+        }
+        Ok(())
     }
 
     /// Warns if the operator has made the agent and systemd-resolved forward to each other. Never returns.

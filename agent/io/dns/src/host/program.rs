@@ -25,6 +25,7 @@ async fn try_run(program: &str, arguments: &[&str]) -> io::Result<()> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
+
     let start = Instant::now();
     while process.try_wait()?.is_none() {
         if start.elapsed() > PROGRAM_TIMEOUT {
@@ -34,6 +35,7 @@ async fn try_run(program: &str, arguments: &[&str]) -> io::Result<()> {
         }
         tokio::time::sleep(EXIT_INTERVAL).await;
     }
+
     let output = process.wait_with_output()?;
     if output.status.success() {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Adds the agent's entry to the top of `/etc/resolv.conf`, and removes it. All other bytes stay, so no backup is needed.
+//! Adds the agent's entry to the top of `/etc/resolv.conf`, and removes it. All other bytes stay, so no
+//! backup is needed.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -10,9 +11,8 @@ use resolv_conf::Config;
 
 use super::error::HostDnsError;
 use super::program;
-use crate::PORT;
-use crate::RESOLV_CONF;
 use crate::client::HOST_ADDRESS;
+use crate::{PORT, RESOLV_CONF};
 
 /// The first line of the entry.
 const COMMENT: &str = "# weave adds the next server while it runs with --host-dns.";
@@ -32,7 +32,8 @@ pub(super) fn rotates(text: &[u8]) -> bool {
     Config::parse_with_errors(text).0.rotate
 }
 
-/// Returns whether the node has this address. The kernel then chooses it as the source address, too. No packet is sent.
+/// Returns whether the node has this address. The kernel then chooses it as the source address, too. No
+/// packet is sent.
 pub(super) fn is_on_this_node(server: IpAddr) -> bool {
     server.is_loopback()
         || server.is_unspecified()
@@ -45,8 +46,9 @@ fn source_address(server: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Adds or removes the entry. The sandbox of the agent's unit has a read-only `/etc`, so there a second unit does it.
-pub(super) async fn apply(has_entry: bool) -> Result<(), HostDnsError> {
+/// Adds or removes the entry. The sandbox of the agent's unit has a read-only `/etc`, so there a second unit
+/// does it.
+pub(super) async fn set_entry(has_entry: bool) -> Result<(), HostDnsError> {
     let Err(error) = set_resolv_conf_entry(has_entry) else { return Ok(()) };
     // systemd sets this variable for the processes of a unit.
     if std::env::var_os("INVOCATION_ID").is_none() {
@@ -66,18 +68,21 @@ pub fn set_resolv_conf_entry(has_entry: bool) -> io::Result<bool> {
     edit(Path::new(RESOLV_CONF), has_entry)
 }
 
-/// Edits a file in place, because it may be a link or a mount point, and must keep its owner and its label for SELinux.
+/// Edits a file in place, because it may be a link or a mount point, and must keep its owner and its label
+/// for SELinux.
 fn edit(path: &Path, has_entry: bool) -> io::Result<bool> {
     let seen = fs::read(path).unwrap_or_default();
     if edited(&seen, has_entry) == seen {
         return Ok(false);
     }
+
     // Read it again, because another program may have replaced it meanwhile.
     let mut file = File::options().read(true).write(true).open(path)?;
     let mut old = Vec::new();
     file.read_to_end(&mut old)?;
     let mut new = edited(&old, has_entry);
     let length = new.len();
+
     // One write covers all old bytes. So the file has its servers at all times, also after a crash.
     new.resize(length.max(old.len()), b'\n');
     file.write_all_at(&new, 0)?;
@@ -85,11 +90,16 @@ fn edit(path: &Path, has_entry: bool) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Returns the text with the entry at its top, or without it.
 fn edited(text: &[u8], has_entry: bool) -> Vec<u8> {
     let entry = format!("{COMMENT}\nnameserver {HOST_ADDRESS}\n");
-    let is_own = |line: &[u8]| entry.lines().any(|own| own.as_bytes() == line.trim_ascii());
     let mut new = if has_entry { entry.as_bytes().to_vec() } else { Vec::new() };
-    new.extend(text.split_inclusive(|&byte| byte == b'\n').filter(|line| !is_own(line)).flatten());
+    for line in text.split_inclusive(|&byte| byte == b'\n') {
+        let is_own = entry.lines().any(|own| own.as_bytes() == line.trim_ascii());
+        if !is_own {
+            new.extend_from_slice(line);
+        }
+    }
     new
 }
 

@@ -1,9 +1,10 @@
 //! Makes systemd-resolved send the queries for the mesh's domain to the agent, and no others.
 //!
-//! The settings belong to the VXLAN device, and end with it. The bridge would not do: it has no carrier on a node without
-//! containers, and systemd-resolved then ignores it.
+//! The settings belong to the VXLAN device, and end with it. The bridge would not do: it has no carrier on a
+//! node without containers, and systemd-resolved then ignores it.
 //!
-//! The server is the node's address on that device. systemd 248 to 251 would send queries for a loopback address out of the device.
+//! The server is the node's address on that device. systemd 248 to 251 would send queries for a loopback
+//! address out of the device.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,7 +20,8 @@ use super::error::HostDnsError;
 use super::{listener, program, resolv_conf};
 use crate::domain::Domain;
 
-/// The file in the agent's run directory which shows that the routing domain is the agent's, and not the operator's.
+/// The file in the agent's run directory which shows that the routing domain is the agent's, and not the
+/// operator's.
 pub const ROUTING_MARKER: &str = "routing-domain";
 /// The address at which systemd-resolved answers.
 pub(super) const STUB_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
@@ -66,9 +68,11 @@ impl RoutingDomain {
         if self.applied.is_some() && self.applied == Applied::read(index, server) {
             return Ok(());
         }
+
         fs::write(&self.marker, "")
             .map_err(|error| HostDnsError::WriteMarker { path: self.marker.clone(), error })?;
-        // The server comes last, because a device with a server and no routing domain gets queries for all names.
+        // The server comes last, because a device with a server and no routing domain gets queries for all
+        // names.
         let domain = format!("~{domain}");
         let address = server.to_string();
         let settings = [
@@ -81,12 +85,14 @@ impl RoutingDomain {
         for (setting, value) in settings {
             program::run("resolvectl", &[setting, VXLAN, value]).await?;
         }
+
         self.applied = Applied::read(index, server);
         self.is_confirmed = false;
         Ok(())
     }
 
-    /// Returns whether systemd-resolved finds the domain. Asks only until it has done so with the present settings.
+    /// Returns whether systemd-resolved finds the domain. Asks only until it has done so with the present
+    /// settings.
     pub(super) async fn confirm(&mut self, domain: &Domain) -> bool {
         self.is_confirmed = self.is_confirmed || listener::knows_domain(STUB_ADDRESS, domain).await;
         self.is_confirmed
@@ -106,14 +112,16 @@ impl RoutingDomain {
     }
 }
 
-/// Returns whether systemd-resolved listens in this network namespace. A call of `resolvectl` could start it instead.
+/// Returns whether systemd-resolved listens in this network namespace. A call of `resolvectl` could start it
+/// instead.
 pub(super) fn is_running() -> bool {
     let socket = format!("{DIRECTORY}/io.systemd.Resolve");
     Path::new(&socket).exists()
         && fs::read("/proc/net/unix").is_ok_and(|sockets| String::from_utf8_lossy(&sockets).contains(&socket))
 }
 
-/// Returns a warning if the agent forwards to systemd-resolved, and that service sends outside names to the agent.
+/// Returns a warning if the agent forwards to systemd-resolved, and that service sends outside names to the
+/// agent.
 pub(super) fn loop_warning(server_resolv_conf: &Path, own: IpAddr) -> Option<String> {
     // This file has only the servers that get queries for all names.
     let servers = resolv_conf::other_servers(&fs::read(format!("{DIRECTORY}/resolv.conf")).ok()?);

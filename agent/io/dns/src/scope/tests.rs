@@ -9,7 +9,10 @@ use weave_proto::peer::ipam::Signature;
 use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
 use weave_proto::{PeerKey, PeerName, PeerUid};
 
+use weave_proto::Nickname;
+
 use super::*;
+use crate::node_names::node_names;
 
 /// A client without an identity.
 pub(crate) const OUTSIDER: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 99);
