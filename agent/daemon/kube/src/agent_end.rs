@@ -10,17 +10,20 @@ use weave_settings::Settings;
 use super::api::{self, ApiError};
 use super::condition::{Condition, WEAVE_READY};
 use super::nodes;
-use super::report::create_event;
+use super::report::{EventType, create_event};
 
 /// Maximum time for the report, which delays the next agent. It allows for the wait before a proxy is tried.
 const END_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const STOPPED: &str = "the agent has stopped: until the next one runs, no pod can start here, and encrypted packets do not pass";
 
-/// Reports that the agent has stopped, or has failed with this error. Without access to the API server, the Node stays as it is.
+/// Reports that the agent has stopped, or has failed with this error. Without access to the API server, the
+/// Node stays as it is.
 pub fn report_end(settings: &Settings, error: Option<&str>) {
     let mut config = settings.kubernetes.clone();
     config.proxy = settings.tcp.proxy();
-    let Some((node, server)) = config.node_name().zip(config.api_server()) else { return };
+    let Some(node) = config.node_name() else { return };
+    let Some(server) = config.api_server() else { return };
+
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
     runtime.block_on(async {
         let Ok(client) = api::connect(&server, &config) else { return };
@@ -31,11 +34,12 @@ pub fn report_end(settings: &Settings, error: Option<&str>) {
 }
 
 async fn report(client: &Client, node: &str, error: Option<&str>) -> Result<(), ApiError> {
-    let (kind, event_type, message) = match error {
-        Some(error) => (ProblemKind::AgentFailed, "Warning", error),
-        None => (ProblemKind::AgentStopped, "Normal", STOPPED),
+    let (kind, message) = match error {
+        Some(error) => (ProblemKind::AgentFailed, error),
+        None => (ProblemKind::AgentStopped, STOPPED),
     };
     let Some(before) = nodes::fetch(client, node).await? else { return Ok(()) };
+
     let reason = kind.node_reason().unwrap_or_default();
     let condition = Condition { is_true: false, reason, message: message.to_owned() };
     let was_true = before.weave_ready.as_ref().map(|ready| ready.is_true);
@@ -43,5 +47,7 @@ async fn report(client: &Client, node: &str, error: Option<&str>) -> Result<(), 
     if before.reports(kind) {
         return Ok(());
     }
+
+    let event_type = if error.is_some() { EventType::Warning } else { EventType::Normal };
     create_event(client, node, event_type, reason, message).await
 }

@@ -1,14 +1,17 @@
 //! Reports a container runtime that uses other CNI directories than those of the DaemonSet.
 //!
-//! The agent's pod sees neither the runtime's configuration nor its socket. But the kubelet publishes the runtime's errors: a missing
-//! network in the Node's condition `Ready`, and a missing plugin in the Events of a pod.
+//! The agent's pod sees neither the runtime's configuration nor its socket. But the kubelet publishes the
+//! runtime's errors: a missing network in the Node's condition `Ready`, and a missing plugin in the Events of
+//! a pod.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use weave_cni_server::conflist;
@@ -18,10 +21,15 @@ use super::context::AgentContext;
 use super::{Cluster, api};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Time for the kubelet to report a new network configuration. It asks the runtime every 5 s, and reports every 10 s.
+/// Time for the kubelet to report a new network configuration. It asks the runtime every 5 s, and reports
+/// every 10 s.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time for a pod to get its address. The kubelet retries within 15 s.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
+
+const NO_NETWORK_WARNING: &str = "the container runtime does not find weave's network: set the chart's values cni.confDir \
+    and cni.binDir (in the manifest, the volumes cni-conf and cni-bin) to the runtime's CNI directories, which `crictl info` \
+    shows";
 
 /// The namespaces of this node's pods that wait for an address, by the pods' UIDs.
 pub(super) type WaitingPods = BTreeMap<String, String>;
@@ -37,19 +45,19 @@ impl Cluster {
             {
                 last_good = Instant::now();
             }
-            let problem = (last_good.elapsed() >= NETWORK_TIMEOUT).then(|| {
-                "the container runtime does not find weave's network: set the chart's values cni.confDir and cni.binDir (in the \
-                 manifest, the volumes cni-conf and cni-bin) to the runtime's CNI directories, which `crictl info` shows"
-                    .to_owned()
-            });
-            context.notes.set(ProblemKind::CniConfDir, problem);
+            if last_good.elapsed() >= NETWORK_TIMEOUT {
+                context.notes.set(ProblemKind::CniConfDir, Some(NO_NETWORK_WARNING.to_owned()));
+            } else {
+                context.notes.set(ProblemKind::CniConfDir, None);
+            }
             sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Reports a runtime that does not find the plugins.
     ///
-    /// A list of Events is expensive for the API server. So this asks only while pods wait and none has started, and only once per pod.
+    /// A list of Events is expensive for the API server. So this asks only while pods wait and none has
+    /// started, and only once per pod.
     pub(super) async fn check_bin_dir(
         &self,
         context: &AgentContext,
@@ -62,6 +70,7 @@ impl Cluster {
             let before = waiting.borrow().clone();
             sleep(SANDBOX_TIMEOUT).await;
             checked.retain(|uid, _| before.contains_key(uid));
+
             // The kubelet starts no sandbox while the runtime has no network.
             let has_network = self.own_node(&self.nodes.borrow()).is_some_and(|node| !node.lacks_cni_network);
             if !has_network || before.keys().any(|uid| !waiting.borrow().contains_key(uid)) {
@@ -71,6 +80,7 @@ impl Cluster {
             else {
                 continue;
             };
+
             let error = match self.fetch_sandbox_error(&namespace, &uid, started).await {
                 Ok(error) => error,
                 Err(error) => {
@@ -78,7 +88,9 @@ impl Cluster {
                     continue;
                 }
             };
-            if let Some(dir) = searched_dir(&error, context.conflist.paths.names.plugin) {
+            if let Some(error) = &error
+                && let Some(dir) = searched_dir(error, context.conflist.paths.names.plugin)
+            {
                 let problem = format!(
                     "the container runtime does not find weave's CNI plugin in {dir}: set the chart's value cni.binDir={dir} (in the \
                      manifest, the path of the volume cni-bin); if it has that value, delete this node's pod of weave"
@@ -91,22 +103,33 @@ impl Cluster {
         }
     }
 
-    /// Returns the runtime's last error for a pod's sandbox, or an empty text.
+    /// Returns the runtime's last error for a pod's sandbox, if it has had one `since` that time.
     async fn fetch_sandbox_error(
         &self,
         namespace: &str,
         uid: &str,
         since: Timestamp,
-    ) -> Result<String, api::ApiError> {
+    ) -> Result<Option<String>, api::ApiError> {
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Event"));
         let events: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, &resource);
         let selection =
             ListParams::default().fields(&format!("involvedObject.uid={uid},reason=FailedCreatePodSandBox"));
         let events = api::request("list the Events of a pod", events.list(&selection)).await?;
-        let time = |event: &&DynamicObject| event.data["lastTimestamp"].as_str()?.parse::<Timestamp>().ok();
-        let last = events.iter().filter(|event| time(event) >= Some(since)).max_by_key(time);
-        Ok(last.and_then(|event| event.data["message"].as_str()).unwrap_or_default().to_owned())
+
+        let recent = events
+            .iter()
+            .filter_map(|event| SandboxEvent::deserialize(&event.data).ok())
+            .filter(|event| event.last_timestamp.0 >= since);
+        Ok(recent.max_by_key(|event| event.last_timestamp.0).and_then(|event| event.message))
     }
+}
+
+/// The fields of an Event that the check reads.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SandboxEvent {
+    last_timestamp: Time,
+    message: Option<String>,
 }
 
 /// Returns the first directory in libcni's error about a missing plugin, if weave installs that plugin.
@@ -116,8 +139,9 @@ fn searched_dir<'a>(error: &'a str, shim: &str) -> Option<&'a str> {
     let dir = dirs.split([' ', ']']).next()?;
     // Users can write Events, and an operator will paste this text.
     let is_plain_path =
-        dir.starts_with('/') && dir.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it));
-    (is_plain_path && [shim, "loopback"].contains(&plugin)).then_some(dir)
+        dir.starts_with('/') && dir.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    let is_own_plugin = plugin == shim || plugin == "loopback";
+    if is_plain_path && is_own_plugin { Some(dir) } else { None }
 }
 
 #[cfg(test)]

@@ -21,8 +21,9 @@ pub(super) struct Condition {
 }
 
 impl Condition {
-    /// Returns the patch that sets this condition as `kind`. `was_true` is its status on the Node, if known. Unless the status
-    /// changes, the patch leaves out `lastTransitionTime`, so that the Node keeps that time.
+    /// Returns the patch that sets this condition as `kind`. `was_true` is its status on the Node, if known.
+    /// Unless the status changes, the patch leaves out `lastTransitionTime`, so that the Node keeps that
+    /// time.
     pub(super) fn patch(&self, kind: &str, was_true: Option<bool>) -> Value {
         let now = Time(Timestamp::now());
         let condition = NodeCondition {
@@ -31,7 +32,7 @@ impl Condition {
             reason: Some(self.reason.to_owned()),
             message: Some(truncate(&self.message)),
             last_heartbeat_time: Some(now.clone()),
-            last_transition_time: (was_true != Some(self.is_true)).then_some(now),
+            last_transition_time: if was_true == Some(self.is_true) { None } else { Some(now) },
         };
         json!({ "status": { "conditions": [condition] } })
     }

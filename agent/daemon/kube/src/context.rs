@@ -22,7 +22,8 @@ pub struct AgentContext {
     pub conflist: KubeletConflist,
     /// The directory from which the container runtime reads network configurations.
     pub cni_conf_dir: PathBuf,
-    /// Whether the cluster migrates from another network. Then only a Node with a label gets the configuration.
+    /// Whether the cluster migrates from another network. Then only a Node with a label gets the
+    /// configuration.
     pub is_migrating: bool,
     /// Whether the packets of pods pass through the agent.
     pub carries_packets: bool,

@@ -1,11 +1,12 @@
-//! Finds out whether this node is cut off: its packets reach no other Node, or it is in the smaller part of a partition.
+//! Finds out whether this node is cut off: its packets reach no other Node, or it is in the smaller part of a
+//! partition.
 //!
 //! The problem is only a warning. The agent's pod stays ready, because the fault may be another node's.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use weave_proto::PeerName;
 use weave_proto::ports::SLEEVE_PORT;
 use weave_reporting::notes::ProblemKind;
@@ -13,6 +14,7 @@ use weave_status::problems::reached_peers;
 
 use super::Cluster;
 use super::context::AgentContext;
+use super::episode::Episode;
 use super::nodes::{KubeletState, Node, Nodes};
 
 /// A shorter separation is not reported. Agents that restart find each other in less time.
@@ -31,7 +33,7 @@ impl Cluster {
             status.borrow().router.port,
             context.conflist.paths.names.vxlan_port
         );
-        let mut since = None;
+        let mut separation = Episode::default();
         loop {
             let reached = reached_peers(&status.borrow_and_update());
             let is_separated = cache
@@ -39,9 +41,9 @@ impl Cluster {
                 .objects
                 .as_ref()
                 .is_some_and(|nodes| is_cut_off(nodes, &self.node, &reached));
-            since = is_separated.then(|| since.unwrap_or_else(Instant::now));
-            let has_lasted = since.is_some_and(|since| since.elapsed() >= CUT_OFF_DELAY);
-            context.notes.set(ProblemKind::CutOff, has_lasted.then(|| text.clone()));
+            let has_lasted = separation.update(is_separated, CUT_OFF_DELAY);
+            context.notes.set(ProblemKind::CutOff, if has_lasted { Some(text.clone()) } else { None });
+
             sleep(CUT_OFF_INTERVAL).await;
             if is_separated && !has_lasted {
                 continue;
@@ -63,8 +65,8 @@ fn is_cut_off(nodes: &Nodes, own: &str, reached: &BTreeSet<PeerName>) -> bool {
     out_of_reach > own_part || (in_reach == 0 && out_of_reach > 0)
 }
 
-/// Returns false if the Node itself explains why its pods are out of reach. Nodes that are cut off still count: otherwise the
-/// agents of a partition would end each other's reports, again and again.
+/// Returns false if the Node itself explains why its pods are out of reach. Nodes that are cut off still
+/// count: otherwise the agents of a partition would end each other's reports, again and again.
 fn should_answer(node: &Node) -> bool {
     node.is_weave_ready() || (node.kubelet != KubeletState::Silent && node.reports(ProblemKind::CutOff))
 }

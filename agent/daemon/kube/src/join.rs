@@ -4,12 +4,12 @@
 //!   Nodes are known ──> this peer is registered ──> the pod CIDR is known and free ──> secret ──> first split
 //! ```
 //!
-//! A peer is *registered* when an annotation of its Node has its name. After each failure or wait, the steps begin again from the
-//! start. Steps that are complete have no effect then.
+//! A peer is *registered* when an annotation of its Node has its name. After each failure or wait, the steps
+//! begin again from the start. Steps that are complete have no effect then.
 //!
-//! An agent that has a ring and a copy of the secret skips these steps, because its pods must not depend on the API
-//! server. It only reads its own Node, for at most [`REMOVAL_CHECK_TIMEOUT`]. [`super::tasks`] does the rest while the
-//! agent runs.
+//! An agent that has a ring and a copy of the secret skips these steps, because its pods must not depend on
+//! the API server. It only reads its own Node, for at most [`REMOVAL_CHECK_TIMEOUT`]. [`super::tasks`] does
+//! the rest while the agent runs.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -37,6 +37,10 @@ use super::{Cluster, secret};
 
 /// Mean delay before the steps begin again after a wait for other agents.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay after another agent has filled an object first. The next attempt can read it at once.
+const CONFLICT_DELAY: Duration = Duration::from_millis(50);
+/// The delay grows by the duration of the wait divided by this.
+const RETRY_GROWTH_DIVISOR: u32 = 4;
 /// The delay grows to this while the agent waits for the operator.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// A longer wait is reported at the Node. Agents of a new cluster wait for each other for less time.
@@ -59,6 +63,20 @@ pub struct JoinResult {
     pub is_unregistered: bool,
 }
 
+/// Why an agent cannot read its Node.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct NodeAccessError(NodeAccessCause);
+
+#[derive(Debug, thiserror::Error)]
+enum NodeAccessCause {
+    #[error(transparent)]
+    Api(ApiError),
+    #[error("the Node {0} does not exist: check NODE_NAME")]
+    Missing(String),
+}
+
+/// Why an attempt to join has not completed.
 enum JoinError {
     /// The operator or another agent must act first.
     Wait(String),
@@ -84,8 +102,8 @@ impl From<PodCidrError> for JoinError {
 }
 
 impl Cluster {
-    /// Completes all steps, however long that takes. Calls `on_wait` with the reason of each wait. May be cancelled at
-    /// any time.
+    /// Completes all steps, however long that takes. Calls `on_wait` with the reason of each wait. May be
+    /// cancelled at any time.
     pub async fn join(
         &mut self,
         choice: PodCidrChoice,
@@ -109,9 +127,12 @@ impl Cluster {
     }
 
     /// Fails unless the API server shows this agent its Node.
-    pub async fn check_access(&self) -> Result<(), String> {
-        let found = nodes::fetch(&self.client, &self.node).await.map_err(|error| error.to_string())?;
-        found.map(drop).ok_or_else(|| format!("the Node {} does not exist: check NODE_NAME", self.node))
+    pub async fn check_access(&self) -> Result<(), NodeAccessError> {
+        match nodes::fetch(&self.client, &self.node).await {
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => Err(NodeAccessError(NodeAccessCause::Missing(self.node.clone()))),
+            Err(error) => Err(NodeAccessError(NodeAccessCause::Api(error))),
+        }
     }
 }
 
@@ -121,7 +142,8 @@ struct Joiner<'a> {
     names: &'a Names,
     /// When this agent first found the Secret empty. It gives other agents some time to fill it.
     secret_empty_since: Option<Instant>,
-    /// When this agent first found the ConfigMap empty. It gives other agents some time to register as founders.
+    /// When this agent first found the ConfigMap empty. It gives other agents some time to register as
+    /// founders.
     universe_empty_since: Option<Instant>,
     waiting_since: Option<Instant>,
     /// The reason that the Node shows.
@@ -142,8 +164,7 @@ impl Joiner<'_> {
                     let interval = retry_interval(began.elapsed());
                     interval / 2 + random_delay(interval)
                 }
-                // Another agent has just filled the object. Read it again at once.
-                Err(JoinError::Api(error)) if error.kind == ApiErrorKind::Conflict => RETRY_INTERVAL / 10,
+                Err(JoinError::Api(error)) if error.kind == ApiErrorKind::Conflict => CONFLICT_DELAY,
                 Err(JoinError::Api(error)) => {
                     on_wait(format!("waiting for the Kubernetes API: {error}"));
                     error.retry_delay(&mut backoff)
@@ -178,37 +199,48 @@ impl Joiner<'_> {
         // Without a path for the copy, the operator has configured a secret.
         let has_secret = secret_file.as_ref().is_none_or(|copy| copy.is_file());
         if *has_ring && has_secret {
-            let is_unregistered = !self.cluster.follows_ready_agent && self.is_unregistered().await;
-            let mut pod_cidr = None;
-            if is_unregistered {
-                self.cluster.needs_nodes.notify_one();
-                // The store may be from a former cluster, and must not give its pod CIDR to this one. Running pods never wait.
-                if self.choice == PodCidrChoice::MeshOrCluster && matches!(has_pods(), Ok(false)) {
-                    pod_cidr = self.find_pod_cidr(&self.nodes()?).await?;
-                }
-            }
-            return Ok(JoinResult { pod_cidr, secret_file, is_unregistered, ..JoinResult::default() });
+            return self.rejoin(secret_file).await;
         }
+
         // End the delay of the first list of Nodes.
         self.cluster.needs_nodes.notify_one();
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
+
         let pod_cidr = if *has_ring { None } else { self.find_pod_cidr(&nodes).await? };
         let range = pod_cidr.unwrap_or(self.cluster.range);
         self.check_overlaps(range, None).await?;
         if let Some(copy) = self.cluster.secret_copy.clone() {
             self.fetch_secret(&nodes, &copy).await?;
         }
+
         let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
         let founding = if needs_founding { Some(self.fetch_founding(&nodes, range).await?) } else { None };
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
             self.check_overlaps(range, founding.as_ref()).await?;
         }
+
         let targets = self.cluster.targets(&nodes).into_iter().collect();
         Ok(JoinResult { pod_cidr, founding, targets, secret_file, is_unregistered: false })
     }
 
-    /// Returns true if the API server reports that the own Node is missing or does not name this peer as a member.
+    /// Takes the steps of an agent that has a ring and a secret.
+    async fn rejoin(&self, secret_file: Option<PathBuf>) -> Result<JoinResult, JoinError> {
+        let is_unregistered = !self.cluster.follows_ready_agent && self.is_unregistered().await;
+        let mut pod_cidr = None;
+        if is_unregistered {
+            self.cluster.needs_nodes.notify_one();
+            // The store may be from a former cluster, and must not give its pod CIDR to this one. Running
+            // pods never wait.
+            if self.choice == PodCidrChoice::MeshOrCluster && matches!(has_pods(), Ok(false)) {
+                pod_cidr = self.find_pod_cidr(&self.nodes()?).await?;
+            }
+        }
+        Ok(JoinResult { pod_cidr, secret_file, is_unregistered, ..JoinResult::default() })
+    }
+
+    /// Returns true if the API server reports that the own Node is missing or does not name this peer as a
+    /// member.
     async fn is_unregistered(&self) -> bool {
         match timeout(REMOVAL_CHECK_TIMEOUT, nodes::fetch(&self.cluster.client, &self.cluster.node)).await {
             Ok(Ok(found)) => found.is_none_or(|node| !node.names_member(self.cluster.name)),
@@ -235,7 +267,8 @@ impl Joiner<'_> {
     async fn register(&self, nodes: &Nodes) -> Result<(), JoinError> {
         let Cluster { node: own, name, key, has_ring, .. } = self.cluster;
         let found = nodes.get(own).cloned().unwrap_or_default();
-        // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer removes it.
+        // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer
+        // removes it.
         let universe = if *has_ring { found.universe.as_deref() } else { None };
         let Some(patch) = nodes::registration_patch(&found, *key, universe, None) else { return Ok(()) };
         self.cluster.patch_node(&patch).await?;
@@ -248,6 +281,7 @@ impl Joiner<'_> {
         if self.choice == PodCidrChoice::Settings {
             return Ok(None);
         }
+
         let api: Api<ConfigMap> = self.cluster.objects();
         let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
         if let Some(object) = &found
@@ -258,6 +292,7 @@ impl Joiner<'_> {
             }
             return Ok(Some(decision.range));
         }
+
         if self.choice == PodCidrChoice::MeshOrDefault {
             return Ok(None);
         }
@@ -267,6 +302,7 @@ impl Joiner<'_> {
         if let Some(reason) = universe::reason_to_wait(nodes, &self.cluster.node) {
             return Err(JoinError::Wait(reason));
         }
+
         let stated = self.cluster.stated_pod_cidrs().await?;
         let cidr = pod_cidr::decide(&stated, nodes)?.or_else(|| DEFAULT_RANGE.parse().ok());
         if let Some(cidr) = cidr {
@@ -275,30 +311,34 @@ impl Joiner<'_> {
         Ok(cidr)
     }
 
-    /// Checks that the ranges of pods contain no Service and no other network. An automatic IPv6 prefix is derived from the
-    /// first split, so its range is checked only if `founding` is given.
+    /// Checks that the ranges of pods contain no Service and no other network. An automatic IPv6 prefix is
+    /// derived from the first split, so its range is checked only if `founding` is given.
     async fn check_overlaps(&self, range: Cidr, founding: Option<&Founding>) -> Result<(), JoinError> {
         let Cluster { ipv6_prefix, has_ring, .. } = *self.cluster;
         let mesh = founding.map(|founding| weave_ipam::universe_id(range, founding));
         let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, mesh));
-        let ranges: Vec<_> = [range].into_iter().chain(ipv6.map(Into::into)).collect();
+        let mut ranges = vec![range];
+        if let Some(ipv6) = ipv6 {
+            ranges.push(ipv6.into());
+        }
+
         if !has_ring {
             for &range in &ranges {
-                let found =
-                    overlap::find(self.names, range).map_err(|error| JoinError::Wait(error.to_string()))?;
-                if let Some(overlap) = found {
-                    let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-                    return Err(JoinError::Wait(format!(
-                        "{overlap}. For another range, {}",
-                        setting.advice("CIDR", false)
-                    )));
-                }
+                self.check_other_networks(range)?;
             }
         }
         match self.cluster.find_service_overlap(&ranges).await? {
             Some(refusal) => Err(JoinError::Wait(refusal)),
             None => Ok(()),
         }
+    }
+
+    /// Checks that no other network of this node uses addresses of `range`.
+    fn check_other_networks(&self, range: Cidr) -> Result<(), JoinError> {
+        let found = overlap::find(self.names, range).map_err(|error| JoinError::Wait(error.to_string()))?;
+        let Some(overlap) = found else { return Ok(()) };
+        let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
+        Err(JoinError::Wait(format!("{overlap}. For another range, {}", setting.advice("CIDR", false))))
     }
 
     /// Copies the Secret to this node. Fills it first if it is empty.
@@ -319,7 +359,8 @@ impl Joiner<'_> {
         secret_copy::write(copy, &text).map_err(|error| JoinError::Wait(error.to_string()))
     }
 
-    /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has a copy to offer.
+    /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has
+    /// a copy to offer.
     fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<String, JoinError> {
         let now = Instant::now();
         let empty_since = *self.secret_empty_since.get_or_insert(now);
@@ -342,6 +383,7 @@ impl Joiner<'_> {
             decision.check(nodes, own)?;
             return Ok(decision.founding());
         }
+
         let now = Instant::now();
         let since = *self.universe_empty_since.get_or_insert(now);
         let founders = match universe::next_step(nodes, own, *name, since, now) {
@@ -355,9 +397,10 @@ impl Joiner<'_> {
     }
 }
 
-/// Returns the mean delay before the next attempt. It grows once the wait is too long for that of a new cluster.
+/// Returns the mean delay before the next attempt. It grows once the wait is too long for that of a new
+/// cluster.
 fn retry_interval(waited: Duration) -> Duration {
-    (waited.saturating_sub(REPORT_AFTER) / 4).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL)
+    (waited.saturating_sub(REPORT_AFTER) / RETRY_GROWTH_DIVISOR).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL)
 }
 
 #[cfg(test)]

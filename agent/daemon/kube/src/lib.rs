@@ -1,7 +1,7 @@
 //! The agent in a Kubernetes cluster.
 //!
-//! `launch` calls `Cluster::open`, waits for `Cluster::join`, and then runs the tasks with `Cluster::run`. The agent uses these
-//! objects (the *conflist* is the CNI configuration for the container runtime):
+//! `launch` calls `Cluster::open`, waits for `Cluster::join`, and then runs the tasks with `Cluster::run`.
+//! The agent uses these objects (the *conflist* is the CNI configuration for the container runtime):
 //!
 //! ```text
 //!   Nodes ─────────> targets of the mesh, registered peers and their keys, peers that are gone for good
@@ -12,8 +12,8 @@
 //!   policies, pods, namespaces, Nodes ──> the task that enforces network policies
 //! ```
 //!
-//! No type of Kubernetes leaves this module. Pods keep their network without the API server, and an agent that has a
-//! ring starts and runs without it. An API server that does not answer never causes a decision.
+//! No type of Kubernetes leaves this module. Pods keep their network without the API server, and an agent
+//! that has a ring starts and runs without it. An API server that does not answer never causes a decision.
 //!
 //! Permissions of the service account:
 //!
@@ -44,6 +44,7 @@ mod condition;
 mod context;
 mod cut_off;
 mod dual_stack;
+mod episode;
 mod join;
 mod list_delay;
 mod membership;
@@ -89,7 +90,7 @@ use weave_store::Loaded;
 pub use agent_end::report_end;
 pub(crate) use api::AccessError;
 pub use context::AgentContext;
-pub use join::JoinResult;
+pub use join::{JoinResult, NodeAccessError};
 pub use membership::has_pods;
 pub use migration::status as migration_status;
 pub use pod_cidr::PodCidrChoice;
@@ -162,6 +163,7 @@ impl Cluster {
         let node = config.node_name().ok_or(ClusterError::NoName)?.to_owned();
         let server = config.api_server().ok_or(ClusterError::NoServer)?;
         let client = api::connect(&server, config)?;
+
         let (cache, nodes) = watch::channel(ObjectCache::default());
         let needs_nodes = Arc::new(Notify::new());
         let delay = random_delay(MAX_NODE_LIST_DELAY);
@@ -188,7 +190,8 @@ impl Cluster {
         })
     }
 
-    /// Sets whether this agent has just replaced a ready one. It then starts without waiting for the API server.
+    /// Sets whether this agent has just replaced a ready one. It then starts without waiting for the API
+    /// server.
     #[must_use]
     pub fn after_ready_agent(self, follows_ready_agent: bool) -> Self {
         Self { follows_ready_agent, ..self }

@@ -1,10 +1,11 @@
-//! Spreads the list requests to the API server over time. In a large cluster, all agents may restart or lose their watches
-//! together.
+//! Spreads the list requests to the API server over time. In a large cluster, all agents may restart or lose
+//! their watches together.
 //!
-//! Each agent chooses a random delay that suits the largest cluster. `scale_delay` shortens it for the real number of Nodes.
+//! Each agent chooses a random delay that suits the largest cluster. `scale_delay` shortens it for the real
+//! number of Nodes.
 //!
-//! A restarted agent has its peers and their addresses in its store, so it can wait for the Nodes. A list of their metadata
-//! would be smaller, but has neither addresses nor conditions.
+//! A restarted agent has its peers and their addresses in its store, so it can wait for the Nodes. A list of
+//! their metadata would be smaller, but has neither addresses nor conditions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +20,16 @@ use weave_policy::v1;
 use super::nodes::Node;
 use super::watcher::{ObjectCache, run_delayed_watcher};
 
-/// Longest delay of a list of Nodes. That list has about a tenth of the bytes of all pods, and a tenth of their delay.
+/// Longest delay of a list of Nodes. That list has about a tenth of the bytes of all pods, and a tenth of
+/// their delay.
 pub(super) const MAX_NODE_LIST_DELAY: Duration = Duration::from_secs(30);
 /// The number of Nodes from which lists are delayed. Below it, the delay would be at most a second.
 pub(super) const LARGE_CLUSTER: usize = 300;
 /// The number of Nodes with the longest delays. Kubernetes supports no more.
 const LARGEST_CLUSTER: u32 = 5000;
 
-/// Scales a delay of the largest cluster down to one with so many Nodes. The work of the API server grows with the number of
-/// agents times the number of objects, so with the square of the Nodes.
+/// Scales a delay of the largest cluster down to one with so many Nodes. The work of the API server grows
+/// with the number of agents times the number of objects, so with the square of the Nodes.
 pub(super) fn scale_delay(delay: Duration, nodes: usize) -> Duration {
     if nodes < LARGE_CLUSTER {
         return Duration::ZERO;
@@ -38,7 +40,8 @@ pub(super) fn scale_delay(delay: Duration, nodes: usize) -> Duration {
 
 /// Keeps `cache` up to date. Never returns. `delay` is this agent's delay in the largest cluster.
 ///
-/// Before the first list, the number of Nodes is unknown, so `saved_peers` stands in for it. `needs_nodes` ends that first delay.
+/// Before the first list, the number of Nodes is unknown, so `saved_peers` stands in for it. `needs_nodes`
+/// ends that first delay.
 pub(super) async fn watch_nodes(
     client: Client,
     cache: watch::Sender<ObjectCache<Node>>,

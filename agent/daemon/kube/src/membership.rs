@@ -1,8 +1,9 @@
 //! Registers this peer at its Node, and decides whether it may give out addresses.
 //!
-//! A Node names a *member* if its annotations have both the peer and the universe ([`super::nodes`]). An agent that has a ring
-//! but is not named may have been removed by the other peers while it was away. Or its node was reset and has joined another
-//! cluster. So it refuses new addresses until two things confirm its membership:
+//! A Node names a *member* if its annotations have both the peer and the universe ([`super::nodes`]). An
+//! agent that has a ring but is not named may have been removed by the other peers while it was away. Or its
+//! node was reset and has joined another cluster. So it refuses new addresses until two things confirm its
+//! membership:
 //!
 //! 1. The ConfigMap has the first split that the agent's ring comes from ([`super::universe`]).
 //! 2. Another owner of addresses is connected, and has had time to report a removal.
@@ -37,16 +38,19 @@ enum FirstSplit {
     OfAnotherCluster,
 }
 
-/// Sets the membership, which decides about addresses for new pods, and shows the reason for a refusal in the status.
+/// Sets the membership, which decides about addresses for new pods, and shows the reason for a refusal in the
+/// status.
 fn set_membership(context: &AgentContext, membership: Membership) {
     context.membership.send_replace(membership);
     context.notes.set(ProblemKind::Membership, membership.refusal().map(str::to_owned));
 }
 
 impl Cluster {
-    /// Keeps the annotations of this Node correct: the peer, its key, its universe if it is a member, and its address in the pod network.
+    /// Keeps the annotations of this Node correct: the peer, its key, its universe if it is a member, and its
+    /// address in the pod network.
     pub(super) async fn sync_registration(&self, context: &AgentContext) {
-        // This comes before any write. Otherwise the check would find the agent's own annotations, and always pass.
+        // This comes before any write. Otherwise the check would find the agent's own annotations, and always
+        // pass.
         self.check_first_list(context).await;
         let mut cache = self.nodes.clone();
         let mut status = context.status.clone();
@@ -57,6 +61,7 @@ impl Cluster {
             let (universe, address) = &known;
             let is_member = membership.borrow_and_update().is_confirmed();
             let universe = if is_member { universe.as_deref() } else { None };
+
             let patch = self
                 .own_node(&cache.borrow_and_update())
                 .and_then(|node| nodes::registration_patch(node, self.key, universe, *address));
@@ -68,6 +73,7 @@ impl Cluster {
                 }
                 sleep(PATCH_INTERVAL).await;
             }
+
             tokio::select! {
                 changed = cache.changed() => if changed.is_err() { return },
                 changed = membership.changed() => if changed.is_err() { return },
@@ -78,8 +84,9 @@ impl Cluster {
         }
     }
 
-    /// Waits for the first list of Nodes, and suspends the membership unless the own Node names this peer as a member. The agent
-    /// has already asked at its start, but assumes that it is a member if the API server does not answer then.
+    /// Waits for the first list of Nodes, and suspends the membership unless the own Node names this peer as
+    /// a member. The agent has already asked at its start, but assumes that it is a member if the API server
+    /// does not answer then.
     async fn check_first_list(&self, context: &AgentContext) {
         let mut cache = self.nodes.clone();
         let Ok(listed) = cache.wait_for(|cache| cache.current().is_some()).await else { return };
@@ -89,18 +96,21 @@ impl Cluster {
         }
     }
 
-    /// Takes the two steps that confirm a suspended membership. Returns only if the agent must join this cluster as a new peer.
+    /// Takes the two steps that confirm a suspended membership. Returns only if the agent must join this
+    /// cluster as a new peer.
     pub(super) async fn check_membership(&self, context: &AgentContext) {
         let mut membership = context.membership.subscribe();
-        while membership.wait_for(|it| !it.is_confirmed()).await.is_ok() {
+        while membership.wait_for(|membership| !membership.is_confirmed()).await.is_ok() {
             set_membership(context, Membership::Unregistered);
             if self.compare_first_split(context).await == FirstSplit::OfAnotherCluster {
                 tracing::warn!("the store belongs to another cluster");
                 return;
             }
+
             // The check above may have set `OtherCluster` while it waited.
             set_membership(context, Membership::Unregistered);
-            // Another owner knows of a removal. The API is not trusted for this, because a stolen token can change it.
+            // Another owner knows of a removal. The API is not trusted for this, because a stolen token can
+            // change it.
             if context.status.clone().wait_for(|status| reaches_an_owner(status)).await.is_err() {
                 break;
             }
@@ -110,14 +120,15 @@ impl Cluster {
         std::future::pending().await
     }
 
-    /// Waits until the ConfigMap has a first split, and compares it with this agent's. If they differ, also waits until the node
-    /// has no pods, and shows that wait in the status.
+    /// Waits until the ConfigMap has a first split, and compares it with this agent's. If they differ, also
+    /// waits until the node has no pods, and shows that wait in the status.
     async fn compare_first_split(&self, context: &AgentContext) -> FirstSplit {
         let Some(founding) = context.founding.clone() else { return FirstSplit::OfThisCluster };
         let own = Decision::new(self.range, founding);
         let objects = self.objects::<ConfigMap>();
         loop {
-            // Other tasks report an object that is missing or malformed, and an API server that does not answer.
+            // Other tasks report an object that is missing or malformed, and an API server that does not
+            // answer.
             if let Ok(Some(object)) =
                 api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await
                 && let Ok(Some(decision)) = Decision::read_any(&object)
@@ -152,8 +163,8 @@ pub fn has_pods() -> Result<bool, KernelError> {
     Ok(!running_pods()?.is_empty())
 }
 
-/// Returns true if another owner of addresses is connected, or if there is no other owner. Machines outside the cluster do not
-/// count, because they may be offline for long and miss a removal.
+/// Returns true if another owner of addresses is connected, or if there is no other owner. Machines outside
+/// the cluster do not count, because they may be offline for long and miss a removal.
 fn reaches_an_owner(status: &Status) -> bool {
     let Some(ipam) = &status.ipam else { return false };
     let mut others = ipam

@@ -1,18 +1,15 @@
 //! Switches a Node from another network to weave when it has the label, and reports where the cluster stands.
 //!
-//! The operator sets the label `weave-net/migrated=true`. Once all Nodes have a ready agent, this agent writes a CNI
-//! configuration whose file name sorts before that of the old network. New pods then get weave. Without the label, the agent
-//! removes the file, unless the node has no other network.
+//! The operator sets the label `weave-net/migrated=true`. Once all Nodes have a ready agent, this agent
+//! writes a CNI configuration whose file name sorts before that of the old network. New pods then get weave.
+//! Without the label, the agent removes the file, unless the node has no other network.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use kube::api::ListParams;
-use kube::{Api, Client, Resource};
-use serde::de::DeserializeOwned;
+use kube::Api;
 use weave_cni_server::conflist::{self, EARLY_FILE};
 use weave_policy::v1;
 use weave_proto::Cidr;
@@ -46,14 +43,15 @@ fn is_ready(node: &Node) -> bool {
     node.peer.is_some() && node.weave_ready.as_ref().is_some_and(|ready| ready.is_true)
 }
 
-/// Writes the network configuration if the own Node has the label, and removes it if not. Without current `nodes`, nothing changes.
+/// Writes the network configuration if the own Node has the label, and removes it if not. Without current
+/// `nodes`, nothing changes.
 pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -> io::Result<()> {
     let Some(nodes) = nodes else { return Ok(()) };
     let Some(node) = nodes.get(own) else { return Ok(()) };
     let path = context.cni_conf_dir.join(EARLY_FILE);
-    let (uses_weave, warning) = decide(nodes, node, &conflist::networks(&context.cni_conf_dir), &path);
-    context.notes.set(ProblemKind::Migration, warning);
-    if uses_weave {
+    let choice = decide(nodes, node, &conflist::networks(&context.cni_conf_dir), &path);
+    context.notes.set(ProblemKind::Migration, choice.warning);
+    if choice.network == PodNetwork::Weave {
         context.conflist.install(&path)
     } else if path.exists() {
         fs::remove_file(&path)
@@ -62,35 +60,49 @@ pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -
     }
 }
 
-/// Returns whether new pods of `node` get weave, and a warning. `networks` are the node's CNI configurations, and `own` is
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PodNetwork {
+    Weave,
+    Old,
+}
+
+/// The network of a node's new pods.
+struct Choice {
+    network: PodNetwork,
+    warning: Option<String>,
+}
+
+/// Chooses the network for new pods of `node`. `networks` are the node's CNI configurations, and `own` is
 /// weave's.
-fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], own: &Path) -> (bool, Option<String>) {
+fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], own: &Path) -> Choice {
     let has_switched = networks.iter().any(|path| path == own);
     if is_labelled(node) {
-        if has_switched {
-            return (true, None);
-        }
         // The pods of a node without an agent could not reach the new ones.
-        let missing = nodes.iter().find(|(_, node)| !is_ready(node) && !is_skipped(node));
-        let warning = missing.map(|(name, _)| {
-            format!("this node keeps the old network until all Nodes have a ready agent, and {name} has none: `weave migrate` lists them")
-        });
-        return (warning.is_none(), warning);
+        if !has_switched
+            && let Some((name, _)) = nodes.iter().find(|(_, node)| !is_ready(node) && !is_skipped(node))
+        {
+            let warning = format!(
+                "this node keeps the old network until all Nodes have a ready agent, and {name} has none: `weave migrate` lists them"
+            );
+            return Choice { network: PodNetwork::Old, warning: Some(warning) };
+        }
+        return Choice { network: PodNetwork::Weave, warning: None };
     }
+
     // Without the label, the node returns to the old network, if it has one.
     match networks {
         [] => {
             let warning = "the folder of networks has no file of the old network, so the container runtime may use another \
                            folder and ignore the switch: check cni.confDir and cni.binDir of the chart";
-            (false, Some(warning.to_owned()))
+            Choice { network: PodNetwork::Old, warning: Some(warning.to_owned()) }
         }
         [_] if has_switched => {
             let warning = format!(
                 "this node keeps weave without the label {LABEL_KEY}, because it has no other network"
             );
-            (true, Some(warning))
+            Choice { network: PodNetwork::Weave, warning: Some(warning) }
         }
-        _ => (false, None),
+        _ => Choice { network: PodNetwork::Old, warning: None },
     }
 }
 
@@ -101,13 +113,15 @@ pub async fn status(
     range: Cidr,
     notes: &Notes,
 ) -> Result<MigrationStatus, Failure> {
-    let (true, Some(server), Some(from)) = (settings.kubernetes, settings.api_server(), from) else {
+    let server = if settings.kubernetes { settings.api_server() } else { None };
+    let (Some(server), Some(from)) = (server, from) else {
         let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
         return Err(Failure::new(FailureCode::Refused, message));
     };
     let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
+
     let mut nodes = BTreeMap::new();
-    for_each(&client, "list the Nodes", |node: v1::Node| {
+    api::for_each(Api::all(client.clone()), "list the Nodes", PAGE_SIZE, |node: v1::Node| {
         let node = Node::from(node);
         if !is_skipped(&node) {
             let name = node.selectable.name.clone();
@@ -119,8 +133,10 @@ pub async fn status(
             );
         }
     })
-    .await?;
-    for_each(&client, "list the Pods", |pod: v1::Pod| {
+    .await
+    .map_err(|error| failed(&error))?;
+
+    api::for_each(Api::all(client), "list the Pods", PAGE_SIZE, |pod: v1::Pod| {
         let Some((name, address)) = node_and_address(pod) else { return };
         match nodes.get_mut(&name) {
             Some(node) if from.range.contains(address) => node.old_pods += 1,
@@ -129,38 +145,25 @@ pub async fn status(
             None => {}
         }
     })
-    .await?;
-    let [obstacle, warning] = [ProblemKind::OldNetworkRoutes, ProblemKind::OldNetworkEncryption]
-        .map(|problem_kind| notes.subscribe().borrow().get(&problem_kind).cloned());
+    .await
+    .map_err(|error| failed(&error))?;
+
+    let problems = notes.subscribe();
+    let obstacle = problems.borrow().get(&ProblemKind::OldNetworkRoutes).cloned();
+    let warning = problems.borrow().get(&ProblemKind::OldNetworkEncryption).cloned();
     Ok(MigrationStatus { from, nodes: nodes.into_values().collect(), obstacle, warning })
 }
 
-/// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of its own now.
+/// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of
+/// its own now.
 fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
     let spec = pod.spec?;
     let status = pod.status?;
     if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return None;
     }
-    let address = status.pod_ips?.iter().filter_map(|it| it.ip.parse().ok()).min()?;
+    let address = status.pod_ips?.iter().filter_map(|pod_ip| pod_ip.ip.parse().ok()).min()?;
     Some((spec.node_name?, address))
-}
-
-/// Lists all objects of a kind, page by page. `action` completes the sentence "cannot …" in the error.
-async fn for_each<K>(client: &Client, action: &str, mut found: impl FnMut(K)) -> Result<(), Failure>
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
-{
-    let objects = Api::<K>::all(client.clone());
-    let mut page = ListParams::default().limit(PAGE_SIZE);
-    loop {
-        let list = api::request(action, objects.list(&page)).await.map_err(|error| failed(&error))?;
-        list.items.into_iter().for_each(&mut found);
-        page.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
-        if page.continue_token.is_none() {
-            return Ok(());
-        }
-    }
 }
 
 fn failed(error: &dyn std::error::Error) -> Failure {
@@ -196,7 +199,8 @@ mod tests {
         ] {
             let nodes = Nodes::from([("own".to_owned(), node(label, true)), ("other".to_owned(), other)]);
             let networks: Vec<_> = files.iter().map(PathBuf::from).collect();
-            let (found, text) = decide(&nodes, &nodes["own"], &networks, Path::new(OWN));
+            let Choice { network, warning: text } = decide(&nodes, &nodes["own"], &networks, Path::new(OWN));
+            let found = network == PodNetwork::Weave;
             let is_expected = text
                 .as_ref()
                 .map_or(warning.is_empty(), |text| !warning.is_empty() && text.contains(warning));

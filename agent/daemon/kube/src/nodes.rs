@@ -1,11 +1,12 @@
 //! Reads addresses, names and keys of peers from the Nodes.
 //!
-//! Each agent writes the name of its peer into an annotation of its own Node before the peer can own addresses. The Node then
-//! *names* the peer, and the peer is *registered*. Once the peer is a confirmed member ([`super::membership`]), the agent also
-//! writes its universe. Together with the name, the agent writes the whole public key, of which the name is a short hash.
+//! Each agent writes the name of its peer into an annotation of its own Node before the peer can own
+//! addresses. The Node then *names* the peer, and the peer is *registered*. Once the peer is a confirmed
+//! member ([`super::membership`]), the agent also writes its universe. Together with the name, the agent
+//! writes the whole public key, of which the name is a short hash.
 //!
-//! If a Node is deleted, its peer is no longer registered. If a Node's disk is wiped, the Node names a new peer. There is no
-//! separate list that could differ from the Nodes, and no object that all agents write to.
+//! If a Node is deleted, its peer is no longer registered. If a Node's disk is wiped, the Node names a new
+//! peer. There is no separate list that could differ from the Nodes, and no object that all agents write to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,7 +36,8 @@ pub(super) const UNIVERSE: &str = "weave-net/universe";
 /// The parts of a Node that the agent uses. A whole Node has about 16 kB.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Node {
-    /// The first IPv4 InternalIP, otherwise the first IPv4 ExternalIP. A Node without IPv4 has the first of IPv6, in that order.
+    /// The first IPv4 InternalIP, otherwise the first IPv4 ExternalIP. A Node without IPv4 has the first of
+    /// IPv6, in that order.
     pub(super) address: Option<IpAddr>,
     pub(super) peer: Option<PeerName>,
     pub(super) key: Option<PeerKey>,
@@ -207,8 +209,8 @@ pub(super) fn unregistered(nodes: &Nodes, own: &str) -> BTreeSet<String> {
     others(nodes, own).filter(|(_, node)| node.peer.is_none()).map(|(name, _)| name.clone()).collect()
 }
 
-/// Returns the patch that registers this peer at its Node. `None` if the Node is correct. Without `overlay`, the address that
-/// the Node has stays.
+/// Returns the patch that registers this peer at its Node. `None` if the Node is correct. Without `overlay`,
+/// the address that the Node has stays.
 pub(super) fn registration_patch(
     node: &Node,
     key: PeerKey,

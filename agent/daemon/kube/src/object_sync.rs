@@ -1,8 +1,8 @@
 //! Keeps the Secret and the ConfigMap filled, and this node's copy of the Secret up to date.
 //!
-//! The manifest creates both objects empty. If one is empty again, every agent that knows its contents tries to fill
-//! it. The API server accepts the first write. If an object has unusable contents, the agent continues with its own
-//! copy and shows a warning.
+//! The manifest creates both objects empty. If one is empty again, every agent that knows its contents tries
+//! to fill it. The API server accepts the first write. If an object has unusable contents, the agent
+//! continues with its own copy and shows a warning.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use weave_manifests::mesh_secret;
 use weave_os::task;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::advice::Deployment;
+use weave_state_files::data_dir::DataFile;
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
@@ -26,14 +27,17 @@ use super::context::AgentContext;
 use super::universe::{self, Decision};
 use super::watcher::{ObjectCache, run_watcher};
 
-/// Agents that find the same object empty write at random times within this interval, because one write is enough.
+/// Agents that find the same object empty write at random times within this interval, because one write is
+/// enough.
 const WRITE_JITTER: Duration = Duration::from_secs(3);
 
+/// What the agent does about the present contents of an object.
 enum Reaction {
     /// Leave the object unchanged, and end an earlier warning.
     Accept,
     /// Leave the object unchanged, and show this warning.
     Warn(String),
+    /// Write these contents.
     Fill(Value),
 }
 
@@ -41,38 +45,52 @@ impl Cluster {
     /// Keeps this node's copy equal to the Secret, and fills the Secret if it is empty.
     pub(super) async fn sync_secret(&self, context: &AgentContext) {
         let Some(copy) = &self.secret_copy else { return };
-        let react = |found: &Secret| match mesh_secret::read(found) {
-            Err(error) => Reaction::Warn(error.to_string()),
-            Ok(Some(text)) => match secret_copy::write(copy, &text) {
-                Ok(()) => Reaction::Accept,
-                Err(error) => Reaction::Warn(error.to_string()),
-            },
-            Ok(None) => match secret_copy::read(copy) {
-                Ok(text) => Reaction::Fill(mesh_secret::content(&text)),
-                Err(error) => Reaction::Warn(error.to_string()),
-            },
-        };
-        sync(self.objects(), mesh_secret::NAME, ProblemKind::ClusterSecret, context, react).await;
+        sync(self.objects(), mesh_secret::NAME, ProblemKind::ClusterSecret, context, |found| {
+            react_to_secret(found, copy)
+        })
+        .await;
     }
 
     /// Fills the ConfigMap with the first split if it is empty.
     pub(super) async fn sync_universe(&self, context: &AgentContext) {
         let Some(founding) = context.founding.clone() else { return };
         let own = Decision::new(self.range, founding);
-        let react = |found: &ConfigMap| match Decision::read(found, self.range) {
+        sync(self.objects(), universe::NAME, ProblemKind::FirstSplit, context, |found| {
+            react_to_universe(found, &own)
+        })
+        .await;
+    }
+}
+
+/// Copies the Secret to this node, or offers this node's copy if the Secret is empty.
+fn react_to_secret(found: &Secret, copy: &DataFile) -> Reaction {
+    match mesh_secret::read(found) {
+        Err(error) => Reaction::Warn(error.to_string()),
+        Ok(Some(text)) => match secret_copy::write(copy, &text) {
+            Ok(()) => Reaction::Accept,
             Err(error) => Reaction::Warn(error.to_string()),
-            Ok(Some(other)) if other != own => Reaction::Warn(format!(
-                "the ConfigMap {} names another first split than the one that this agent's addresses come from: if it is \
-                 wrong, delete it and apply {manifest} again; if this Node is wrong and its pods may be lost, \
-                 stop the agent and run `weave reset`",
-                universe::NAME,
-                manifest = Deployment::of_this_node().manifest()
-            )),
-            Ok(Some(_)) if found.immutable == Some(true) => Reaction::Accept,
-            // The object is empty, or has the right decision but is not immutable yet.
-            Ok(_) => Reaction::Fill(own.content()),
-        };
-        sync(self.objects(), universe::NAME, ProblemKind::FirstSplit, context, react).await;
+        },
+        Ok(None) => match secret_copy::read(copy) {
+            Ok(text) => Reaction::Fill(mesh_secret::content(&text)),
+            Err(error) => Reaction::Warn(error.to_string()),
+        },
+    }
+}
+
+/// Compares the ConfigMap with this agent's `own` first split.
+fn react_to_universe(found: &ConfigMap, own: &Decision) -> Reaction {
+    match Decision::read(found, own.range) {
+        Err(error) => Reaction::Warn(error.to_string()),
+        Ok(Some(other)) if other != *own => Reaction::Warn(format!(
+            "the ConfigMap {} names another first split than the one that this agent's addresses come from: if it is \
+             wrong, delete it and apply {manifest} again; if this Node is wrong and its pods may be lost, \
+             stop the agent and run `weave reset`",
+            universe::NAME,
+            manifest = Deployment::of_this_node().manifest()
+        )),
+        Ok(Some(_)) if found.immutable == Some(true) => Reaction::Accept,
+        // The object is empty, or has the right decision but is not immutable yet.
+        Ok(_) => Reaction::Fill(own.content()),
     }
 }
 

@@ -1,10 +1,12 @@
-//! Stores the [`Roster`] of the machines outside the cluster in a ConfigMap, and warns if such a machine is in danger.
+//! Stores the [`Roster`] of the machines outside the cluster in a ConfigMap, and warns if such a machine is
+//! in danger.
 //!
-//! The manifest creates the ConfigMap empty, and it stays so until a machine joins. Each agent that knows more than the ConfigMap
-//! writes it, unless another agent has been faster. An agent removes no peer before it has merged the roster.
+//! The manifest creates the ConfigMap empty, and it stays so until a machine joins. Each agent that knows
+//! more than the ConfigMap writes it, unless another agent has been faster. An agent removes no peer before
+//! it has merged the roster.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -13,16 +15,17 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weave_os::task;
-use weave_proto::local::status::{ShareStatus, Status};
+use weave_proto::local::status::Status;
 use weave_proto::peer::{Message, WireVersion};
-use weave_proto::{PeerName, codec};
+use weave_proto::{AddressRange, PeerName, codec};
 use weave_reporting::notes::ProblemKind;
 use weave_router::{Roster, RosterStep};
 use weave_settings::advice::Deployment;
 
 use super::Cluster;
-use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
+use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::context::AgentContext;
+use super::episode::Episode;
 use super::nodes::{self, Node};
 use super::object_sync::missing;
 use super::universe::some_of;
@@ -42,6 +45,19 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter problem causes no warning. The ring, the roster and the Nodes arrive at different times.
 const WARNING_DELAY: Duration = Duration::from_secs(15);
 
+/// Why an agent does not write the roster.
+#[derive(Debug, thiserror::Error)]
+enum SaveError {
+    #[error("this peer is no confirmed member")]
+    NoMember,
+    #[error("{}", missing(NAME))]
+    NoObject,
+    #[error(transparent)]
+    Encode(#[from] codec::EncodeError),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+}
+
 impl Cluster {
     /// Merges the roster into this agent's ring, and keeps it up to date.
     pub(super) async fn sync_roster(&self, context: &AgentContext) {
@@ -52,15 +68,16 @@ impl Cluster {
         let mut nodes = self.nodes.clone();
         let mut status = context.status.clone();
         let mut backoff = ApiBackoff::default();
-        let mut failing_since = None;
+        let mut failure = Episode::default();
         loop {
             let last_ring = ring_summary(&status.borrow_and_update());
             let problems = self.update_roster(context, &mut objects, &mut nodes, &mut backoff).await;
-            failing_since = (!problems.is_empty()).then(|| failing_since.unwrap_or_else(Instant::now));
-            let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= WARNING_DELAY);
-            context.notes.set(ProblemKind::OutsideMachines, is_lasting.then(|| problems.join("; ")));
+            let is_lasting = failure.update(!problems.is_empty(), WARNING_DELAY);
+            let warning = if is_lasting { Some(problems.join("; ")) } else { None };
+            context.notes.set(ProblemKind::OutsideMachines, warning);
+
             tokio::select! {
-                () = sleep(RETRY_INTERVAL), if failing_since.is_some() => {}
+                () = sleep(RETRY_INTERVAL), if !problems.is_empty() => {}
                 changed = objects.changed() => if changed.is_err() { return },
                 changed = nodes.changed() => if changed.is_err() { return },
                 changed = status.wait_for(|status| ring_summary(status) != last_ring) => {
@@ -82,39 +99,48 @@ impl Cluster {
         let listed = nodes.borrow_and_update().current().map(nodes::registered);
         // Another task reports an API server that does not answer.
         let (Some(found), Some(registered)) = (found, listed) else {
-            self.has_roster.send_if_modified(std::mem::take);
+            self.set_has_roster(false);
             return Vec::new();
         };
+
         let mut problems = Vec::from_iter(endangered(&context.status.borrow(), &registered));
         let jitter = WRITE_JITTER_PER_NODE * u32::try_from(registered.len()).unwrap_or(u32::MAX);
         let stored = found.as_ref().ok().and_then(read);
         let Ok(step) = context.event_loop.sync_roster(stored, registered).await else { return problems };
-        let has_roster = step != RosterStep::Behind;
-        self.has_roster.send_if_modified(|had| std::mem::replace(had, has_roster) != has_roster);
-        let unsaved = |reason: &str| {
-            format!(
-                "machines outside the cluster get no new addresses, and new Nodes may take their present ones: {reason}"
-            )
-        };
+        self.set_has_roster(step != RosterStep::Behind);
+
         let is_member = context.membership.borrow().is_confirmed();
-        match (step, found) {
-            (RosterStep::Keep, _) => {}
-            (RosterStep::Behind, _) => problems.push(format!(
-                "the ConfigMap {NAME} has a ring that this agent cannot adopt, so it takes over no addresses of deleted Nodes: \
-                 connect it to the other Nodes; if all agents say this, delete the ConfigMap and apply {manifest} again",
+        let saved = match step {
+            RosterStep::Keep => Ok(()),
+            RosterStep::Behind => {
+                problems.push(format!(
+                    "the ConfigMap {NAME} has a ring that this agent cannot adopt, so it takes over no addresses of deleted \
+                     Nodes: connect it to the other Nodes; if all agents say this, delete the ConfigMap and apply {manifest} again",
                 manifest = Deployment::of_this_node().manifest()
-            )),
-            // The ring of this agent may belong to another cluster.
-            (RosterStep::Write(_), _) if !is_member => problems.push(unsaved("this peer is no confirmed member")),
-            (RosterStep::Write(_), Err(reason)) => problems.push(unsaved(&reason)),
-            (RosterStep::Write(roster), Ok(found)) => {
-                // If another agent writes first, the next round compares its roster.
-                if timeout(random_delay(jitter), objects.clone().changed()).await.is_err() {
-                    problems.extend(self.write_roster(&found, &roster, backoff).await.err().map(|it| unsaved(&it)));
-                }
+                ));
+                Ok(())
             }
+            // The ring of this agent may belong to another cluster.
+            RosterStep::Write(_) if !is_member => Err(SaveError::NoMember),
+            RosterStep::Write(roster) => match found {
+                Ok(found) => {
+                    // If another agent writes first, the next round compares its roster.
+                    let has_changed = timeout(random_delay(jitter), objects.clone().changed()).await.is_ok();
+                    if has_changed { Ok(()) } else { self.write_roster(&found, &roster, backoff).await }
+                }
+                Err(reason) => Err(reason),
+            },
+        };
+        if let Err(reason) = saved {
+            problems.push(format!(
+                "machines outside the cluster get no new addresses, and new Nodes may take their present ones: {reason}"
+            ));
         }
         problems
+    }
+
+    fn set_has_roster(&self, has_roster: bool) {
+        self.has_roster.send_if_modified(|had| std::mem::replace(had, has_roster) != has_roster);
     }
 
     async fn write_roster(
@@ -122,8 +148,8 @@ impl Cluster {
         found: &ConfigMap,
         roster: &Roster,
         backoff: &mut ApiBackoff,
-    ) -> Result<(), String> {
-        let content = content(roster).map_err(|error| error.to_string())?;
+    ) -> Result<(), SaveError> {
+        let content = content(roster)?;
         match api::fill(&self.objects(), found, content).await {
             Ok(()) => {
                 tracing::info!(name = NAME, machines = roster.addresses.len(), "saved the outside machines")
@@ -132,19 +158,20 @@ impl Cluster {
             Err(error) if error.kind == ApiErrorKind::Conflict => {}
             Err(error) => {
                 sleep(error.retry_delay(backoff)).await;
-                return Err(error.to_string());
+                return Err(error.into());
             }
         }
         Ok(())
     }
 }
 
-/// Returns the ConfigMap, or why this cluster has none. `None` if that is unknown. Deleted Nodes must still be removed
-/// if the object or the permission is missing.
-fn find_object(cache: &ObjectCache<ConfigMap>) -> Option<Result<ConfigMap, String>> {
+/// Returns the ConfigMap, or why this cluster has none. `None` if that is unknown. Deleted Nodes must still
+/// be removed if the object or the permission is missing.
+fn find_object(cache: &ObjectCache<ConfigMap>) -> Option<Result<ConfigMap, SaveError>> {
     match &cache.last_error {
-        Some(error) => (error.kind == ApiErrorKind::Forbidden).then(|| Err(error.to_string())),
-        None => Some(cache.current()?.get(NAME).cloned().ok_or_else(|| missing(NAME))),
+        Some(error) if error.kind == ApiErrorKind::Forbidden => Some(Err(error.clone().into())),
+        Some(_) => None,
+        None => Some(cache.current()?.get(NAME).cloned().ok_or(SaveError::NoObject)),
     }
 }
 
@@ -158,45 +185,78 @@ fn read(object: &ConfigMap) -> Option<Roster> {
     Some(Roster { addresses, nicknames, ring: *ring })
 }
 
+/// Returns the patch that writes the roster.
 fn content(roster: &Roster) -> Result<Value, codec::EncodeError> {
     let frame = codec::encode(&Message::Ipam(Box::new(roster.ring.clone())), RING_VERSION)?;
-    let addresses = json!(roster.addresses).to_string();
-    let nicknames = json!(roster.nicknames).to_string();
-    Ok(
-        json!({ "data": { ADDRESSES: addresses, NICKNAMES: nicknames }, "binaryData": { RING: ByteString(frame) } }),
-    )
+    let data = BTreeMap::from([
+        (ADDRESSES.to_owned(), json!(roster.addresses).to_string()),
+        (NICKNAMES.to_owned(), json!(roster.nicknames).to_string()),
+    ]);
+    let binary_data = BTreeMap::from([(RING.to_owned(), ByteString(frame))]);
+    Ok(json!(Content { data, binary_data }))
 }
 
-/// Returns the parts of the status that the roster and its warnings depend on.
-fn ring_summary(status: &Status) -> Option<impl PartialEq + use<>> {
+/// The fields of the ConfigMap that hold the roster.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Content {
+    data: BTreeMap<String, String>,
+    binary_data: BTreeMap<String, ByteString>,
+}
+
+/// The parts of the status that the roster and its warnings depend on.
+#[derive(PartialEq)]
+struct RingSummary {
+    checkpoint: u64,
+    owners: Vec<OwnerSummary>,
+    ranges: Vec<(AddressRange, PeerName)>,
+}
+
+#[derive(PartialEq)]
+struct OwnerSummary {
+    peer: PeerName,
+    is_reachable: bool,
+    is_outside: bool,
+}
+
+fn ring_summary(status: &Status) -> Option<RingSummary> {
     let ipam = status.ipam.as_ref()?;
-    let owners = Vec::from_iter(ipam.shares.iter().map(|it| (it.peer, it.reachable, it.outside)));
-    let ranges = Vec::from_iter(ipam.entries.iter().map(|it| (it.span, it.owner)));
-    Some((ipam.checkpoint_number, owners, ranges))
+    let owners = ipam.shares.iter().map(|share| OwnerSummary {
+        peer: share.peer,
+        is_reachable: share.reachable,
+        is_outside: share.outside,
+    });
+    Some(RingSummary {
+        checkpoint: ipam.checkpoint_number,
+        owners: owners.collect(),
+        ranges: ipam.entries.iter().map(|entry| (entry.span, entry.owner)).collect(),
+    })
 }
 
 /// Returns a warning if a machine would lose its addresses while it is offline.
 fn endangered(status: &Status, registered: &BTreeSet<PeerName>) -> Option<String> {
-    let shares = status.ipam.as_ref().map(|ipam| ipam.shares.as_slice()).unwrap_or_default();
-    let is_unmarked = |it: &&ShareStatus| {
-        it.reachable && !it.outside && it.peer != status.name && !registered.contains(&it.peer)
-    };
-    let label =
-        |it: &ShareStatus| it.nickname.as_ref().map_or_else(|| it.peer.to_string(), ToString::to_string);
-    let unmarked: BTreeSet<_> = shares.iter().filter(is_unmarked).map(label).collect();
-    (!unmarked.is_empty()).then(|| {
-format!(
-            "no Node names the peer of {}, so it loses its addresses while it is offline: if it is a machine outside the \
-             cluster, start its agent with --outside-cluster",
-            some_of(&unmarked)
-        )
-})
+    let mut unmarked = BTreeSet::new();
+    for share in &status.ipam.as_ref()?.shares {
+        if share.reachable && !share.outside && share.peer != status.name && !registered.contains(&share.peer)
+        {
+            unmarked.insert(match &share.nickname {
+                Some(nickname) => nickname.to_string(),
+                None => share.peer.to_string(),
+            });
+        }
+    }
+    if unmarked.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "no Node names the peer of {}, so it loses its addresses while it is offline: if it is a machine outside the \
+         cluster, start its agent with --outside-cluster",
+        some_of(&unmarked)
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use weave_proto::peer::ipam::{IpamPhase, IpamState};
     use weave_proto::{Nickname, PeerUid};
 

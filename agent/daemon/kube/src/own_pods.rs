@@ -1,7 +1,7 @@
 //! Watches the pods of this node, once for all tasks that need them.
 //!
-//! The flow log names their workloads, [`super::plugins`] warns of missing CNI plugins, [`super::cni_dirs`] of pods that
-//! cannot start, and [`super::stalled_update`] of a second agent.
+//! The flow log names their workloads, [`super::plugins`] warns of missing CNI plugins, [`super::cni_dirs`]
+//! of pods that cannot start, and [`super::stalled_update`] of a second agent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use super::watcher::{ObjectSink, run_watcher};
 impl Cluster {
     /// Runs the watch, and the tasks that read it. Never returns.
     pub(super) async fn watch_own_pods(&self, context: &AgentContext) {
-        // As for the kubelet, the API server answers from its cache, which has an index by node. A list of the newest state
-        // would make an API server before 1.31 read all pods of the cluster.
+        // As for the kubelet, the API server answers from its cache, which has an index by node. A list of
+        // the newest state would make an API server before 1.31 read all pods of the cluster.
         let selection = Config::default().fields(&format!("spec.nodeName={}", self.node)).any_semantic();
         let sink = OwnPodSink {
             context,
@@ -49,8 +49,14 @@ struct OwnPod {
     plugin_uses: Vec<PluginUse>,
     /// Whether it belongs to the agents' DaemonSet, and is not being deleted.
     is_agent: bool,
-    /// Its UID and its namespace, while it waits for an address.
-    waiting: Option<(String, String)>,
+    /// Set while it waits for an address.
+    waiting: Option<WaitingPod>,
+}
+
+#[derive(PartialEq)]
+struct WaitingPod {
+    uid: String,
+    namespace: String,
 }
 
 struct OwnPodSink<'a> {
@@ -73,16 +79,23 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
         let is_agent = object.metadata.namespace.as_deref() == Some(self.agents_namespace)
             && object.labels().get("name").is_some_and(|name| name == daemon_set)
             && object.metadata.deletion_timestamp.is_none();
+
         let pod = weave_policy::Pod::from(&object);
         let workload = Arc::new(End::Workload((&pod).into()));
         let name = pod.object_name().to_string();
+
         let mut plugin_uses = Vec::new();
         for plugin in plugins::needed_plugins(&object) {
             let has_address = !pod.addresses.is_empty();
             plugin_uses.push(PluginUse { pod: name.clone(), uid: pod.uid.to_string(), has_address, plugin });
         }
+
         let is_waiting = pod.addresses.is_empty() && !pod.host_network && !pod.finished && !pod.terminating;
-        let waiting = is_waiting.then(|| (pod.uid.to_string(), pod.namespace.to_string()));
+        let waiting = if is_waiting {
+            Some(WaitingPod { uid: pod.uid.to_string(), namespace: pod.namespace.to_string() })
+        } else {
+            None
+        };
         (name, OwnPod { workload, plugin_uses, is_agent, waiting })
     }
 
@@ -90,17 +103,23 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
         if !update.apply_to(&mut self.pods) {
             return;
         }
+
         let mut workloads = BTreeMap::new();
         let mut plugin_uses = Vec::new();
+        let mut waiting = WaitingPods::new();
         for (name, pod) in &self.pods {
             workloads.insert(name.clone(), Arc::clone(&pod.workload));
             plugin_uses.extend_from_slice(&pod.plugin_uses);
+            if let Some(WaitingPod { uid, namespace }) = &pod.waiting {
+                waiting.insert(uid.clone(), namespace.clone());
+            }
         }
+
         if let Some(flow_log) = &self.context.own_pods {
             flow_log.send_replace(workloads);
         }
         self.plugin_uses.send_replace(plugin_uses);
-        self.waiting.send_replace(self.pods.values().filter_map(|pod| pod.waiting.clone()).collect());
+        self.waiting.send_replace(waiting);
         self.agent_count.send_replace(self.pods.values().filter(|pod| pod.is_agent).count());
     }
 

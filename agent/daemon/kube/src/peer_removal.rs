@@ -1,8 +1,8 @@
 //! Removes the peers that [`weave_ipam::reclaim`] finds gone for good, and detects the removal of this one.
 //!
-//! A peer is *gone* if it owns addresses, no Node has its name in an annotation, and no path leads to it. After a grace
-//! period, the agent requests its removal, so that other peers can use its addresses. Machines [outside](super::outside) the
-//! cluster are never gone.
+//! A peer is *gone* if it owns addresses, no Node has its name in an annotation, and no path leads to it.
+//! After a grace period, the agent requests its removal, so that other peers can use its addresses. Machines
+//! [outside](super::outside) the cluster are never gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_DELAY: Duration = Duration::from_secs(10);
 
 impl Cluster {
+    /// Requests the removal of each peer that is gone, when this agent's turn has come.
     pub(super) async fn reclaim_gone_peers(&self, context: &AgentContext) {
         let mut cache = self.nodes.clone();
         let mut status = context.status.clone();
@@ -42,36 +43,40 @@ impl Cluster {
             let port = status.borrow().router.port;
             let registered = cache.borrow_and_update().current().map(|all| nodes::in_mesh(all, universe));
             let registered = if is_informed { registered } else { None };
+
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
             if reclaimer.gone() != last_sent {
                 last_sent = reclaimer.gone();
                 context.event_loop.set_deleted_nodes(last_sent.clone()).await;
             }
-            if let ReclaimStep::WaitForNodes(awaited) = &step {
-                if waiting_since.elapsed() >= WARNING_DELAY {
-                    context
-                        .notes
-                        .set(ProblemKind::UnreachableNodes, Some(unreachable_warning(awaited, port)));
-                }
-                sleep(RECLAIM_INTERVAL).await;
-                continue;
+
+            if !matches!(step, ReclaimStep::WaitForNodes(_)) {
+                context.notes.set(ProblemKind::UnreachableNodes, None);
             }
-            context.notes.set(ProblemKind::UnreachableNodes, None);
-            if let ReclaimStep::Remove(peers) = step {
-                // All are requested together, because a removal needs most of the remaining owners in reach. A gone peer counts
-                // among these until its own removal is requested.
-                join_all(peers.into_iter().map(|peer| Self::remove(context, peer))).await;
-                sleep(RECLAIM_INTERVAL).await;
-            } else if step == ReclaimStep::NotDue {
-                sleep(RECLAIM_INTERVAL).await;
-            } else {
-                tokio::select! {
+            match step {
+                ReclaimStep::WaitForNodes(awaited) => {
+                    if waiting_since.elapsed() >= WARNING_DELAY {
+                        context
+                            .notes
+                            .set(ProblemKind::UnreachableNodes, Some(unreachable_warning(&awaited, port)));
+                    }
+                    sleep(RECLAIM_INTERVAL).await;
+                    continue;
+                }
+                ReclaimStep::Remove(peers) => {
+                    // All are requested together, because a removal needs most of the remaining owners in
+                    // reach. A gone peer counts among these until its own removal is requested.
+                    join_all(peers.into_iter().map(|peer| Self::remove(context, peer))).await;
+                    sleep(RECLAIM_INTERVAL).await;
+                }
+                ReclaimStep::NotDue => sleep(RECLAIM_INTERVAL).await,
+                ReclaimStep::Idle => tokio::select! {
                     changed = cache.changed() => if changed.is_err() { return },
                     _ = has_roster.changed() => {}
                     changed = status.wait_for(|status| owners(status) != last_owners) => {
                         if changed.is_err() { return }
                     }
-                }
+                },
             }
             waiting_since = Instant::now();
         }
@@ -122,20 +127,23 @@ fn removal_message(name: PeerName, pods: &BTreeSet<String>) -> String {
 
 /// Returns the pods of this Node that have an address.
 fn lost_pods(status: &Status) -> BTreeSet<String> {
-    let allocations = status.ipam.iter().flat_map(|ipam| ipam.lost.iter().chain(&ipam.allocations));
-    allocations.filter_map(|allocation| allocation.pod.clone()).collect()
+    let Some(ipam) = &status.ipam else { return BTreeSet::new() };
+    ipam.lost.iter().chain(&ipam.allocations).filter_map(|allocation| allocation.pod.clone()).collect()
 }
 
 /// Returns true if the owners of addresses have removed this peer.
 fn is_removed(status: &Status) -> bool {
-    let mut removed = status.ipam.iter().flat_map(|ipam| &ipam.removed);
-    removed.any(|removed| removed.peer == status.name && removed.state == RemovalState::Acknowledged)
+    let Some(ipam) = &status.ipam else { return false };
+    ipam.removed
+        .iter()
+        .any(|removed| removed.peer == status.name && removed.state == RemovalState::Acknowledged)
 }
 
 /// Returns the owners of addresses in the cluster, and whether each is reachable.
 fn owners(status: &Status) -> BTreeMap<PeerName, bool> {
-    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
-    shares
+    let Some(ipam) = &status.ipam else { return BTreeMap::new() };
+    ipam.shares
+        .iter()
         .filter(|share| share.addresses > 0 && !share.outside)
         .map(|share| (share.peer, share.reachable))
         .collect()

@@ -1,8 +1,9 @@
 //! Warns of this Node's pods that need a standard CNI plugin, and have started without it.
 //!
-//! The container runtime starts such a pod without an error, and does not call the plugin once it is installed. So the agent records
-//! for each pod whether the network configuration had the plugin in time. The record is a file in the run directory, because deleting
-//! the agent's pod is the usual way to get `portmap` back.
+//! The container runtime starts such a pod without an error, and does not call the plugin once it is
+//! installed. So the agent records for each pod whether the network configuration had the plugin in time. The
+//! record is a file in the run directory, because deleting the agent's pod is the usual way to get `portmap`
+//! back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,6 +28,8 @@ const BANDWIDTH_ANNOTATIONS: [&str; 2] =
     ["kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth"];
 /// Maximum number of pods that a warning names.
 const MAX_NAMED_PODS: usize = 3;
+/// The mode of the file that says how the pods have started. Only the agent reads it.
+const FILE_MODE: u32 = 0o600;
 
 /// A pod of this node, and one plugin that it needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,12 +91,13 @@ fn read_starts(file: &Path) -> Starts {
 
 fn write_starts(file: &Path, starts: &Starts) {
     let bytes = serde_json::to_vec(starts).unwrap_or_default();
-    if let Err(error) = weave_files::replace_without_sync(file, &bytes, 0o600) {
+    if let Err(error) = weave_files::replace_without_sync(file, &bytes, FILE_MODE) {
         tracing::warn!(%error, "cannot save which pods have started without a CNI plugin");
     }
 }
 
-/// Adds the pods that are starting, and forgets those that are gone. `omitted` has the plugins that the network configuration lacks.
+/// Adds the pods that are starting, and forgets those that are gone. `omitted` has the plugins that the
+/// network configuration lacks.
 fn update_starts(known: &Starts, uses: &[PluginUse], omitted: &[StandardPlugin]) -> Starts {
     let mut starts = Starts::new();
     for plugin_use in uses {
@@ -101,7 +105,8 @@ fn update_starts(known: &Starts, uses: &[PluginUse], omitted: &[StandardPlugin])
         if let Some(&start) = known.get(&key) {
             starts.insert(key, start);
         } else if omitted.contains(&plugin_use.plugin) {
-            // The kubelet reports an address only after it has pulled the images, so the sandbox may exist without one.
+            // The kubelet reports an address only after it has pulled the images, so the sandbox may exist
+            // without one.
             starts.insert(key, Start::WithoutPlugin);
         } else if plugin_use.has_address {
             starts.insert(key, Start::WithPlugin);
@@ -145,7 +150,8 @@ pub(super) fn needed_plugins(pod: &Pod) -> Vec<StandardPlugin> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let is_finished = matches!(phase, Some("Succeeded" | "Failed"));
-    // A pod in the host's network needs no plugin, although the API server gives each of its ports a hostPort.
+    // A pod in the host's network needs no plugin, although the API server gives each of its ports a
+    // hostPort.
     if is_finished || spec.host_network == Some(true) {
         return Vec::new();
     }

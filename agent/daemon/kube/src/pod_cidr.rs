@@ -1,7 +1,7 @@
 //! Finds the pod CIDR for an agent that has no setting for it.
 //!
-//! A mesh keeps the pod CIDR of its initial allocation ([`super::universe`]). A new mesh takes the cluster's, because kube-proxy
-//! masquerades all other addresses. Distributions state it in different places:
+//! A mesh keeps the pod CIDR of its initial allocation ([`super::universe`]). A new mesh takes the cluster's,
+//! because kube-proxy masquerades all other addresses. Distributions state it in different places:
 //!
 //! | source | distributions |
 //! |---|---|
@@ -9,7 +9,8 @@
 //! | the ConfigMaps `kube-proxy` and `kubeadm-config` | kubeadm, kind, minikube |
 //! | `spec.podCIDRs` of the Nodes, which are parts of it | also k3s and RKE2 |
 //!
-//! Agents may see different sources. Only one of them writes the initial allocation, and the others then follow it.
+//! Agents may see different sources. Only one of them writes the initial allocation, and the others then
+//! follow it.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
@@ -21,9 +22,10 @@ use weave_settings::table::RANGE;
 
 use super::Cluster;
 use super::api::{self, ApiError, ApiErrorKind};
-use super::nodes::Nodes;
+use super::nodes::{Node, Nodes};
 
-/// The Nodes show only parts of the pod CIDR. This is the length of the whole in k3s, RKE2, kind, k0s and Talos.
+/// The Nodes show only parts of the pod CIDR. This is the length of the whole in k3s, RKE2, kind, k0s and
+/// Talos.
 const USUAL_PREFIX: u8 = 16;
 
 /// Who decides the pod CIDR of an agent that has stored none.
@@ -101,25 +103,18 @@ fn parse_ipv4(text: &str) -> Option<Cidr> {
 
 /// Returns the cluster's pod CIDR for IPv4. `None` if the cluster names none.
 pub(super) fn decide(stated: &[StatedCidr], nodes: &Nodes) -> Result<Option<Cidr>, PodCidrError> {
-    let mut parts = Vec::new();
-    for (name, node) in nodes {
-        parts.extend(node.pod_cidrs.iter().filter(|cidr| cidr.first().is_ipv4()).map(|&cidr| (name, cidr)));
-    }
-    let cidr = if let Some(&first) = stated.first() {
-        if let Some(other) = stated.iter().find(|other| other.cidr != first.cidr) {
-            let other_source = other.source.to_owned();
-            return Err(PodCidrError::Disagreement { first, other_source, other_cidr: other.cidr });
+    let cidr = match stated.first() {
+        Some(&first) => {
+            check_agreement(first, stated, nodes)?;
+            first.cidr
         }
-        if let Some(&(name, other_cidr)) = parts.iter().find(|(_, part)| !includes(first.cidr, *part)) {
-            let other_source = format!("the Node {name}");
-            return Err(PodCidrError::Disagreement { first, other_source, other_cidr });
+        None => {
+            let parts: Vec<_> = nodes.values().flat_map(ipv4_parts).collect();
+            let Some(block) = block_around(&parts) else { return Ok(None) };
+            block
         }
-        first.cidr
-    } else if let Some(block) = block_around(&Vec::from_iter(parts.iter().map(|&(_, part)| part))) {
-        block
-    } else {
-        return Ok(None);
     };
+
     // The route to a Node in another subnet is often the default route, which shows no overlap.
     for (name, node) in nodes {
         if node.address.is_some_and(|address| cidr.contains(address)) {
@@ -132,7 +127,27 @@ pub(super) fn decide(stated: &[StatedCidr], nodes: &Nodes) -> Result<Option<Cidr
     }
 }
 
-/// Refuses another pod CIDR than that of this node's running pods, whose mesh has lost its store and its ConfigMap.
+/// Checks that all sources state the `first` pod CIDR, and that it includes the parts of all Nodes.
+fn check_agreement(first: StatedCidr, stated: &[StatedCidr], nodes: &Nodes) -> Result<(), PodCidrError> {
+    if let Some(other) = stated.iter().find(|other| other.cidr != first.cidr) {
+        let other_source = other.source.to_owned();
+        return Err(PodCidrError::Disagreement { first, other_source, other_cidr: other.cidr });
+    }
+    for (name, node) in nodes {
+        if let Some(other_cidr) = ipv4_parts(node).find(|part| !includes(first.cidr, *part)) {
+            let other_source = format!("the Node {name}");
+            return Err(PodCidrError::Disagreement { first, other_source, other_cidr });
+        }
+    }
+    Ok(())
+}
+
+fn ipv4_parts(node: &Node) -> impl Iterator<Item = Cidr> {
+    node.pod_cidrs.iter().copied().filter(|cidr| cidr.first().is_ipv4())
+}
+
+/// Refuses another pod CIDR than that of this node's running pods, whose mesh has lost its store and its
+/// ConfigMap.
 pub(super) fn check_running_pods(cidr: Cidr) -> Result<(), PodCidrError> {
     let pods = running_pods().map_err(|error| PodCidrError::Unusable { cidr, reason: error.to_string() })?;
     let addresses = Vec::from_iter(pods.into_iter().filter_map(|pod| pod.port).map(|port| port.address));

@@ -1,29 +1,31 @@
 //! Sends the objects on which network policies depend to the task that enforces them.
 //!
-//! Pods and namespaces are watched, and Nodes are sent, only while there are policies. The first policies are sent after the lists
-//! of these objects. Otherwise, a rule that allows some pods would match none at first, and deny running connections.
+//! Pods and namespaces are watched, and Nodes are sent, only while there are policies. The first policies are
+//! sent after the lists of these objects. Otherwise, a rule that allows some pods would match none at first,
+//! and deny running connections.
 //!
-//! An object is sent only if its needed parts have changed. This module shares its pods with the receiver, so each is in memory once.
+//! An object is sent only if its needed parts have changed. This module shares its pods with the receiver, so
+//! each is in memory once.
 //!
-//! All agents see the first policy at the same time, and they may restart or lose their watches together. So in a large cluster,
-//! each agent delays its lists of pods and namespaces. A new pod on its node ends the delay, and waits for the policies.
+//! All agents see the first policy at the same time, and they may restart or lose their watches together. So
+//! in a large cluster, each agent delays its lists of pods and namespaces. A new pod on its node ends the
+//! delay, and waits for the policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::time::Duration;
 
-use cluster_policy::{Availability, ClusterPolicyObject};
+use cluster_policy::{Availability, ClusterPolicyObject, Discovery};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client, Resource, ResourceExt};
 use resolvers::{RESOLVERS_INTERVAL, find_resolvers};
+use sinks::{PolicySink, SelectedSink};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use weave_manifests::ignored_annotations;
 use weave_node::policy::PolicyHandle;
 use weave_policy::v1::{Namespace, Pod};
-use weave_policy::{Change, Compiler, Labels, ObjectName, PodPool, Pods, Policy, Problem, Update};
-use weave_proto::text::abridged_with;
+use weave_policy::{Change, Compiler, Labels, PodPool, Pods, Policy, Update};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::Cluster;
@@ -36,29 +38,34 @@ use super::watcher::{ObjectCache, ObjectSink, run_delayed_watcher, run_watcher};
 
 mod cluster_policy;
 pub(super) mod resolvers;
+mod sinks;
 
 /// Each agent checks after a time between this and twice this which kinds of policies the cluster has.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(15);
-/// The key of these checks in [`PolicyFeed::errors`].
-const DISCOVERY_KEY: &str = "discovery";
-/// The key of the search for the DNS servers in [`PolicyFeed::errors`].
-const RESOLVERS_KEY: &str = "resolvers";
-/// How long pods are watched after the last policy was deleted. A list of all pods is expensive, and a policy may be replaced.
+/// How long pods are watched after the last policy was deleted. A list of all pods is expensive, and a policy
+/// may be replaced.
 const UNUSED_PODS_TTL: Duration = Duration::from_secs(300);
-/// The kinds of policies.
-const NETWORK_POLICIES: &str = "NetworkPolicies";
-const CLUSTER_NETWORK_POLICIES: &str = "ClusterNetworkPolicies";
 /// The kinds of objects that policies select.
-const SELECTED_KINDS: [&str; 3] = [NAMESPACE_KIND, NODE_KIND, POD_KIND];
-const NAMESPACE_KIND: &str = "Namespaces";
-const NODE_KIND: &str = "Nodes";
-const POD_KIND: &str = "Pods";
-/// Selects the pods that can have an address. A pod without one is needed too, because its node applies policies before it starts.
+const SELECTED_KINDS: [Source; 3] = [Source::Namespaces, Source::Nodes, Source::Pods];
+/// Selects the pods that can have an address. A pod without one is needed too, because its node applies
+/// policies before it starts.
 const RUNNING_PODS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
 /// Longest delay of a list. In the largest cluster, 17 agents per second then begin to list 150,000 pods.
 const MAX_LIST_DELAY: Duration = Duration::from_secs(300);
-/// Maximum number of problems of policies in the status. The log has all.
-const MAX_SHOWN_PROBLEMS: usize = 3;
+
+/// What the feed reads from the API server. If several fail, the status shows the first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    ClusterNetworkPolicies,
+    Namespaces,
+    NetworkPolicies,
+    Nodes,
+    Pods,
+    /// Which kinds of policies the cluster has.
+    Discovery,
+    /// The cluster's DNS servers.
+    Resolvers,
+}
 
 impl Cluster {
     /// Sends the objects on which network policies depend, if the agent enforces policies.
@@ -81,13 +88,13 @@ struct PolicyFeed<'a> {
     engine: &'a PolicyHandle,
     notes: &'a Notes,
     /// The kinds of policies that exist.
-    policies: watch::Sender<BTreeSet<&'static str>>,
+    policies: watch::Sender<BTreeSet<Source>>,
     /// Whether a policy has had domain names since the agent started.
     has_seen_domains: watch::Sender<bool>,
     /// Those of `SELECTED_KINDS` whose first list was sent.
-    listed: watch::Sender<BTreeSet<&'static str>>,
+    listed: watch::Sender<BTreeSet<Source>>,
     /// The last error of each watcher that fails.
-    errors: watch::Sender<BTreeMap<&'static str, ApiError>>,
+    errors: watch::Sender<BTreeMap<Source, ApiError>>,
     outage_grace: Duration,
     discovery_interval: Duration,
     unused_pods_ttl: Duration,
@@ -127,7 +134,8 @@ impl<'a> PolicyFeed<'a> {
     async fn run(&self) {
         let policies = PolicySink {
             feed: self,
-            kind: NETWORK_POLICIES,
+            kind: Source::NetworkPolicies,
+            object_kind: "NetworkPolicy",
             problem_kind: ProblemKind::NetworkPolicies,
             trim: |policy: NetworkPolicy| Policy::from_network_policy(&policy),
             to_change: Change::NetworkPolicies,
@@ -146,51 +154,57 @@ impl<'a> PolicyFeed<'a> {
         Api::all(self.client.clone())
     }
 
-    /// Watches ClusterNetworkPolicies while the cluster has this kind of objects.
-    async fn watch_cluster_policies(&self) {
-        let sink = || PolicySink {
+    fn cluster_policy_sink(&self) -> PolicySink<'_, ClusterPolicyObject> {
+        PolicySink {
             feed: self,
-            kind: CLUSTER_NETWORK_POLICIES,
+            kind: Source::ClusterNetworkPolicies,
+            object_kind: "ClusterNetworkPolicy",
             problem_kind: ProblemKind::ClusterNetworkPolicies,
             trim: |object: ClusterPolicyObject| object.into_policy(),
             to_change: Change::ClusterNetworkPolicies,
             problems: BTreeMap::new(),
-        };
+        }
+    }
+
+    /// Watches ClusterNetworkPolicies while the cluster has this kind of objects.
+    async fn watch_cluster_policies(&self) {
         let mut availability = self.wait_for_discovery(None).await;
         loop {
             match availability {
                 Availability::Served(_) => {}
-                Availability::Absent => sink().apply(Update::All(BTreeMap::new())).await,
+                Availability::Absent => self.cluster_policy_sink().apply(Update::All(BTreeMap::new())).await,
                 Availability::Unreadable => {
                     // The last known policies still select pods.
-                    self.policies.send_if_modified(|kinds| kinds.insert(CLUSTER_NETWORK_POLICIES));
+                    self.policies.send_if_modified(|kinds| kinds.insert(Source::ClusterNetworkPolicies));
                     self.send_policies(Change::UnreadableClusterNetworkPolicies).await;
                 }
             }
+
             let watcher = async move {
                 let Availability::Served(version) = availability else { return pending().await };
-                run_watcher(Api::all_with(self.client.clone(), &version), Config::default(), sink()).await;
+                let objects = Api::all_with(self.client.clone(), &version);
+                run_watcher(objects, Config::default(), self.cluster_policy_sink()).await;
             };
             availability = tokio::select! {
                 () = watcher => return,
                 answer = self.wait_for_discovery(Some(availability)) => answer,
             };
-            self.set_error(CLUSTER_NETWORK_POLICIES, None);
+            self.set_error(Source::ClusterNetworkPolicies, None);
         }
     }
 
     /// Returns whether the cluster has ClusterNetworkPolicies, as soon as this differs from `last`.
     ///
-    /// An API server that starts may omit the kind for a moment. So known policies are dropped only after two such answers in
-    /// a row.
+    /// An API server that starts may omit the kind for a moment. So known policies are dropped only after two
+    /// such answers in a row.
     async fn wait_for_discovery(&self, last: Option<Availability>) -> Availability {
         let mut backoff = ApiBackoff::default();
         let mut was_absent = false;
         loop {
             let discovered = cluster_policy::discover(&self.client).await;
-            self.set_error(DISCOVERY_KEY, discovered.as_ref().err());
+            self.set_error(Source::Discovery, discovered.as_ref().err());
             match discovered {
-                Ok((answer, warning)) => {
+                Ok(Discovery { availability: answer, warning }) => {
                     self.notes.set(ProblemKind::UnsupportedPolicies, warning);
                     let is_absent = answer == Availability::Absent;
                     if Some(answer) != last {
@@ -211,7 +225,7 @@ impl<'a> PolicyFeed<'a> {
 
     /// Returns whether ClusterNetworkPolicies are in force, also those that the last run has saved.
     async fn knows_cluster_policies(&self) -> bool {
-        let is_listed = self.policies.borrow().contains(CLUSTER_NETWORK_POLICIES);
+        let is_listed = self.policies.borrow().contains(&Source::ClusterNetworkPolicies);
         let has_any =
             |compiler: &Compiler| compiler.cluster().policies.keys().any(|name| name.namespace.is_empty());
         is_listed || self.engine.read(has_any).await == Some(true)
@@ -223,7 +237,7 @@ impl<'a> PolicyFeed<'a> {
         let mut backoff = ApiBackoff::default();
         loop {
             let found = find_resolvers(&self.client).await;
-            self.set_error(RESOLVERS_KEY, found.as_ref().err());
+            self.set_error(Source::Resolvers, found.as_ref().err());
             match found {
                 Ok(resolvers) => {
                     // A new cluster may get its DNS server at any moment.
@@ -248,6 +262,7 @@ impl<'a> PolicyFeed<'a> {
                 _ = watchers => return,
                 () = self.wait_until_unused() => {}
             }
+
             self.listed.send_replace(BTreeSet::new());
             self.errors.send_modify(|errors| errors.retain(|kind, _| !SELECTED_KINDS.contains(kind)));
             self.send(Change::Pods(Update::All(BTreeMap::new()))).await;
@@ -260,9 +275,13 @@ impl<'a> PolicyFeed<'a> {
         let trim = |object: &Namespace, _: &BTreeMap<String, Labels>| {
             (object.name_any(), object.labels().iter().collect::<Labels>())
         };
-        let to_change = Change::Namespaces;
-        let known = BTreeMap::new();
-        let sink = SelectedSink { feed: self, kind: NAMESPACE_KIND, trim, to_change, known };
+        let sink = SelectedSink {
+            feed: self,
+            kind: Source::Namespaces,
+            trim,
+            to_change: Change::Namespaces,
+            known: BTreeMap::new(),
+        };
         run_delayed_watcher(self.api::<Namespace>(), Config::default(), sink, |added| self.delay_list(added))
             .await;
     }
@@ -277,7 +296,7 @@ impl<'a> PolicyFeed<'a> {
             let pod = pool.share(pod, known);
             (pod.object_name(), pod)
         };
-        let sink = SelectedSink { feed: self, kind: POD_KIND, trim, to_change: Change::Pods, known };
+        let sink = SelectedSink { feed: self, kind: Source::Pods, trim, to_change: Change::Pods, known };
         let selection = Config::default().fields(RUNNING_PODS);
         run_delayed_watcher(self.api::<Pod>(), selection, sink, |added| self.delay_list(added)).await;
     }
@@ -289,16 +308,18 @@ impl<'a> PolicyFeed<'a> {
         loop {
             let nodes: Option<BTreeMap<_, _>> = {
                 let cache = cache.borrow_and_update();
-                self.set_error(NODE_KIND, cache.last_error.as_ref());
+                self.set_error(Source::Nodes, cache.last_error.as_ref());
                 let nodes = cache.objects.as_ref();
                 nodes.map(|all| {
                     all.iter().map(|(name, node)| (name.clone(), node.selectable.clone())).collect()
                 })
             };
-            if let Some(nodes) = nodes.filter(|nodes| last_sent.as_ref() != Some(nodes)) {
+            if let Some(nodes) = nodes
+                && last_sent.as_ref() != Some(&nodes)
+            {
                 last_sent = Some(nodes.clone());
                 self.send(Change::Nodes(Update::All(nodes))).await;
-                self.listed.send_if_modified(|kinds| kinds.insert(NODE_KIND));
+                self.listed.send_if_modified(|kinds| kinds.insert(Source::Nodes));
             }
             if cache.changed().await.is_err() {
                 return;
@@ -306,7 +327,8 @@ impl<'a> PolicyFeed<'a> {
         }
     }
 
-    /// Waits before a list: for this agent's delay plus `added`, the extra delay after slow lists. A new pod ends the wait.
+    /// Waits before a list: for this agent's delay plus `added`, the extra delay after slow lists. A new pod
+    /// ends the wait.
     async fn delay_list(&self, added: Duration) {
         tokio::select! {
             () = async { sleep(added + scale_delay(self.list_delay, self.count_nodes().await)).await } => {}
@@ -337,18 +359,19 @@ impl<'a> PolicyFeed<'a> {
         let _ = self.changes.send(change).await;
     }
 
-    /// Sends policies after the lists of the objects that they select. If these lists are delayed, new pods wait meanwhile.
+    /// Sends policies after the lists of the objects that they select. If these lists are delayed, new pods
+    /// wait meanwhile.
     async fn send_policies(&self, change: Change) {
         let is_large = self.saved_peers >= LARGE_CLUSTER || self.count_nodes().await >= LARGE_CLUSTER;
-        let _hold = is_large.then(|| self.engine.gate().hold());
+        let _hold = if is_large { Some(self.engine.gate().hold()) } else { None };
         let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;
         self.send(change).await;
     }
 
-    fn set_error(&self, kind: &'static str, error: Option<&ApiError>) {
+    fn set_error(&self, kind: Source, error: Option<&ApiError>) {
         self.errors.send_if_modified(|errors| match error {
             Some(error) => errors.insert(kind, error.clone()).as_ref() != Some(error),
-            None => errors.remove(kind).is_some(),
+            None => errors.remove(&kind).is_some(),
         });
     }
 
@@ -362,14 +385,15 @@ impl<'a> PolicyFeed<'a> {
                 .values()
                 .cloned()
                 .partition(|error| error.kind == ApiErrorKind::Forbidden);
+            self.notes.set(ProblemKind::PolicyAccess, forbidden.first().map(stale_warning));
+
             let now = Instant::now();
-            failing_since = (!other.is_empty()).then(|| failing_since.unwrap_or(now));
+            failing_since = if other.is_empty() { None } else { failing_since.or(Some(now)) };
             // The end of the grace period, while that lies ahead.
             let due = failing_since.map(|since| since + self.outage_grace).filter(|due| now < *due);
-            let warning = |error: &ApiError| format!("network policies are not up to date: {error}");
-            self.notes.set(ProblemKind::PolicyAccess, forbidden.first().map(warning));
             let overdue = if due.is_none() { other.first() } else { None };
-            self.notes.set(ProblemKind::StalePolicies, overdue.map(warning));
+            self.notes.set(ProblemKind::StalePolicies, overdue.map(stale_warning));
+
             tokio::select! {
                 _ = errors.changed() => {}
                 () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
@@ -378,136 +402,8 @@ impl<'a> PolicyFeed<'a> {
     }
 }
 
-/// Sends the policies of one kind.
-struct PolicySink<'a, K> {
-    feed: &'a PolicyFeed<'a>,
-    kind: &'static str,
-    /// The kind of warnings about the contents of these policies.
-    problem_kind: ProblemKind,
-    trim: fn(K) -> (Policy, Vec<Problem>),
-    to_change: fn(Update<ObjectName, Policy>) -> Change,
-    /// All policies and their problems.
-    problems: BTreeMap<ObjectName, Vec<Problem>>,
-}
-
-impl<K> PolicySink<'_, K> {
-    /// Notes a policy. Logs its problems if they are new.
-    fn note(&mut self, name: ObjectName, problems: Vec<Problem>) {
-        if self.problems.get(&name) != Some(&problems) {
-            for Problem { object, field, reason } in &problems {
-                tracing::warn!(object, field, reason, "a network policy has an unusable field");
-            }
-        }
-        self.problems.insert(name, problems);
-    }
-
-    /// Shows the problems in the status, and starts the other watchers if there are policies now.
-    fn publish(&self) {
-        let problems = Vec::from_iter(self.problems.values().flatten());
-        let hint = if problems.len() > MAX_SHOWN_PROBLEMS { ", see the log" } else { "" };
-        let text = abridged_with("; ", problems, MAX_SHOWN_PROBLEMS) + hint;
-        self.feed.notes.show(self.problem_kind, (!text.is_empty()).then_some(text));
-        self.feed.policies.send_if_modified(|kinds| {
-            if self.problems.is_empty() { kinds.remove(self.kind) } else { kinds.insert(self.kind) }
-        });
-    }
-}
-
-impl<K: Resource> ObjectSink<K> for PolicySink<'_, K> {
-    type Name = ObjectName;
-    type Object = (Policy, Vec<Problem>);
-
-    fn trim(&mut self, object: K) -> (ObjectName, Self::Object) {
-        let keys = Vec::from_iter(object.annotations().keys().cloned());
-        let (policy, mut problems) = (self.trim)(object);
-        let kind = if self.kind == NETWORK_POLICIES { "NetworkPolicy" } else { "ClusterNetworkPolicy" };
-        problems.extend(ignored_annotations(kind, &policy.to_string(), &keys));
-        if policy.domains().next().is_some() {
-            self.feed.has_seen_domains.send_replace(true);
-        }
-        (policy.object_name(), (policy, problems))
-    }
-
-    async fn apply(&mut self, update: Update<ObjectName, Self::Object>) {
-        let update = match update {
-            Update::All(listed) => {
-                self.problems.retain(|name, _| listed.contains_key(name));
-                let mut policies = BTreeMap::new();
-                for (name, (policy, problems)) in listed {
-                    self.note(name.clone(), problems);
-                    policies.insert(name, policy);
-                }
-                Update::All(policies)
-            }
-            Update::One(name, Some((policy, problems))) => {
-                self.note(name.clone(), problems);
-                Update::One(name, Some(policy))
-            }
-            Update::One(name, None) => {
-                self.problems.remove(&name);
-                Update::One(name, None)
-            }
-        };
-        self.publish();
-        let change = (self.to_change)(update);
-        // The map has an entry for every policy. Without policies, no other objects must be listed first.
-        if self.problems.is_empty() {
-            self.feed.send(change).await;
-        } else {
-            self.feed.send_policies(change).await;
-        }
-    }
-
-    fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.set_error(self.kind, error);
-    }
-}
-
-/// Sends the objects of one kind that policies select, unless their needed parts are unchanged.
-struct SelectedSink<'a, N, T, F> {
-    feed: &'a PolicyFeed<'a>,
-    kind: &'static str,
-    /// Returns the name and the needed parts of an object. It also receives [`Self::known`], to share their memory.
-    trim: F,
-    to_change: fn(Update<N, T>) -> Change,
-    /// The objects that the receiver of the changes has.
-    known: BTreeMap<N, T>,
-}
-
-impl<K, N, T, F> ObjectSink<K> for SelectedSink<'_, N, T, F>
-where
-    N: Ord + Clone + Send,
-    T: PartialEq + Clone + Send,
-    F: FnMut(&K, &BTreeMap<N, T>) -> (N, T) + Send,
-{
-    type Name = N;
-    type Object = T;
-
-    fn trim(&mut self, object: K) -> (N, T) {
-        (self.trim)(&object, &self.known)
-    }
-
-    async fn apply(&mut self, update: Update<N, T>) {
-        match &update {
-            Update::One(name, object) if self.known.get(name) == object.as_ref() => return,
-            Update::One(name, Some(object)) => drop(self.known.insert(name.clone(), object.clone())),
-            Update::One(name, None) => drop(self.known.remove(name)),
-            Update::All(listed) => {
-                // The copy can use the memory of the old map.
-                self.known.clear();
-                self.known.clone_from(listed);
-            }
-        }
-        let is_list = matches!(update, Update::All(_));
-        self.feed.send((self.to_change)(update)).await;
-        if is_list {
-            self.feed.listed.send_if_modified(|kinds| kinds.insert(self.kind));
-        }
-    }
-
-    fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.set_error(self.kind, error);
-    }
+fn stale_warning(error: &ApiError) -> String {
+    format!("network policies are not up to date: {error}")
 }
 
 #[cfg(test)]

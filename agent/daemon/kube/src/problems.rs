@@ -1,4 +1,5 @@
-//! Shows the agent's problems as Kubernetes does: by reason. `report` writes them as Events and in the condition `WeaveReady`.
+//! Shows the agent's problems as Kubernetes does: by reason. `report` writes them as Events and in the
+//! condition `WeaveReady`.
 
 use weave_reporting::notes::ProblemKind;
 use weave_status::problems::Problems;
@@ -6,32 +7,40 @@ use weave_status::problems::Problems;
 use super::condition::Condition;
 
 /// A reason, and the texts of all problems that have it.
-pub(super) type ReasonMessage = (&'static str, String);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ReasonMessage {
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
 
 /// Returns the problems that the Node shows, the most important first.
 pub(super) fn by_reason(problems: &Problems) -> Vec<ReasonMessage> {
     let mut sorted = Vec::from_iter(problems.iter());
     sorted.sort_by_key(|problem| problem.kind);
-    let groups = sorted.chunk_by(|one, other| one.kind.node_reason() == other.kind.node_reason());
-    let messages = groups.filter_map(|group| {
-        let reason = group.first()?.kind.node_reason()?;
-        Some((reason, Vec::from_iter(group.iter().flat_map(|problem| problem.sentences())).join("; ")))
-    });
-    messages.collect()
+
+    let mut messages = Vec::new();
+    for group in sorted.chunk_by(|one, other| one.kind.node_reason() == other.kind.node_reason()) {
+        let Some(reason) = group[0].kind.node_reason() else { continue };
+        let sentences: Vec<_> = group.iter().flat_map(|problem| problem.sentences()).collect();
+        messages.push(ReasonMessage { reason, message: sentences.join("; ") });
+    }
+    messages
 }
 
-/// Returns the condition `WeaveReady`: whether new pods get a working network, and the most important problem.
+/// Returns the condition `WeaveReady`: whether new pods get a working network, and the most important
+/// problem.
 pub(super) fn ready_condition(problems: &Problems) -> Condition {
     let is_blocked = problems.blocking().next().is_some();
     let is_cut_off = problems.iter().any(|problem| problem.kind == ProblemKind::CutOff);
     let mut reasons = by_reason(problems).into_iter();
     // The other agents read this reason, so no warning may hide it.
     let first = if is_cut_off && !is_blocked {
-        reasons.find(|(reason, _)| Some(*reason) == ProblemKind::CutOff.node_reason())
+        reasons.find(|problem| Some(problem.reason) == ProblemKind::CutOff.node_reason())
     } else {
         reasons.next()
     };
-    let (reason, message) = first.unwrap_or_else(|| ("WeaveIsUp", "pods can be attached".to_owned()));
+    let ReasonMessage { reason, message } = first
+        .unwrap_or_else(|| ReasonMessage { reason: "WeaveIsUp", message: "pods can be attached".to_owned() });
     Condition { is_true: !is_blocked && !is_cut_off, reason, message }
 }
 

@@ -1,6 +1,7 @@
 //! Reports the state of this agent to Kubernetes: the condition `WeaveReady` of the Node, and Events.
 //!
-//! An Event is written when a problem begins, and when the last problem has ended. `kubectl describe node` shows both.
+//! An Event is written when a problem begins, and when the last problem has ended. `kubectl describe node`
+//! shows both.
 
 use std::time::Duration;
 
@@ -11,18 +12,49 @@ use kube::api::{ObjectMeta, PostParams, Request};
 use kube::{Client, Resource};
 use tokio::time::{sleep, timeout};
 use weave_reporting::notes::ProblemKind;
+use weave_status::problems::Problems;
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError};
 use super::condition::{Condition, WEAVE_READY, truncate};
 use super::context::AgentContext;
-use super::nodes::WeaveReady;
+use super::nodes::Node;
 use super::problems::{ReasonMessage, by_reason, ready_condition};
+use super::watcher::ObjectCache;
 
 /// Shorter problems are not reported: peers that restart are briefly unreachable.
 const PROBLEM_DEBOUNCE: Duration = Duration::from_secs(3);
 /// Maximum time to report the removal of this peer before the agent restarts.
 const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The field `type` of an Event.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum EventType {
+    Normal,
+    Warning,
+}
+
+impl EventType {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Normal => "Normal",
+            Self::Warning => "Warning",
+        }
+    }
+}
+
+/// What the Node shows about the agent.
+#[derive(PartialEq)]
+struct Report {
+    condition: Condition,
+    problems: Vec<ReasonMessage>,
+}
+
+impl Report {
+    fn new(problems: &Problems) -> Self {
+        Self { condition: ready_condition(problems), problems: by_reason(problems) }
+    }
+}
 
 impl Cluster {
     /// Keeps the condition `WeaveReady` correct, and writes Events when problems begin and end.
@@ -30,36 +62,27 @@ impl Cluster {
         let mut status = context.status.clone();
         let mut nodes = self.nodes.clone();
         let mut backoff = ApiBackoff::default();
-        let mut last_reported = None;
-        let mut last_problems = Vec::new();
+        let mut last: Option<Report> = None;
         loop {
-            let mut current = || {
-                let status = status.borrow_and_update();
-                (ready_condition(&status.found), by_reason(&status.found))
-            };
-            let (condition, problems) = current();
-            let mut needs_report = || {
-                // Another program may have changed the condition, or created the Node again.
-                let expected =
-                    Some(WeaveReady { is_true: condition.is_true, reason: condition.reason.to_owned() });
-                let node_differs =
-                    self.own_node(&nodes.borrow_and_update()).is_some_and(|it| it.weave_ready != expected);
-                node_differs || last_reported.as_ref() != Some(&condition)
-            };
-            if needs_report() {
+            let report = Report::new(&status.borrow_and_update().found);
+            if self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref()) {
                 // Report only a state that is still the same after the delay.
                 sleep(PROBLEM_DEBOUNCE).await;
-                if !needs_report() || current() != (condition.clone(), problems.clone()) {
+                if !self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref())
+                    || Report::new(&status.borrow_and_update().found) != report
+                {
                     continue;
                 }
-                if let Err(error) = self.report_change(&condition, &last_problems, &problems).await {
+
+                let before = last.as_ref().map(|last| last.problems.as_slice()).unwrap_or_default();
+                if let Err(error) = self.report_change(&report, before).await {
                     tracing::debug!(%error, "cannot report the state of the Node");
                     sleep(error.retry_delay(&mut backoff)).await;
                     continue;
                 }
-                last_reported = Some(condition);
-                last_problems = problems;
+                last = Some(report);
             }
+
             tokio::select! {
                 changed = status.changed() => if changed.is_err() { return },
                 changed = nodes.changed() => if changed.is_err() { return },
@@ -67,20 +90,31 @@ impl Cluster {
         }
     }
 
-    async fn report_change(
-        &self,
-        condition: &Condition,
-        before: &[ReasonMessage],
-        problems: &[ReasonMessage],
-    ) -> Result<(), ApiError> {
+    /// Returns true if the condition differs from the `last` one reported, or from that of the Node. Another
+    /// program may have changed it there, or created the Node again.
+    fn needs_report(&self, nodes: &ObjectCache<Node>, report: &Report, last: Option<&Report>) -> bool {
+        let condition = &report.condition;
+        if last.is_none_or(|last| last.condition != *condition) {
+            return true;
+        }
+        let Some(node) = self.own_node(nodes) else { return false };
+        let Some(shown) = &node.weave_ready else { return true };
+        shown.is_true != condition.is_true || shown.reason != condition.reason
+    }
+
+    /// Sets the condition, and writes the Events for what has changed since the problems `before`.
+    async fn report_change(&self, report: &Report, before: &[ReasonMessage]) -> Result<(), ApiError> {
+        let Report { condition, problems } = report;
         self.set_weave_ready(condition).await?;
-        for (reason, message) in
-            problems.iter().filter(|(reason, _)| before.iter().all(|(old, _)| old != reason))
-        {
-            create_event(&self.client, &self.node, "Warning", reason, message).await?;
+
+        for ReasonMessage { reason, message } in problems {
+            if before.iter().all(|old| old.reason != *reason) {
+                create_event(&self.client, &self.node, EventType::Warning, reason, message).await?;
+            }
         }
         if problems.is_empty() && !before.is_empty() && condition.is_true {
-            create_event(&self.client, &self.node, "Normal", condition.reason, &condition.message).await?;
+            create_event(&self.client, &self.node, EventType::Normal, condition.reason, &condition.message)
+                .await?;
         }
         Ok(())
     }
@@ -96,19 +130,14 @@ impl Cluster {
         let problem = ProblemKind::NotInCluster.node_reason().unwrap_or_default();
         let condition = Condition { is_true: false, reason: problem, message: reason.to_owned() };
         self.set_weave_ready(&condition).await?;
-        create_event(&self.client, &self.node, "Warning", problem, reason).await
+        create_event(&self.client, &self.node, EventType::Warning, problem, reason).await
     }
 
     /// Reports the removal of this peer in the log and, if the API server answers soon, in an Event.
     pub(super) async fn report_removal(&self, message: &str) {
         tracing::warn!("{message}");
-        let event = create_event(
-            &self.client,
-            &self.node,
-            "Warning",
-            ProblemKind::Removed.node_reason().unwrap_or_default(),
-            message,
-        );
+        let reason = ProblemKind::Removed.node_reason().unwrap_or_default();
+        let event = create_event(&self.client, &self.node, EventType::Warning, reason, message);
         let _ = timeout(REMOVAL_REPORT_TIMEOUT, event).await;
     }
 }
@@ -117,7 +146,7 @@ impl Cluster {
 pub(super) async fn create_event(
     client: &Client,
     own: &str,
-    kind: &str,
+    event_type: EventType,
     reason: &str,
     message: &str,
 ) -> Result<(), ApiError> {
@@ -132,7 +161,7 @@ pub(super) async fn create_event(
             uid: node.clone(),
             ..ObjectReference::default()
         },
-        type_: Some(kind.to_owned()),
+        type_: Some(event_type.name().to_owned()),
         reason: Some(reason.to_owned()),
         message: Some(truncate(message)),
         source: Some(EventSource { component: Some("weave-net".to_owned()), host: node }),
@@ -141,6 +170,7 @@ pub(super) async fn create_event(
         count: Some(1),
         ..Event::default()
     };
+
     // `Api::create` would compile a deserialiser for the answer, which is not read.
     let response = async {
         let body = serde_json::to_vec(&event).map_err(kube::Error::SerdeError)?;

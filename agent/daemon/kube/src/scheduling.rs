@@ -1,7 +1,7 @@
 //! Makes the condition `NetworkUnavailable` false, with which a cloud provider keeps pods off a new Node.
 //!
-//! The agent never makes it true. Load balancers such as MetalLB withdraw their addresses from such a Node, although its running pods
-//! may still work. The condition `WeaveReady` reports the agent's problems.
+//! The agent never makes it true. Load balancers such as MetalLB withdraw their addresses from such a Node,
+//! although its running pods may still work. The condition `WeaveReady` reports the agent's problems.
 
 use tokio::time::sleep;
 use weave_reporting::notes::ProblemKind;
@@ -12,7 +12,8 @@ use super::context::AgentContext;
 use super::{Cluster, PATCH_INTERVAL};
 
 impl Cluster {
-    /// Keeps the condition `NetworkUnavailable` false while pods can start. A cloud provider may set it after the agent's start.
+    /// Keeps the condition `NetworkUnavailable` false while pods can start. A cloud provider may set it after
+    /// the agent's start.
     pub(super) async fn sync_network_unavailable(&self, context: &AgentContext) {
         let mut cache = self.nodes.clone();
         let mut status = context.status.clone();
@@ -22,8 +23,11 @@ impl Cluster {
             Condition { is_true: false, reason: "WeaveIsUp", message: "Weave pod has set this".to_owned() };
         loop {
             // Only a new pod can show that pods no longer fail.
-            let is_ready =
-                status.borrow_and_update().found.blocking().all(|it| it.kind == ProblemKind::FailingPods);
+            let is_ready = status
+                .borrow_and_update()
+                .found
+                .blocking()
+                .all(|problem| problem.kind == ProblemKind::FailingPods);
             let needs_patch =
                 self.own_node(&cache.borrow_and_update()).is_some_and(|node| !node.is_network_available);
             if !is_ready || !needs_patch {
@@ -33,6 +37,7 @@ impl Cluster {
                 }
                 continue;
             }
+
             match self.patch_node(&available.patch(NETWORK_UNAVAILABLE, None)).await {
                 Ok(()) => sleep(PATCH_INTERVAL).await,
                 Err(error) => {

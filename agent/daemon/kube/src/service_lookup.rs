@@ -1,4 +1,5 @@
-//! Finds a Service by its name, for `weave trace`. It does not use the cluster's DNS, which may be what is broken.
+//! Finds a Service by its name, for `weave trace`. It does not use the cluster's DNS, which may be what is
+//! broken.
 
 use std::net::IpAddr;
 
@@ -20,6 +21,7 @@ pub async fn find_service(
         Failure::new(FailureCode::NotFound, format!("cannot use the Service {namespace}/{name}: {reason}"))
     };
     let failed = |error: &dyn std::error::Error| Failure::new(FailureCode::Internal, error.to_string());
+
     let server = if settings.kubernetes { settings.api_server() } else { None };
     let server = server.ok_or_else(|| not_found("this agent runs outside of Kubernetes"))?;
     let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
@@ -28,6 +30,7 @@ pub async fn find_service(
         api::request("read the Service", services.get_opt(name)).await.map_err(|error| failed(&error))?;
     let spec = service.and_then(|service| service.spec);
     let spec = spec.ok_or_else(|| not_found("it does not exist; `kubectl get services -A` lists all"))?;
+
     let texts = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
     let addresses: Vec<IpAddr> = texts.filter_map(|text| text.parse().ok()).collect();
     // IPv4 addresses sort before IPv6 addresses.

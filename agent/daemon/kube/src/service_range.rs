@@ -38,11 +38,12 @@ impl Cluster {
 
     /// Refuses the IPv6 range for new pods while it contains Services. Running pods keep their addresses.
     ///
-    /// `join` makes the same check, but an agent that has joined earlier skips it, even if its IPv6 prefix is new.
+    /// `join` makes the same check, but an agent that has joined earlier skips it, even if its IPv6 prefix is
+    /// new.
     pub(super) async fn check_ipv6_range(&self, context: &AgentContext) {
         let mut status = context.status.clone();
-        let range =
-            status.wait_for(|it| it.node.ipv6_range.is_some()).await.ok().and_then(|it| it.node.ipv6_range);
+        let has_range = status.wait_for(|status| status.node.ipv6_range.is_some());
+        let range = has_range.await.ok().and_then(|status| status.node.ipv6_range);
         let Some(range) = range else { return };
         let mut backoff = ApiBackoff::default();
         loop {
@@ -59,23 +60,27 @@ impl Cluster {
     }
 }
 
-/// Returns why the range for pods cannot be used, with the remedy. `None` if it contains no Service. `api_server` is
-/// the Service `kubernetes`.
+/// Returns why the range for pods cannot be used, with the remedy. `None` if it contains no Service.
+/// `api_server` is the Service `kubernetes`.
 fn overlap(range: Cidr, api_server: Option<&Service>, cidrs: &[ServiceCIDR]) -> Option<String> {
     let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
     let remedy = format!(
         "choose one outside of the API server's --service-cluster-ip-range, and {}",
         setting.advice("CIDR", false)
     );
+
     let texts = cidrs.iter().filter_map(|found| found.spec.as_ref()?.cidrs.as_ref()).flatten();
-    if let Some(services) = texts.filter_map(|text| text.parse::<Cidr>().ok()).find(|it| it.overlaps(range)) {
+    let mut service_ranges = texts.filter_map(|text| text.parse::<Cidr>().ok());
+    if let Some(services) = service_ranges.find(|services| services.overlaps(range)) {
         return Some(format!(
             "the range {range} overlaps with the addresses of Services, {services}: {remedy}"
         ));
     }
+
     let spec = api_server?.spec.as_ref()?;
-    let addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-    let inside = addresses.filter_map(|text| text.parse::<IpAddr>().ok()).find(|it| range.contains(*it))?;
+    let texts = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+    let inside =
+        texts.filter_map(|text| text.parse::<IpAddr>().ok()).find(|address| range.contains(*address))?;
     Some(format!("the range {range} contains {inside}, the address of the Service `kubernetes`: {remedy}"))
 }
 

@@ -1,4 +1,5 @@
-//! Warns while a second pod of the DaemonSet on this Node does not replace the first. Packets and probes do not show that.
+//! Warns while a second pod of the DaemonSet on this Node does not replace the first. Packets and probes do
+//! not show that.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ impl Cluster {
         while agent_count.wait_for(|&count| count > 1).await.is_ok() {
             let is_stalled =
                 timeout(UPDATE_TIMEOUT, agent_count.wait_for(|&count| count <= 1)).await.is_err();
-            context.notes.set(ProblemKind::StalledUpdate, is_stalled.then(|| text.clone()));
+            context.notes.set(ProblemKind::StalledUpdate, if is_stalled { Some(text.clone()) } else { None });
             let _ = agent_count.wait_for(|&count| count <= 1).await;
             context.notes.set(ProblemKind::StalledUpdate, None);
         }

@@ -1,7 +1,8 @@
-//! Runs all tasks that an agent has in a cluster, and implements the small ones. The others have a module each.
+//! Runs all tasks that an agent has in a cluster, and implements the small ones. The others have a module
+//! each.
 //!
-//! Each task waits for a change, acts on it, and tries again later if the API server refuses. No task waits for another,
-//! and each may be cancelled at any `await`: the agent completes the work after its next start.
+//! Each task waits for a change, acts on it, and tries again later if the API server refuses. No task waits
+//! for another, and each may be cancelled at any `await`: the agent completes the work after its next start.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +22,8 @@ const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
 /// A shorter outage of the API server, such as a restart, causes no warning.
 pub(super) const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 
-/// The other peers have removed this one, or it belongs to another cluster. So the agent must join again as a new peer.
+/// The other peers have removed this one, or it belongs to another cluster. So the agent must join again as a
+/// new peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemovedForGood;
 
@@ -109,8 +111,8 @@ impl Cluster {
         }
     }
 
-    /// Writes the conflist, the container runtime's network configuration, once pods can be attached. Restores weave's
-    /// own entries if another program changes them.
+    /// Writes the conflist, the container runtime's network configuration, once pods can be attached.
+    /// Restores weave's own entries if another program changes them.
     async fn sync_conflist(&self, context: &AgentContext) {
         let dir = &context.cni_conf_dir;
         if context.status.clone().wait_for(|status| status.is_ready()).await.is_err() {
@@ -160,8 +162,8 @@ impl Cluster {
     }
 }
 
-/// Sends the difference to the event loop. Without `last_sent`, replaces all targets, because those from the start of
-/// the agent may be outdated.
+/// Sends the difference to the event loop. Without `last_sent`, replaces all targets, because those from the
+/// start of the agent may be outdated.
 async fn send_targets(
     context: &AgentContext,
     last_sent: Option<&BTreeSet<Target>>,

@@ -1,15 +1,17 @@
 //! The ConfigMap that decides the first split of the range, once for all agents.
 //!
-//! The manifest creates it empty. An agent fills it only if it has not changed since the agent read it. So there is one
-//! decision, even if many agents start at the same time or cannot reach each other. The decision has the same value as
-//! the vote of a mesh without Kubernetes (docs/adr/0006): the founders, and a random number that identifies the universe.
-//! The founders are the peers that are registered ([`super::nodes`]) when an agent finds the object empty. That agent
-//! first waits for a moment, so that agents which start together get equal shares.
+//! The manifest creates it empty. An agent fills it only if it has not changed since the agent read it. So
+//! there is one decision, even if many agents start at the same time or cannot reach each other. The decision
+//! has the same value as the vote of a mesh without Kubernetes (docs/adr/0006): the founders, and a random
+//! number that identifies the universe. The founders are the peers that are registered ([`super::nodes`])
+//! when an agent finds the object empty. That agent first waits for a moment, so that agents which start
+//! together get equal shares.
 //!
-//! The filled object is immutable, so that a stolen token of an agent cannot change the decision. After `kubectl delete`
-//! and `apply` of the manifest, the object is empty again. Then any agent that is in the universe fills it. An annotation
-//! of each Node names the universe of its agent. While another Node has this annotation, no agent founds a second
-//! universe. An agent also refuses a decision that contradicts most of these Nodes.
+//! The filled object is immutable, so that a stolen token of an agent cannot change the decision. After
+//! `kubectl delete` and `apply` of the manifest, the object is empty again. Then any agent that is in the
+//! universe fills it. An annotation of each Node names the universe of its agent. While another Node has this
+//! annotation, no agent founds a second universe. An agent also refuses a decision that contradicts most of
+//! these Nodes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -30,8 +32,9 @@ pub(super) const NAME: &str = "weave-net-universe";
 /// The key of the decision in the ConfigMap.
 const DECISION: &str = "universe";
 
-/// How long an agent that finds the object empty waits for the agents of other Nodes to register. A DaemonSet's pods
-/// start within a few seconds of each other. Nodes that register later get addresses by donation.
+/// How long an agent that finds the object empty waits for the agents of other Nodes to register. A
+/// DaemonSet's pods start within a few seconds of each other. Nodes that register later get addresses by
+/// donation.
 pub(super) const FOUNDER_WAIT: Duration = Duration::from_secs(10);
 /// Limits the size of the object. Other peers get addresses by donation.
 const MAX_FOUNDERS: usize = 256;
@@ -80,7 +83,8 @@ impl Decision {
         Self { range, founders: founding.founders, nonce: founding.nonce }
     }
 
-    /// Reads the decision from the object. `None` if the object is empty. Returns an error if it is for another range.
+    /// Reads the decision from the object. `None` if the object is empty. Returns an error if it is for
+    /// another range.
     pub(super) fn read(object: &ConfigMap, range: Cidr) -> Result<Option<Self>, DecisionError> {
         match Self::read_any(object)? {
             Some(decision) if decision.range != range => {
@@ -101,8 +105,8 @@ impl Decision {
         Ok(Some(decision))
     }
 
-    /// Compares the decision with the annotations of the other Nodes. Returns an error if most of them name another
-    /// universe.
+    /// Compares the decision with the annotations of the other Nodes. Returns an error if most of them name
+    /// another universe.
     pub(super) fn check(&self, nodes: &Nodes, own: &str) -> Result<(), DecisionError> {
         let id = nodes::universe_name(universe_id(self.range, &self.clone().founding()));
         let (agree, contradict): (BTreeSet<_>, BTreeSet<_>) = nodes::in_a_universe(nodes, own)
@@ -124,8 +128,8 @@ impl Decision {
     }
 }
 
-/// Decides what to do about an empty object. `own` is the name of this Node and `name` that of this peer. `since` is
-/// when the object was first found empty.
+/// Decides what to do about an empty object. `own` is the name of this Node and `name` that of this peer.
+/// `since` is when the object was first found empty.
 pub(super) fn next_step(
     nodes: &Nodes,
     own: &str,
@@ -147,7 +151,8 @@ pub(super) fn next_step(
     FoundingStep::Found(others.take(MAX_FOUNDERS - 1).chain([name]).collect())
 }
 
-/// Returns why an agent must leave the empty object to the agents of an existing mesh. `None` if there is no mesh.
+/// Returns why an agent must leave the empty object to the agents of an existing mesh. `None` if there is no
+/// mesh.
 pub(super) fn reason_to_wait(nodes: &Nodes, own: &str) -> Option<String> {
     let elsewhere = nodes::in_a_universe(nodes, own);
     if elsewhere.is_empty() {

@@ -4,8 +4,10 @@
 
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use serde::Deserialize;
 use serde_json::Value;
 use weave_proto::Names;
 use weave_reporting::notes::ProblemKind;
@@ -16,7 +18,8 @@ use crate::{Cluster, api};
 /// Time between two requests while the warning lasts.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// It advises no `kubectl patch`. The next `kubectl apply` would restore `maxUnavailable` next to `maxSurge`, which is refused.
+/// It advises no `kubectl patch`. The next `kubectl apply` would restore `maxUnavailable` next to `maxSurge`,
+/// which is refused.
 const WARNING: &str = "an update with a wrong image or value would cut this node off, because the DaemonSet stops the old agent \
     first: set the chart's value handover=true, or set maxSurge in your manifest as its comment says, and apply it";
 
@@ -28,7 +31,8 @@ impl Cluster {
         Ok(api::request("read the DaemonSet", sets.get(names.plugin)).await?.data)
     }
 
-    /// Warns until the DaemonSet has a safe strategy. An agent that may not read it, or has none, does not warn.
+    /// Warns until the DaemonSet has a safe strategy. An agent that may not read it, or has none, does not
+    /// warn.
     pub(super) async fn check_update_strategy(&self, context: &AgentContext) {
         if !context.carries_packets {
             return;
@@ -47,10 +51,30 @@ impl Cluster {
     }
 }
 
-/// An API server that supports `maxSurge` always shows it.
+/// The fields of a DaemonSet's `updateStrategy` that decide the order of old and new pods.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all_fields = "camelCase")]
+enum UpdateStrategy {
+    RollingUpdate { rolling_update: RollingUpdate },
+    OnDelete,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RollingUpdate {
+    /// An API server that supports `maxSurge` always shows it.
+    max_surge: Option<IntOrString>,
+}
+
 fn stops_old_agent_first(strategy: &Value) -> bool {
-    let surge = &strategy["rollingUpdate"]["maxSurge"];
-    strategy["type"] == "RollingUpdate" && (surge == 0 || surge == "0%")
+    let Ok(UpdateStrategy::RollingUpdate { rolling_update }) = UpdateStrategy::deserialize(strategy) else {
+        return false;
+    };
+    match rolling_update.max_surge {
+        Some(IntOrString::Int(pods)) => pods == 0,
+        Some(IntOrString::String(share)) => share == "0%",
+        None => false,
+    }
 }
 
 #[cfg(test)]

@@ -1,14 +1,15 @@
 //! Keeps copies of Kubernetes objects up to date.
 //!
-//! [`watcher`](mod@kube::runtime::watcher) lists the objects, and then watches for changes. It resumes a lost watch, and lists the
-//! objects again if the API server has forgotten their version (410 Gone). This module passes the parts that the agent needs to an
-//! [`ObjectSink`]. "kube's watcher" below is that function. While the API server is unreachable, the last objects remain.
+//! [`watcher`](mod@kube::runtime::watcher) lists the objects, and then watches for changes. It resumes a lost
+//! watch, and lists the objects again if the API server has forgotten their version (410 Gone). This module
+//! passes the parts that the agent needs to an [`ObjectSink`]. "kube's watcher" below is that function. While
+//! the API server is unreachable, the last objects remain.
 //!
 //! An [`ObjectCache`] keeps the objects, and wakes readers only if the needed parts change.
 //!
-//! Lists ask for the newest state, in pages. `resourceVersion=0` would be cheaper for an API server before 1.34. But such a
-//! server then answers from its cache, which ignores the page size and may be older than what the agent knows. kube's
-//! streaming lists are not used, because they ask for that version too.
+//! Lists ask for the newest state, in pages. `resourceVersion=0` would be cheaper for an API server before
+//! 1.34. But such a server then answers from its cache, which ignores the page size and may be older than
+//! what the agent knows. kube's streaming lists are not used, because they ask for that version too.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -27,26 +28,28 @@ use weave_policy::Update;
 
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, CONNECT_TIMEOUT, random_delay};
 
-/// Objects per page of a list. A Node has about 16 kB, and one page is in memory while it is read. With smaller pages, the
-/// list of all pods of a large cluster takes too long.
+/// Objects per page of a list. A Node has about 16 kB, and one page is in memory while it is read. With
+/// smaller pages, the list of all pods of a large cluster takes too long.
 const PAGE_SIZE: u32 = 200;
-/// Each agent lets its watches end after a time between this and twice this, so that not all start at the same time.
-/// Many load balancers close silent connections after five minutes.
+/// Each agent lets its watches end after a time between this and twice this, so that not all start at the
+/// same time. Many load balancers close silent connections after five minutes.
 const MIN_WATCH: Duration = Duration::from_secs(145);
 /// After 410 Gone, which all agents receive at the same time, they list the objects within this interval.
 const RELIST_JITTER: Duration = Duration::from_secs(5);
-/// Delay before a test request after a failed watch. If the API server is unreachable, the next watch fails within this time.
+/// Delay before a test request after a failed watch. If the API server is unreachable, the next watch fails
+/// within this time.
 const RESUME_DELAY: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// A list that takes longer counts as an error until it is complete, because changes are missed meanwhile.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Limit of [`ListSpread`]. In an hour, API servers that send 1 GB/s serve all pods to all agents of the largest cluster.
+/// Limit of [`ListSpread`]. In an hour, API servers that send 1 GB/s serve all pods to all agents of the
+/// largest cluster.
 const MAX_LIST_SPREAD: Duration = Duration::from_secs(3600);
 
 /// The time over which the agents spread their next lists.
 ///
-/// The API server may forget a version after 75 s. If all agents list together, each list can take longer than that, and
-/// is followed by 410 and the next list. So the spread doubles until a watch works.
+/// The API server may forget a version after 75 s. If all agents list together, each list can take longer
+/// than that, and is followed by 410 and the next list. So the spread doubles until a watch works.
 #[derive(Debug, Default)]
 struct ListSpread {
     /// How long the last list has taken so far. Zero once its watch works.
@@ -94,10 +97,12 @@ pub(super) trait ObjectSink<K>: Send {
     type Name: Ord + Send;
     type Object: Send;
 
-    /// Returns the name of an object and its needed parts. A list has many objects, so the others are dropped at once.
+    /// Returns the name of an object and its needed parts. A list has many objects, so the others are dropped
+    /// at once.
     fn trim(&mut self, object: K) -> (Self::Name, Self::Object);
 
-    /// Receives a change. It also means that the last request succeeded. The object may be the same as before.
+    /// Receives a change. It also means that the last request succeeded. The object may be the same as
+    /// before.
     fn apply(&mut self, update: Update<Self::Name, Self::Object>) -> impl Future<Output = ()> + Send;
 
     /// Receives the error of the last request. `None` if the API server responds again.
@@ -113,8 +118,9 @@ where
     run_delayed_watcher(api, selection, sink, |_| ready(())).await;
 }
 
-/// Like [`run_watcher`], but waits for `list_delay` before each list. The delay counts towards [`LIST_TIMEOUT`].
-/// Its argument is the time to add, because the API server was too slow for the last list ([`ListSpread`]).
+/// Like [`run_watcher`], but waits for `list_delay` before each list. The delay counts towards
+/// [`LIST_TIMEOUT`]. Its argument is the time to add, because the API server was too slow for the last list
+/// ([`ListSpread`]).
 pub(super) async fn run_delayed_watcher<K, S, F>(
     api: Api<K>,
     selection: Config,
@@ -127,13 +133,15 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
 {
     let action = format!("watch {}", K::plural(&K::DynamicType::default()));
     let config = with_limits(selection);
-    // The stream is large. Without optimization, the copies of all watchers in one task would overflow its stack.
+    // The stream is large. Without optimization, the copies of all watchers in one task would overflow its
+    // stack.
     let mut events = Box::pin(watcher(api.clone(), config.clone()));
     let mut updates = Updates::new(sink);
     let mut retries = Retries::default();
     let mut list_due = Instant::now();
     let mut list_began = Instant::now();
     let slow_list = ApiError::slow_list(&action, LIST_TIMEOUT);
+
     loop {
         let event = tokio::select! {
             () = sleep_until(list_due), if updates.is_listing() && !updates.has_error => {
@@ -146,6 +154,7 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
                 continue;
             }
         };
+
         if updates.is_listing() {
             retries.spread.last_list = list_began.elapsed();
         }
@@ -156,15 +165,18 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
                 let error = ApiError::from_watcher(&action, error);
                 updates.set_error(Some(&error));
                 if error.kind == ApiErrorKind::Gone {
-                    // Restart kube's watcher. It lists again after 410 in an event, but not after 410 as the HTTP status.
+                    // Restart kube's watcher. It lists again after 410 in an event, but not after 410 as the
+                    // HTTP status.
                     events.set(watcher(api.clone(), config.clone()));
                 }
                 sleep(retries.on_error(&error)).await;
                 continue;
             }
         };
+
         match event {
-            // kube's watcher requests the first page only when it is polled again. So waiting here delays the list.
+            // kube's watcher requests the first page only when it is polled again. So waiting here delays the
+            // list.
             Event::Init => {
                 list_due = Instant::now() + LIST_TIMEOUT;
                 let mut delay = pin!(list_delay(random_delay(retries.spread.spread)));
@@ -176,7 +188,7 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
             }
             Event::InitApply(_) | Event::InitDone => {}
             // Only a change shows that the watch works. A list succeeds also if the watch is forbidden.
-            Event::Apply(_) | Event::Delete(_) => (retries.backoff, retries.spread) = Default::default(),
+            Event::Apply(_) | Event::Delete(_) => retries.on_change(),
         }
         updates.apply(event).await;
     }
@@ -192,6 +204,12 @@ struct Retries {
 }
 
 impl Retries {
+    /// Notes that the watch works, so that the next error has the shortest delay.
+    fn on_change(&mut self) {
+        self.backoff = ApiBackoff::default();
+        self.spread = ListSpread::default();
+    }
+
     /// Notes an error, and returns the delay before the next request.
     fn on_error(&mut self, error: &ApiError) -> Duration {
         let is_gone = error.kind == ApiErrorKind::Gone;
@@ -211,16 +229,14 @@ impl Retries {
 
 /// Adds the duration of a watch and the size of a page.
 fn with_limits(selection: Config) -> Config {
-    Config {
-        timeout: u32::try_from((MIN_WATCH + random_delay(MIN_WATCH)).as_secs()).ok(),
-        // With pages, kube asks for the newest state in any case.
-        page_size: (selection.list_semantic == ListSemantic::MostRecent).then_some(PAGE_SIZE),
-        ..selection
-    }
+    // With pages, kube asks for the newest state in any case.
+    let page_size = if selection.list_semantic == ListSemantic::MostRecent { Some(PAGE_SIZE) } else { None };
+    let watch_duration = MIN_WATCH + random_delay(MIN_WATCH);
+    Config { timeout: u32::try_from(watch_duration.as_secs()).ok(), page_size, ..selection }
 }
 
-/// Returns when the API server responds, but not before [`RESUME_DELAY`]. This test is needed because kube's watcher reports
-/// failed watches, but not resumed ones.
+/// Returns when the API server responds, but not before [`RESUME_DELAY`]. This test is needed because kube's
+/// watcher reports failed watches, but not resumed ones.
 async fn wait_for_response<K>(api: &Api<K>, config: &Config)
 where
     K: Clone + DeserializeOwned + Debug,
@@ -238,7 +254,8 @@ where
 /// Passes the events of kube's watcher to a sink.
 struct Updates<K, S: ObjectSink<K>> {
     sink: S,
-    /// The objects of an incomplete list. A map that is built from them at once takes half the memory of one that grows.
+    /// The objects of an incomplete list. A map that is built from them at once takes half the memory of one
+    /// that grows.
     listed: Option<Vec<(S::Name, S::Object)>>,
     has_error: bool,
 }

@@ -1,18 +1,16 @@
-//! Lists once the objects that policies select, for `weave policy suggest` and `weave policy check --observed`.
+//! Lists once the objects that policies select, for `weave policy suggest` and
+//! `weave policy check --observed`.
 //!
-//! The agent watches these objects only while the cluster has policies, but the first policies are written before that.
-//! It never keeps the probes of pods.
+//! The agent watches these objects only while the cluster has policies, but the first policies are written
+//! before that. It never keeps the probes of pods.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::sync::Arc;
 
-use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
-use serde::de::DeserializeOwned;
 use weave_flow_log::Workload;
 use weave_policy::ClusterState;
-use weave_policy::v1::{Container, IntOrString, Namespace, Node, Pod};
+use weave_policy::v1::{Container, IntOrString, Namespace, Node, Pod, Probe, ProbeAction};
 use weave_policy_advice::ProbePorts;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_settings::KubernetesSettings;
@@ -24,9 +22,11 @@ use super::policies::resolvers::find_resolvers;
 const PAGE_SIZE: u32 = 250;
 /// The seconds between two probes if the pod names none.
 const DEFAULT_PROBE_PERIOD: i32 = 10;
+const SECONDS_PER_HOUR: u32 = 3600;
 
-/// Returns all namespaces and nodes, and one pod of each workload and set of labels in `namespaces`, or in all namespaces if
-/// that list is empty. Also returns the DNS servers, and the probes of those pods. Outside of Kubernetes there are no such objects.
+/// Returns all namespaces and nodes, and one pod of each workload and set of labels in `namespaces`, or in
+/// all namespaces if that list is empty. Also returns the DNS servers, and the probes of those pods. Outside
+/// of Kubernetes there are no such objects.
 ///
 /// # Errors
 /// Returns an error if the service account cannot be used, or a request fails.
@@ -47,14 +47,15 @@ pub async fn list_workloads(
 
 async fn list_objects(client: Client, namespaces: &[String]) -> Result<(ClusterState, ProbePorts), ApiError> {
     let mut cluster = ClusterState { resolvers: find_resolvers(&client).await?, ..ClusterState::default() };
-    list(Api::all(client.clone()), "list the namespaces", |namespace: Namespace| {
+    api::for_each(Api::all(client.clone()), "list the namespaces", PAGE_SIZE, |namespace: Namespace| {
         cluster.namespaces.insert(namespace.name_any(), namespace.labels().iter().collect());
     })
     .await?;
-    list(Api::all(client.clone()), "list the Nodes", |node: Node| {
+    api::for_each(Api::all(client.clone()), "list the Nodes", PAGE_SIZE, |node: Node| {
         cluster.nodes.insert(node.name_any(), (&node).into());
     })
     .await?;
+
     let mut pod_lists: Vec<Api<Pod>> = Vec::new();
     if namespaces.is_empty() {
         pod_lists.push(Api::all(client.clone()));
@@ -62,10 +63,11 @@ async fn list_objects(client: Client, namespaces: &[String]) -> Result<(ClusterS
     // The log may name a namespace that was deleted since.
     let existing = namespaces.iter().filter(|name| cluster.namespaces.contains_key(*name));
     pod_lists.extend(existing.map(|name| Api::namespaced(client.clone(), name)));
+
     let mut first_pods = BTreeMap::new();
     let mut probes = ProbePorts::new();
     for pods in pod_lists {
-        list(pods, "list the pods", |object| {
+        api::for_each(pods, "list the pods", PAGE_SIZE, |object| {
             let pod = weave_policy::Pod::from(&object);
             if !pod.finished {
                 let first = first_pods.entry(Workload::from(&pod)).or_insert_with(|| pod.object_name());
@@ -80,57 +82,62 @@ async fn list_objects(client: Client, namespaces: &[String]) -> Result<(ClusterS
 
 /// Adds the ports of a pod to which its kubelet connects, with the connections per hour.
 fn add_probes(pod: &Pod, ports: &mut BTreeMap<u16, u64>) {
-    let containers =
-        pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let mut add = |number: Option<i32>, per_hour: u32| {
-        if let Some(port) = number.and_then(|number| u16::try_from(number).ok()) {
-            *ports.entry(port).or_default() += u64::from(per_hour);
+    let Some(spec) = &pod.spec else { return };
+    let init_containers = spec.init_containers.as_deref().unwrap_or_default();
+    for container in spec.containers.iter().chain(init_containers) {
+        let mut counter = ProbeCounter { container, ports };
+        counter.add_probe(container.startup_probe.as_ref());
+        counter.add_probe(container.readiness_probe.as_ref());
+        counter.add_probe(container.liveness_probe.as_ref());
+        if let Some(lifecycle) = &container.lifecycle {
+            counter.add_hook(lifecycle.post_start.as_ref());
+            counter.add_hook(lifecycle.pre_stop.as_ref());
+        }
+    }
+}
+
+/// Counts the kubelet's connections to one container.
+struct ProbeCounter<'a> {
+    container: &'a Container,
+    /// The connections per hour, by port.
+    ports: &'a mut BTreeMap<u16, u64>,
+}
+
+impl ProbeCounter<'_> {
+    fn add_probe(&mut self, probe: Option<&Probe>) {
+        let Some(probe) = probe else { return };
+        let period = probe.period_seconds.unwrap_or(DEFAULT_PROBE_PERIOD).unsigned_abs().max(1);
+        let per_hour = SECONDS_PER_HOUR.div_ceil(period);
+        self.add_action(probe.http_get.as_ref(), per_hour);
+        self.add_action(probe.tcp_socket.as_ref(), per_hour);
+        self.add_action(probe.grpc.as_ref(), per_hour);
+    }
+
+    /// Adds the port of a hook. A hook runs once, so it adds no connections per hour.
+    fn add_hook(&mut self, hook: Option<&Probe>) {
+        let Some(hook) = hook else { return };
+        self.add_action(hook.http_get.as_ref(), 0);
+    }
+
+    fn add_action(&mut self, action: Option<&ProbeAction>, per_hour: u32) {
+        if let Some(action) = action
+            && let Some(port) = port_number(&action.port, self.container)
+        {
+            *self.ports.entry(port).or_default() += u64::from(per_hour);
+        }
+    }
+}
+
+/// Returns the number of a port, which may be given by its name in the container.
+fn port_number(port: &IntOrString, container: &Container) -> Option<u16> {
+    let number = match port {
+        IntOrString::Int(number) => *number,
+        IntOrString::String(name) => {
+            let declared = container.ports.as_ref()?;
+            declared.iter().find(|port| port.name.as_ref() == Some(name))?.container_port
         }
     };
-    for container in containers {
-        for probe in [&container.startup_probe, &container.readiness_probe, &container.liveness_probe]
-            .into_iter()
-            .flatten()
-        {
-            let per_hour =
-                3600_u32.div_ceil(probe.period_seconds.unwrap_or(DEFAULT_PROBE_PERIOD).unsigned_abs().max(1));
-            for action in [&probe.http_get, &probe.tcp_socket, &probe.grpc].into_iter().flatten() {
-                add(port_number(&action.port, container), per_hour);
-            }
-        }
-        for hook in container.lifecycle.iter().flat_map(|it| [&it.post_start, &it.pre_stop]).flatten() {
-            add(hook.http_get.as_ref().and_then(|action| port_number(&action.port, container)), 0);
-        }
-    }
-}
-
-fn port_number(port: &IntOrString, container: &Container) -> Option<i32> {
-    match port {
-        IntOrString::Int(number) => Some(*number),
-        IntOrString::String(name) => container
-            .ports
-            .iter()
-            .flatten()
-            .find(|it| it.name.as_ref() == Some(name))
-            .map(|it| it.container_port),
-    }
-}
-
-/// Calls `visit` for each object. `action` completes the sentence "cannot …" in an error.
-async fn list<K: Clone + Debug + DeserializeOwned>(
-    objects: Api<K>,
-    action: &str,
-    mut visit: impl FnMut(K),
-) -> Result<(), ApiError> {
-    let mut parameters = ListParams::default().limit(PAGE_SIZE);
-    loop {
-        let page = api::request(action, objects.list(&parameters)).await?;
-        page.items.into_iter().for_each(&mut visit);
-        match page.metadata.continue_ {
-            Some(token) if !token.is_empty() => parameters = parameters.continue_token(&token),
-            Some(_) | None => return Ok(()),
-        }
-    }
+    u16::try_from(number).ok()
 }
 
 #[cfg(test)]

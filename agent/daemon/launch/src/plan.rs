@@ -174,7 +174,7 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     if settings.kubernetes.kubernetes {
         let loaded = Store::preview(&settings.paths.data_dir, &machine(settings))?;
         let cluster = open_cluster(settings, &loaded)?;
-        cluster.check_access().await.map_err(anyhow::Error::msg)?;
+        cluster.check_access().await?;
         cluster.check_rollout(settings.names).await?;
         trust.secret_file.get_or_insert_with(|| SECRET.at(&settings.paths.data_dir).path().to_owned());
     }

@@ -1,9 +1,11 @@
 //! Opens TCP connections to the API server: directly, or else through the HTTP proxy.
 //!
-//! All agents of a DaemonSet have the same `HTTPS_PROXY`, but only some nodes need the proxy. So the direct connection comes first.
+//! All agents of a DaemonSet have the same `HTTPS_PROXY`, but only some nodes need the proxy. So the direct
+//! connection comes first.
 //!
-//! The connections use TCP keep-alive, which the client of the crate `kube` lacks. A watch sends nothing, so it would not notice
-//! that its server has lost power. Through a proxy, keep-alive tests only the connection to the proxy.
+//! The connections use TCP keep-alive, which the client of the crate `kube` lacks. A watch sends nothing, so
+//! it would not notice that its server has lost power. Through a proxy, keep-alive tests only the connection
+//! to the proxy.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +20,11 @@ use tower::{BoxError, ServiceExt as _};
 use weave_peer::ProxySettings;
 use weave_topology::Target;
 
-/// Limits the direct attempt if there is a proxy. The rest of [`super::CONNECT_TIMEOUT`] is for the proxy and for TLS.
+use super::error::with_sources;
+
+const HTTPS_PORT: u16 = 443;
+/// Limits the direct attempt if there is a proxy. The rest of [`super::CONNECT_TIMEOUT`] is for the proxy and
+/// for TLS.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without data after which the kernel probes a connection.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
@@ -26,6 +32,22 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// A connection without any reply for so long is closed. Four probes must be lost in a row.
 const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Neither the direct connection nor the proxy leads to the API server.
+#[derive(Debug, thiserror::Error)]
+#[error("direct connection: {direct}; {by_proxy}")]
+struct NoConnection {
+    direct: DirectError,
+    by_proxy: BoxError,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum DirectError {
+    #[error("{}", with_sources(&**.0))]
+    Failed(BoxError),
+    #[error("no answer")]
+    TimedOut,
+}
 
 /// Returns a connection that leads to the server of this URL.
 pub(super) async fn dial(server: Uri, proxy: ProxySettings) -> Result<TokioIo<TcpStream>, BoxError> {
@@ -38,7 +60,7 @@ pub(super) async fn dial(server: Uri, proxy: ProxySettings) -> Result<TokioIo<Tc
 }
 
 fn tcp_target(server: &Uri) -> Option<Target> {
-    format!("tcp://{}:{}", server.host()?, server.port_u16().unwrap_or(443)).parse().ok()
+    format!("tcp://{}:{}", server.host()?, server.port_u16().unwrap_or(HTTPS_PORT)).parse().ok()
 }
 
 async fn dial_directly(server: Uri) -> Result<TcpStream, BoxError> {
@@ -51,13 +73,13 @@ async fn dial_directly_or_by_proxy(
     server: Uri,
     target: &Target,
     proxy: &ProxySettings,
-) -> Result<TcpStream, String> {
-    let direct_error = match timeout(DIRECT_TIMEOUT, dial_directly(server)).await {
+) -> Result<TcpStream, NoConnection> {
+    let direct = match timeout(DIRECT_TIMEOUT, dial_directly(server)).await {
         Ok(Ok(stream)) => return Ok(stream),
-        Ok(Err(error)) => super::with_sources(&*error),
-        Err(_) => "no answer".to_owned(),
+        Ok(Err(error)) => DirectError::Failed(error),
+        Err(_) => DirectError::TimedOut,
     };
-    proxy.connect(target).await.map_err(|error| format!("direct connection: {direct_error}; {error}"))
+    proxy.connect(target).await.map_err(|error| NoConnection { direct, by_proxy: error.into() })
 }
 
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {

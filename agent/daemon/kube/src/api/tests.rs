@@ -1,6 +1,7 @@
 //! Requests to a local server that fails in different ways. The tests in tests/k8s use a real API server.
 
 use kube::api::ListParams;
+use kube::runtime::watcher;
 use tokio::sync::watch;
 use weave_os::task::{self, Task};
 use weave_policy::v1;

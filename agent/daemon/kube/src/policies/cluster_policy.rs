@@ -1,7 +1,8 @@
 //! ClusterNetworkPolicies, which exist only in clusters with their CustomResourceDefinition.
 //!
-//! A later version of the definition may allow objects that this program cannot read. One such object must not make the whole list
-//! unreadable. So the watcher receives each `spec` as plain JSON, and `into_policy` parses it separately.
+//! A later version of the definition may allow objects that this program cannot read. One such object must
+//! not make the whole list unreadable. So the watcher receives each `spec` as plain JSON, and `into_policy`
+//! parses it separately.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -48,8 +49,15 @@ pub(super) enum Availability {
     Served(Version),
 }
 
-/// Returns whether the API server has ClusterNetworkPolicies, and a warning if it has policies that are not enforced.
-pub(super) async fn discover(client: &Client) -> Result<(Availability, Option<String>), ApiError> {
+/// The kinds of cluster-wide policies that the API server has.
+pub(super) struct Discovery {
+    pub(super) availability: Availability,
+    /// Set if there are policies that the agent does not enforce.
+    pub(super) warning: Option<String>,
+}
+
+/// Asks the API server which kinds of cluster-wide policies it has.
+pub(super) async fn discover(client: &Client) -> Result<Discovery, ApiError> {
     const ACTION: &str = "look for ClusterNetworkPolicies";
     let groups = api::request(ACTION, client.list_api_groups()).await?.groups;
     let mut availability = Availability::Absent;
@@ -67,10 +75,13 @@ pub(super) async fn discover(client: &Client) -> Result<(Availability, Option<St
             } else if UNSUPPORTED_PLURALS.contains(&resource.name.as_str()) {
                 let kind = GroupVersionKind::gvk(GROUP, &version.version, &resource.kind);
                 let resource = ApiResource::from_gvk_with_plural(&kind, &resource.name);
-                warnings.extend(check_unsupported(client, &resource).await);
+                if let Some(warning) = check_unsupported(client, &resource).await {
+                    warnings.insert(warning);
+                }
             }
         }
     }
+
     if availability == Availability::Unreadable {
         warnings.insert(format!(
             "the API server does not serve ClusterNetworkPolicies as {}, so the last known ones stay in force: \
@@ -78,7 +89,8 @@ pub(super) async fn discover(client: &Client) -> Result<(Availability, Option<St
             Version::ALL.map(Version::name).join(" or ")
         ));
     }
-    Ok((availability, (!warnings.is_empty()).then(|| Vec::from_iter(warnings).join("; "))))
+    let warning = if warnings.is_empty() { None } else { Some(Vec::from_iter(warnings).join("; ")) };
+    Ok(Discovery { availability, warning })
 }
 
 /// Returns a warning unless the cluster has no object of a kind that the agent does not enforce.
@@ -106,37 +118,45 @@ pub(super) struct ClusterPolicyObject {
 }
 
 impl ClusterPolicyObject {
-    /// Returns the policy and its problems. If the specification cannot be read, the policy denies all connections of its
-    /// subject, the pods that it selects. If the subject cannot be read either, the policy applies to no pod.
+    /// Returns the policy and its problems. If the specification cannot be read, the policy denies all
+    /// connections of its subject, the pods that it selects. If the subject cannot be read either, the policy
+    /// applies to no pod.
     pub(super) fn into_policy(self) -> (Policy, Vec<Problem>) {
-        let read = |spec: &Value| {
-            let object = json!({ "metadata": self.metadata, "spec": spec });
-            let object = serde_json::from_value::<ClusterNetworkPolicy>(object);
-            object.map(|object| Policy::from_cluster_network_policy(&object))
+        let error = match self.read(&self.spec) {
+            Ok(read) => return read,
+            Err(error) => error,
         };
-        read(&self.spec).unwrap_or_else(|error| {
-            let name = self.metadata.name.clone().unwrap_or_default();
-            let nothing = || Policy {
-                namespace: String::new(),
-                name,
-                tier: Tier::Admin(0),
-                subject: PodSelector::default(),
-                ingress: None,
-                egress: None,
-            };
-            let subject = json!({ "tier": "Admin", "priority": 0, "subject": self.spec["subject"] });
-            let policy = match read(&subject) {
-                Ok((policy, problems)) if problems.is_empty() => {
-                    let deny =
-                        || Rule { name: String::new(), action: Action::Deny, peers: None, ports: None };
-                    Policy { ingress: Some(vec![deny()]), egress: Some(vec![deny()]), ..policy }
-                }
-                _ => nothing(),
-            };
-            let object = policy.to_string();
-            let field = "spec".to_owned();
-            (policy, vec![Problem { object, field, reason: error.to_string() }])
-        })
+        let policy = self.fallback();
+        let problem =
+            Problem { object: policy.to_string(), field: "spec".to_owned(), reason: error.to_string() };
+        (policy, vec![problem])
+    }
+
+    /// Reads this object as if it had the specification `spec`.
+    fn read(&self, spec: &Value) -> serde_json::Result<(Policy, Vec<Problem>)> {
+        let object = json!({ "metadata": self.metadata, "spec": spec });
+        let object: ClusterNetworkPolicy = serde_json::from_value(object)?;
+        Ok(Policy::from_cluster_network_policy(&object))
+    }
+
+    /// Returns the policy that replaces an unreadable one.
+    fn fallback(&self) -> Policy {
+        let only_subject = json!({ "tier": "Admin", "priority": 0, "subject": self.spec["subject"] });
+        if let Ok((policy, problems)) = self.read(&only_subject)
+            && problems.is_empty()
+        {
+            let deny = Rule { name: String::new(), action: Action::Deny, peers: None, ports: None };
+            return Policy { ingress: Some(vec![deny.clone()]), egress: Some(vec![deny]), ..policy };
+        }
+
+        Policy {
+            namespace: String::new(),
+            name: self.metadata.name.clone().unwrap_or_default(),
+            tier: Tier::Admin(0),
+            subject: PodSelector::default(),
+            ingress: None,
+            egress: None,
+        }
     }
 }
 

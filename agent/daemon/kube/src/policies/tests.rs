@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 use weave_os::task::{self, Task};
+use weave_policy::ObjectName;
 
 use super::*;
 use crate::api::test_server::{Reply, TestServer};
