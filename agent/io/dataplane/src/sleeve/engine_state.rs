@@ -198,12 +198,24 @@ impl EngineState {
     }
 
     /// Stores the peer's new address. Returns true if it has changed.
+    ///
+    /// The peer's other sessions at the old address move, too. After two peers have dialled each other at once, each may send
+    /// in another session, and the one that this node sends in would never learn the address.
     pub(super) fn handle_source(&mut self, index: u32, port: Port, from: SocketAddr) -> bool {
-        let Some(session) = self.sessions.get_mut(&index) else { return false };
-        let moved = session.remote[port] != from;
-        session.remote[port] = from;
-        self.changed |= moved;
-        moved
+        let Some(session) = self.sessions.get(&index) else { return false };
+        let peer = session.peer;
+        let old_address = session.remote[port];
+        if old_address == from {
+            return false;
+        }
+
+        for session in self.sessions.values_mut() {
+            if session.peer == peer && session.remote[port] == old_address {
+                session.remote[port] = from;
+            }
+        }
+        self.changed = true;
+        true
     }
 
     /// Sends a probe. Returns true if it was sent.
@@ -307,9 +319,10 @@ impl EngineState {
         let send_keys = Arc::clone(session.send_keys.as_ref()?);
         let ResolvedEgress { endpoint, relay_header } = self.resolve_egress(session, egress)?;
         let queues = (0..=u8::MAX).take(send_keys.keys.len());
-        let relay_headers = relay_header.map_or_else(Vec::new, |relay| {
-            queues.map(|queue| RelayHeader { queue, ..relay }.to_bytes()).collect()
-        });
+        let relay_headers = match relay_header {
+            Some(relay) => queues.map(|queue| RelayHeader { queue, ..relay }.to_bytes()).collect(),
+            None => Vec::new(),
+        };
         let status = Arc::clone(&session.status);
         let datagram_len = peer.record_len;
         Some(Arc::new(SendRoute { endpoint, datagram_len, relay_headers, send_keys, status }))
@@ -387,7 +400,8 @@ impl SessionState {
                 Output::Forget(number) => self.receive_keys.retain(|keys| keys.epoch != number),
                 Output::Seal(epoch) => {
                     self.sealed_before = self.sealed_records();
-                    (self.send_keys, self.probes) = (Some(Arc::new(epoch)), 0);
+                    self.send_keys = Some(Arc::new(epoch));
+                    self.probes = 0;
                 }
             }
         }

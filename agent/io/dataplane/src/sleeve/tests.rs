@@ -237,7 +237,22 @@ fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
 fn records_follow_a_peer_to_its_new_address() {
     let lab = Lab::new();
     let (a, _b) = two_ends(&lab);
-    let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
+    check_a_follows_b(&lab, &a);
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn records_follow_a_peer_that_sends_in_another_session() {
+    let lab = Lab::new();
+    let (a, b) = two_ends(&lab);
+    a.open(&lab, Side::A, 2, &[8; 32]);
+    b.open(&lab, Side::B, 2, &[8; 32]);
+    a.engine.set_peers(vec![peer_of(Side::A, 2, RECORD_LEN)]);
+    check_a_follows_b(&lab, &a);
+}
+
+fn check_a_follows_b(lab: &Lab, a: &End) {
+    let (from, to) = (udp(lab, Side::A), udp(lab, Side::B));
     assert!(crosses(&from, &to, b"before"));
     // From now on, B sends from another port, like a peer behind a restarted NAT.
     lab.run(Side::B, "nft add table ip nat");
@@ -248,6 +263,8 @@ fn records_follow_a_peer_to_its_new_address() {
     let moved = a.events.recv_timeout(Duration::from_secs(5)).unwrap();
     let expected = SocketAddr::new(lab.outer(Side::B).into(), 40_000);
     assert_eq!(moved, Event::Roamed { peer: name(Side::B), to: expected });
+    lab.run(Side::B, "nft add chain ip nat old { type filter hook prerouting priority raw ; }");
+    lab.run(Side::B, "nft add rule ip nat old udp dport 6785 drop");
     assert!(crosses(&from, &to, b"after"), "A uses the new address");
 }
 
