@@ -136,23 +136,29 @@ impl Devices {
 
     /// Returns the qdiscs of the devices that are up, by index.
     fn list_qdiscs(&self) -> io::Result<BTreeMap<u32, Qdiscs>> {
-        let parse = |_, qdisc: &[u8]| {
-            let kind = if read_u32(qdisc, QDISC_PARENT)? == u32::from(TcHandle::INGRESS) {
-                Qdiscs::Ingress
-            } else if read_u32(qdisc, QDISC_HANDLE)? == 0 {
-                Qdiscs::Default
-            } else {
-                Qdiscs::Egress
-            };
-            Some((read_u32(qdisc, DEVICE_INDEX)?, kind))
-        };
         let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+        let qdiscs = self.route.list_with("qdiscs", request, |_, qdisc| parse_qdisc(qdisc));
+
         let mut devices = BTreeMap::new();
-        for (device, kind) in self.route.list_with("qdiscs", request, parse).map_err(io::Error::other)? {
-            devices.entry(device).and_modify(|known| *known = kind.max(*known)).or_insert(kind);
+        for (device, kind) in qdiscs.map_err(io::Error::other)? {
+            let known = devices.entry(device).or_insert(kind);
+            *known = kind.max(*known);
         }
         Ok(devices)
     }
+}
+
+/// Returns the device's index and the kind of a qdisc from its `struct tcmsg`.
+fn parse_qdisc(qdisc: &[u8]) -> Option<(u32, Qdiscs)> {
+    let kind = if read_u32(qdisc, QDISC_PARENT)? == u32::from(TcHandle::INGRESS) {
+        Qdiscs::Ingress
+    } else if read_u32(qdisc, QDISC_HANDLE)? == u32::from(TcHandle::UNSPEC) {
+        // Only the qdiscs that the kernel has added by itself have no handle.
+        Qdiscs::Default
+    } else {
+        Qdiscs::Egress
+    };
+    Some((read_u32(qdisc, DEVICE_INDEX)?, kind))
 }
 
 #[cfg(test)]

@@ -32,7 +32,9 @@ impl Ipsec {
         request.extend(NLM_F_REQUEST.to_ne_bytes());
         request.resize(REQUEST_LEN, 0);
         let reply = self.requests.get(&request)?;
-        let counts = attribute(reply.attributes(), XFRMA_SPD_INFO).and_then(|info| info.get(..COUNTS_LEN));
-        Ok(counts.ok_or(io::ErrorKind::InvalidData)? != [0; COUNTS_LEN])
+
+        let info = attribute(reply.attributes(), XFRMA_SPD_INFO).ok_or(io::ErrorKind::InvalidData)?;
+        let counts = info.get(..COUNTS_LEN).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(counts.iter().any(|&byte| byte != 0))
     }
 }

@@ -96,12 +96,20 @@ impl Flow {
     }
 
     pub(crate) fn tuple(&self) -> Tuple {
-        let [source, destination] = [self.ends.source, self.ends.destination].map(|octets| {
-            let [a, b, c, d, ..] = octets;
-            if self.ether_type == IPV4 { IpAddr::from([a, b, c, d]) } else { IpAddr::from(octets) }
-        });
-        let [source_port, destination_port] = self.ends.ports.map(u16::from_be_bytes);
-        Tuple { source, destination, protocol: self.protocol as u8, source_port, destination_port }
+        let [source_port, destination_port] = self.ends.ports;
+        Tuple {
+            source: self.address(self.ends.source),
+            destination: self.address(self.ends.destination),
+            protocol: self.protocol as u8,
+            source_port: u16::from_be_bytes(source_port),
+            destination_port: u16::from_be_bytes(destination_port),
+        }
+    }
+
+    /// Reverses [`padded_octets`].
+    fn address(&self, octets: [u8; 16]) -> IpAddr {
+        let [a, b, c, d, ..] = octets;
+        if self.ether_type == IPV4 { IpAddr::from([a, b, c, d]) } else { IpAddr::from(octets) }
     }
 }
 

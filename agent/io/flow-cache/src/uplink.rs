@@ -36,24 +36,47 @@ pub(crate) fn gateway_to(route: &Netlink, pod: IpAddr) -> Option<Ipv4Addr> {
 
 /// Returns the index of the uplink for a gateway. Follows its neighbour entry, the FDB entry, and the route to the peer.
 pub(crate) fn index_for(route: &Netlink, vxlan: &Device, gateway: Ipv4Addr) -> Option<u32> {
-    let find = |family, flags, key| {
-        let mut request = NeighbourMessage::default();
-        request.header.family = family;
-        request.header.flags = flags;
-        request.header.ifindex = vxlan.index;
-        request.attributes.push(key);
-        let reply = route.find(RouteNetlinkMessage::GetNeighbour(request));
-        let Ok(RouteNetlinkMessage::NewNeighbour(found)) = reply else { return None };
-        Some(found.attributes.into_iter())
-    };
-    let gateway = NeighbourAttribute::Destination(NeighbourAddress::Inet(gateway));
-    let mac = find(AddressFamily::Inet, NeighbourFlags::empty(), gateway)?
-        .find(|attribute| matches!(attribute, NeighbourAttribute::LinkLayerAddress(_)))?;
-    let peer = find(AddressFamily::Bridge, NeighbourFlags::Own, mac)?.find_map(|attribute| {
-        let NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) = attribute else { return None };
-        <[u8; 4]>::try_from(octets).ok()
-    })?;
+    let mac = mac_of(route, vxlan, gateway)?;
+    let peer = tunnel_endpoint_of(route, vxlan, mac)?;
     route.output_index(None, peer.into()).ok().flatten()
+}
+
+/// Returns the MAC address in the neighbour entry of a gateway.
+fn mac_of(route: &Netlink, vxlan: &Device, gateway: Ipv4Addr) -> Option<Vec<u8>> {
+    let mut request = NeighbourMessage::default();
+    request.header.family = AddressFamily::Inet;
+    request.header.ifindex = vxlan.index;
+    request.attributes.push(NeighbourAttribute::Destination(NeighbourAddress::Inet(gateway)));
+
+    for attribute in find_neighbour(route, request)?.attributes {
+        if let NeighbourAttribute::LinkLayerAddress(mac) = attribute {
+            return Some(mac);
+        }
+    }
+    None
+}
+
+/// Returns the peer's address in the FDB entry of a MAC address.
+fn tunnel_endpoint_of(route: &Netlink, vxlan: &Device, mac: Vec<u8>) -> Option<Ipv4Addr> {
+    let mut request = NeighbourMessage::default();
+    request.header.family = AddressFamily::Bridge;
+    request.header.flags = NeighbourFlags::Own;
+    request.header.ifindex = vxlan.index;
+    request.attributes.push(NeighbourAttribute::LinkLayerAddress(mac));
+
+    for attribute in find_neighbour(route, request)?.attributes {
+        if let NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) = attribute {
+            return <[u8; 4]>::try_from(octets).ok().map(Ipv4Addr::from);
+        }
+    }
+    None
+}
+
+fn find_neighbour(route: &Netlink, request: NeighbourMessage) -> Option<NeighbourMessage> {
+    match route.find(RouteNetlinkMessage::GetNeighbour(request)) {
+        Ok(RouteNetlinkMessage::NewNeighbour(found)) => Some(found),
+        _ => None,
+    }
 }
 
 /// Returns the uplink with this index, or an error unless it is an Ethernet card or a veth that stands alone.
