@@ -97,6 +97,11 @@ fn deleted_nftables_rules_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         scene.ensure_repaired("nft flush ruleset")?;
+        eventually(TIMEOUT, "the status names the flush", || {
+            let warnings = scene.hosts[0].status(&[])?["warnings"].to_string();
+            ensure!(warnings.contains("remove `flush ruleset`"), "{warnings}");
+            Ok(())
+        })?;
         scene.ensure_repaired("nft delete table inet weave")?;
         scene.ensure_repaired("nft flush table inet weave")
     });

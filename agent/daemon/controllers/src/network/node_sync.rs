@@ -45,6 +45,11 @@ const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
 /// 5,000 takes a tenth of a second.
 const PEERS_PER_INTERVAL: usize = 1000;
 
+const FLUSH_WARNING: &str = "another program has deleted the agent's nftables tables, so connections of pods to other \
+     networks may have been reset; the rules are restored: remove `flush ruleset` from the host's firewall configuration";
+/// How long the status has that warning. A slow scrape of the metrics still sees it.
+const FLUSH_WARNING_LIFETIME: Duration = Duration::from_secs(120);
+
 /// Bytes that an encrypted record adds to a packet, beyond those of VXLAN.
 const ENCRYPTION_OVERHEAD: u32 = weave_dataplane::driver::SLEEVE_EXTRA_OVERHEAD;
 
@@ -263,6 +268,11 @@ impl NodeSync {
         warnings.extend(self.flow_cache.warning());
         warnings.extend(self.presence.check().err().map(|store_is_gone| store_is_gone.to_string()));
         warnings.extend(counters.warning());
+        let policies = self.policies.status();
+        // Network policies have their own warning, with the same advice.
+        if policies.is_none() && health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME) {
+            warnings.push(FLUSH_WARNING.to_owned());
+        }
 
         let dropped_pods = &counters.dropped_pods.value;
         let drops =
@@ -281,7 +291,7 @@ impl NodeSync {
             problems: health.problems,
             warnings,
             repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),
-            policies: self.policies.status(),
+            policies,
             flow_cache: Some(self.flow_cache.status()),
             flow_log: self.flow_log.status(),
             drops: drops.chain([(BAD_CHECKSUM.to_owned(), counters.damaged)]).collect(),

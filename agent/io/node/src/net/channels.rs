@@ -91,6 +91,8 @@ pub struct NodeHealth {
     pub problems: Vec<String>,
     /// How often changes of other programs were reverted.
     pub repairs: u64,
+    /// When the agent last found that another program had deleted all its nftables tables.
+    pub tables_lost_at: Option<std::time::Instant>,
     /// How often all objects were read and compared, including those of peers.
     pub complete_passes: u64,
     /// Warnings about other programs' firewalls, each with its remedy.

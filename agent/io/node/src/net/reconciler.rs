@@ -138,6 +138,7 @@ struct Reconciler {
     is_applied: bool,
     is_bridge_full: bool,
     repairs: u64,
+    tables_lost_at: Option<std::time::Instant>,
     problems: Vec<Problem>,
     /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be
     /// deleted.
@@ -183,6 +184,7 @@ impl Reconciler {
             is_applied: false,
             is_bridge_full: false,
             repairs: 0,
+            tables_lost_at: None,
             problems: Vec::new(),
             released_addresses: BTreeSet::new(),
             overlapping_routes: Vec::new(),
@@ -473,6 +475,9 @@ impl Reconciler {
 
             if self.is_applied {
                 self.repairs += 1;
+                if observed.firewall.objects.is_empty() {
+                    self.tables_lost_at = Some(std::time::Instant::now());
+                }
                 log_repair(&plan.steps);
             } else {
                 log_steps(&plan.steps);
@@ -524,6 +529,7 @@ impl Reconciler {
             is_applied: self.is_applied,
             problems: self.problems.iter().map(|problem| problem.text.clone()).collect(),
             repairs: self.repairs,
+            tables_lost_at: self.tables_lost_at,
             complete_passes: self.complete_passes,
             is_bridge_full: self.is_bridge_full,
             foreign_firewall: self.foreign_firewall.warnings.clone(),
