@@ -185,6 +185,7 @@ fn find_periodic(names: &Names, status: &Status, has_new_targets: bool) -> Vec<P
     problems.extend(connections::failed_connections(status, &peers, has_new_targets));
     problems.extend(connections::secret_mismatch(status));
     problems.extend(reachability::slow_path(names, status, &peers));
+    problems.extend(reachability::narrow_path(status, &peers));
     problems.extend(node::few_addresses(status));
     problems.extend(node::claimed_addresses(status));
     problems

@@ -62,6 +62,7 @@ pub fn connection(number: u8, state: ConnectionState, info: &str) -> ConnectionS
             name: MethodName::FastDp,
             reason: String::new(),
             mtu: Some(1450),
+            measuring_mtu: false,
             encrypted: false,
             encryption_required: false,
             via: None,

@@ -123,13 +123,19 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
 /// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the
 /// `expected` size.
 fn small_packets(target: &Target, size: u32, expected: u32) -> Option<Finding> {
-    let should_carry_all = target.path.as_ref()?.name.has_full_mtu();
-    let reason = format!("the path carries {size} bytes, the nodes' devices {expected}");
-    if should_carry_all && size + MTU_TOLERANCE < expected {
-        Some(finding(target, PathProblem::SmallPackets, reason))
-    } else {
-        None
+    let path = target.path.as_ref()?;
+    if !path.name.has_full_mtu() || size + MTU_TOLERANCE >= expected {
+        return None;
     }
+
+    let reason = if path.measuring_mtu {
+        format!(
+            "the path carries less than the {expected} bytes of the nodes' devices, and is still being measured"
+        )
+    } else {
+        format!("the path carries {size} bytes, the nodes' devices {expected}")
+    };
+    Some(finding(target, PathProblem::SmallPackets, reason))
 }
 
 /// Describes the path to a peer if NAT or a network without UDP keeps it from the fastest method.

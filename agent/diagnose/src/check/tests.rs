@@ -36,6 +36,7 @@ fn target_by(name: MethodName, silent: &[&str]) -> Target {
         name,
         reason: "no reply for 9 s".to_owned(),
         mtu: Some(1450),
+        measuring_mtu: false,
         encrypted: false,
         encryption_required: false,
         via: None,

@@ -139,10 +139,6 @@ fn iptables_variants(family: IpFamily) -> Finding {
     Finding::ok(CHECK, format!("at most one of {legacy} and {nft} has rules for forwarded packets"))
 }
 
-/// What fits through VXLAN on the smallest path that QUIC accepts: 1200 bytes of UDP payload (RFC 9000,
-/// section 14).
-const MIN_ADVISED_MTU: u32 = 1178;
-
 /// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a
 /// delay.
 pub(super) fn mtu(node: &Node) -> Vec<Finding> {
@@ -152,13 +148,21 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
         return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
     };
 
-    let paths =
-        || status.router.peers.iter().filter_map(|peer| Some((&peer.nickname, peer.method.as_ref()?)));
-    if paths().all(|(_, path)| path.round_trip_us.is_none()) {
+    let mut paths = Vec::new();
+    for peer in &status.router.peers {
+        if let Some(path) = &peer.method {
+            paths.push((&peer.nickname, path));
+        }
+    }
+    if paths.iter().all(|(_, path)| path.round_trip_us.is_none()) {
         return vec![Finding::skipped(CHECK, "no other node has answered a probe")];
     }
+    if paths.iter().any(|(_, path)| path.measuring_mtu) {
+        return vec![Finding::skipped(CHECK, "the agent is measuring a path that has shrunk: check again")];
+    }
 
-    let small = paths()
+    let small = paths
+        .iter()
         .filter(|(_, path)| path.name.has_full_mtu())
         .filter_map(|(name, path)| Some((path.mtu?, name)))
         .filter(|(path_mtu, _)| path_mtu + MTU_TOLERANCE < mtu);
@@ -169,11 +173,10 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
         "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
     );
 
-    // A new MTU restarts the agents, which could not connect again. A running search can also show such a
-    // size for some seconds.
-    if smallest < MIN_ADVISED_MTU {
+    // A new MTU restarts the agents, which could not connect again.
+    if paths.iter().any(|(_, path)| path.is_too_narrow_for_links(mtu)) {
         let remedy = "raise the MTU of the network between the nodes to at least 1280 bytes, and do not restart agents before: they \
-                      cannot connect over less than 1228. If it has that MTU, the agent is still measuring, so check again";
+                      cannot connect over less than 1228";
         return vec![Finding::warning(CHECK, text, remedy)];
     }
     let set_mtu = MTU.advice_for_all(&smallest.to_string(), locked_membership(status).is_some());

@@ -1,4 +1,5 @@
-//! Finds the peers whose pods this node reaches, and the problems of the others: no path, or a slow one.
+//! Finds the peers whose pods this node reaches, and the problems of the others: no path, a slow one, or a
+//! narrow one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -187,4 +188,23 @@ pub(super) fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) 
         Vec::from_iter(blocked_ports).join(", ")
     );
     if_affected(ProblemKind::SlowPath, summary, affected, Some(&remedy))
+}
+
+/// Reports the paths that work only until an agent restarts.
+pub(super) fn narrow_path(status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
+    let pod_mtu = status.node.mtu?;
+    let mut affected = Vec::new();
+    for peer in peers.values().filter(|peer| peer.is_reachable) {
+        if let Some(method) = peer.method
+            && let Some(mtu) = method.mtu
+            && method.is_too_narrow_for_links(pod_mtu)
+        {
+            affected.push(Affected::new(&peer.label, format!("carries pods' packets of {mtu} bytes")));
+        }
+    }
+
+    let summary = "a path's MTU is so small that its agents may not connect again after a restart";
+    let remedy =
+        "raise the MTU of the network between the nodes to at least 1280 bytes, and restart no agent before";
+    if_affected(ProblemKind::NarrowPath, summary, affected, Some(remedy))
 }

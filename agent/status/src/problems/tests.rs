@@ -288,6 +288,23 @@ fn advice_for_a_slow_path_names_only_the_blocked_port() {
 }
 
 #[test]
+fn path_too_narrow_for_a_restart_is_reported_once_it_is_measured() {
+    let count = |pod_mtu, path_mtu, is_measuring| {
+        let found = problems_after(|status| {
+            status.node.mtu = Some(pod_mtu);
+            let method = status.router.peers[1].method.as_mut().unwrap();
+            method.mtu = Some(path_mtu);
+            method.measuring_mtu = is_measuring;
+        });
+        found.len()
+    };
+    assert_eq!(count(1450, 1100, false), 1);
+    assert_eq!(count(1450, 1100, true), 0);
+    assert_eq!(count(1450, 1230, false), 0);
+    assert_eq!(count(1000, 1000, false), 0, "the operator has chosen this MTU");
+}
+
+#[test]
 fn problem_keeps_the_time_when_it_began() {
     let mut tracker = ProblemTracker::default();
     let mut status = healthy();

@@ -8,6 +8,10 @@ use super::counters::SessionStatus;
 use super::obstacle::Obstacle;
 use crate::PeerName;
 
+/// What fits through VXLAN on the smallest path that control connections accept. QUIC needs 1200 bytes of UDP
+/// payload (RFC 9000, section 14).
+const MIN_MTU_FOR_LINKS: u32 = 1178;
+
 /// The method that carries the packets to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -18,6 +22,9 @@ pub struct MethodStatus {
     pub reason: String,
     /// The largest packet that a pod can send through it, in bytes.
     pub mtu: Option<u32>,
+    /// Whether the path has shrunk, and `mtu` is a safe guess until the agent has measured it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub measuring_mtu: bool,
     /// Whether packets are encrypted.
     pub encrypted: bool,
     /// Whether they must be.
@@ -47,6 +54,12 @@ pub struct MethodStatus {
 }
 
 impl MethodStatus {
+    /// Returns whether the path carries less than pods send, and too little for a new control connection.
+    pub fn is_too_narrow_for_links(&self, pod_mtu: u32) -> bool {
+        let is_narrow = self.mtu.is_some_and(|mtu| mtu < pod_mtu && mtu < MIN_MTU_FOR_LINKS);
+        is_narrow && self.name.has_full_mtu() && !self.measuring_mtu
+    }
+
     /// Returns whether any method carries the packets.
     pub fn has_path(&self) -> bool {
         self.name != MethodName::None

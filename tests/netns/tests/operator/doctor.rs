@@ -286,6 +286,11 @@ fn doctor_advises_no_restart_on_a_path_that_is_too_small_for_quic() {
             advice(host, "mtu", "the network carries only 11")
         })?;
         ensure!(commands.is_empty(), "{commands:?}");
+        eventually(TIMEOUT, "the status warns of a restart", || {
+            let problems = host.status(&[])?["problems"].to_string();
+            ensure!(problems.contains("may not connect again after a restart"), "{problems}");
+            Ok(())
+        })?;
         pair.transfer(1 << 20)
     });
 }

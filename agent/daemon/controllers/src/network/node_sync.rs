@@ -270,7 +270,8 @@ impl NodeSync {
         warnings.extend(counters.warning());
         let policies = self.policies.status();
         // Network policies have their own warning, with the same advice.
-        if policies.is_none() && health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME) {
+        if policies.is_none() && health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME)
+        {
             warnings.push(FLUSH_WARNING.to_owned());
         }
 

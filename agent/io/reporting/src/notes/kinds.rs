@@ -320,6 +320,8 @@ kinds! {
         SlowPath: SlowPath,
         /// A path passes probes, but no data.
         DamagingPath: Warning,
+        /// A path is too narrow for new control connections.
+        NarrowPath: Warning,
         /// Few addresses are free.
         FewAddresses: FewAddresses,
         /// Packets are dropped for a reason that points at a fault.

@@ -115,6 +115,11 @@ impl Pmtu {
         self.last_result < size && size <= self.max_packet
     }
 
+    /// Returns whether the size in use is a safe guess, because the path has shrunk and the search goes on.
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.is_searching() && self.current < self.last_result
+    }
+
     pub(crate) const fn max_packet(&self) -> u32 {
         self.max_packet
     }

@@ -20,6 +20,8 @@ pub struct PathReport {
     pub encrypted: bool,
     /// The largest pod packet that fits the path. `None` if only the devices limit it.
     pub mtu: Option<u32>,
+    /// Whether the path has shrunk, and the search for its MTU has not ended.
+    pub is_measuring_mtu: bool,
     /// Better direct methods that both nodes support, but whose probes get no reply.
     pub blocked: Vec<Method>,
     /// The smoothed round-trip time of probes.
@@ -75,13 +77,15 @@ impl Overlay {
         // With a single NAT, a direct path is certain to follow. Otherwise only the relay is.
         let expects_relay = state.awaits_path() && state.info.obstacle != Some(Obstacle::Nat);
         let expected_relay = if expects_relay { self.path_along_links(state) } else { None };
+        let selected_state = selected.and_then(|selected| state.paths.get(&selected.id));
         Some(PathReport {
             path: selected.map(|selected| expected_relay.unwrap_or(selected.path)),
             reason,
             encrypted: selected.is_some_and(|selected| selected.path.is_encrypted()),
             mtu: selected.and_then(|selected| selected.mtu),
+            is_measuring_mtu: selected_state.is_some_and(|path| path.pmtu.is_provisional()),
             blocked,
-            round_trip: selected.and_then(|selected| state.paths.get(&selected.id)?.health.round_trip),
+            round_trip: selected_state.and_then(|path| path.health.round_trip),
             encryption_required: context.encryption_required,
             rejected,
         })

@@ -215,6 +215,7 @@ fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
         name,
         reason: report.reason,
         mtu,
+        measuring_mtu: report.is_measuring_mtu,
         encrypted: report.encrypted,
         encryption_required: report.encryption_required,
         via,
