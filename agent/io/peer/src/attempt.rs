@@ -65,7 +65,9 @@ impl ConnectionAttempt {
                 };
                 carrier.run_beside(accept).await;
             }
-            Err(reason) if reason.other_secret => self.shared.send(PeerEvent::Refused { addr, reason }).await,
+            Err(reason) if reason.is_other_secret() => {
+                self.shared.send(PeerEvent::Refused { addr, reason }).await
+            }
             // Scanners and browsers connect to a public port all the time.
             Err(reason) => tracing::debug!(%addr, %reason, "inbound TCP connection failed"),
         }

@@ -10,7 +10,7 @@
 use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 use weave_proto::peer::{Refusal, RefusalCode};
-use weave_topology::{ConnectionLoss, Reason};
+use weave_topology::{ConnectionLoss, Reason, ReasonKind};
 
 use super::endpoint::Protocol;
 
@@ -29,7 +29,7 @@ pub(super) const CERTIFICATE_REJECTED: &str = "the other side holds another mesh
 
 /// Returns true if the other peer has ended an attempt without any error.
 pub(super) fn is_abandoned(reason: &Reason) -> bool {
-    reason.abandoned || reason.refused == Some(RefusalCode::Goodbye)
+    matches!(reason.kind, ReasonKind::Abandoned | ReasonKind::Refused(RefusalCode::Goodbye))
 }
 
 /// Explains a refusal that the other peer sent.
@@ -39,14 +39,18 @@ pub(super) fn refused(refusal: &Refusal) -> Reason {
     } else {
         format!("the other side refused: {}", printable(&refusal.text))
     };
-    Reason { text, refused: Some(refusal.code), ..Reason::default() }
+    Reason::new(ReasonKind::Refused(refusal.code), text)
 }
 
 /// Explains a refusal that this peer sent.
 pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
     let text = if refusal.text.is_empty() { title(refusal.code) } else { &refusal.text };
-    let refused = if refusal.code == RefusalCode::SecretWithdrawn { Some(refusal.code) } else { None };
-    Reason { text: format!("closed by this agent: {text}"), refused, ..Reason::default() }
+    let kind = if refusal.code == RefusalCode::SecretWithdrawn {
+        ReasonKind::Refused(refusal.code)
+    } else {
+        ReasonKind::Other
+    };
+    Reason::new(kind, format!("closed by this agent: {text}"))
 }
 
 fn lost(loss: ConnectionLoss) -> Reason {
@@ -57,17 +61,19 @@ fn lost(loss: ConnectionLoss) -> Reason {
         ConnectionLoss::Silent => "the other side is silent: no packet received for 3 seconds",
         ConnectionLoss::ClosedLocally => "closed by this agent",
     };
-    Reason { loss: Some(loss), ..Reason::from(text) }
+    Reason::new(ReasonKind::Lost(loss), text)
 }
 
 /// Corrects the result of [`explain`] for a connection over TCP.
 pub(super) fn for_protocol(reason: Reason, protocol: Protocol) -> Reason {
-    match (protocol, reason.loss) {
-        (Protocol::Tcp, Some(ConnectionLoss::Silent | ConnectionLoss::Unanswered)) => {
+    match (protocol, reason.kind) {
+        (Protocol::Tcp, ReasonKind::Lost(ConnectionLoss::Silent | ConnectionLoss::Unanswered)) => {
             Reason::from("the TCP connection has carried nothing for 15 seconds")
         }
         // When a TCP connection ends, this agent closes the QUIC connection in it.
-        (Protocol::Tcp, Some(ConnectionLoss::ClosedLocally)) => Reason::from("the TCP connection has ended"),
+        (Protocol::Tcp, ReasonKind::Lost(ConnectionLoss::ClosedLocally)) => {
+            Reason::from("the TCP connection has ended")
+        }
         (Protocol::Tcp | Protocol::Udp, _) => reason,
     }
 }
@@ -112,10 +118,10 @@ pub(super) fn explain(error: &ConnectionError, stage: Stage) -> Reason {
         ConnectionError::ConnectionClosed(close) => {
             explain_code(close.error_code, &String::from_utf8_lossy(&close.reason), Sender::OtherPeer)
         }
-        ConnectionError::ApplicationClosed(close) if close.error_code == SILENT_CODE.into() => Reason {
-            loss: Some(ConnectionLoss::Silent),
-            ..Reason::from("the other side has found this peer silent: packets to it were lost or late")
-        },
+        ConnectionError::ApplicationClosed(close) if close.error_code == SILENT_CODE.into() => Reason::new(
+            ReasonKind::Lost(ConnectionLoss::Silent),
+            "the other side has found this peer silent: packets to it were lost or late",
+        ),
         ConnectionError::ApplicationClosed(close) => {
             let code = u32::try_from(close.error_code.into_inner()).unwrap_or(u32::MAX);
             let text = String::from_utf8_lossy(&close.reason).into_owned();
@@ -148,10 +154,10 @@ fn explain_code(code: TransportErrorCode, detail: &str, sender: Sender) -> Reaso
         ),
         // During the handshake, QUIC sends this code instead of the application's reason (RFC 9000, section
         // 10.2.3).
-        (_, Sender::OtherPeer) if code == TransportErrorCode::APPLICATION_ERROR => Reason {
-            abandoned: true,
-            ..Reason::from("the other side gave up the handshake, as an agent does that stops")
-        },
+        (_, Sender::OtherPeer) if code == TransportErrorCode::APPLICATION_ERROR => Reason::new(
+            ReasonKind::Abandoned,
+            "the other side gave up the handshake, as an agent does that stops",
+        ),
         (_, Sender::ThisPeer) => Reason::from(format!("the connection failed: {}", printable(detail))),
         (_, Sender::OtherPeer) => Reason::from(
             format!("the other side closed the connection: {code} {}", printable(detail)).trim_end(),
@@ -166,7 +172,7 @@ fn tls_alert(code: TransportErrorCode) -> Option<AlertDescription> {
 }
 
 fn other_secret(text: &str) -> Reason {
-    Reason { other_secret: true, ..Reason::from(text) }
+    Reason::new(ReasonKind::OtherSecret, text)
 }
 
 /// Returns true if an untrusted certificate leads to this alert (RFC 8446, section 6.2).

@@ -72,7 +72,7 @@ async fn different_secrets_are_reported_by_both_peers() {
     let (failed, refused) = (a.dial_failed().await, b.refused().await);
 
     for reason in [failed, refused] {
-        assert!(reason.other_secret && reason.text.contains("another mesh secret"), "{reason}");
+        assert!(reason.is_other_secret() && reason.text.contains("another mesh secret"), "{reason}");
     }
 }
 
@@ -234,9 +234,9 @@ async fn refusal_arrives_with_its_text_and_code() {
     a.net.close(at_a, refusal);
     let (here, there) = (a.link_down().await, b.link_down().await);
 
-    assert_eq!(here.refused, None);
+    assert_eq!(here.refusal_code(), None);
     assert_eq!(here.text, "closed by this agent: two universes");
-    assert_eq!(there.refused, Some(RefusalCode::Universe));
+    assert_eq!(there.refusal_code(), Some(RefusalCode::Universe));
     assert_eq!(there.text, "the other side refused: two universes");
 }
 
@@ -252,7 +252,7 @@ async fn name_that_does_not_match_the_key_is_refused() {
     let closed = b.link_down().await;
 
     assert!(failed.text.contains("02:00:00:00:00:01 with the key of"), "{failed}");
-    assert_eq!(closed.refused, Some(RefusalCode::Malformed));
+    assert_eq!(closed.refusal_code(), Some(RefusalCode::Malformed));
 }
 
 #[tokio::test]
@@ -370,7 +370,7 @@ async fn shutdown_sends_goodbye_to_peers() {
     a.net.shutdown().await;
     let reason = b.link_down().await;
 
-    assert_eq!(reason.refused, Some(RefusalCode::Goodbye));
+    assert_eq!(reason.refusal_code(), Some(RefusalCode::Goodbye));
     assert!(reason.text.contains("stopping"), "{reason}");
 }
 
@@ -386,7 +386,7 @@ async fn timed_shutdown_does_not_wait_for_pending_dials() {
     a.net.shutdown().await;
 
     assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "{:?}", began.elapsed());
-    assert_eq!(b.link_down().await.refused, Some(RefusalCode::Goodbye));
+    assert_eq!(b.link_down().await.refusal_code(), Some(RefusalCode::Goodbye));
 }
 
 #[tokio::test]

@@ -171,12 +171,12 @@ impl Router {
     pub fn handle_link_down(&mut self, link: LinkId, reason: Reason, now: Instant) {
         if let Some(peer) = self.topology.peer_of(link) {
             self.terminations += 1;
-            if reason.refused == Some(RefusalCode::Goodbye) {
+            if reason.refusal_code() == Some(RefusalCode::Goodbye) {
                 self.overlay_for_event(now).handle_agent_stopping(peer, now);
             }
         }
 
-        let refusal = reason.refused.map(|code| Refusal { code, text: reason.text.clone() });
+        let refusal = reason.refusal_code().map(|code| Refusal { code, text: reason.text.clone() });
         self.gate.handle_closed(ConnectionId(link.0), refusal);
         self.topology.handle_link_down(link, reason, now);
         self.forget_link(link, now);

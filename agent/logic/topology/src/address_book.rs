@@ -205,14 +205,14 @@ impl AddressEntry {
 
     /// Returns whether the peer refused the last attempt because of its connection limit.
     pub(crate) fn is_peer_full(&self) -> bool {
-        self.last_error.as_ref().is_some_and(|error| error.refused == Some(RefusalCode::Limit))
+        self.last_error.as_ref().is_some_and(|error| error.refusal_code() == Some(RefusalCode::Limit))
     }
 
     /// Sets the time of the next attempt by the reason of a failure. The module's documentation lists the
     /// delays.
     fn fail(&mut self, reason: Reason, rng: &mut impl Rng, now: Instant) {
         use RefusalCode as Code;
-        self.phase = match reason.refused {
+        self.phase = match reason.refusal_code() {
             None if self.intent.needs_introduction => Phase::waiting(now),
             Some(Code::SelfConnection) => Phase::OwnAddress,
             Some(Code::Limit) => Phase::Waiting {
@@ -263,7 +263,7 @@ impl AddressBook {
     /// Returns whether the last attempt at an address of `peer` has failed without a refusal.
     pub(crate) fn is_silent(&self, peer: PeerName) -> bool {
         let mut entries = self.entries.values().filter(|entry| entry.expected_peer() == Some(peer));
-        entries.any(|entry| entry.last_error.as_ref().is_some_and(|error| error.refused.is_none()))
+        entries.any(|entry| entry.last_error.as_ref().is_some_and(|error| error.refusal_code().is_none()))
     }
 
     /// Makes the addresses of `peer` due that wait after a failure.

@@ -256,7 +256,7 @@ impl Connector {
         now: Instant,
     ) -> bool {
         self.invalidate();
-        if reason.refused == Some(RefusalCode::Limit) {
+        if reason.refusal_code() == Some(RefusalCode::Limit) {
             self.optional_after = now + self.optional_backoff.next(rng) * FULL_PEER_FACTOR;
         }
 

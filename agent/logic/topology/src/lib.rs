@@ -83,7 +83,7 @@ pub use comparisons::ComparisonPace;
 pub use error::{AdvertisementDefect, RejectedGossip, UnexpectedMessage, Unroutable};
 pub use link_lists::LinkLists;
 pub use notice::Notice;
-pub use reason::{ConnectionLoss, Reason};
+pub use reason::{ConnectionLoss, Reason, ReasonKind};
 pub use target::{Target, TargetError};
 pub use target_resolver::LookupError;
 pub use topology::{AdmittedKeys, Topology};

@@ -9,15 +9,24 @@ use weave_proto::peer::{Refusal, RefusalCode};
 pub struct Reason {
     /// The text for the operator.
     pub text: String,
-    /// The other peer's code, if it refused the connection. [`RefusalCode::SecretWithdrawn`] can be from
-    /// either peer.
-    pub refused: Option<RefusalCode>,
-    /// Whether the two peers have different cluster secrets.
-    pub other_secret: bool,
-    /// Whether the other peer gave up the handshake without an error.
-    pub abandoned: bool,
-    /// `None` unless the connection has ended without a message from the other peer.
-    pub loss: Option<ConnectionLoss>,
+    /// The case by which the agent decides what to do next.
+    pub kind: ReasonKind,
+}
+
+/// The cases of a [`Reason`] that peers treat differently.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ReasonKind {
+    /// The other peer has refused the connection. [`RefusalCode::SecretWithdrawn`] can be from either peer.
+    Refused(RefusalCode),
+    /// The two peers have different cluster secrets.
+    OtherSecret,
+    /// The other peer gave up the handshake without an error.
+    Abandoned,
+    /// The connection has ended without a message from the other peer.
+    Lost(ConnectionLoss),
+    /// Any other failure.
+    #[default]
+    Other,
 }
 
 /// How a connection has ended without a message from the other peer.
@@ -31,9 +40,26 @@ pub enum ConnectionLoss {
     ClosedLocally,
 }
 
+impl Reason {
+    /// Returns a reason of this kind. `From` makes one of [`ReasonKind::Other`] from a text.
+    pub fn new(kind: ReasonKind, text: impl Into<String>) -> Self {
+        Self { text: text.into(), kind }
+    }
+
+    /// Returns the code of the refusal, if the connection was refused.
+    pub const fn refusal_code(&self) -> Option<RefusalCode> {
+        if let ReasonKind::Refused(code) = self.kind { Some(code) } else { None }
+    }
+
+    /// Returns whether the two peers have different cluster secrets.
+    pub const fn is_other_secret(&self) -> bool {
+        matches!(self.kind, ReasonKind::OtherSecret)
+    }
+}
+
 impl From<String> for Reason {
     fn from(text: String) -> Self {
-        Self { text, ..Self::default() }
+        Self::new(ReasonKind::Other, text)
     }
 }
 
@@ -45,7 +71,7 @@ impl From<&str> for Reason {
 
 impl From<&Refusal> for Reason {
     fn from(refusal: &Refusal) -> Self {
-        Self { text: refusal.text.clone(), refused: Some(refusal.code), ..Self::default() }
+        Self::new(ReasonKind::Refused(refusal.code), &refusal.text)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::rejections::Rejection;
 use crate::routes::SortedNames;
 use crate::target_resolver::FailedLookup;
 use crate::tcp_targets::TcpTarget;
-use crate::{ConnectionLoss, Direction, PeerView, Target, Topology};
+use crate::{ConnectionLoss, Direction, PeerView, Reason, ReasonKind, Target, Topology};
 
 impl Topology {
     /// Returns the links, the attempts to connect, and the refused inbound connections.
@@ -99,7 +99,8 @@ impl Topology {
         // reached through others.
         let is_dispensable =
             priority == DialPriority::Spare || (priority == DialPriority::Optional && entry.is_peer_full());
-        let is_silent = last_error.is_none_or(|error| error.refused.is_none() && !error.other_secret);
+        let is_silent =
+            last_error.is_none_or(|error| error.refusal_code().is_none() && !error.is_other_secret());
         if entry.intent.is_second_family && is_silent {
             return None;
         }
@@ -121,8 +122,9 @@ impl Topology {
             peer,
             nickname: self.advertised_nickname(peer),
             retry_in_seconds: self.connector.dial_time(entry).map(|due| seconds_until(due, now)),
-            other_secret: last_error.is_some_and(|error| error.other_secret),
-            unanswered: last_error.is_some_and(|error| error.loss == Some(ConnectionLoss::Unanswered)),
+            other_secret: last_error.is_some_and(Reason::is_other_secret),
+            unanswered: last_error
+                .is_some_and(|error| error.kind == ReasonKind::Lost(ConnectionLoss::Unanswered)),
             ..connection(addr, state, info)
         })
     }
@@ -144,7 +146,7 @@ impl Topology {
             peer: tcp.peer,
             nickname: self.advertised_nickname(tcp.peer),
             retry_in_seconds: tcp.due().map(|due| seconds_until(due, now)),
-            other_secret: tcp.last_error.as_ref().is_some_and(|error| error.other_secret),
+            other_secret: tcp.last_error.as_ref().is_some_and(Reason::is_other_secret),
             ..connection(target.socket_addr().unwrap_or_else(|| unresolved(target)), state, info)
         })
     }
@@ -183,7 +185,7 @@ fn refused(rejection: &Rejection) -> ConnectionStatus {
         outbound: false,
         peer,
         nickname,
-        other_secret: rejection.reason.other_secret,
+        other_secret: rejection.reason.is_other_secret(),
         ..connection(rejection.addr, ConnectionState::Failed, rejection.reason.text.clone())
     }
 }

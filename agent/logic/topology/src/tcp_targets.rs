@@ -57,7 +57,9 @@ impl TcpTarget {
     }
 
     fn is_own_address(&self) -> bool {
-        self.last_error.as_ref().is_some_and(|error| error.refused == Some(RefusalCode::SelfConnection))
+        self.last_error
+            .as_ref()
+            .is_some_and(|error| error.refusal_code() == Some(RefusalCode::SelfConnection))
     }
 }
 
@@ -176,8 +178,8 @@ impl TcpTargets {
                 state.last_error = Some(reason.clone());
                 // UDP had its time while the link was up.
                 state.needed_since = now.checked_sub(FALLBACK_DELAY);
-                let may_restart =
-                    link.is_confirmed() && reason.refused.is_none_or(|code| code == RefusalCode::Goodbye);
+                let may_restart = link.is_confirmed()
+                    && reason.refusal_code().is_none_or(|code| code == RefusalCode::Goodbye);
                 if may_restart {
                     state.restarting_until = Some(now + RESTART_PERIOD);
                 }

@@ -242,7 +242,7 @@ impl Topology {
         // already.
         let is_same_caller =
             |link: &Link| link.addr == addr || (link.is_tcp() && link.addr.ip() == addr.ip());
-        if reason.other_secret || !self.links.in_use().any(is_same_caller) {
+        if reason.is_other_secret() || !self.links.in_use().any(is_same_caller) {
             self.rejections.note(addr, None, reason, now);
         }
         self.finish_update(now);

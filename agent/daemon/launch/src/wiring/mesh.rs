@@ -208,7 +208,7 @@ fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
             key: up.key,
         }),
         PeerEvent::LinkDown { link, reason } => {
-            let withdrawn = reason.refused == Some(RefusalCode::SecretWithdrawn);
+            let withdrawn = reason.refusal_code() == Some(RefusalCode::SecretWithdrawn);
             Some(DriverCommand::LinkDown { link: *link, withdrawn })
         }
         PeerEvent::DialFailed { .. }

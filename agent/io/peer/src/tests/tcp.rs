@@ -35,8 +35,8 @@ async fn both_ends_of_a_tcp_connection_report_another_secret() {
 
     a.net.dial_tcp(DialId(1), listen(&b).await);
 
-    assert!(a.dial_failed().await.other_secret);
-    assert!(b.refused().await.other_secret);
+    assert!(a.dial_failed().await.is_other_secret());
+    assert!(b.refused().await.is_other_secret());
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::*;
+use crate::ReasonKind;
 use crate::testing::{addr, name, now};
 
 #[test]
@@ -93,7 +94,7 @@ fn addresses(priority: DialPriority) -> AddressBook {
 }
 
 fn reason(refused: Option<RefusalCode>) -> Reason {
-    Reason { refused, ..Reason::from("refused") }
+    Reason::new(refused.map_or(ReasonKind::Other, ReasonKind::Refused), "refused")
 }
 
 fn rng() -> StdRng {

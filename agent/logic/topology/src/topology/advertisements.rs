@@ -176,7 +176,7 @@ impl Topology {
 
     /// Learns from a refusal that another agent runs with this peer's identity.
     pub(super) fn note_identity_refusal(&mut self, reason: &Reason, now: Instant) {
-        if reason.refused == Some(RefusalCode::NameCollision) {
+        if reason.refusal_code() == Some(RefusalCode::NameCollision) {
             self.report_duplicate_identity(reason.text.clone(), now);
         }
     }

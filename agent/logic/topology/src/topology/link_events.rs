@@ -170,7 +170,7 @@ impl Topology {
         if self.links.to(link.peer()).is_none() {
             self.connector.on_link_lost(link, reason, &mut self.rng, now);
             // After a refusal, the routers have still worked.
-            if reason.refused.is_none() && self.has_feature(link.peer(), Features::BEHIND_NAT) {
+            if reason.refusal_code().is_none() && self.has_feature(link.peer(), Features::BEHIND_NAT) {
                 self.connector.rounds.on_failure(link.peer(), now);
             }
             let peer = link.peer();

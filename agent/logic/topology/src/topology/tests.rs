@@ -18,6 +18,7 @@ use weave_proto::peer::{
 use weave_proto::{Nickname, PeerUid};
 
 use super::*;
+use crate::ReasonKind;
 use crate::sparse::{MAX_UNANSWERED_DIALS, UNANSWERED_PERIOD};
 use crate::testing::{Named, addr, advertisement, key, link_up, name, now, signed};
 use crate::{Direction, connector};
@@ -204,7 +205,7 @@ fn link_that_the_other_end_refuses_is_never_published() {
     drain(&mut topology);
     topology
         .handle_link_up(LinkUp { dial: Some(DialId(1)), ..link_up(1, Direction::Outbound, 2, 3, 4) }, start);
-    let reason = Reason { refused: Some(RefusalCode::Limit), ..Reason::from("the limit is reached") };
+    let reason = Reason::new(ReasonKind::Refused(RefusalCode::Limit), "the limit is reached");
     topology.handle_link_down(LinkId(1), reason, start);
     let outputs = drain(&mut topology);
     assert!(!outputs.contains(&Output::LinksChanged), "{outputs:?}");
@@ -238,7 +239,7 @@ fn notice_about_a_full_target_names_the_time_of_the_next_dial() {
     topology
         .handle_link_up(LinkUp { dial: Some(DialId(1)), ..link_up(1, Direction::Outbound, 2, 3, 4) }, start);
     drain(&mut topology);
-    let reason = Reason { refused: Some(RefusalCode::Limit), ..Reason::from("the limit is reached") };
+    let reason = Reason::new(ReasonKind::Refused(RefusalCode::Limit), "the limit is reached");
     topology.handle_link_down(LinkId(1), reason, start);
     let retry = drain(&mut topology).into_iter().find_map(|output| {
         if let Output::Notify(Notice::DialFailed { retry, .. }) = output { retry } else { None }
@@ -506,8 +507,9 @@ fn only_the_reply_to_the_probe_refuses_a_contender() {
 }
 
 fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
-    let refused =
-        |code: Option<u32>| Reason { refused: code.map(RefusalCode::from), ..Reason::from("failed") };
+    let refused = |code: Option<u32>| {
+        Reason::new(code.map(RefusalCode::from).map_or(ReasonKind::Other, ReasonKind::Refused), "failed")
+    };
     match event {
         Event::Up { link, other, inbound, uid } => {
             let direction = if inbound { Direction::Inbound } else { Direction::Outbound };

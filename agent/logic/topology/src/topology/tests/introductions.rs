@@ -5,6 +5,7 @@ use weave_proto::local::status::{NatKind, Obstacle};
 use weave_proto::peer::{AdvertisementSignature, FrameUnicast, Introduction, WireVersion};
 
 use super::*;
+use crate::ReasonKind;
 use crate::rounds::{QUIET_TIME, ROUND_INTERVAL};
 
 const NAT_FEATURES: Features = Features::REQUIRED.with(Features::BEHIND_NAT);
@@ -78,7 +79,11 @@ fn introduction_waits_for_the_next_round_after_a_silent_link_but_not_after_a_goo
         let lost = now + ROUND_INTERVAL;
         run_until(&mut topology, &mut now, lost);
 
-        topology.handle_link_down(LinkId(3), Reason { refused, ..Reason::from("ended") }, now);
+        topology.handle_link_down(
+            LinkId(3),
+            Reason::new(refused.map_or(ReasonKind::Other, ReasonKind::Refused), "ended"),
+            now,
+        );
 
         assert_eq!(punches(&run_until(&mut topology, &mut now, lost + QUIET_TIME)).is_empty(), waits);
         assert!(!punches(&run_until(&mut topology, &mut now, lost + ROUND_INTERVAL)).is_empty());

@@ -3,6 +3,7 @@
 use weave_proto::local::status::Obstacle;
 
 use super::*;
+use crate::ReasonKind;
 use crate::tcp_targets::FALLBACK_DELAY;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -73,7 +74,8 @@ fn late_failure_of_a_neighbours_attempt_is_not_shown() {
         let mut topology = Topology::new(config(), 1, now);
         topology.handle_link_up(LinkUp { is_tcp, ..link_up(2, Direction::Inbound, 2, 1, 2) }, now);
         topology.handle_message(LinkId(2), Message::Topology(Vec::new()), now).unwrap();
-        let reason = Reason { other_secret, ..Reason::from("too late") };
+        let kind = if other_secret { ReasonKind::OtherSecret } else { ReasonKind::Other };
+        let reason = Reason::new(kind, "too late");
         topology.handle_inbound_refused(SocketAddr::new(addr(2).ip(), port), reason, now);
         assert_eq!(topology.connections(now).iter().any(|it| it.info.contains("too late")), is_shown);
     }
