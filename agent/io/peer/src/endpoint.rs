@@ -144,6 +144,9 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
 
 /// Returns the address from which a socket at `listen` sends to `to`. Connecting a UDP socket sends no
 /// packet.
+///
+/// Returns `None` after any error, such as a missing route. The address only serves to detect NAT, so the
+/// link works without it.
 pub(super) fn source(listen: SocketAddr, to: SocketAddr) -> Option<SocketAddr> {
     let socket = std::net::UdpSocket::bind((listen.ip(), 0)).ok()?;
     socket.connect(dialable(listen, to).ok()?).ok()?;

@@ -53,7 +53,7 @@ pub use event::PeerEvent;
 #[cfg(any(test, feature = "testing"))]
 pub use mesh_tls::MeshSecrets;
 pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
-pub use proxy::{ProxyError, ProxyLogins, ProxySettings, ProxyUrlError};
+pub use proxy::{ProxyError, ProxyLogins, ProxySettings, ProxyUrlError, TunnelError};
 pub use secret::{SecretError, Secrets, random_secret};
 pub use secret_reload::SECRETS_INTERVAL;
 use shared::Shared;

@@ -3,6 +3,7 @@
 //!
 //! The proxy's URL may contain a password, so no error repeats it.
 
+mod error;
 mod logins;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use weave_proto::Cidr;
 use weave_topology::Target;
 use zeroize::Zeroizing;
 
+pub use self::error::TunnelError;
 pub use self::logins::ProxyLogins;
 use self::logins::{SUCCESS, is_refusal};
 
@@ -44,7 +46,7 @@ pub enum ProxyError {
         /// The proxy's host and port.
         proxy: String,
         /// The system's error, or the proxy's refusal.
-        error: std::io::Error,
+        error: TunnelError,
     },
 }
 
@@ -156,7 +158,7 @@ impl Proxy {
     }
 
     /// Sends CONNECT, and returns the status of the response.
-    async fn request(&self, to: &str) -> std::io::Result<(u16, TcpStream)> {
+    async fn request(&self, to: &str) -> Result<(u16, TcpStream), TunnelError> {
         let mut stream = TcpStream::connect(&self.authority).await?;
         let mut request = Zeroizing::new(format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n"));
         if let Some(credentials) = &self.credentials {
@@ -168,29 +170,24 @@ impl Proxy {
         Ok((read_status(&mut stream).await?, stream))
     }
 
-    async fn tunnel(&self, target: &Target, logins: &ProxyLogins) -> std::io::Result<TcpStream> {
+    async fn tunnel(&self, target: &Target, logins: &ProxyLogins) -> Result<TcpStream, TunnelError> {
         let to = target.authority();
         let request = self.request(&to);
         let (status, stream) =
             if self.credentials.is_some() { logins.attempt(request).await? } else { request.await? };
-        if SUCCESS.contains(&status) {
-            return Ok(stream);
-        }
 
-        let advice = match status {
-            _ if is_refusal(status) => {
-                format!("it refuses with status {status}: check the user and the password in HTTPS_PROXY")
-            }
-            FORBIDDEN => format!("it refuses with status 403: let it allow CONNECT to {to}"),
-            status => format!("it answers with status {status}: check that it reaches {to}"),
-        };
-        Err(std::io::Error::other(advice))
+        match status {
+            _ if SUCCESS.contains(&status) => Ok(stream),
+            _ if is_refusal(status) => Err(TunnelError::LoginRequired { status }),
+            FORBIDDEN => Err(TunnelError::Forbidden { to }),
+            _ => Err(TunnelError::Status { status, to }),
+        }
     }
 }
 
 /// Reads the header of a response, and returns its status. No byte of the tunnel is lost, because in TLS the
 /// client sends first.
-async fn read_status(stream: &mut TcpStream) -> std::io::Result<u16> {
+async fn read_status(stream: &mut TcpStream) -> Result<u16, TunnelError> {
     let mut reader = BufReader::new(stream.take(MAX_RESPONSE));
     let mut header = Vec::new();
     while reader.read_until(b'\n', &mut header).await? > 0 {
@@ -202,7 +199,7 @@ async fn read_status(stream: &mut TcpStream) -> std::io::Result<u16> {
             (Err(_), _) => break,
         }
     }
-    Err(std::io::Error::other("it sends no HTTP response to CONNECT"))
+    Err(TunnelError::NoResponse)
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! A proxy often checks passwords at a directory, which locks the account after about ten failures. If all
 //! nodes share that account, one node with an old password would cut off all others.
 
-use std::io;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -11,6 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use weave_os::sync::lock;
+
+use super::error::TunnelError;
 
 /// The delays after refusals in a row. The first is short, because a proxy also refuses while its directory
 /// is down. The last one repeats. It exceeds the half hour after which directories usually forget failures.
@@ -60,10 +61,10 @@ impl ProxyLogins {
     /// has recently.
     pub(super) async fn attempt<T>(
         &self,
-        request: impl Future<Output = io::Result<(u16, T)>>,
-    ) -> io::Result<(u16, T)> {
+        request: impl Future<Output = Result<(u16, T), TunnelError>>,
+    ) -> Result<(u16, T), TunnelError> {
         let turn = self.turn.lock().await;
-        self.check()?;
+        self.check_delay()?;
         let is_accepted =
             matches!(*lock(&self.last), Some(LastLogin::Accepted(at)) if at.elapsed() < ACCEPTANCE_LIFETIME);
 
@@ -71,7 +72,7 @@ impl ProxyLogins {
             let (status, stream) = request.await?;
             self.handle_status(status);
             if is_refusal(status) {
-                self.check()?;
+                self.check_delay()?;
             }
             Ok((status, stream))
         });
@@ -100,14 +101,10 @@ impl ProxyLogins {
     }
 
     /// Returns an error during the delay after a refusal.
-    fn check(&self) -> io::Result<()> {
+    fn check_delay(&self) -> Result<(), TunnelError> {
         match *lock(&self.last) {
             Some(LastLogin::Refused { at, status, step }) if at.elapsed() < DELAYS[step] => {
-                Err(io::Error::other(format!(
-                    "it refuses with status {status}: check the user and the password in HTTPS_PROXY, and restart the agent. It \
-                 waits {} s between logins, so that the account is not locked",
-                    DELAYS[step].as_secs()
-                )))
+                Err(TunnelError::PasswordRefused { status, delay: DELAYS[step] })
             }
             Some(_) | None => Ok(()),
         }

@@ -77,8 +77,8 @@ impl Secrets {
         Ok(seeds)
     }
 
-    /// Reads a file that has a tag and then the seeds. Returns `None` if it is damaged, or belongs to other
-    /// secrets.
+    /// Reads a file that has a tag and then the seeds. Returns `None` if it is unreadable or damaged, or
+    /// belongs to other secrets. The file is only a cache, so the caller then derives the seeds again.
     pub(super) fn read_seeds(&self, file: &Path) -> Option<Seeds> {
         let content = Zeroizing::new(std::fs::read(file).ok()?);
         // The tag is as long as a seed.

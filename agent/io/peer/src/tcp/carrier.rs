@@ -62,6 +62,7 @@ impl Carrier {
     pub(crate) async fn run_beside(self, work: impl Future<Output = ()>) {
         let Self { endpoint, stream, to_write, received } = self;
         let (tcp, _) = stream.get_ref();
+        // This copy only speeds up acknowledgements. If no descriptor is left, the connection works without.
         let socket = tcp.as_fd().try_clone_to_owned().ok();
         let (reader, writer) = tokio::io::split(stream);
 

@@ -29,7 +29,7 @@ pub(super) fn derive_authorities(secrets: &Secrets) -> Result<(RootCertStore, Cl
         roots.add(authority.certificate()?).map_err(tls_error)?;
         signer.get_or_insert(authority);
     }
-    Ok((roots, signer.ok_or_else(|| TrustError::Tls("there is no secret".to_owned()))?))
+    Ok((roots, signer.ok_or(TrustError::NoSecret)?))
 }
 
 /// The certificate authority that is derived from one secret.
@@ -45,7 +45,7 @@ impl ClusterCa {
         // Each secret gives another name, so the verifier finds the right authority by name. A certificate of
         // another secret then fails as "unknown issuer", not as a wrong signature.
         let public_key = key.public_key_raw().try_into();
-        let public_key = public_key.map_err(|_| tls_error("the public key does not have 32 bytes"))?;
+        let public_key = public_key.map_err(|_| TrustError::KeyLength)?;
         let fingerprint = weave_state_files::identity::name_of(&PeerKey(public_key));
         params.distinguished_name = common_name(&format!("weave cluster {fingerprint}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

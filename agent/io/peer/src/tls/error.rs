@@ -1,5 +1,7 @@
 //! The errors of setting up TLS.
 
+use std::error::Error;
+
 /// Why TLS could not be set up. The operator cannot cause these errors: the crypto library does not work as
 /// expected.
 #[derive(Debug, thiserror::Error)]
@@ -10,11 +12,17 @@ pub enum TrustError {
     /// A certificate could not be made.
     #[error("cannot make a certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// rustls refused the settings.
+    /// The list of secrets is empty.
+    #[error("cannot set up TLS: there is no secret")]
+    NoSecret,
+    /// A derived key is no Ed25519 key.
+    #[error("cannot set up TLS: the public key does not have 32 bytes")]
+    KeyLength,
+    /// rustls or quinn refused the settings.
     #[error("cannot set up TLS: {0}")]
-    Tls(String),
+    Tls(Box<dyn Error + Send + Sync>),
 }
 
-pub(super) fn tls_error(error: impl std::fmt::Display) -> TrustError {
-    TrustError::Tls(error.to_string())
+pub(super) fn tls_error(error: impl Error + Send + Sync + 'static) -> TrustError {
+    TrustError::Tls(Box::new(error))
 }
