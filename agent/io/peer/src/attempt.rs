@@ -37,6 +37,14 @@ impl Drop for HandshakeGuard {
     }
 }
 
+/// Which peer has opened a connection, and how.
+enum Origin {
+    /// The other peer has dialled.
+    Accepted,
+    /// This peer has dialled. `tcp_target` is `None` for UDP.
+    Dialled { dial: DialId, tcp_target: Option<Target> },
+}
+
 /// A connection that may become a link.
 pub(super) struct ConnectionAttempt {
     pub(super) shared: Arc<Shared>,
@@ -75,7 +83,7 @@ impl ConnectionAttempt {
 
     async fn open_tcp_endpoint(&self, stream: TcpStream) -> Result<(quinn::Endpoint, Carrier), Reason> {
         let stream = tcp::accept(stream, &self.trust).await?;
-        stream.into_endpoint(Some(&self.trust)).map_err(|error| Reason::from(error.to_string()))
+        stream.into_server_endpoint(&self.trust).map_err(|error| Reason::from(error.to_string()))
     }
 
     /// Accepts a connection, and runs it as a link unless it is for pods' packets.
@@ -102,7 +110,7 @@ impl ConnectionAttempt {
         drop(handshake);
 
         match established {
-            Ok(link) => self.run(link, None, None).await,
+            Ok(link) => self.run(link, Origin::Accepted).await,
             // Port scanners and forged packets start handshakes that never continue.
             Err(Failure::Handshake(ConnectionError::TimedOut)) => {
                 tracing::debug!(%addr, "inbound handshake timed out");
@@ -114,14 +122,14 @@ impl ConnectionAttempt {
         }
     }
 
-    /// Dials `addr`, and runs the link. If the endpoint is on a TCP connection, `target` is the other end of
-    /// that.
+    /// Dials `addr`, and runs the link. If the endpoint is on a TCP connection, `tcp_target` is the other end
+    /// of that.
     pub(super) async fn dial(
         self,
         dial: DialId,
         endpoint: quinn::Endpoint,
         addr: SocketAddr,
-        target: Option<Target>,
+        tcp_target: Option<Target>,
     ) {
         let config = endpoint::client_config(Arc::clone(&self.trust.client));
         let established = match endpoint::connect(&endpoint, config, addr) {
@@ -131,7 +139,7 @@ impl ConnectionAttempt {
             Err(error) => Err(Reason::from(error.to_string())),
         };
         match established.map_err(|reason| for_protocol(reason, self.protocol)) {
-            Ok(link) => self.run(link, Some(dial), target).await,
+            Ok(link) => self.run(link, Origin::Dialled { dial, tcp_target }).await,
             Err(reason) => self.shared.send(PeerEvent::DialFailed { dial, reason }).await,
         }
     }
@@ -167,8 +175,12 @@ impl ConnectionAttempt {
         link.map_err(Failure::Hello)
     }
 
-    /// Reports the link, runs it, and reports its end. `dial` is `None` if the other peer dialled.
-    async fn run(self, established: EstablishedLink, dial: Option<DialId>, target: Option<Target>) {
+    /// Reports the link, runs it, and reports its end.
+    async fn run(self, established: EstablishedLink, origin: Origin) {
+        let (direction, dial, tcp_target) = match origin {
+            Origin::Accepted => (Direction::Inbound, None, None),
+            Origin::Dialled { dial, tcp_target } => (Direction::Outbound, Some(dial), tcp_target),
+        };
         let Self { shared, next_link, protocol, .. } = self;
         let link = LinkId(next_link.fetch_add(1, Ordering::Relaxed));
         let addr = established.remote_addr();
@@ -177,7 +189,7 @@ impl ConnectionAttempt {
         let up = LinkUp {
             link,
             dial,
-            direction: if dial.is_some() { Direction::Outbound } else { Direction::Inbound },
+            direction,
             addr,
             local: dialled_addr.or_else(|| endpoint::source(shared.listen, addr)),
             is_tcp: protocol == Protocol::Tcp,
@@ -188,7 +200,7 @@ impl ConnectionAttempt {
 
         // Register the link before the event is sent, because the receiver may use it at once.
         lock(&shared.links).insert(link, Arc::clone(&established.handle));
-        if let Some(target) = target {
+        if let Some(target) = tcp_target {
             lock(&shared.tcp_links).insert(link, TcpLink { target, addr, key });
         }
         let registration = LinkRegistration { shared: &shared, link };

@@ -231,6 +231,6 @@ struct TcpEndpoint {
 async fn dial_tcp(target: &Target, proxy: &ProxySettings, trust: &Trust) -> Result<TcpEndpoint, Reason> {
     let stream = tcp::dial(target, proxy, trust).await?;
     let addr = stream.remote;
-    let (endpoint, carrier) = stream.into_endpoint(None).map_err(|error| error.to_string())?;
+    let (endpoint, carrier) = stream.into_client_endpoint().map_err(|error| error.to_string())?;
     Ok(TcpEndpoint { endpoint, carrier, addr })
 }

@@ -103,10 +103,14 @@ impl SecuredStream {
         Ok(Self { stream, local, remote })
     }
 
-    /// Returns a QUIC endpoint on this stream, and the carrier that must run for it. With `trust`, the
-    /// endpoint accepts connections.
-    pub(super) fn into_endpoint(self, trust: Option<&Trust>) -> io::Result<(quinn::Endpoint, Carrier)> {
-        let server = trust.map(|trust| endpoint::server_config(Arc::clone(&trust.server)));
-        Carrier::open(self.stream, self.local, self.remote, server)
+    /// Returns a QUIC endpoint on this stream that only dials, and the carrier that must run for it.
+    pub(super) fn into_client_endpoint(self) -> io::Result<(quinn::Endpoint, Carrier)> {
+        Carrier::open(self.stream, self.local, self.remote, None)
+    }
+
+    /// Returns a QUIC endpoint on this stream that accepts connections, and the carrier that must run for it.
+    pub(super) fn into_server_endpoint(self, trust: &Trust) -> io::Result<(quinn::Endpoint, Carrier)> {
+        let server = endpoint::server_config(Arc::clone(&trust.server));
+        Carrier::open(self.stream, self.local, self.remote, Some(server))
     }
 }
