@@ -130,15 +130,7 @@ impl<'a> Draft<'a> {
             return if admin.key == list.admin_key { Err(ChangeError::SameKey) } else { Ok(()) };
         }
 
-        // The admin node's own successor acts in the name of its former key.
-        let mut node = admin.node;
-        if let Change::Request(MemberRequest { action, signature }) = change
-            && *action == (MemberAction::Succeed { key: admin.node })
-            && list.member(admin.name()).is_none()
-        {
-            node = signature.key;
-        }
-
+        let node = self.acting_key(change);
         let name = admin.signer.name_of(&node);
         if *change != Change::TakeOver {
             check_admin_node(list, name)?;
@@ -150,6 +142,18 @@ impl<'a> Draft<'a> {
             Ok(())
         } else {
             Err(ChangeError::AuthorNotMember(denial_for(list, name)))
+        }
+    }
+
+    /// Returns the peer key in whose name this node makes a change. The admin node's own successor is no
+    /// member yet, and acts in the name of its former key.
+    fn acting_key(&self, change: &Change) -> PeerKey {
+        let Change::Request(MemberRequest { action, signature }) = change else { return self.admin.node };
+        let is_own_succession = *action == MemberAction::Succeed { key: self.admin.node };
+        if is_own_succession && self.list.member(self.admin.name()).is_none() {
+            signature.key
+        } else {
+            self.admin.node
         }
     }
 

@@ -160,7 +160,7 @@ impl Lists {
 
     /// Like [`Self::change`], but a value that stays gets a new stamp, too. It must win over a list that this
     /// node lacks.
-    pub(crate) fn command(
+    pub(crate) fn change_and_restamp(
         &mut self,
         admin: &Admin,
         change: &Change,

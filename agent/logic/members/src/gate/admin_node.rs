@@ -159,14 +159,14 @@ impl Gate {
         let admin = self.admin_with(signer).or_else(|| self.admin.identity.clone());
         let mut lists = self.lists.clone();
         let mut policies = None;
-        let mut change = None;
         match command {
-            MembersCommand::Change(named) => change = Some(named),
-            MembersCommand::Policies(bundle) if !bundle.is_valid() => {
-                return Err(ChangeError::InvalidPolicies);
-            }
+            MembersCommand::Change(change) => self.sign_proposed(&mut lists, admin.as_ref(), &change, now)?,
             MembersCommand::Policies(bundle) => {
-                change = Some(Change::Policies(Some(policy_hash(&bundle))));
+                if !bundle.is_valid() {
+                    return Err(ChangeError::InvalidPolicies);
+                }
+                let change = Change::Policies(Some(policy_hash(&bundle)));
+                self.sign_proposed(&mut lists, admin.as_ref(), &change, now)?;
                 policies = Some(Arc::new(bundle));
             }
             MembersCommand::Trust(key) => {
@@ -175,13 +175,21 @@ impl Gate {
             MembersCommand::Accept => lists.journal_mut().accept(),
         }
 
-        if let Some(change) = change {
-            let author = self.check_author(admin.as_ref(), &change)?;
-            lists.command(author, &change, self.admin.unix_seconds(now))?;
-        }
-
         self.admin.has_proposal = true;
         Ok(Proposal { lists: lists.stored().clone(), policies, admin })
+    }
+
+    /// Signs the operator's change in `lists`, the copy that a proposal is made of.
+    fn sign_proposed(
+        &self,
+        lists: &mut Lists,
+        admin: Option<&Admin>,
+        change: &Change,
+        now: Instant,
+    ) -> Result<(), ChangeError> {
+        let author = self.check_author(admin, change)?;
+        lists.change_and_restamp(author, change, self.admin.unix_seconds(now))?;
+        Ok(())
     }
 
     /// Puts the stored proposal in force. `None` drops the proposal, if there is one.
@@ -238,33 +246,41 @@ impl Gate {
             return;
         }
 
-        // If the admin node itself has restarted with a new key, no other node can admit that key.
-        if let Some(request) = &self.own_request
-            && !self.is_admitted()
-            && self.admin_node() == Some(self.me.signer.name_of(&request.signature.key))
-        {
+        self.admit_own_successor(now);
+        if self.is_admin() {
+            self.prune_revoked(mesh, now);
+            self.decide_batch_if_due(mesh, now);
+            self.schedule_expiry(now);
+        }
+    }
+
+    /// Decides this node's own request if it is the admin node, restarted with a new key. No other node can
+    /// admit that key.
+    fn admit_own_successor(&mut self, now: Instant) {
+        let Some(request) = &self.own_request else { return };
+        if !self.is_admitted() && self.admin_node() == Some(self.me.signer.name_of(&request.signature.key)) {
             self.decide(self.me.name, request.clone(), now);
             self.own_request = None;
         }
-        if !self.is_admin() {
+    }
+
+    /// Decides a batch if there is work for one, as soon as [`BATCH_LIMIT`] allows it.
+    fn decide_batch_if_due(&mut self, mesh: &dyn MeshState, now: Instant) {
+        if self.admin.requests.is_empty() && !self.lists.needs_refresh(self.admin.unix_seconds(now)) {
             return;
         }
-
-        self.prune_revoked(mesh, now);
-        let seconds = self.admin.unix_seconds(now);
-        if !self.admin.requests.is_empty() || self.lists.needs_refresh(seconds) {
-            match self.admin.batches.take(1, now) {
-                Ok(()) => self.decide_batch(mesh, now),
-                Err(wait) => self.update_at(now + wait),
-            }
+        match self.admin.batches.take(1, now) {
+            Ok(()) => self.decide_batch(mesh, now),
+            Err(wait) => self.update_at(now + wait),
         }
+    }
 
-        if let Some(list) = self.lists.current()
-            && let Some(expiry) = list.invitations.iter().map(|open| open.expires_at).min()
-        {
-            let left = expiry.saturating_sub(seconds);
-            self.update_at(now + Duration::from_secs(left.clamp(1, MAX_EXPIRY_INTERVAL_SECS)));
-        }
+    /// Schedules an update for the end of the next invitation.
+    fn schedule_expiry(&mut self, now: Instant) {
+        let Some(list) = self.lists.current() else { return };
+        let Some(expiry) = list.invitations.iter().map(|open| open.expires_at).min() else { return };
+        let left = expiry.saturating_sub(self.admin.unix_seconds(now));
+        self.update_at(now + Duration::from_secs(left.clamp(1, MAX_EXPIRY_INTERVAL_SECS)));
     }
 
     /// Forgets old revoked peers that own no addresses, so that the list does not grow with the age of the

@@ -12,11 +12,11 @@ use weave_proto::codec::{decode_list, encode_list, list_difference};
 use weave_proto::peer::MembersMessage;
 use weave_proto::peer::member_exchange::{ContentId, Inventory, MAX_OFFERED_LISTS};
 use weave_proto::peer::members::{PolicyBundle, PolicyHash};
-use weave_proto::{Backoff, PeerKey, RateLimit, TokenBucket};
+use weave_proto::{Backoff, PeerKey, PeerName, RateLimit, TokenBucket};
 
 use super::{Connection, ConnectionId, Gate, GateOutput};
 use crate::error::ListError;
-use crate::lists::{MAX_LISTS, policy_hash};
+use crate::lists::{Lists, MAX_LISTS, policy_hash};
 
 /// The delays before further neighbours are asked for the same content. They grow, because a slow line may be
 /// the cause.
@@ -122,6 +122,14 @@ impl Transfer {
 
     pub(super) const fn awaits_list(&self) -> bool {
         self.awaits_list
+    }
+
+    /// Ends the wait for a list. Returns whether this one was expected.
+    fn note_answer(&mut self, list: ContentId) -> bool {
+        let was_awaited = std::mem::take(&mut self.awaits_list);
+        // An answer also counts if a newer inventory has overtaken it. Otherwise steady changes would starve
+        // a slow line.
+        was_awaited || self.requested.contains(&list)
     }
 
     /// Returns the list to request next. `None` while an answer is awaited.
@@ -263,7 +271,7 @@ impl Gate {
     }
 
     /// Counts an answer on a connection. Returns false if its key is unlisted, or has asked too often.
-    fn take_answer(&mut self, id: ConnectionId, now: Instant) -> bool {
+    fn try_count_answer(&mut self, id: ConnectionId, now: Instant) -> bool {
         let Some(connection) = self.connections.get_mut(&id) else { return false };
         self.lists.admits(connection.name, &connection.key)
             && connection.transfer.answers.take(1, now).is_ok()
@@ -276,17 +284,19 @@ impl Gate {
         base: Option<ContentId>,
         now: Instant,
     ) {
-        if self.take_answer(id, now)
-            && let Some(answer) = self.exchange.answer(wanted, base)
-        {
+        if !self.try_count_answer(id, now) {
+            return;
+        }
+        if let Some(answer) = self.exchange.answer(wanted, base) {
             self.outputs.push_back(GateOutput::Send(id, answer));
         }
     }
 
     pub(super) fn send_policies(&mut self, id: ConnectionId, now: Instant) {
-        if self.take_answer(id, now)
-            && let Some((_, bundle)) = &self.policies
-        {
+        if !self.try_count_answer(id, now) {
+            return;
+        }
+        if let Some((_, bundle)) = &self.policies {
             self.outputs
                 .push_back(GateOutput::Send(id, MembersMessage::Policies(PolicyBundle::clone(bundle))));
         }
@@ -301,9 +311,7 @@ impl Gate {
     ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let transfer = &mut connection.transfer;
-        // An answer also counts if a newer inventory has overtaken it. Otherwise steady changes would starve
-        // a slow line.
-        let is_expected = std::mem::take(&mut transfer.awaits_list) || transfer.requested.contains(&list);
+        let is_expected = transfer.note_answer(list);
         if !is_expected || self.exchange.known.contains(&list) || transfer.rejected.contains(&list) {
             return;
         }
@@ -315,11 +323,8 @@ impl Gate {
             return;
         }
 
-        // A former admin node may still have the key. A revocation by a replaced key does not count, because
-        // a thief may have made it.
-        let trusted = self.lists.current().filter(|own| Some(own.admin_key) == self.lists.admin_key());
         let is_revoked =
-            connection.applicant.is_some() && trusted.is_some_and(|own| own.is_revoked(connection.name));
+            connection.applicant.is_some() && is_revoked_by_trusted_key(&self.lists, connection.name);
         let received = match decode_list(base_bytes.unwrap_or_default(), difference) {
             Ok(signed) if !is_revoked && ContentId::from(&signed) == list => self.lists.receive(signed),
             Ok(_) | Err(_) => Err(ListError::Invalid),
@@ -342,4 +347,10 @@ impl Gate {
             self.store_policies(hash, bundle.into());
         }
     }
+}
+
+/// Returns whether the list of the trusted admin key revokes a peer, which may be a former admin node that
+/// still has this key. A revocation by a replaced key does not count, because a thief may have made it.
+fn is_revoked_by_trusted_key(lists: &Lists, peer: PeerName) -> bool {
+    lists.current().is_some_and(|list| Some(list.admin_key) == lists.admin_key() && list.is_revoked(peer))
 }

@@ -8,7 +8,7 @@ use crate::differences::value;
 
 impl Node {
     fn command(&mut self, change: &Change) {
-        self.lists.command(&self.admin, change, self.now).unwrap();
+        self.lists.change_and_restamp(&self.admin, change, self.now).unwrap();
     }
 
     /// Returns a copy of this node that starts a day later.
