@@ -413,11 +413,19 @@ impl Router {
                 self.on_ipam(output, now);
             } else if let Some(output) = self.queries.poll_output() {
                 self.on_query(output, now);
-            } else if !self.update_gate(now) && !self.sync_modules(now) {
-                break;
+            } else {
+                // The gate's outputs are handled before the modules learn of each other's changes.
+                let has_progressed = self.update_gate(now) || self.sync_modules(now);
+                if !has_progressed {
+                    break;
+                }
             }
         }
+        self.finish_event(now);
+    }
 
+    /// Queues what is sent once per event, after all outputs of the modules.
+    fn finish_event(&mut self, now: Instant) {
         self.send_ipam_changes(now);
         self.list_ipv6_range();
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);

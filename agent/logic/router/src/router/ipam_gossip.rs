@@ -40,6 +40,16 @@ enum Lacking {
     WholeState,
 }
 
+/// One sending of changes to the neighbours.
+#[derive(Debug)]
+struct Round {
+    sent_at: Instant,
+    /// This peer's state at that time.
+    state: IpamState,
+    /// Whether the changes since the round before were donations, and nothing else.
+    had_only_donations: bool,
+}
+
 /// The changes to send, and the states that were sent.
 #[derive(Debug, Default)]
 pub(crate) struct IpamGossip {
@@ -54,10 +64,7 @@ pub(crate) struct IpamGossip {
     being_merged: Option<(PeerName, IpamState)>,
     /// The donations that each neighbour has sent since the last changes were sent.
     received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
-    /// When changes were last sent, and the state then.
-    last_round: Option<(Instant, IpamState)>,
-    /// Whether the changes that were last sent were only donations.
-    were_donations: bool,
+    last_round: Option<Round>,
     /// The digest of the last state that was sent on each link.
     digest_sent_on: BTreeMap<LinkId, u64>,
 }
@@ -131,15 +138,15 @@ impl Router {
         if !self.ipam_gossip.has_changes() {
             return None;
         }
-        let (last_round_at, _) = self.ipam_gossip.last_round.as_ref()?;
+        let last_round = self.ipam_gossip.last_round.as_ref()?;
 
         let links = u32::try_from(self.topology.linked_peers()).unwrap_or(u32::MAX);
         let owners = u32::try_from(self.published.owners()).unwrap_or(u32::MAX);
         let mut interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
-        if self.ipam_gossip.were_donations && self.topology.is_large() {
+        if last_round.had_only_donations && self.topology.is_large() {
             interval = interval.max(LARGE_DONATIONS_INTERVAL);
         }
-        Some(*last_round_at + interval)
+        Some(last_round.sent_at + interval)
     }
 
     /// Sends the changes if the interval has passed. Call this after all outputs of the modules are queued,
@@ -150,18 +157,8 @@ impl Router {
             return;
         }
 
-        let last_round = self.ipam_gossip.last_round.replace((now, self.ipam.state()));
-        let since_last_round = self.lacking_in(last_round.map(|(_, state)| state));
-        self.ipam_gossip.were_donations =
-            matches!(&since_last_round, Lacking::Donations(new) if !new.is_empty());
-
-        let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
-        let links: BTreeSet<LinkId> = if std::mem::take(&mut self.ipam_gossip.changed_here) {
-            self.all_links().into_iter().collect()
-        } else {
-            learned_from.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
-        };
-
+        let since_last_round = self.begin_round(now);
+        let links = self.take_links_to_inform();
         let mut behind = std::mem::take(&mut self.ipam_gossip.behind);
         let mut received_from = std::mem::take(&mut self.ipam_gossip.received_from);
         for (peer, link) in self.topology.links().collect::<Vec<_>>() {
@@ -171,6 +168,28 @@ impl Router {
                 None => continue,
             };
             self.send_lacking(link, lacking, &received_from.remove(&peer).unwrap_or_default());
+        }
+    }
+
+    /// Notes a new round. Returns what a neighbour with the state of the last one lacks.
+    fn begin_round(&mut self, now: Instant) -> Lacking {
+        let last_round = self.ipam_gossip.last_round.take();
+        let lacking = self.lacking_in(last_round.map(|round| round.state));
+        let had_only_donations = matches!(&lacking, Lacking::Donations(new) if !new.is_empty());
+        self.ipam_gossip.last_round =
+            Some(Round { sent_at: now, state: self.ipam.state(), had_only_donations });
+        lacking
+    }
+
+    /// Returns the links whose neighbours may get the changes only from this peer, and forgets where the
+    /// changes came from.
+    fn take_links_to_inform(&mut self) -> BTreeSet<LinkId> {
+        let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
+        let changed_here = std::mem::take(&mut self.ipam_gossip.changed_here);
+        if changed_here {
+            self.all_links().into_iter().collect()
+        } else {
+            learned_from.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
         }
     }
 

@@ -95,24 +95,26 @@ impl Router {
         result
     }
 
-    /// Returns an error if a rival is among the signers. Two exceptions keep honest peers from ignoring each
+    /// Returns an error if a rival is among the signers, and is not tolerated.
+    pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
+        for &(name, key) in signers {
+            if self.topology.is_rival(name, key) && !self.tolerates_rival(name, key, now) {
+                return Err(RivalSignature(name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a rival's signature is accepted. Two exceptions keep honest peers from ignoring each
     /// other for good:
     ///
     /// * The key is already in this peer's ring.
     /// * The signer is long absent, and no Node lists its key. A member may have two keys with one name, and
     ///   show each to other peers. Their rings must merge once it is shut out. docs/development/security.md
     ///   says what a rival gains by that.
-    pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
-        for &(name, key) in signers {
-            let topology = &self.topology;
-            if !topology.is_in_ring(name, key)
-                && topology.is_rival(name, key)
-                && (topology.has_node_key(name) || !topology.is_long_absent(name, now))
-            {
-                return Err(RivalSignature(name));
-            }
-        }
-        Ok(())
+    fn tolerates_rival(&self, name: PeerName, key: PeerKey, now: Instant) -> bool {
+        let topology = &self.topology;
+        topology.is_in_ring(name, key) || (topology.is_long_absent(name, now) && !topology.has_node_key(name))
     }
 
     /// Ends all that the data plane has agreed with a peer, because its name may be bound to another key from

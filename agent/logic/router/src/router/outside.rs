@@ -162,16 +162,21 @@ impl Router {
         Roster { addresses, nicknames, ring }
     }
 
-    /// Returns true if this peer's ring contains the roster's.
+    /// Merges the roster's ring, unless a rival has signed it. Returns true if this peer's ring contains it.
     fn merge_ring(&mut self, ring: &IpamState, now: Instant) -> bool {
-        let digest = Some(weave_ipam::digest(ring));
-        if self.outside.merged != digest
-            && self.check_signers(&signers(ring), now).is_ok()
-            && self.ipam.handle_copy(ring.clone(), now)
-        {
-            self.outside.merged = digest;
+        let digest = weave_ipam::digest(ring);
+        if self.outside.merged == Some(digest) {
+            return true;
         }
-        self.outside.merged == digest
+        if self.check_signers(&signers(ring), now).is_err() {
+            return false;
+        }
+
+        let is_merged = self.ipam.handle_copy(ring.clone(), now);
+        if is_merged {
+            self.outside.merged = Some(digest);
+        }
+        is_merged
     }
 
     /// Asks the Nodes in turn whether the roster has this machine's unsaved addresses. Returns true if it has

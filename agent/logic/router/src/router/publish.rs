@@ -45,15 +45,21 @@ impl Router {
     /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never
     /// wait.
     pub(super) fn publish(&mut self, now: Instant) {
-        let Changes { mut peers, ranges: has_ranges, listings: has_listings, other: has_other } =
-            self.unpublished.take_due(self.topology.is_large(), now);
+        let changes = self.unpublished.take_due(self.topology.is_large(), now);
+        self.publish_changes(changes, now);
+        self.pass_needed_links(now);
+    }
+
+    /// Passes the changes to the overlay, and outputs what follows for the data plane and the kernel.
+    fn publish_changes(&mut self, changes: Changes, now: Instant) {
+        let Changes { mut peers, ranges: has_ranges, listings: has_listings, other: has_other } = changes;
         if has_ranges {
             self.update_ranges(&mut peers);
         }
 
         let has_peers = !peers.is_empty();
-        let changed = has_other || has_ranges || has_peers;
-        if changed {
+        let concerns_overlay = has_other || has_ranges || has_peers;
+        if concerns_overlay {
             self.update_overlay(&peers, now);
             self.send_terms();
             self.send_ipv6_range();
@@ -63,13 +69,18 @@ impl Router {
         self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
         let table_changed = self.overlay.take_changed();
-        if (table_changed && has_peers) || has_listings {
+        // Only the snapshots that other peers cause are limited.
+        let is_caused_by_peers = (table_changed && has_peers) || has_listings;
+        if is_caused_by_peers {
             self.unpublished.count_snapshot(now);
         }
-        if table_changed || changed || has_listings {
+        if table_changed || concerns_overlay || has_listings {
             self.publish_snapshot(table_changed);
         }
+    }
 
+    /// Informs the topology of the peers with which the overlay needs a link.
+    fn pass_needed_links(&mut self, now: Instant) {
         if self.overlay.needed_links() != self.topology.needed_links() {
             self.topology.set_needed_links(self.overlay.needed_links().clone(), now);
             self.run_until_idle(now);
