@@ -28,29 +28,32 @@ pub(crate) struct Rounds {
     /// The peers whose introductions wait for the next round. The first introduction of any other peer begins
     /// at once.
     waiting: BTreeSet<PeerName>,
-    last_failure: Option<Instant>,
-    next_round: Option<Instant>,
-    /// The time beyond which further failures do not postpone the next round.
-    latest_round: Option<Instant>,
+    next_round: Option<Round>,
+}
+
+/// The round that failures have scheduled.
+#[derive(Debug, Clone, Copy)]
+struct Round {
+    start: Instant,
+    /// The time beyond which further failures do not postpone the start.
+    latest_start: Instant,
+    last_failure: Instant,
 }
 
 impl Rounds {
     pub(crate) fn on_failure(&mut self, peer: PeerName, now: Instant) {
         self.waiting.insert(peer);
-        let is_round_ahead = self.next_round.is_some_and(|round| now < round);
-        let latest = match self.latest_round {
-            Some(latest) if is_round_ahead => latest,
-            _ => now + MAX_ROUND_INTERVAL,
+        let latest_start = match self.next_round {
+            Some(round) if now < round.start => round.latest_start,
+            Some(_) | None => now + MAX_ROUND_INTERVAL,
         };
-        self.last_failure = Some(now);
-        self.next_round = Some(latest.min(now + ROUND_INTERVAL));
-        self.latest_round = Some(latest);
+        let start = latest_start.min(now + ROUND_INTERVAL);
+        self.next_round = Some(Round { start, latest_start, last_failure: now });
     }
 
     /// Handles the first step of another peer's introduction. Returns true if a round begins with it.
     pub(crate) fn on_asked(&mut self, now: Instant) -> bool {
-        let was_quiet = self.last_failure.is_some_and(|last| last + QUIET_TIME <= now);
-        was_quiet && self.next_round.take().is_some()
+        self.next_round.take_if(|round| round.last_failure + QUIET_TIME <= now).is_some()
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(PeerName) -> bool) {
@@ -59,7 +62,7 @@ impl Rounds {
 
     /// Returns the earliest time for the introduction of a peer. `None` if it need not wait.
     pub(crate) fn earliest(&self, peer: PeerName) -> Option<Instant> {
-        if self.waiting.contains(&peer) { self.next_round } else { None }
+        if self.waiting.contains(&peer) { self.next_round.map(|round| round.start) } else { None }
     }
 }
 

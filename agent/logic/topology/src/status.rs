@@ -11,7 +11,7 @@ use crate::address_book::{AddressEntry, DialPriority, Phase};
 use crate::links::Link;
 use crate::rejections::Rejection;
 use crate::routes::SortedNames;
-use crate::target_resolver::FailedLookup;
+use crate::target_resolver::{FailedLookup, LookupError};
 use crate::tcp_targets::TcpTarget;
 use crate::{ConnectionLoss, Direction, PeerView, Reason, ReasonKind, Target, Topology};
 
@@ -34,7 +34,7 @@ impl Topology {
     }
 
     /// Returns the error of the last lookup of a target's name. `None` if it succeeded.
-    pub fn lookup_error(&self, target: &Target) -> Option<&str> {
+    pub fn lookup_error(&self, target: &Target) -> Option<&LookupError> {
         let failed = self.connector.resolver.errors().find(|lookup| lookup.target == target)?;
         Some(failed.error)
     }

@@ -55,13 +55,13 @@ struct Lookup {
     phase: Phase,
     last_result: Option<Instant>,
     backoff: Backoff,
-    last_error: Option<String>,
+    last_error: Option<LookupError>,
 }
 
 /// A target whose last lookup has failed.
 pub(crate) struct FailedLookup<'a> {
     pub(crate) target: &'a Target,
-    pub(crate) error: &'a str,
+    pub(crate) error: &'a LookupError,
     /// The time of the next lookup. `None` while one is running.
     pub(crate) retry_at: Option<Instant>,
 }
@@ -133,7 +133,7 @@ impl TargetResolver {
     /// Returns the targets whose last lookup has failed.
     pub(crate) fn errors(&self) -> impl Iterator<Item = FailedLookup<'_>> {
         self.names.iter().filter_map(|(target, lookup)| {
-            let error = lookup.last_error.as_deref()?;
+            let error = lookup.last_error.as_ref()?;
             let retry_at = match lookup.phase {
                 Phase::Waiting(at) => Some(at),
                 Phase::Resolving(_) => None,
@@ -155,8 +155,8 @@ impl TargetResolver {
 
         let mut addresses = match found {
             Ok(addresses) if !addresses.is_empty() => addresses,
-            Ok(_) => return lookup.fail(target, &LookupError::NoAddress, rng, now),
-            Err(error) => return lookup.fail(target, &error, rng, now),
+            Ok(_) => return lookup.fail(target, LookupError::NoAddress, rng, now),
+            Err(error) => return lookup.fail(target, error, rng, now),
         };
         addresses.sort_unstable();
         addresses.dedup();
@@ -190,7 +190,7 @@ impl TargetResolver {
                     outputs.push(Output::Resolve(target.clone()));
                 }
                 Phase::Resolving(until) if until <= now => {
-                    outputs.extend(lookup.fail(target, &LookupError::TimedOut, rng, now));
+                    outputs.extend(lookup.fail(target, LookupError::TimedOut, rng, now));
                 }
                 Phase::Waiting(_) | Phase::Resolving(_) => {}
             }
@@ -211,14 +211,14 @@ impl Lookup {
     fn fail(
         &mut self,
         target: &Target,
-        error: &LookupError,
+        error: LookupError,
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Output> {
         self.phase = Phase::Waiting(now + self.backoff.next(rng));
         let text = error.to_string();
-        let is_new = self.last_error.as_ref() != Some(&text);
-        self.last_error = Some(text.clone());
+        let is_new = self.last_error.as_ref() != Some(&error);
+        self.last_error = Some(error);
         if is_new { Some(Output::Notify(Notice::Unresolved { target: target.clone(), text })) } else { None }
     }
 }

@@ -79,9 +79,7 @@ impl Connector {
         let is_returning = view.links.count() == 0 && !self.sparse.is_large();
 
         for DiscoveredAddress { peer, addr, delay: address_delay } in self.discovered(view) {
-            let seen = view.snapshot.addresses(peer).unwrap_or_default();
-            let needs_introduction = view.snapshot.graph().is_reachable(peer)
-                && (needs_introduction(view, peer, addr) || self.families.unseen(peer, seen).contains(&addr));
+            let needs_introduction = self.must_introduce_before_dial(peer, addr, view);
             if needs_introduction && self.waits_for_traffic(peer, view) {
                 continue;
             }
@@ -96,6 +94,16 @@ impl Connector {
             let intent = intents.entry(addr).or_insert(new);
             intent.peer.get_or_insert(peer);
         }
+    }
+
+    /// Returns whether each dial of a discovered address follows an introduction. That needs a route to the
+    /// peer. An address that no neighbour has seen always gets one, because any obstacle may be there.
+    fn must_introduce_before_dial(&self, peer: PeerName, addr: SocketAddr, view: MeshView<'_>) -> bool {
+        if !view.snapshot.graph().is_reachable(peer) {
+            return false;
+        }
+        let seen = view.snapshot.addresses(peer).unwrap_or_default();
+        needs_introduction(view, peer, addr) || self.families.unseen(peer, seen).contains(&addr)
     }
 
     /// Returns how much a link to `addr` is needed. `expected` is the peer to assume if none is known there.

@@ -47,7 +47,7 @@ impl Topology {
                 // still runs, so the second is a clone.
                 self.refuse_contenders(link, now);
                 self.on_own_advertisement(&received, now);
-            } else if let Err(crowded) = self.on_advertisement(link, from, received, now) {
+            } else if let Err(crowded) = self.on_others_advertisement(link, from, received, now) {
                 result = Err(crowded);
             }
         }
@@ -68,7 +68,7 @@ impl Topology {
     }
 
     /// Handles an advertisement of another peer. Returns an error if `from` reports too many peers.
-    fn on_advertisement(
+    fn on_others_advertisement(
         &mut self,
         link: LinkId,
         from: PeerName,
@@ -116,14 +116,19 @@ impl Topology {
             self.peers.saved.set_address(name, addr);
         }
 
-        let announcers = self.gossip.end_request(stamp);
-        for other in self.uninformed_links(&[name, from]) {
-            if other != link && !announcers.contains(&other) {
-                self.gossip.queue_news(other, name);
-            }
-        }
+        self.announce(stamp, link, from);
         self.snapshot.invalidate();
         Ok(())
+    }
+
+    /// Queues news of an advertisement that `from` has sent on `link`, for the neighbours that may lack it.
+    fn announce(&mut self, stamp: VersionStamp, link: LinkId, from: PeerName) {
+        let announcers = self.gossip.end_request(stamp);
+        for other in self.uninformed_links(&[stamp.name, from]) {
+            if other != link && !announcers.contains(&other) {
+                self.gossip.queue_news(other, stamp.name);
+            }
+        }
     }
 
     /// Returns the links with neighbours that do not get a message from any of the `senders`. Each sender

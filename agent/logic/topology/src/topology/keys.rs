@@ -29,6 +29,23 @@ const MAX_RIVALS: usize = 64;
 
 type KeysByName = BTreeMap<PeerName, BTreeSet<PeerKey>>;
 
+/// Whether a list of Nodes can still replace proved keys.
+#[derive(Debug)]
+enum Phase {
+    /// No list has arrived. The first one replaces the keys of all peers except those that were `stored` at
+    /// the start.
+    AwaitingNodes {
+        stored: BTreeSet<PeerName>,
+    },
+    Settled,
+}
+
+impl Phase {
+    fn may_replace_key_of(&self, name: PeerName) -> bool {
+        matches!(self, Self::AwaitingNodes { stored } if !stored.contains(&name))
+    }
+}
+
 /// The keys that the Nodes and the ring list, and the rivals that have appeared.
 #[derive(Debug)]
 pub(super) struct Keys {
@@ -36,8 +53,7 @@ pub(super) struct Keys {
     started: Instant,
     of_nodes: KeysByName,
     of_ring: KeysByName,
-    /// The peers that the store had at the start. `None` after the first list of Nodes.
-    stored: Option<BTreeSet<PeerName>>,
+    phase: Phase,
     rivals: BTreeSet<(PeerName, PeerKey)>,
 }
 
@@ -48,7 +64,7 @@ impl Keys {
             started: now,
             of_nodes: KeysByName::new(),
             of_ring: KeysByName::new(),
-            stored: Some(stored.iter().map(|peer| peer.name).collect()),
+            phase: Phase::AwaitingNodes { stored: stored.iter().map(|peer| peer.name).collect() },
             rivals: BTreeSet::new(),
         }
     }
@@ -88,7 +104,7 @@ impl Topology {
     /// proved a rival.
     pub fn set_node_keys(&mut self, keys: &BTreeSet<PeerKey>, now: Instant) -> Vec<PeerName> {
         self.keys.of_nodes = self.keys.by_name(keys);
-        let stored = self.keys.stored.take();
+        let phase = std::mem::replace(&mut self.keys.phase, Phase::Settled);
 
         let mut forgotten = Vec::new();
         for &listed in keys {
@@ -98,25 +114,29 @@ impl Topology {
                 continue;
             }
 
-            let is_replaced =
-                name != self.me() && stored.as_ref().is_some_and(|names| !names.contains(&name));
+            let is_replaced = name != self.me() && phase.may_replace_key_of(name);
             let refused = if is_replaced { proved } else { listed };
             if self.keys.note_rival(name, refused) {
                 self.outputs.push_back(Output::Notify(Notice::NodeKey { name, proved, listed, refused }));
             }
 
             if is_replaced {
-                let text = format!("a Node lists the key {listed} for the name {name}, not {proved}");
-                self.close_all(name, &Refusal { code: RefusalCode::NameCollision, text }, now);
-                self.peers.forget(name);
-                self.reports.add_peers([name]);
-                self.outputs.push_back(Output::KeyForgotten(name));
+                self.forget_rival(name, proved, listed, now);
                 forgotten.push(name);
             }
         }
 
         self.finish_update(now);
         forgotten
+    }
+
+    /// Closes the links with a peer that has `proved` another key than the `listed` one, and forgets it.
+    fn forget_rival(&mut self, name: PeerName, proved: PeerKey, listed: PeerKey, now: Instant) {
+        let text = format!("a Node lists the key {listed} for the name {name}, not {proved}");
+        self.close_all(name, &Refusal { code: RefusalCode::NameCollision, text }, now);
+        self.peers.forget(name);
+        self.reports.add_peers([name]);
+        self.outputs.push_back(Output::KeyForgotten(name));
     }
 
     /// Sets the keys of the signatures in this peer's ring.

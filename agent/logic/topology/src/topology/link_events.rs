@@ -36,19 +36,23 @@ impl Topology {
         // Two agents cannot share an address and a port, so the earlier one has ended.
         let has_restarted = self.links.of_other_instance(&up.hello).any(|link| link.addr == up.addr);
         if has_restarted {
-            // The advertisement keeps the link meanwhile, so that the mesh does not lose the peer for one
-            // round trip.
-            for old in self.links.remove_all(up.hello.name) {
-                let text = format!("peer {} has started again", old.peer());
-                self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
-                self.reports.add_peers([old.peer()]);
-            }
+            self.close_links_of_earlier_start(up.hello.name);
         }
 
         if self.links.of_other_instance(&up.hello).next().is_some() {
             self.add_contender(up);
         } else {
             self.accept_link(up, has_restarted, now);
+        }
+    }
+
+    /// Closes the links with a peer that has restarted. The advertisement keeps the link meanwhile, so that
+    /// the mesh does not lose the peer for one round trip.
+    fn close_links_of_earlier_start(&mut self, peer: PeerName) {
+        for old in self.links.remove_all(peer) {
+            let text = format!("peer {peer} has started again");
+            self.close(&old, Refusal { code: RefusalCode::Duplicate, text });
+            self.reports.add_peers([peer]);
         }
     }
 

@@ -105,8 +105,10 @@ impl Topology {
     fn is_open_to(&self, peer: PeerName, witness: PeerName) -> bool {
         let Some(seen) = self.address_seen_by(witness, peer) else { return false };
         let is_nearby = self.address_seen_by(peer, witness).is_some_and(|other| is_same_subnet(seen, other));
-        self.peers.local_address(peer).is_none_or(|local| local == seen || !is_same_family(local, seen))
-            && (is_nearby || !self.has_feature(peer, Features::BEHIND_FIREWALL))
+        let is_translated =
+            self.peers.local_address(peer).is_some_and(|local| is_same_family(local, seen) && local != seen);
+        let is_filtered = !is_nearby && self.has_feature(peer, Features::BEHIND_FIREWALL);
+        !is_translated && !is_filtered
     }
 
     /// Returns whether a firewall without NAT is in front of this end of a link. A stateless filter between
@@ -148,10 +150,10 @@ impl Topology {
         let Some(link) = self.links.to(peer) else { return false };
 
         let is_public = link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
-        is_public
-            && self.either_has_feature(peer, Features::ENCRYPT)
-            && (self.either_has_feature(peer, Features::MEMBERS)
-                || self.either_has_feature(peer, Features::OUTSIDE))
+        // Nodes of Kubernetes have neither of these two features.
+        let are_both_nodes = !self.either_has_feature(peer, Features::MEMBERS)
+            && !self.either_has_feature(peer, Features::OUTSIDE);
+        is_public && self.either_has_feature(peer, Features::ENCRYPT) && !are_both_nodes
     }
 
     fn is_translated(&self, link: &Link) -> bool {
@@ -234,14 +236,18 @@ impl Topology {
         }
 
         let address = *seen.first()?;
-        // A router that keeps ports gives another one to a flow whose port is taken.
-        let kind = if seen.iter().any(|other| local.is_none_or(|local| local.port() == other.port())) {
-            NatKind::KeepsPorts
-        } else if seen.iter().all(|other| other.port() == address.port()) {
-            NatKind::ChangesPorts
-        } else {
-            NatKind::RandomPorts
-        };
-        Some(NatStatus { kind, address })
+        Some(NatStatus { kind: nat_kind(local, &seen), address })
+    }
+}
+
+/// Classifies a NAT by the addresses at which neighbours have `seen` a peer that sends from `local`.
+fn nat_kind(local: Option<SocketAddr>, seen: &[SocketAddr]) -> NatKind {
+    // A router that keeps ports gives another one to a flow whose port is taken.
+    if seen.iter().any(|other| local.is_none_or(|local| local.port() == other.port())) {
+        NatKind::KeepsPorts
+    } else if seen.windows(2).all(|pair| pair[0].port() == pair[1].port()) {
+        NatKind::ChangesPorts
+    } else {
+        NatKind::RandomPorts
     }
 }
