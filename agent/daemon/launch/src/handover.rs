@@ -11,13 +11,13 @@
 //! An agent of 0.3.0 ends in step 3. docs/adr/0033-the-old-agent-stands-by.md has the reasons.
 
 mod sockets;
+mod status;
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
@@ -29,6 +29,7 @@ use weave_state_files::run_dir;
 
 pub(crate) use self::sockets::note_http_ports;
 use self::sockets::{check_http_ports, wait_for_sockets};
+use self::status::{Status, StatusResponse};
 use crate::plan;
 
 /// Is set in a process that has been replaced. It never replaces another agent.
@@ -80,14 +81,8 @@ pub(crate) struct Fitness {
 }
 
 impl Fitness {
-    /// Reads only the needed fields, because the status may be that of a later version.
-    fn from_status(status: &Value) -> Self {
-        let mut peers = status["router"]["peers"].as_array().into_iter().flatten();
-        Self {
-            is_ready: status["waiting_for"].as_array().is_some_and(Vec::is_empty),
-            has_path: peers
-                .any(|peer| peer["reachable"] == true && peer["method"]["round_trip_us"].is_number()),
-        }
+    fn from_status(status: &Status) -> Self {
+        Self { is_ready: status.is_ready(), has_path: status.has_path() }
     }
 
     /// Returns in what this agent is worse than its predecessor.
@@ -159,21 +154,25 @@ async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
 
 /// Asks the running agent to stop. Returns how well it worked.
 async fn request_stop(run_dir: &Path) -> Result<Fitness> {
-    let answer = ask(run_dir, &Request::Status {}).await?;
-    ensure!(answer["status"].is_object(), "the agent has sent no status");
+    let status = ask_status(run_dir).await?;
     // An agent may end before it has answered this request. The caller sees at the store whether it stops.
     let _ = ask(run_dir, &Request::Shutdown {}).await;
-    Ok(Fitness::from_status(&answer["status"]))
+    Ok(Fitness::from_status(&status))
 }
 
-/// Sends a request to the agent that has the control socket.
-async fn ask(run_dir: &Path, request: &Request) -> Result<Value> {
+async fn ask_status(run_dir: &Path) -> Result<Status> {
+    let response: StatusResponse = serde_json::from_slice(&ask(run_dir, &Request::Status {}).await?)?;
+    Ok(response.status)
+}
+
+/// Sends a request to the agent that has the control socket. Returns its response.
+async fn ask(run_dir: &Path, request: &Request) -> Result<Vec<u8>> {
     let mut stream = UnixStream::connect(run_dir.join(SOCKET)).await?;
     stream.write_all(&serde_json::to_vec(request)?).await?;
     stream.shutdown().await?;
     let mut answer = Vec::new();
     timeout(STOP_TIMEOUT, stream.read_to_end(&mut answer)).await??;
-    Ok(serde_json::from_slice(&answer)?)
+    Ok(answer)
 }
 
 /// Waits until this agent works as well as its predecessor. From then on, `weave prime` succeeds in its
@@ -183,18 +182,17 @@ async fn ask(run_dir: &Path, request: &Request) -> Result<Value> {
 /// Returns an error after [`TRIAL_TIMEOUT`]. The agent must then end, so that its predecessor returns.
 pub(crate) async fn pass_trial(run_dir: &Path, predecessor: Fitness) -> Result<()> {
     let deadline = Instant::now() + TRIAL_TIMEOUT;
-    let mut answer = Value::Null;
-    while let Some(shortfall) = Fitness::from_status(&answer["status"]).shortfall(predecessor) {
+    let mut status = Status::default();
+    while let Some(shortfall) = Fitness::from_status(&status).shortfall(predecessor) {
         if Instant::now() > deadline {
-            let problems = answer["status"]["problems"].as_array().into_iter().flatten();
-            let summaries: Vec<_> = problems.filter_map(|problem| problem["summary"].as_str()).collect();
             bail!(
                 "this agent gives the node back to the previous one, because it {shortfall}: {}",
-                summaries.join("; ")
+                status.problem_summaries().join("; ")
             );
         }
         sleep(TRIAL_INTERVAL).await;
-        answer = ask(run_dir, &Request::Status {}).await.unwrap_or_default();
+        // An agent does not respond while it starts.
+        status = ask_status(run_dir).await.unwrap_or_default();
     }
     run_dir::mark_serving(run_dir).with_context(|| format!("cannot write to {}", run_dir.display()))
 }

@@ -3,57 +3,90 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use weave_proto::local::cni::mac_from_text;
 
-/// The body of a call. Its fields differ by call and by the version of Docker, so each is read when it is
-/// needed.
-pub(super) struct Request(Value);
+/// The body of a call. Its fields differ by call and by the version of Docker, which sends an unused one
+/// empty, as `null`, or not at all.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Request {
+    pool: Option<String>,
+    sub_pool: Option<String>,
+    v6: Option<bool>,
+    #[serde(rename = "PoolID")]
+    pool_id: Option<String>,
+    #[serde(rename = "IPv4Data")]
+    ipv4_pools: Option<Vec<NetworkPool>>,
+    address: Option<String>,
+    #[serde(rename = "EndpointID")]
+    endpoint_id: Option<String>,
+    interface: Option<Interface>,
+    sandbox_key: Option<String>,
+    /// The protocol does not fix the keys or the types of the values.
+    options: Option<Map<String, Value>>,
+}
+
+/// A pool of a new network.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkPool {
+    address_space: Option<String>,
+}
+
+/// The interface of a new endpoint.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Interface {
+    address: Option<String>,
+    mac_address: Option<String>,
+}
 
 impl Request {
     /// Parses a body. Some calls have none, which gives a request without fields.
     pub(super) fn parse(body: &[u8]) -> Self {
-        Self(serde_json::from_slice(body).unwrap_or(Value::Null))
+        serde_json::from_slice(body).unwrap_or_default()
     }
 
     /// Returns the subnet of `docker network create --subnet`.
     pub(super) fn subnet(&self) -> Option<&str> {
-        non_empty(&self.0["Pool"])
+        non_empty(self.pool.as_deref())
     }
 
     pub(super) fn has_ip_range(&self) -> bool {
-        !is_unset(&self.0["SubPool"])
+        non_empty(self.sub_pool.as_deref()).is_some()
     }
 
     pub(super) fn is_for_ipv6(&self) -> bool {
-        self.0["V6"] == true
+        self.v6 == Some(true)
     }
 
     pub(super) fn pool_id(&self) -> Option<&str> {
-        self.0["PoolID"].as_str()
+        self.pool_id.as_deref()
     }
 
     /// Returns the address space of a new network's first IPv4 pool.
     pub(super) fn address_space(&self) -> Option<&str> {
-        self.0["IPv4Data"][0]["AddressSpace"].as_str()
+        self.ipv4_pools.as_ref()?.first()?.address_space.as_deref()
     }
 
     pub(super) fn is_internal(&self) -> bool {
-        !is_unset(self.option("com.docker.network.internal"))
+        self.option("com.docker.network.internal").is_some_and(is_set)
     }
 
     /// Returns the options of `docker network create --opt`.
     pub(super) fn driver_options(&self) -> Option<&Map<String, Value>> {
-        self.option("com.docker.network.generic").as_object()
+        self.option("com.docker.network.generic")?.as_object()
     }
 
     pub(super) fn address(&self) -> Result<IpAddr> {
-        parse_address(&self.0["Address"])
+        parse_address(self.address.as_deref())
     }
 
     /// Returns the address of `docker run --ip` or `--ip6`.
     pub(super) fn wanted_address(&self) -> Result<Option<IpAddr>> {
-        if is_unset(&self.0["Address"]) {
+        if non_empty(self.address.as_deref()).is_none() {
             return Ok(None);
         }
         self.address().map(Some)
@@ -61,57 +94,57 @@ impl Request {
 
     /// Returns the MAC address in a `RequestAddress`. Only the request for a container has one.
     pub(super) fn requester_mac(&self) -> Option<[u8; 6]> {
-        mac_from_text(self.option("com.docker.network.endpoint.macaddress").as_str()?)
+        mac_from_text(self.option("com.docker.network.endpoint.macaddress")?.as_str()?)
     }
 
     /// Returns the container's name in a `RequestAddress`. Only recent versions of Docker send it.
     pub(super) fn requester_name(&self) -> Option<&str> {
-        self.option("com.docker.network.endpoint.name").as_str()
+        self.option("com.docker.network.endpoint.name")?.as_str()
     }
 
     pub(super) fn endpoint_id(&self) -> Result<&str> {
-        non_empty(&self.0["EndpointID"]).context("the request has no EndpointID")
+        non_empty(self.endpoint_id.as_deref()).context("the request has no EndpointID")
     }
 
     pub(super) fn interface_mac(&self) -> Option<[u8; 6]> {
-        mac_from_text(self.0["Interface"]["MacAddress"].as_str()?)
+        mac_from_text(self.interface.as_ref()?.mac_address.as_deref()?)
     }
 
     pub(super) fn interface_address(&self) -> Result<IpAddr> {
-        parse_address(&self.0["Interface"]["Address"])
+        parse_address(self.interface.as_ref().and_then(|interface| interface.address.as_deref()))
     }
 
     /// Returns the path of the container's network namespace.
     pub(super) fn sandbox_key(&self) -> Option<&str> {
-        self.0["SandboxKey"].as_str()
+        self.sandbox_key.as_deref()
     }
 
     pub(super) fn publishes_ports(&self) -> bool {
-        !is_unset(self.option("com.docker.network.portmap"))
+        self.option("com.docker.network.portmap").is_some_and(is_set)
     }
 
-    fn option(&self, name: &str) -> &Value {
-        &self.0["Options"][name]
+    fn option(&self, name: &str) -> Option<&Value> {
+        self.options.as_ref()?.get(name)
     }
 }
 
-fn non_empty(value: &Value) -> Option<&str> {
-    value.as_str().filter(|text| !text.is_empty())
+fn non_empty(field: Option<&str>) -> Option<&str> {
+    field.filter(|text| !text.is_empty())
 }
 
-/// Parses an address, with or without a prefix length.
-fn parse_address(value: &Value) -> Result<IpAddr> {
-    let text = value.as_str().and_then(|text| text.split('/').next());
-    text.and_then(|text| text.parse().ok()).with_context(|| format!("{value} is not an address"))
+/// Parses an address, with or without a prefix length. The error quotes the field as JSON.
+fn parse_address(field: Option<&str>) -> Result<IpAddr> {
+    let address = field.and_then(|text| text.split('/').next()?.parse().ok());
+    address.with_context(|| format!("{} is not an address", Value::from(field)))
 }
 
-/// Returns whether a field is missing, or has the zero value that Docker sends for an unused option.
-fn is_unset(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(is_set) => !is_set,
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Number(_) | Value::Object(_) => false,
+/// Returns false for the zero values that Docker sends for an unused option.
+fn is_set(option: &Value) -> bool {
+    match option {
+        Value::Null => false,
+        Value::Bool(is_set) => *is_set,
+        Value::String(text) => !text.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        Value::Number(_) | Value::Object(_) => true,
     }
 }

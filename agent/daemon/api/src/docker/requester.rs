@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
-use weave_controllers::identity::docker::own_names;
+use weave_controllers::identity::docker::ListedContainer;
 use weave_http_client::get_json;
 use weave_os::sync::lock;
 
@@ -64,10 +64,11 @@ impl RequesterSearch {
 /// Returns the name of the one container that Docker does not describe, if it is one of `candidates`.
 async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Option<String> {
     let list = get_json(engine, "/containers/json?all=1").await.ok()?;
+    let list: Vec<ListedContainer> = serde_json::from_value(list).ok()?;
     // These are the names of the containers that Docker has not described yet, by ID.
     let mut undescribed = BTreeMap::new();
-    for listed in list.as_array()? {
-        undescribed.insert(listed["Id"].as_str()?, own_names(listed).next().unwrap_or_default());
+    for listed in &list {
+        undescribed.insert(listed.id.as_deref()?, listed.own_names().next().unwrap_or_default());
     }
 
     let mut unasked: Vec<_> = undescribed.keys().copied().collect();

@@ -1,48 +1,273 @@
-//! Reads the answers of Docker's API, which podman also has.
+//! The responses of Docker's API and of podman's, reduced to the fields that the agent reads.
+//!
+//! The fields differ by runtime and by version, and both runtimes send `null` for an empty list or map. So a
+//! field that is missing, `null` or of another type has its default value, and the others still count.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use weave_proto::local::cni::ContainerDescription;
 use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
 use super::rules::named_namespace;
 
-/// Returns the name and the labels in the details of a container.
-pub(super) fn description(details: &Value) -> ContainerDescription {
-    ContainerDescription {
-        name: details["Name"].as_str().map(|name| name.trim_start_matches('/').to_owned()),
-        labels: labels(&details["Config"]["Labels"]),
+/// Reads a response or one of its fields. Returns the default if it has another type, such as the `null` of
+/// an object that is gone.
+pub(super) fn parse<T: DeserializeOwned + Default>(json: Value) -> T {
+    serde_json::from_value(json).unwrap_or_default()
+}
+
+fn lenient<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(field: D) -> Result<T, D::Error> {
+    Value::deserialize(field).map(parse)
+}
+
+/// An entry of `/containers/json`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct ListedContainer {
+    /// The full ID.
+    #[serde(deserialize_with = "lenient")]
+    pub id: Option<String>,
+    /// Docker starts each with a slash.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) names: Vec<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) labels: ContainerLabels,
+    /// One word, such as `running`.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) state: String,
+    /// A text for users, such as `Up 2 minutes (unhealthy)`.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) status: String,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) ports: Vec<ListedPort>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) host_config: HostConfig,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) network_settings: NetworkSettings,
+    /// Whether podman has created it to hold the network of a pod.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) is_infra: bool,
+    /// The ID of its pod of podman.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) pod: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) pod_name: String,
+}
+
+impl ListedContainer {
+    /// Returns the container's names. A name such as `/web/db` comes from `--link`, and is left out.
+    pub fn own_names(&self) -> impl Iterator<Item = &str> {
+        self.names.iter().map(|name| name.trim_start_matches('/')).filter(|name| !name.contains('/'))
+    }
+
+    /// Returns whether the container has this name and no other. Docker reports a rename before it releases
+    /// the old name, so the list can still have both.
+    pub(super) fn is_named_only(&self, name: &str) -> bool {
+        self.own_names().eq([name])
+    }
+
+    pub(super) fn first_name(&self) -> Option<&str> {
+        Some(self.names.first()?.trim_start_matches('/'))
+    }
+
+    pub(super) fn has_id(&self, id: &str) -> bool {
+        self.id.as_deref() == Some(id)
+    }
+
+    pub(super) fn is_unhealthy(&self) -> bool {
+        self.status.ends_with("(unhealthy)")
     }
 }
 
-/// Returns the items of an array. Docker sends `null` for an empty one.
-pub(super) fn items(array: &Value) -> &[Value] {
-    array.as_array().map_or(&[], Vec::as_slice)
+/// A port of a listed container. One that is only exposed has no address and no public port.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ListedPort {
+    #[serde(rename = "IP", deserialize_with = "lenient")]
+    pub(super) address: Option<IpAddr>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) public_port: Option<u16>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) private_port: Option<u16>,
+    #[serde(rename = "Type", deserialize_with = "lenient")]
+    pub(super) protocol: String,
 }
 
-/// Returns the texts in an array.
-pub(super) fn texts(array: &Value) -> impl Iterator<Item = &str> {
-    items(array).iter().filter_map(Value::as_str)
+/// The response to `/containers/ID/json`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ContainerDetails {
+    #[serde(deserialize_with = "lenient")]
+    pub(super) id: String,
+    /// Docker starts it with a slash.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) name: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) config: ContainerConfig,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) host_config: Option<HostConfig>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) network_settings: NetworkSettings,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) resolv_conf_path: Option<PathBuf>,
+    /// Whether podman has created it to hold the network of a pod.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) is_infra: bool,
+    /// The ID of its pod of podman.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) pod: Option<String>,
 }
 
-/// Returns the fields of an object. Docker sends `null` for an empty one.
-fn fields(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    object.as_object().into_iter().flatten()
-}
+impl ContainerDetails {
+    /// Returns the name without Docker's slash.
+    pub(super) fn plain_name(&self) -> Option<&str> {
+        Some(self.name.as_ref()?.trim_start_matches('/'))
+    }
 
-/// Returns the networks of a container by name, each with the container's endpoint in it.
-pub(super) fn networks(container: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    fields(&container["NetworkSettings"]["Networks"])
-}
-
-/// Reads an object of labels.
-pub(super) fn labels(object: &Value) -> ContainerLabels {
-    let mut labels = ContainerLabels::new();
-    for (key, value) in fields(object) {
-        if let Some(value) = value.as_str() {
-            labels.insert(key.clone(), value.to_owned());
+    pub(super) fn description(&self) -> ContainerDescription {
+        ContainerDescription {
+            name: self.plain_name().map(str::to_owned),
+            labels: self.config.labels.clone(),
         }
     }
-    labels
+
+    /// Returns the servers of `--dns`.
+    pub(super) fn dns_servers(&self) -> &[String] {
+        self.host_config.as_ref().map_or(&[], |config| config.dns.as_slice())
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ContainerConfig {
+    #[serde(deserialize_with = "lenient")]
+    pub(super) labels: ContainerLabels,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) hostname: String,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) domainname: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct HostConfig {
+    /// `container:OWNER` for a [`NetworkSharer`].
+    #[serde(deserialize_with = "lenient")]
+    pub(super) network_mode: String,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) dns: Vec<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) dns_search: Vec<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) dns_options: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct NetworkSettings {
+    /// The container's endpoints by the name of their network.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) networks: Option<BTreeMap<String, Option<Endpoint>>>,
+}
+
+impl NetworkSettings {
+    /// Returns each endpoint with the name of its network.
+    pub(super) fn by_network(&self) -> impl Iterator<Item = (&String, &Endpoint)> {
+        self.networks.iter().flatten().filter_map(|(name, endpoint)| Some((name, endpoint.as_ref()?)))
+    }
+
+    /// Returns each endpoint that has an ID, with that ID.
+    pub(super) fn by_id(&self) -> impl Iterator<Item = (&str, &Endpoint)> {
+        self.by_network().filter_map(|(_, endpoint)| Some((endpoint.id.as_deref()?, endpoint)))
+    }
+
+    pub(super) fn endpoint_ids(&self) -> impl Iterator<Item = &str> {
+        self.by_id().map(|(id, _)| id)
+    }
+
+    pub(super) fn endpoint_in(&self, network: &str) -> Option<&Endpoint> {
+        self.networks.as_ref()?.get(network)?.as_ref()
+    }
+
+    /// Returns the container's IPv4 addresses in the networks of weave.
+    pub(super) fn weave_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.by_id().filter(|(_, endpoint)| endpoint.is_of_weave()).filter_map(|(_, endpoint)| endpoint.ipv4)
+    }
+}
+
+/// A container's interface in one network.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Endpoint {
+    #[serde(rename = "EndpointID", deserialize_with = "lenient")]
+    pub(super) id: Option<String>,
+    #[serde(rename = "IPAddress", deserialize_with = "lenient")]
+    pub(super) ipv4: Option<IpAddr>,
+    /// 0 if the endpoint has no address.
+    #[serde(rename = "IPPrefixLen", deserialize_with = "lenient")]
+    pub(super) ipv4_prefix_len: Option<u8>,
+    #[serde(rename = "GlobalIPv6Address", deserialize_with = "lenient")]
+    pub(super) ipv6: Option<IpAddr>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) aliases: Vec<String>,
+    /// Each has the form `CONTAINER:ALIAS`.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) links: Vec<String>,
+}
+
+impl Endpoint {
+    /// Returns whether the endpoint is weave's. Docker names no driver here, but its own give no address the
+    /// prefix length 32.
+    pub(super) fn is_of_weave(&self) -> bool {
+        self.ipv4_prefix_len == Some(32)
+    }
+}
+
+/// An entry of `/networks`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ListedNetwork {
+    #[serde(deserialize_with = "lenient")]
+    pub(super) name: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) driver: String,
+}
+
+/// The response to `networks/NAME/json` of podman's own API.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct PodmanNetwork {
+    #[serde(deserialize_with = "lenient")]
+    pub(super) name: String,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) driver: String,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) dns_enabled: bool,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) ipam_options: BTreeMap<String, String>,
+}
+
+/// An entry of `/events`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Event {
+    #[serde(deserialize_with = "lenient")]
+    pub(super) action: String,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) actor: EventActor,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct EventActor {
+    /// The container's labels, mixed with its name and other properties.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) attributes: ContainerLabels,
 }
 
 /// A container that names a namespace, but uses the network of another container, its *owner*. Both have one
@@ -56,13 +281,13 @@ pub(super) struct NetworkSharer {
 }
 
 impl NetworkSharer {
-    /// Returns `None` unless the container in this entry of a list is a sharer. `host_config` is its field
-    /// `HostConfig`.
-    pub(super) fn new(listed: &Value, host_config: &Value) -> Option<Self> {
+    /// Returns `None` unless the container in this entry of a list is a sharer. podman's list lacks
+    /// the `host_config`.
+    pub(super) fn new(listed: &ListedContainer, host_config: &HostConfig) -> Option<Self> {
         Some(Self {
-            owner: host_config["NetworkMode"].as_str()?.strip_prefix("container:")?.to_owned(),
-            name: listed["Names"][0].as_str()?.trim_start_matches('/').to_owned(),
-            namespace: named_namespace(&labels(&listed["Labels"]))?,
+            owner: host_config.network_mode.strip_prefix("container:")?.to_owned(),
+            name: listed.first_name()?.to_owned(),
+            namespace: named_namespace(&listed.labels)?,
         })
     }
 
@@ -76,5 +301,32 @@ impl NetworkSharer {
             "the network policies of the namespace {namespace} do not apply to the container {name}, because it uses the \
              network of {owner_namespace}/{owner_name}; give both the same label {NAMESPACE_LABEL}"
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn old_name_is_outdated_while_docker_lists_both() {
+        let listed = |names: &[&str]| parse::<ListedContainer>(json!({"Names": names}));
+        assert!(listed(&["/old", "/web/db"]).is_named_only("old"));
+        assert!(!listed(&["/old", "/new"]).is_named_only("old"));
+        assert!(!listed(&["/new"]).is_named_only("old"));
+    }
+
+    #[test]
+    fn null_or_mistyped_fields_leave_the_others_readable() {
+        let endpoint = json!({
+            "EndpointID": "e", "IPAddress": "10.32.0.2", "IPPrefixLen": 32, "GlobalIPv6Address": "", "Links": null,
+        });
+        let listed: ListedContainer = parse(json!({
+            "Id": "c", "Labels": null, "State": {}, "NetworkSettings": {"Networks": {"a": null, "b": endpoint}},
+        }));
+        assert!(listed.has_id("c"));
+        assert_eq!(Vec::from_iter(listed.network_settings.weave_addresses()), [IpAddr::from([10, 32, 0, 2])]);
     }
 }

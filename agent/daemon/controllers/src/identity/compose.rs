@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
 use weave_proto::identity::COMPOSE_SERVICE;
 use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
-use super::api::{labels, networks};
+use super::api::ListedContainer;
 use super::rules::{COMPOSE_PROJECT, named_namespace};
 
 /// The label with a service's dependencies, such as `db:service_started:false,cache:service_healthy:false`.
@@ -21,8 +20,8 @@ pub(super) fn dependencies(labels: &ContainerLabels) -> impl Iterator<Item = &st
 
 /// Returns the path in Docker's API that lists the project of a listed container, with the containers that do
 /// not run.
-pub(super) fn project_path(listed: &Value) -> Option<String> {
-    let project = listed["Labels"][COMPOSE_PROJECT].as_str()?;
+pub(super) fn project_path(listed: &ListedContainer) -> Option<String> {
+    let project = listed.labels.get(COMPOSE_PROJECT)?;
     // Compose allows no other characters, and these need no escaping.
     let is_valid = project.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
     if !is_valid {
@@ -36,18 +35,18 @@ pub(super) fn project_path(listed: &Value) -> Option<String> {
 }
 
 /// Returns the service and the namespace of a container in Docker's list.
-pub(super) fn service(listed: &Value) -> Option<(&str, String)> {
-    Some((listed["Labels"][COMPOSE_SERVICE].as_str()?, named_namespace(&labels(&listed["Labels"]))?))
+pub(super) fn service(listed: &ListedContainer) -> Option<(&str, String)> {
+    Some((listed.labels.get(COMPOSE_SERVICE)?.as_str(), named_namespace(&listed.labels)?))
 }
 
 /// Returns a warning if two projects have the same service on one network of weave. Docker answers that name
 /// without asking the agent. `endpoint_ids` are weave's endpoints.
-pub(super) fn mixed_projects_warning(list: &[Value], endpoint_ids: &[String]) -> Option<String> {
+pub(super) fn mixed_projects_warning(list: &[ListedContainer], endpoint_ids: &[String]) -> Option<String> {
     let mut first_projects = BTreeMap::new();
     for listed in list {
         let Some((service, project)) = service(listed) else { continue };
-        for (network, endpoint) in networks(listed) {
-            if !endpoint_ids.iter().any(|id| endpoint["EndpointID"] == *id) {
+        for (network, endpoint) in listed.network_settings.by_network() {
+            if !endpoint.id.as_ref().is_some_and(|id| endpoint_ids.contains(id)) {
                 continue;
             }
             let first = first_projects.entry((network, service)).or_insert_with(|| project.clone());
@@ -67,10 +66,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::identity::api::parse;
 
     #[test]
     fn dependencies_count_only_in_the_namespace_of_the_project() {
-        let mut labels = labels(&json!({DEPENDS_ON: "db:service_started:false,cache"}));
+        let mut labels: ContainerLabels = parse(json!({DEPENDS_ON: "db:service_started:false,cache"}));
         assert_eq!(Vec::from_iter(dependencies(&labels)), ["db", "cache"]);
         labels.insert(NAMESPACE_LABEL.into(), "sandbox".into());
         assert_eq!(dependencies(&labels).count(), 0);
@@ -80,9 +80,13 @@ mod tests {
     fn only_two_projects_on_one_network_of_weave_are_mixed() {
         let db = |project: &str, network: &str| {
             let labels = json!({COMPOSE_PROJECT: project, COMPOSE_SERVICE: "db"});
-            json!({"Labels": labels, "NetworkSettings": {"Networks": {network: {"EndpointID": network}}}})
+            parse::<ListedContainer>(
+                json!({"Labels": labels, "NetworkSettings": {"Networks": {network: {"EndpointID": network}}}}),
+            )
         };
-        let warns = |list: [Value; 2]| mixed_projects_warning(&list, &["one".into(), "two".into()]).is_some();
+        let warns = |list: [ListedContainer; 2]| {
+            mixed_projects_warning(&list, &["one".into(), "two".into()]).is_some()
+        };
         assert!(warns([db("shop", "one"), db("blog", "one")]));
         assert!(!warns([db("shop", "one"), db("blog", "two")]));
         assert!(!warns([db("shop", "one"), db("shop", "one")]));

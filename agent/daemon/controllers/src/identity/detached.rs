@@ -2,19 +2,17 @@
 //! after `weave reset`.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use serde_json::Value;
 use tokio::time::sleep;
 use weave_cni_server::descriptions::Runtime;
 use weave_http_client::get_json;
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use super::api::items;
+use super::api::{Endpoint, ListedContainer, ListedNetwork, parse};
 use super::registry::Identities;
 use super::rules::{LocalContainer, is_recovered};
 
@@ -36,6 +34,7 @@ pub async fn watch(
     loop {
         let mut attached = Vec::from_iter(local.borrow_and_update().values().cloned());
         let mut found = BTreeSet::new();
+        // A runtime that does not respond may not be installed, so an error is no reason for a warning.
         if let Some(socket) = &docker
             && may_ask_docker()
         {
@@ -49,6 +48,7 @@ pub async fn watch(
         notes.set(ProblemKind::DetachedContainers, warning(&names));
         earlier = found;
 
+        // Without a suspect, the next check waits until a container of Docker loses its interface.
         while earlier.is_empty() && !attached.iter().any(|container| has_left_docker(container, &identities))
         {
             attached = Vec::from_iter(local.borrow_and_update().values().cloned());
@@ -67,18 +67,17 @@ pub async fn watch(
 
 /// Returns the names of the runtime's running containers that have no interface in `attached`.
 async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec<String>> {
-    let networks = get_json(socket, "/networks").await?;
-    let containers = get_json(socket, "/containers/json").await?;
+    let networks: Vec<ListedNetwork> = parse(get_json(socket, "/networks").await?);
+    let containers: Vec<ListedContainer> = parse(get_json(socket, "/containers/json").await?);
 
     let mut names = Vec::new();
-    for network in items(&networks).iter().filter(|network| network["Driver"] == "weave") {
-        let Some(network) = network["Name"].as_str() else { continue };
-        for container in items(&containers).iter().filter(|container| container["State"] == "running") {
-            let endpoint = &container["NetworkSettings"]["Networks"][network];
-            if is_detached(endpoint, attached)
-                && let Some(name) = container["Names"][0].as_str()
+    for network in networks.iter().filter(|network| network.driver == "weave") {
+        let Some(network) = &network.name else { continue };
+        for container in containers.iter().filter(|container| container.state == "running") {
+            if let Some(endpoint) = container.network_settings.endpoint_in(network)
+                && is_detached(endpoint, attached)
             {
-                names.push(name.trim_start_matches('/').to_owned());
+                names.extend(container.first_name().map(str::to_owned));
             }
         }
     }
@@ -86,8 +85,8 @@ async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec
 }
 
 /// Returns whether the runtime lists an address for an endpoint that has no interface in `attached`.
-fn is_detached(endpoint: &Value, attached: &[LocalContainer]) -> bool {
-    let Some(Ok(address)) = endpoint["IPAddress"].as_str().map(str::parse::<IpAddr>) else { return false };
+fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
+    let Some(address) = endpoint.ipv4 else { return false };
     for LocalContainer { attached: holder, .. } in attached {
         if holder.port.address != address || holder.has_lost_interface {
             continue;
@@ -95,7 +94,7 @@ fn is_detached(endpoint: &Value, attached: &[LocalContainer]) -> bool {
         // A newer container may have got the same address.
         if holder.runtime() == Runtime::Podman
             || is_recovered(holder)
-            || endpoint["EndpointID"] == holder.port.netns
+            || endpoint.id.as_ref() == Some(&holder.port.netns)
         {
             return false;
         }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
 use weave_proto::identity::DEFAULT_NAMESPACE;
+use weave_proto::peer::labels::ContainerLabels;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_proto::text::abridged_with;
 
-use super::api::{self, labels};
+use super::api::{ContainerDetails, ListedContainer, PodmanNetwork};
 use super::rules::named_namespace;
 
 /// The most differences that a warning names.
@@ -25,59 +25,50 @@ pub(super) struct ContainerNetworks {
 
 impl ContainerNetworks {
     /// Reads an entry of Docker's list.
-    pub(super) fn from_docker(listed: &Value) -> Self {
-        let networks = api::networks(listed);
+    pub(super) fn from_docker(listed: &ListedContainer) -> Self {
+        let networks = listed.network_settings.by_network();
         let of_weave =
-            networks.filter(|(_, endpoint)| is_of_weave(endpoint)).map(|(name, _)| name.clone()).collect();
-        Self { namespace: namespace(&listed["Labels"]), of_weave, dns_warning: None }
+            networks.filter(|(_, endpoint)| endpoint.is_of_weave()).map(|(name, _)| name.clone()).collect();
+        Self { namespace: namespace(&listed.labels), of_weave, dns_warning: None }
     }
 
     /// Reads podman's details of a container and of its networks.
-    pub(super) fn from_podman(details: &Value, networks: &[Value]) -> Self {
+    pub(super) fn from_podman(details: &ContainerDetails, networks: &[PodmanNetwork]) -> Self {
         let dns_warning = mixed_dns_warning(details, networks);
         let of_weave = networks
             .iter()
-            .filter(|network| network["driver"] == "weave")
-            .map(|network| text(&network["name"]))
+            .filter(|network| network.driver == "weave")
+            .map(|network| network.name.clone())
             .collect();
-        Self { namespace: namespace(&details["Config"]["Labels"]), of_weave, dns_warning }
+        Self { namespace: namespace(&details.config.labels), of_weave, dns_warning }
     }
 }
 
 /// Returns a warning if a container of podman has both the agent's DNS server and that of a bridge.
-fn mixed_dns_warning(details: &Value, networks: &[Value]) -> Option<String> {
-    if !networks.iter().any(|network| network["ipam_options"]["weave_dns"] == "true") {
+fn mixed_dns_warning(details: &ContainerDetails, networks: &[PodmanNetwork]) -> Option<String> {
+    let mut dns_options = networks.iter().filter_map(|network| network.ipam_options.get("weave_dns"));
+    if !dns_options.any(|value| value == "true") {
         return None;
     }
 
-    let bridge = networks.iter().find(|network| network["dns_enabled"] == true)?;
+    let bridge = networks.iter().find(|network| network.dns_enabled)?;
     Some(format!(
         "the container {} finds either the names of weave or those of the network {}, because podman gives it both DNS \
          servers in any order; create that network with `--driver weave`, or with `--disable-dns`",
-        text(&details["Name"]),
-        text(&bridge["name"])
+        details.name.as_deref().unwrap_or_default(),
+        bridge.name
     ))
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
-/// Returns whether an endpoint is weave's. Docker names no driver there, but its own give no address the
-/// prefix length 32.
-pub(super) fn is_of_weave(endpoint: &Value) -> bool {
-    endpoint["IPPrefixLen"] == 32
-}
-
-fn namespace(object: &Value) -> String {
-    named_namespace(&labels(object)).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned())
+fn namespace(labels: &ContainerLabels) -> String {
+    named_namespace(labels).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned())
 }
 
 /// Returns a warning if Docker's details of a container outside weave name only the agent's DNS server.
-pub(super) fn unreachable_dns_warning(details: &Value) -> Option<String> {
-    let [server] = details["HostConfig"]["Dns"].as_array()?.as_slice() else { return None };
-    let name = details["Name"].as_str()?.trim_start_matches('/');
-    if server.as_str()?.parse() != Ok(DNS_ADDRESS) {
+pub(super) fn unreachable_dns_warning(details: &ContainerDetails) -> Option<String> {
+    let [server] = details.dns_servers() else { return None };
+    let name = details.plain_name()?;
+    if server.parse() != Ok(DNS_ADDRESS) {
         return None;
     }
     Some(format!(

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use http::StatusCode;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, Lines};
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
@@ -28,11 +28,9 @@ use weave_http_client::{API_TIMEOUT, BodyReader};
 use weave_proto::local::cni::ContainerDescription;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-pub use self::containers::own_names;
-use self::containers::{
-    client_networks, endpoint_addresses, endpoints, is_listed_only_as, is_unhealthy, names, weave_addresses,
-};
-use super::api::{NetworkSharer, description, items, labels};
+use self::containers::{client_networks, names};
+pub use super::api::ListedContainer;
+use super::api::{ContainerDetails, Event, NetworkSharer, parse};
 use super::compose;
 use super::differences::{self, ContainerNetworks};
 use super::local_answers::{self, ResolverClient, ResolverOptions};
@@ -65,6 +63,12 @@ struct ObservedContainers {
     dns_warnings: BTreeMap<String, Option<String>>,
     /// The options of containers in weave, by ID. Each needs a request, too.
     options: BTreeMap<String, ResolverOptions>,
+}
+
+/// Whether Docker has reported the names of all of weave's endpoints.
+enum Naming {
+    Complete,
+    Incomplete,
 }
 
 /// The task that asks Docker.
@@ -117,7 +121,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                     () = self.report_differences(&observed) => {}
                 }
             };
-            if matches!(named, Ok(true)) {
+            if matches!(named, Ok(Naming::Complete)) {
                 change.await;
                 interval = MIN_INTERVAL;
             } else if timeout(interval, change).await.is_ok() {
@@ -139,8 +143,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 *events = None;
                 break;
             };
-            let event: Value = serde_json::from_str(&line).unwrap_or_default();
-            if self.needs_update_after(event["Action"].as_str().unwrap_or_default()) {
+            // A line that is no event has no action.
+            let event: Event = serde_json::from_str(&line).unwrap_or_default();
+            if self.needs_update_after(&event.action) {
                 return;
             }
             if self.cni.endpoint_names().await.unwrap_or_default().is_empty() {
@@ -161,44 +166,36 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         may_change_health || may_end_warning || matches!(action, "start" | "rename")
     }
 
-    /// Names the endpoints whose name is missing or outdated. Returns whether all endpoints have their names
-    /// now.
+    /// Names the endpoints whose name is missing or outdated, and refreshes what else follows from Docker's
+    /// list.
     async fn name_endpoints(
         &self,
         engine: &Path,
         events: &mut Option<Events>,
         observed: &mut ObservedContainers,
-    ) -> Result<bool> {
+    ) -> Result<Naming> {
         // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it
         // is updated below.
         let mut known = self.cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?;
         if known.is_empty() {
-            self.notes.set(ProblemKind::DockerSharedNetwork, None);
-            self.notes.set(ProblemKind::MixedProjects, None);
-            if let Some(services) = &self.dns_services {
-                services.set_unhealthy(std::iter::empty());
-            }
+            self.forget_containers();
             *observed = ObservedContainers::default();
-            return Ok(true);
+            return Ok(Naming::Complete);
         }
 
         if events.is_none() {
             *events = open_events(engine).await;
         }
-        let list = match get(engine, "/containers/json").await {
+        let list: Vec<ListedContainer> = match get(engine, "/containers/json").await {
             // Without the list, only a rename could be missed. That is not worth a warning.
-            Err(_) if have_names(&known) => return Ok(true),
+            Err(_) if have_names(&known) => return Ok(Naming::Complete),
             list => list?,
         };
 
-        let list = items(&list);
+        let list = list.as_slice();
         self.record_published_ports(list);
         // The networks come before the labels, which release a new container's first query.
-        if let Some(services) = &self.dns_services {
-            services.set_networks(client_networks(list));
-            services
-                .set_unhealthy(list.iter().filter(|listed| is_unhealthy(listed)).flat_map(weave_addresses));
-        }
+        self.report_to_dns(list);
         let endpoint_ids: Vec<_> = known.keys().cloned().collect();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
 
@@ -216,35 +213,57 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             );
         }
         self.observe(engine, list, observed).await;
-        Ok(have_names(&known))
+        Ok(if have_names(&known) { Naming::Complete } else { Naming::Incomplete })
+    }
+
+    /// Ends the warnings and the health reports that only containers in weave can cause.
+    fn forget_containers(&self) {
+        self.notes.set(ProblemKind::DockerSharedNetwork, None);
+        self.notes.set(ProblemKind::MixedProjects, None);
+        if let Some(services) = &self.dns_services {
+            services.set_unhealthy(std::iter::empty());
+        }
+    }
+
+    /// Reports the networks and the health of the listed containers to DNS.
+    fn report_to_dns(&self, list: &[ListedContainer]) {
+        let Some(services) = &self.dns_services else { return };
+        services.set_networks(client_networks(list));
+        let unhealthy = list.iter().filter(|listed| listed.is_unhealthy());
+        services.set_unhealthy(unhealthy.flat_map(|listed| listed.network_settings.weave_addresses()));
     }
 
     /// Describes and names the endpoints of a listed container, and removes them from `known`.
-    async fn name_container(&self, engine: &Path, listed: &Value, known: &mut EndpointNames) -> Result<()> {
-        let Some(id) = listed["Id"].as_str() else { return Ok(()) };
+    async fn name_container(
+        &self,
+        engine: &Path,
+        listed: &ListedContainer,
+        known: &mut EndpointNames,
+    ) -> Result<()> {
+        let Some(id) = listed.id.as_deref() else { return Ok(()) };
         self.add_services_of_project(engine, listed).await?;
 
         // Ask for the container's details, because the list has no aliases.
-        let container = get(engine, &format!("/containers/{id}/json")).await?;
-        for (endpoint_id, endpoint) in endpoints(&container) {
+        let container = inspect(engine, id).await?;
+        for (endpoint_id, endpoint) in container.network_settings.by_id() {
             if known.remove(endpoint_id).is_none() {
                 continue;
             }
-            let addresses = endpoint_addresses(endpoint);
+            let addresses = Vec::from_iter(endpoint.ipv4.into_iter().chain(endpoint.ipv6));
             let names = names(&container, endpoint);
             // The labels come first, because network policies isolate the container until then.
-            let described = self.cni.describe_endpoint(endpoint_id, description(&container)).await;
+            let described = self.cni.describe_endpoint(endpoint_id, container.description()).await;
             let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
             described.and(named).map_err(|error| anyhow!("{error}"))?;
         }
         Ok(())
     }
 
-    fn record_published_ports(&self, list: &[Value]) {
+    fn record_published_ports(&self, list: &[ListedContainer]) {
         let mut by_id = BTreeMap::new();
         for listed in list {
             let ports = published_ports::read(listed);
-            for id in endpoints(listed).map(|(id, _)| id).chain(listed["Id"].as_str()) {
+            for id in listed.network_settings.endpoint_ids().chain(listed.id.as_deref()) {
                 by_id.insert(id.to_owned(), ports.clone());
             }
         }
@@ -252,34 +271,29 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     }
 
     /// Notes the networks of the listed containers, and asks once for the details of those that need them.
-    async fn observe(&self, engine: &Path, list: &[Value], observed: &mut ObservedContainers) {
+    async fn observe(&self, engine: &Path, list: &[ListedContainer], observed: &mut ObservedContainers) {
         let mut earlier = std::mem::take(observed);
         for listed in list {
-            let id = listed["Id"].as_str().unwrap_or_default();
-            let path = format!("/containers/{id}/json");
+            let id = listed.id.as_deref().unwrap_or_default();
             let mut networks = ContainerNetworks::from_docker(listed);
-            let has_address = endpoints(listed).any(|(_, endpoint)| endpoint["IPPrefixLen"] != 0);
-            // `weave attach` adds an interface that Docker does not know.
-            let is_in_weave = !networks.of_weave.is_empty()
-                || self.identities.local.borrow().keys().any(|key| key.container == id);
-            if has_address && !is_in_weave && compose::service(listed).is_some() {
+            if self.is_compose_service_outside_weave(listed, &networks) {
                 // A container that hangs is not asked for again, because the names of new ones would wait
                 // each time.
                 networks.dns_warning = match earlier.dns_warnings.remove(id) {
                     Some(warning) => warning,
                     None => {
-                        differences::unreachable_dns_warning(&get(engine, &path).await.unwrap_or_default())
+                        differences::unreachable_dns_warning(&inspect(engine, id).await.unwrap_or_default())
                     }
                 };
                 observed.dns_warnings.insert(id.to_owned(), networks.dns_warning.clone());
             }
 
             if self.dns_services.is_some()
-                && let Some(address) = weave_addresses(listed).next()
+                && let Some(address) = listed.network_settings.weave_addresses().next()
             {
                 let options = match earlier.options.remove(id) {
                     Some(options) => options,
-                    None => ResolverOptions::new(&get(engine, &path).await.unwrap_or_default()),
+                    None => ResolverOptions::new(&inspect(engine, id).await.unwrap_or_default()),
                 };
                 observed.options.insert(id.to_owned(), options.clone());
                 observed.clients.push(ResolverClient {
@@ -290,6 +304,21 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             }
             observed.networks.push(networks);
         }
+    }
+
+    /// Returns whether Compose has started the container, and it has addresses only in other networks.
+    fn is_compose_service_outside_weave(
+        &self,
+        listed: &ListedContainer,
+        networks: &ContainerNetworks,
+    ) -> bool {
+        let id = listed.id.as_deref().unwrap_or_default();
+        let has_address =
+            listed.network_settings.by_id().any(|(_, endpoint)| endpoint.ipv4_prefix_len != Some(0));
+        // `weave attach` adds an interface that Docker does not know.
+        let is_in_weave = !networks.of_weave.is_empty()
+            || self.identities.local.borrow().keys().any(|key| key.container == id);
+        has_address && !is_in_weave && compose::service(listed).is_some()
     }
 
     /// Keeps the warning about differences up to date while containers of other nodes start and end. Never
@@ -307,16 +336,25 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     }
 
     /// Finds out, once per endpoint, whether its container was started with `--dns`.
-    async fn read_dns_options(&self, engine: &Path, list: &[Value], endpoint_ids: &[String]) -> Result<()> {
+    async fn read_dns_options(
+        &self,
+        engine: &Path,
+        list: &[ListedContainer],
+        endpoint_ids: &[String],
+    ) -> Result<()> {
         let mut has_own_dns = self.identities.has_own_dns.borrow().clone();
         has_own_dns.retain(|id, _| endpoint_ids.contains(id));
         for listed in list {
-            let own = endpoints(listed).map(|(id, _)| id.to_owned()).find(|id| endpoint_ids.contains(id));
+            let own = listed
+                .network_settings
+                .endpoint_ids()
+                .map(str::to_owned)
+                .find(|id| endpoint_ids.contains(id));
             if let Some(endpoint_id) = own.filter(|id| !has_own_dns.contains_key(id))
-                && let Some(id) = listed["Id"].as_str()
+                && let Some(id) = listed.id.as_deref()
             {
-                let container = get(engine, &format!("/containers/{id}/json")).await?;
-                has_own_dns.insert(endpoint_id, container["HostConfig"]["Dns"][0].is_string());
+                let container = inspect(engine, id).await?;
+                has_own_dns.insert(endpoint_id, !container.dns_servers().is_empty());
             }
         }
         self.identities.has_own_dns.send_replace(has_own_dns);
@@ -325,10 +363,10 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
     /// Reports the services of a new container's project to DNS. Compose creates all containers before it
     /// starts the first.
-    async fn add_services_of_project(&self, engine: &Path, listed: &Value) -> Result<()> {
+    async fn add_services_of_project(&self, engine: &Path, listed: &ListedContainer) -> Result<()> {
         if let (Some(services), Some(path)) = (&self.dns_services, compose::project_path(listed)) {
-            let members = get(engine, &path).await?;
-            for (name, namespace) in items(&members).iter().filter_map(compose::service) {
+            let members: Vec<ListedContainer> = get(engine, &path).await?;
+            for (name, namespace) in members.iter().filter_map(compose::service) {
                 services.add(name, &namespace);
             }
         }
@@ -336,15 +374,14 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     }
 
     /// Returns a warning if a listed container uses the network of an attached one in another namespace.
-    fn sharing_warning(&self, listed: &Value, list: &[Value]) -> Option<String> {
-        let sharer = NetworkSharer::new(listed, &listed["HostConfig"])?;
-        let owner = list
-            .iter()
-            .find(|other| other["Id"] == *sharer.owner || is_listed_only_as(other, &sharer.owner))?;
+    fn sharing_warning(&self, listed: &ListedContainer, list: &[ListedContainer]) -> Option<String> {
+        let sharer = NetworkSharer::new(listed, &listed.host_config)?;
+        let owner =
+            list.iter().find(|other| other.has_id(&sharer.owner) || other.is_named_only(&sharer.owner))?;
         let local = self.identities.local.borrow();
-        let attached = local
-            .values()
-            .find(|container| endpoints(owner).any(|(id, _)| id == container.attached.port.netns))?;
+        let attached = local.values().find(|container| {
+            owner.network_settings.endpoint_ids().any(|id| id == container.attached.port.netns)
+        })?;
         let identity = attached.identity.as_ref().ok()?;
         sharer.warning(&identity.namespace, &identity.name)
     }
@@ -361,13 +398,13 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
     if cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?.get(endpoint_id) != Some(&None) {
         return Ok(());
     }
-    let list = timeout(LEAVE_TIMEOUT, get(engine, "/containers/json")).await??;
-    let mut list = items(&list).iter();
+    let list: Vec<ListedContainer> = timeout(LEAVE_TIMEOUT, get(engine, "/containers/json")).await??;
     let listed = list
-        .find(|listed| endpoints(listed).any(|(id, _)| id == endpoint_id))
+        .into_iter()
+        .find(|listed| listed.network_settings.endpoint_ids().any(|id| id == endpoint_id))
         .context("Docker does not list it")?;
-    let name = own_names(listed).next().map(str::to_owned);
-    let description = ContainerDescription { name, labels: labels(&listed["Labels"]) };
+    let name = listed.own_names().next().map(str::to_owned);
+    let description = ContainerDescription { name, labels: listed.labels };
     cni.describe_endpoint(endpoint_id, description).await.map_err(|error| anyhow!("{error}"))
 }
 
@@ -376,9 +413,9 @@ fn have_names(endpoints: &EndpointNames) -> bool {
 }
 
 /// Returns whether a listed container has an endpoint of weave whose name is missing or outdated.
-fn has_outdated_name(listed: &Value, known: &EndpointNames) -> bool {
-    endpoints(listed).any(|(endpoint_id, _)| match known.get(endpoint_id) {
-        Some(Some(name)) => !is_listed_only_as(listed, name),
+fn has_outdated_name(listed: &ListedContainer, known: &EndpointNames) -> bool {
+    listed.network_settings.endpoint_ids().any(|endpoint_id| match known.get(endpoint_id) {
+        Some(Some(name)) => !listed.is_named_only(name),
         Some(None) => true,
         None => false,
     })
@@ -392,7 +429,12 @@ async fn open_events(engine: &Path) -> Option<Events> {
     if status == StatusCode::OK { Some(body.lines()) } else { None }
 }
 
-/// Returns the JSON at a path of the API. `Null` if the object is gone.
-async fn get(engine: &Path, path: &str) -> Result<Value> {
-    weave_http_client::get_json(engine, path).await.context("cannot ask Docker for them")
+/// Returns the details of a container. They are empty if it is gone.
+async fn inspect(engine: &Path, id: &str) -> Result<ContainerDetails> {
+    get(engine, &format!("/containers/{id}/json")).await
+}
+
+/// Returns the object at a path of the API, or the default if it is gone.
+async fn get<T: DeserializeOwned + Default>(engine: &Path, path: &str) -> Result<T> {
+    weave_http_client::get_json(engine, path).await.map(parse).context("cannot ask Docker for them")
 }

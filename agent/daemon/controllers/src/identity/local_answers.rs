@@ -7,12 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde_json::Value;
 use weave_proto::identity::{COMPOSE_SERVICE, IdentityTable};
 use weave_proto::peer::labels::LabelledContainer;
 
-use super::api::{networks, texts};
-use super::differences::is_of_weave;
+use super::api::{ContainerDetails, HostConfig};
 
 /// The options of a container for Docker's resolver.
 #[derive(Debug, Clone)]
@@ -24,19 +22,21 @@ pub(super) struct ResolverOptions {
 }
 
 impl ResolverOptions {
-    /// Reads Docker's details of a container. `Null` leads to no warning.
-    pub(super) fn new(details: &Value) -> Self {
-        let config = &details["HostConfig"];
-        let searches_first = texts(&config["DnsSearch"]).any(|domain| domain != ".")
-            && texts(&config["DnsOptions"]).any(|option| option.starts_with("ndots:") && option != "ndots:0");
-        let links = networks(details)
-            .filter(|(_, endpoint)| is_of_weave(endpoint))
-            .flat_map(|(_, endpoint)| texts(&endpoint["Links"]));
+    /// Reads Docker's details of a container. Empty ones lead to no warning.
+    pub(super) fn new(details: &ContainerDetails) -> Self {
+        let endpoints = details.network_settings.by_network().map(|(_, endpoint)| endpoint);
+        let links = endpoints.filter(|endpoint| endpoint.is_of_weave()).flat_map(|endpoint| &endpoint.links);
         Self {
-            asks_docker_first: config.is_object() && !searches_first,
-            links: links.map(str::to_owned).collect(),
+            asks_docker_first: details.host_config.as_ref().is_some_and(|config| !searches_first(config)),
+            links: links.cloned().collect(),
         }
     }
+}
+
+/// Returns whether a container tries a short name with a search domain before it tries the name alone.
+fn searches_first(config: &HostConfig) -> bool {
+    config.dns_search.iter().any(|domain| domain != ".")
+        && config.dns_options.iter().any(|option| option.starts_with("ndots:") && option != "ndots:0")
 }
 
 /// A container of Docker in networks of weave.
@@ -129,9 +129,10 @@ fn service(container: &LabelledContainer) -> Option<(&str, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::identity::api::parse;
 
     fn identity(project: &str, name: &str) -> LabelledContainer {
         let labels = [(COMPOSE_SERVICE.to_owned(), name.to_owned())].into();
@@ -147,7 +148,7 @@ mod tests {
         ResolverClient {
             address: [10, 32, 0, 2].into(),
             networks: [network.to_owned()].into(),
-            options: ResolverOptions::new(details),
+            options: ResolverOptions::new(&parse(details.clone())),
         }
     }
 

@@ -9,11 +9,11 @@
 //! agent with policies checks regularly.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -27,7 +27,7 @@ use weave_proto::peer::labels::NAMESPACE_LABEL;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use super::api::{self, NetworkSharer};
+use super::api::{ContainerDetails, Event, ListedContainer, NetworkSharer, parse};
 use super::differences::{self, ContainerNetworks};
 use super::registry::Identities;
 use super::rules::{LocalContainer, named_namespace};
@@ -115,10 +115,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     }
 
     async fn networks_of(&self, id: &str) -> Result<ContainerNetworks> {
-        let details = self.get(&format!("containers/{id}/json")).await?;
+        let details = self.inspect(id).await?.unwrap_or_default();
         let mut networks = Vec::new();
-        for name in details["NetworkSettings"]["Networks"].as_object().context("it has no networks")?.keys() {
-            networks.push(self.get(&format!("networks/{name}/json")).await?);
+        for name in details.network_settings.networks.as_ref().context("it has no networks")?.keys() {
+            networks.push(parse(self.get(&format!("networks/{name}/json")).await?));
         }
         Ok(ContainerNetworks::from_podman(&details, &networks))
     }
@@ -204,15 +204,13 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     }
 
     async fn description_after_end(&self, id: &str) -> Option<ContainerDescription> {
-        if let Ok(details) = self.get(&format!("containers/{id}/json")).await
-            && !details.is_null()
-        {
-            return Some(api::description(&details));
+        if let Ok(Some(details)) = self.inspect(id).await {
+            return Some(details.description());
         }
         // A container that was removed at its end has one such event.
         let filters = format!("%7B%22container%22:%5B%22{id}%22%5D,%22event%22:%5B%22start%22%5D%7D");
         let event = self.get(&format!("events?stream=false&since=2m&filters={filters}")).await.ok()?;
-        let mut labels = api::labels(&event["Actor"]["Attributes"]);
+        let mut labels = parse::<Event>(event).actor.attributes;
         let name = labels.remove("name")?;
         labels.retain(|key, _| !["image", "containerExitCode", "podId"].contains(&key.as_str()));
         Some(ContainerDescription { name: Some(name), labels })
@@ -236,15 +234,15 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     }
 
     /// Stores the description of a container. Returns podman's details about it.
-    async fn describe(&self, key: &AttachmentKey) -> Result<Value> {
-        let details = self.get(&format!("containers/{}/json", key.container)).await?;
+    async fn describe(&self, key: &AttachmentKey) -> Result<ContainerDetails> {
+        let details = self.inspect(&key.container).await?;
         // Without its labels, the container could escape the policies that select it. So it stays isolated.
-        ensure!(!details.is_null(), "podman does not know {}", key.container);
-        let mut description = api::description(&details);
-        if details["IsInfra"] == true {
+        let details = details.with_context(|| format!("podman does not know {}", key.container))?;
+        let mut description = details.description();
+        if details.is_infra {
             let mut members = self.list().await?;
-            members.retain(|listed| listed["Pod"] == details["Pod"]);
-            let pod_name = members.first().and_then(|listed| listed["PodName"].as_str());
+            members.retain(|listed| listed.pod == details.pod);
+            let pod_name = members.first().map(|listed| listed.pod_name.as_str());
             description.name =
                 pod_name.filter(|name| !name.is_empty()).map(str::to_owned).or(description.name);
             let sharers = self.sharers(&members, &mut SharerCache::new()).await?;
@@ -296,14 +294,14 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// next check is due.
     async fn check_sharers(&self, owners: &[LocalContainer], cache: &mut SharerCache) -> Result<NextCheck> {
         let mut list = if owners.is_empty() { Vec::new() } else { self.list().await? };
-        list.retain(|listed| listed["State"] != "exited");
+        list.retain(|listed| listed.state != "exited");
         let sharers = self.sharers(&list, cache).await?;
 
         let mut has_pods = false;
         let mut warning = None;
         for LocalContainer { attached, identity, .. } in owners {
             let id = attached.key.container.as_str();
-            let is_pod = list.iter().any(|listed| listed["Id"] == id && listed["IsInfra"] == true);
+            let is_pod = list.iter().any(|listed| listed.has_id(id) && listed.is_infra);
             has_pods |= is_pod;
             let mut description = attached.description.clone().unwrap_or_default();
             if is_pod && adopt_namespace(&mut description, &attached.key, &sharers) {
@@ -321,17 +319,16 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     }
 
     /// Returns the sharers among the listed containers.
-    async fn sharers(&self, list: &[Value], cache: &mut SharerCache) -> Result<Vec<NetworkSharer>> {
+    async fn sharers(&self, list: &[ListedContainer], cache: &mut SharerCache) -> Result<Vec<NetworkSharer>> {
         let mut earlier = std::mem::take(cache);
-        for listed in list.iter().filter(|listed| named_namespace(&api::labels(&listed["Labels"])).is_some())
-        {
-            let id = listed["Id"].as_str().unwrap_or_default();
+        for listed in list.iter().filter(|listed| named_namespace(&listed.labels).is_some()) {
+            let id = listed.id.as_deref().unwrap_or_default();
             let sharer = match earlier.remove(id) {
                 Some(known) => known,
-                None => NetworkSharer::new(
-                    listed,
-                    &self.get(&format!("containers/{id}/json")).await?["HostConfig"],
-                ),
+                None => {
+                    let host_config = self.inspect(id).await?.and_then(|details| details.host_config);
+                    host_config.and_then(|config| NetworkSharer::new(listed, &config))
+                }
             };
             cache.insert(id.to_owned(), sharer);
         }
@@ -339,9 +336,14 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     }
 
     /// Returns all containers, also those that have not started yet.
-    async fn list(&self) -> Result<Vec<Value>> {
+    async fn list(&self) -> Result<Vec<ListedContainer>> {
         serde_json::from_value(self.get("containers/json?all=true").await?)
             .context("podman's list is invalid")
+    }
+
+    /// Returns the details of a container. `None` if podman does not know it.
+    async fn inspect(&self, id: &str) -> Result<Option<ContainerDetails>> {
+        self.get(&format!("containers/{id}/json")).await.map(parse)
     }
 
     async fn get(&self, path: &str) -> Result<Value> {
@@ -353,11 +355,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
 /// Returns a warning if podman has given a container only the agent's DNS server, although `--dns` names
 /// another.
-fn ignored_dns_warning(details: &Value) -> Option<String> {
-    let mut wanted = details["HostConfig"]["Dns"].as_array()?.iter().filter_map(Value::as_str);
-    let server = wanted.find(|server| server.parse() != Ok(DNS_ADDRESS))?;
-    let used = weave_dns::resolvers(Path::new(details["ResolvConfPath"].as_str()?)).ok()?;
-    let name = details["Name"].as_str()?;
+fn ignored_dns_warning(details: &ContainerDetails) -> Option<String> {
+    let server = details.dns_servers().iter().find(|server| server.parse() != Ok(DNS_ADDRESS))?;
+    let used = weave_dns::resolvers(details.resolv_conf_path.as_deref()?).ok()?;
+    let name = details.name.as_deref()?;
     if !used.iter().map(std::net::SocketAddr::ip).eq([DNS_ADDRESS]) {
         return None;
     }

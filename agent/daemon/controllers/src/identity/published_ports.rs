@@ -1,41 +1,26 @@
 //! Reads the ports that Docker publishes. Their connections enter a container by another interface than weave's.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use serde::Deserialize;
-use serde_json::Value;
 use weave_policy::Protocol;
 use weave_status::answers::policies::PublishedPort;
 
-/// An item of `Ports` in Docker's list of containers.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ListedPort {
-    #[serde(rename = "IP")]
-    address: IpAddr,
-    public_port: u16,
-    private_port: u16,
-    #[serde(rename = "Type")]
-    protocol: String,
-}
+use super::api::{ListedContainer, ListedPort};
 
 /// Returns the published ports of a listed container. Leaves out those that only its own node reaches.
-pub(super) fn read(listed: &Value) -> BTreeSet<PublishedPort> {
-    let mut ports = BTreeSet::new();
-    for item in listed["Ports"].as_array().into_iter().flatten() {
-        // A port that is only exposed has no address and no public port.
-        let Ok(port) = ListedPort::deserialize(item) else { continue };
-        let Some(protocol) = Protocol::from_name(&port.protocol.to_ascii_uppercase()) else { continue };
-        if !port.address.is_loopback() {
-            ports.insert(PublishedPort {
-                on_node: port.public_port,
-                in_container: port.private_port,
-                protocol,
-            });
-        }
+pub(super) fn read(listed: &ListedContainer) -> BTreeSet<PublishedPort> {
+    listed.ports.iter().filter_map(published).collect()
+}
+
+fn published(port: &ListedPort) -> Option<PublishedPort> {
+    if port.address?.is_loopback() {
+        return None;
     }
-    ports
+    Some(PublishedPort {
+        on_node: port.public_port?,
+        in_container: port.private_port?,
+        protocol: Protocol::from_name(&port.protocol.to_ascii_uppercase())?,
+    })
 }
 
 #[cfg(test)]
@@ -43,6 +28,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::identity::api::parse;
 
     #[test]
     fn only_ports_that_other_hosts_reach_are_published() {
@@ -53,6 +39,6 @@ mod tests {
             {"PrivatePort": 82, "Type": "tcp"},
         ]});
         let expected = PublishedPort { on_node: 8080, in_container: 80, protocol: Protocol::Tcp };
-        assert_eq!(read(&listed), [expected].into());
+        assert_eq!(read(&parse(listed)), [expected].into());
     }
 }
