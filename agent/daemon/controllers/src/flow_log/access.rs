@@ -20,6 +20,22 @@ pub const fn shows_connections(query: &Query) -> bool {
     )
 }
 
+/// The value of the setting `flow-readers`.
+enum FlowReaders {
+    All,
+    Listed(Vec<PeerName>),
+}
+
+impl FlowReaders {
+    /// Skips an item that is no peer name. It admits no node.
+    fn parse(setting: &str) -> Self {
+        match setting {
+            "all" => Self::All,
+            names => Self::Listed(names.split(',').filter_map(|name| name.parse().ok()).collect()),
+        }
+    }
+}
+
 /// Asks as a reader, and checks the queries of others. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct LogAccess {
@@ -82,8 +98,8 @@ impl LogAccess {
 
         let setting =
             list.settings.value.get(weave_settings::table::FLOW_READERS.name).map_or("", String::as_str);
-        let mut readers: Vec<PeerName> = setting.split(',').filter_map(|name| name.parse().ok()).collect();
-        if setting == "all" || from == list.admin_node.value || readers.contains(&from) {
+        let FlowReaders::Listed(mut readers) = FlowReaders::parse(setting) else { return Ok(()) };
+        if from == list.admin_node.value || readers.contains(&from) {
             return Ok(());
         }
 

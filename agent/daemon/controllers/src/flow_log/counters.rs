@@ -119,10 +119,12 @@ impl CounterReader {
     /// Reads the counters between two rounds, unless a reading has begun after `requested`. So pods that end
     /// together share one.
     pub(super) fn catch_up(&mut self, requested: Instant) {
-        if self.last_read <= Some(requested)
-            && self.findings.sightings.len() < MAX_UNNAMED
-            && self.read().is_err()
-        {
+        let is_up_to_date = self.last_read > Some(requested);
+        if is_up_to_date || self.findings.sightings.len() >= MAX_UNNAMED {
+            return;
+        }
+        // The next round reports the cause if it lasts.
+        if self.read().is_err() {
             self.findings.losses.insert(Loss::Counters);
         }
     }
@@ -175,6 +177,7 @@ impl CounterReader {
         let verdict = if table == POLICY_TABLE { Verdict::Denied } else { Verdict::Allowed };
         let handle = table_handle(netfilter, table)?;
 
+        // A table that the agent has replaced at its start is gone, but its counters were read before.
         if let Some(replaced) = inherited.remove(table).filter(|found| found.handle != handle) {
             for counter in &replaced.counters {
                 if let Some(sighting) = baseline.update(counter, verdict, replaced.read_at_ms) {
@@ -183,7 +186,9 @@ impl CounterReader {
             }
             baseline.forget_table(verdict);
         }
-        if handles.remove(table).is_some_and(|earlier| earlier != handle) {
+        // A table that was replaced since the last reading has lost what it counted meanwhile.
+        let last_handle = handles.remove(table);
+        if last_handle.is_some_and(|last| last != handle) {
             baseline.forget_table(verdict);
             findings.losses.insert(Loss::Counters);
         }

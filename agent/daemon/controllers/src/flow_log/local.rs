@@ -140,6 +140,10 @@ impl LocalEnds {
         self.known().holders.answer(addresses, now_ms())
     }
 
+    const fn is_in_kubernetes(&self) -> bool {
+        self.dns_names.is_none()
+    }
+
     fn known(&self) -> MutexGuard<'_, HolderState> {
         lock(&self.known)
     }
@@ -185,11 +189,14 @@ impl LocalEnds {
             return Occupant { id, end, is_provisional: false };
         }
 
-        let is_in_kubernetes = self.dns_names.is_none();
-        let pod = if is_in_kubernetes { allocation.pod.as_ref() } else { None };
-        let Some(pod) = pod else {
-            return self.container_occupant(allocation, was_held);
-        };
+        match &allocation.pod {
+            Some(pod) if self.is_in_kubernetes() => self.pod_occupant(id, pod),
+            Some(_) | None => self.container_occupant(allocation, was_held),
+        }
+    }
+
+    /// Returns the occupant for a pod of Kubernetes. It is provisional until the API server reports the pod.
+    fn pod_occupant(&self, id: String, pod: &str) -> Occupant {
         if let Some(workload) = self.identities.own_pods().borrow().get(pod) {
             return Occupant { id, end: Arc::clone(workload), is_provisional: false };
         }
@@ -220,7 +227,7 @@ impl LocalEnds {
         }
 
         // Outside Kubernetes, each container with a port gets an identity, a moment after its address.
-        let expects_identity = self.dns_names.is_some() && allocation.host_interface.is_some();
+        let expects_identity = !self.is_in_kubernetes() && allocation.host_interface.is_some();
         let is_pending = container.map_or(expects_identity, |container| container.is_pending);
         // A container that is being detached has lost its DNS names, which must not be replaced by its ID.
         let is_provisional = is_pending || (name.is_none() && (is_endpoint(allocation) || was_held));
