@@ -57,9 +57,9 @@ impl MemberCommands {
         let mut absences = Absences::default();
         loop {
             let view = self.members.borrow_and_update().clone();
-            if !view.is_admin
-                || view.list.is_none_or(|list| !list.settings.value.contains_key(TEMPORARY.name))
-            {
+            let has_temporary_nodes =
+                view.list.is_some_and(|list| list.settings.value.contains_key(TEMPORARY.name));
+            if !view.is_admin || !has_temporary_nodes {
                 absences = Absences::default();
                 notes.set(ProblemKind::TemporaryNodes, None);
                 self.members.changed().await?;

@@ -164,11 +164,13 @@ impl MemberCommands {
         let write = || store.commit_or_discard(ops).map_err(io::Error::other);
         let Some(key) = key else { return write().map(|()| proposal).map_err(unchanged) };
 
+        // An unreadable file counts as the key of another mesh, so it is kept.
         let had_trusted_key = file.read().ok().flatten().is_some_and(|former| Some(former.key()) == trusted);
+        let Some(former) = file.replace(&key, write).map_err(unchanged)? else { return Ok(proposal) };
+
         // The operator has asked to replace this mesh's key, but no other one.
-        if let Some(former) = file.replace(&key, write).map_err(unchanged)?
-            && !(had_trusted_key && std::fs::remove_file(&former).is_ok())
-        {
+        let is_kept = if had_trusted_key { std::fs::remove_file(&former).is_err() } else { true };
+        if is_kept {
             tracing::warn!(file = %former.display(), "kept the admin key that this node had before");
         }
         Ok(proposal)

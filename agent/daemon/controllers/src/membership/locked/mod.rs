@@ -51,6 +51,28 @@ pub enum ListOrigin {
     Existing,
 }
 
+/// What a starting node has of a member list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ListState {
+    Stored,
+    /// An invitation, of this start or an earlier one, has named the admin key. The list has not arrived yet.
+    Awaited,
+    Absent,
+}
+
+impl ListState {
+    fn new(settings: &Settings, loaded: &Loaded) -> Self {
+        if !loaded.members.lists.lists.is_empty() {
+            return Self::Stored;
+        }
+        let is_invited = match &settings.identity.join {
+            Some(token) => token.invitation.is_some(),
+            None => loaded.members.lists.admin_key.is_some(),
+        };
+        if is_invited { Self::Awaited } else { Self::Absent }
+    }
+}
+
 /// What this start does about the member list.
 pub struct MembershipPlan {
     pub origin: ListOrigin,
@@ -82,22 +104,23 @@ pub fn finish_restore(data_dir: &Path, machine: &Machine) -> Result<()> {
 pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     let token = settings.identity.join.as_ref();
     let invitation = token.and_then(|token| token.invitation.clone());
-    let has_list = !loaded.members.lists.lists.is_empty();
-    let awaits_list =
-        !has_list && (invitation.is_some() || (token.is_none() && loaded.members.lists.admin_key.is_some()));
+    let list = ListState::new(settings, loaded);
 
     let mark = LOCKED.at(&settings.paths.data_dir);
-    if !has_list && !awaits_list && mark.exists() {
+    if list == ListState::Absent && mark.exists() {
         return Err(missing_list_error(&settings.paths.data_dir));
     }
-    if let Some(option) = settings.option_against_lock()
-        && (awaits_list || (has_list && loaded.members.is_locked()))
-    {
+    let is_locked = match list {
+        ListState::Stored => loaded.members.is_locked(),
+        ListState::Awaited => true,
+        ListState::Absent => false,
+    };
+    if is_locked && let Some(option) = settings.option_against_lock() {
         bail!("this node belongs to a locked mesh: remove {option}, or leave that mesh with `weave reset`");
     }
 
     let is_new = loaded.founding().is_none();
-    let founds = settings.identity.locked && is_new && !has_list && !awaits_list;
+    let founds = settings.identity.locked && is_new && list == ListState::Absent;
     if founds && (token.is_some() || !trust::founds_alone(settings) || trust::has_saved_peers(loaded)) {
         bail!(FOUNDS_ALONE);
     }
@@ -112,7 +135,11 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
         );
     }
 
-    let must_join = awaits_list || (is_new && !has_list && !founds);
+    let must_join = match list {
+        ListState::Stored => false,
+        ListState::Awaited => true,
+        ListState::Absent => is_new && !founds,
+    };
     let origin = if founds { ListOrigin::Founded } else { ListOrigin::Existing };
     Ok(MembershipPlan { origin, must_join, has_token: token.is_some(), invitation })
 }

@@ -138,28 +138,36 @@ impl MembershipMonitor {
         let has_link =
             status.router.connections.iter().any(|link| link.state == ConnectionState::Established);
         let refusal = if has_link { None } else { view.refusal.as_ref() };
-        let is_waiting = view.list.is_none() && view.admin_key.is_some();
-        if let Some(refusal) = refusal {
-            self.notes.set(ProblemKind::NotAdmitted, Some(clean_lines(&refusal.text)));
-        } else if is_waiting {
-            if self.notes.show(ProblemKind::NotAdmitted, Some(WAITING.to_owned())) {
-                tracing::info!("{WAITING}");
-            }
-        } else {
-            self.notes.show(ProblemKind::NotAdmitted, None);
-        }
+
+        self.report_admission(view, refusal.map(|refusal| refusal.text.as_str()));
 
         let has_ring = status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
         let has_joined = view.list.is_some() || (view.admin_key.is_none() && has_ring);
-        if let Some(refusal) = refusal
-            && self.must_join
-            && !has_joined
-            && refusal.code == RefusalCode::NotMember
-            && refused_since.get_or_insert_with(Instant::now).elapsed() >= REFUSAL_TIMEOUT
-        {
+        let Some(refusal) = refusal else { return Ok(()) };
+        let ends_join = self.must_join && !has_joined && refusal.code == RefusalCode::NotMember;
+        if !ends_join {
+            return Ok(());
+        }
+
+        let since = refused_since.get_or_insert_with(Instant::now);
+        if since.elapsed() >= REFUSAL_TIMEOUT {
             bail!("{}", clean_lines(&refusal.text));
         }
         Ok(())
+    }
+
+    /// Shows the text of a refusal, or else whether the node waits for its admission.
+    fn report_admission(&self, view: &MembersView, refusal: Option<&str>) {
+        if let Some(text) = refusal {
+            return self.notes.set(ProblemKind::NotAdmitted, Some(clean_lines(text)));
+        }
+
+        let is_waiting = view.list.is_none() && view.admin_key.is_some();
+        let note = if is_waiting { Some(WAITING.to_owned()) } else { None };
+        let has_changed = self.notes.show(ProblemKind::NotAdmitted, note);
+        if is_waiting && has_changed {
+            tracing::info!("{WAITING}");
+        }
     }
 
     /// Deletes the key after another node has become the admin node. With it, this node could undo its own

@@ -24,6 +24,8 @@ enum TokenUse {
     Unknown,
 }
 
+/// Returns the fingerprints of the used tokens. An unreadable file counts as missing, because
+/// [`TokenUse::Unknown`] only adds targets, and [`save_token`] writes the file again.
 fn used_tokens(settings: &Settings) -> Option<BTreeSet<String>> {
     USED_TOKENS.at(&settings.paths.data_dir).read(json).ok().flatten()
 }
