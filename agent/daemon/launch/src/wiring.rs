@@ -141,11 +141,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     peers.use_tcp(prepared.tcp_listener.ok().flatten(), settings.tcp.proxy());
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
 
-    if !settings.names.are_second()
-        && weave_net::remove_bridge().context("cannot remove the bridge of Weave Net")?
-    {
-        tracing::info!("removed the bridge of Weave Net");
-    }
+    remove_weave_net_bridge(settings)?;
     wiring.spawn_policy_engine(settings, channels.pods)?;
     wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations());
     let node_parts =
@@ -158,6 +154,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.watch_differences();
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings);
+    wiring.watch_tcp_port(settings);
     wiring.spawn_http(prepared.http_servers, &map_source);
 
     if let Some(cluster) = cluster {
@@ -175,6 +172,18 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
         inviter.announce().await?;
     }
     Ok(wiring.agent)
+}
+
+/// Removes the bridge that Weave Net has left, unless the agent runs next to Weave Net.
+fn remove_weave_net_bridge(settings: &Settings) -> Result<()> {
+    if settings.names.are_second() {
+        return Ok(());
+    }
+    let is_removed = weave_net::remove_bridge().context("cannot remove the bridge of Weave Net")?;
+    if is_removed {
+        tracing::info!("removed the bridge of Weave Net");
+    }
+    Ok(())
 }
 
 /// The agent while its tasks are started, and the handles that several of them share.
@@ -446,17 +455,8 @@ impl Wiring {
         self.spawn("the comparison of settings", task);
     }
 
-    /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has
-    /// left.
-    fn watch_old_network(&mut self, settings: &Settings) {
-        if let Some(old) = settings.migration.migrate_from {
-            let proc_sys = settings.paths.proc_sys.clone();
-            let encrypts = settings.network.encrypt;
-            let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
-            self.spawn_endless("the watch of the old network", "it has ended", task);
-            let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
-            self.spawn_endless("the settings of the old network", "it has ended", task);
-        }
+    /// Starts the task that warns if a rule of DNAT takes the TCP port.
+    fn watch_tcp_port(&mut self, settings: &Settings) {
         // kube-proxy has too many rules to list them after each change.
         if let Some(port) = settings.network.tcp_port
             && !settings.kubernetes.kubernetes
@@ -467,6 +467,19 @@ impl Wiring {
                 self.notes.clone(),
             );
             self.spawn_endless("the watch of the TCP port", "it has ended", task);
+        }
+    }
+
+    /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has
+    /// left.
+    fn watch_old_network(&mut self, settings: &Settings) {
+        if let Some(old) = settings.migration.migrate_from {
+            let proc_sys = settings.paths.proc_sys.clone();
+            let encrypts = settings.network.encrypt;
+            let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
+            self.spawn_endless("the watch of the old network", "it has ended", task);
+            let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
+            self.spawn_endless("the settings of the old network", "it has ended", task);
         }
         self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));
     }
