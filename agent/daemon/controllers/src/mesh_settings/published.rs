@@ -64,24 +64,31 @@ impl PublishedSettings {
         self.expected.get(ENCRYPT.name).is_some_and(|value| value != GUESSED)
     }
 
-    /// Returns the warnings about these settings. Changes no file.
+    /// Returns the warnings about these settings, and updates the expected values in memory. Changes no file.
     pub fn warnings(&mut self, resolved: &Resolved) -> Vec<String> {
         let mut warnings = resolved.settings.notes.clone();
         warnings.extend(self.read_error.clone());
 
+        warnings.extend(self.update_expected(resolved));
+        warnings.extend(resolved.ignored_options());
+        if resolved.settings.network.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
+            let remedy = MTU.advice(&Mtu::MAX_JUMBO.to_string(), resolved.settings.is_locked);
+            warnings.push(format!("--mtu is too large for jumbo frames: {remedy}"));
+        }
+        warnings
+    }
+
+    /// Makes these settings the expected ones. Returns a warning for each expected value that they lack.
+    fn update_expected(&mut self, resolved: &Resolved) -> Vec<String> {
         let last_port = self.expected.get(TCP_PORT.name).cloned();
-        warnings.extend(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
+        let warnings = Vec::from_iter(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
+
+        // A new port is expected only after `confirm_tcp_port`.
         if resolved.settings.network.tcp_port.is_some() && !self.has_tcp_port {
             self.expected.remove(TCP_PORT.name);
             if let Some(port) = last_port {
                 self.expected.insert(TCP_PORT.name.to_owned(), port);
             }
-        }
-
-        warnings.extend(resolved.ignored_options());
-        if resolved.settings.network.mtu.0.is_some_and(|mtu| mtu.get() > Mtu::MAX_JUMBO) {
-            let remedy = MTU.advice(&Mtu::MAX_JUMBO.to_string(), resolved.settings.is_locked);
-            warnings.push(format!("--mtu is too large for jumbo frames: {remedy}"));
         }
         warnings
     }

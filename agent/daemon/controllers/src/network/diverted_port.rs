@@ -21,6 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn watch(port: u16, names: &'static Names, notes: Notes) {
     let mut checked_generation = None;
     loop {
+        // A kernel without nftables has no generation. The check is only advice, so its errors are not reported.
         let current =
             spawn_blocking(|| generation(&Netlink::open_netfilter().ok()?).ok()).await.unwrap_or_default();
         // The legacy iptables have no generation. The warning must also end when the node's addresses change.
@@ -41,6 +42,7 @@ pub async fn watch(port: u16, names: &'static Names, notes: Notes) {
 
 /// Returns whether `iptables-legacy` has a NAT table. The kernel creates it when a program first uses it.
 fn has_legacy_nat() -> bool {
+    // The file exists only while the module ip_tables is loaded.
     let tables = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
     tables.lines().any(|table| table == "nat")
 }

@@ -116,11 +116,16 @@ impl Ipv6Gate {
         self.overlaps.retain(|range, _| others.contains(range));
         for range in others {
             // A peer's wrong prefix must not block a network of this node.
-            let find_overlap = || matches!(overlap::find(spec.options.names, range), Ok(Some(_)));
-            if self.accepts_routes() && !*self.overlaps.entry(range).or_insert_with(find_overlap) {
+            if self.accepts_routes() && !self.overlaps_route(spec.options.names, range) {
                 spec.options.unreachable_ipv6.insert(range);
             }
         }
+    }
+
+    /// Returns whether a route of another program overlaps a range, from the cache if possible. If the routes
+    /// cannot be listed, the range is blocked, because packets to it could otherwise leave unencrypted.
+    fn overlaps_route(&mut self, names: &Names, range: Cidr) -> bool {
+        *self.overlaps.entry(range).or_insert_with(|| matches!(overlap::find(names, range), Ok(Some(_))))
     }
 
     /// Passes the range, or that there is none, to the network policies, unless they have it already.

@@ -45,6 +45,12 @@ impl FolderId {
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum StampState {
+    Changed,
+    Unchanged,
+}
+
 /// The folder, and its last good policies.
 pub struct Folder {
     path: PathBuf,
@@ -169,13 +175,14 @@ impl Folder {
 
     /// Updates the policies in force if the folder has changed, or if a removal is due.
     fn poll(&mut self, now: Instant) {
-        if self.renew_stamp() {
+        if self.renew_stamp() == StampState::Changed {
             return;
         }
+
         if !self.is_read {
             let content = read(&self.path, &self.last_stamp);
             // A file has changed while the folder was read.
-            if self.renew_stamp() {
+            if self.renew_stamp() == StampState::Changed {
                 return;
             }
             if content != self.content {
@@ -183,10 +190,16 @@ impl Folder {
             }
             self.content = content;
             self.is_read = true;
-        } else if self.removal_due.take_if(|due| *due <= now).is_none() {
+        } else if self.removal_due.is_some_and(|due| due <= now) {
+            self.removal_due = None;
+        } else {
             return;
         }
+        self.apply_content();
+    }
 
+    /// Merges the last reading into the policies in force.
+    fn apply_content(&mut self) {
         self.check_for_files();
         if let Ok(content) = &self.content {
             let merged = content.merge(&self.in_force, self.removal_due.is_some() || self.awaits_files);
@@ -208,13 +221,15 @@ impl Folder {
         }
     }
 
-    /// Takes a new stamp. Returns true if it has changed.
-    fn renew_stamp(&mut self) -> bool {
+    /// Takes a new stamp, and compares it with the last one.
+    fn renew_stamp(&mut self) -> StampState {
         let stamp = stamp(&self.path, &mut self.writers);
-        let has_changed = stamp != self.last_stamp;
-        self.is_read &= !has_changed;
+        if stamp == self.last_stamp {
+            return StampState::Unchanged;
+        }
         self.last_stamp = stamp;
-        has_changed
+        self.is_read = false;
+        StampState::Changed
     }
 
     fn warning(&self) -> Option<String> {

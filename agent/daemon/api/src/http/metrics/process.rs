@@ -28,7 +28,7 @@ const START_TICKS: usize = 22;
 const TICKS_PER_SECOND: f64 = 100.0;
 
 impl Process {
-    /// Reads the current values.
+    /// Reads the current values. An unreadable file counts as empty, so the scrape only lacks its values.
     pub(super) fn observe() -> Self {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         let boot = fs::read_to_string("/proc/stat").unwrap_or_default();
