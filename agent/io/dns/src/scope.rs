@@ -9,7 +9,7 @@
 //! 5. the container whose ID begins with these twelve digits, which are also its default host name
 //!
 //! A name with dots that lacks the domain can be an outside name, so it has a narrower rule:
-//! [`Scope::dotted`].
+//! [`Scope::resolve_outside_domain`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,96 +54,122 @@ struct Holder {
     namespace: String,
 }
 
+/// What a name of the mesh means. A lookup ends at the first meaning that it finds.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Meaning {
+    /// At least one address.
+    Addresses(BTreeSet<IpAddr>),
+    /// A service that has no address now. Its clients must not get the addresses of another namespace.
+    ServiceDown,
+}
+
+impl Meaning {
+    /// Returns `None` for an empty set, so that the lookup continues.
+    fn from_addresses(addresses: BTreeSet<IpAddr>) -> Option<Self> {
+        if addresses.is_empty() { None } else { Some(Self::Addresses(addresses)) }
+    }
+
+    pub(crate) fn into_addresses(self) -> BTreeSet<IpAddr> {
+        match self {
+            Self::Addresses(addresses) => addresses,
+            Self::ServiceDown => BTreeSet::new(),
+        }
+    }
+}
+
 impl Scope<'_> {
-    /// Returns the addresses of a name without the domain. `None` if the mesh does not have the name.
-    pub(crate) fn addresses(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let own = self.client_namespace().and_then(|namespace| self.in_namespace(name, &namespace));
+    /// Resolves a name that is relative to the containers' domain. `None` if the mesh does not have it.
+    pub(crate) fn resolve_in_domain(&self, name: &str) -> Option<Meaning> {
+        let own = self.client_namespace().and_then(|namespace| self.by_service(name, &namespace));
         own.or_else(|| self.by_host_name(name))
-            .or_else(|| non_empty(self.in_all_namespaces(name)))
-            .or_else(|| self.qualified(name))
+            .or_else(|| Meaning::from_addresses(self.addresses_in_all_namespaces(name)))
+            .or_else(|| self.by_qualified_name(name))
             .or_else(|| self.by_id(name))
     }
 
-    /// Returns the addresses of a name with dots that was asked for without the domain. `None` if it is an
-    /// outside name.
+    /// Resolves a name with dots that was asked for without the domain. `None` if it is an outside name.
     ///
     /// A container's name hides an outside name only from its own namespace, and only while it runs.
-    pub(crate) fn dotted(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        self.among_own(name)
+    pub(crate) fn resolve_outside_domain(&self, name: &str) -> Option<Meaning> {
+        self.by_container_name(name)
             .or_else(|| self.by_host_name(name))
-            .or_else(|| self.short_qualified(name))
-            .or_else(|| self.qualified(name.strip_suffix(DEFAULT_NETWORK_SUFFIX)?))
-            .or_else(|| self.addresses(name.strip_suffix(PODMAN_SUFFIX)?))
-            .or_else(|| self.in_own_network(name))
+            .or_else(|| self.by_qualified_name_unless_public(name))
+            .or_else(|| self.by_qualified_name(name.strip_suffix(DEFAULT_NETWORK_SUFFIX)?))
+            .or_else(|| self.resolve_in_domain(name.strip_suffix(PODMAN_SUFFIX)?))
+            .or_else(|| self.by_name_and_network(name))
     }
 
-    /// Returns the addresses of `NAME.NETWORK` in the client's namespace, if the client is in that network.
-    /// Both parts may have dots.
-    fn in_own_network(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+    /// Looks up a service of a namespace, whether it runs or not.
+    fn by_service(&self, name: &str, namespace: &str) -> Option<Meaning> {
+        if let Some(running) = Meaning::from_addresses(addresses_in(self.holders(name), namespace)) {
+            return Some(running);
+        }
+        if !self.services.contains(name, namespace) && !self.is_announced(name, namespace) {
+            return None;
+        }
+        // With `weave dns-add`, the operator can name a successor for a service that has left the namespace.
+        let successors = self.addresses_in_all_namespaces(&format!("{name}.{namespace}"));
+        Some(Meaning::from_addresses(successors).unwrap_or(Meaning::ServiceDown))
+    }
+
+    /// Looks up the name of a running container in the client's namespace.
+    fn by_container_name(&self, name: &str) -> Option<Meaning> {
+        Meaning::from_addresses(self.addresses_in_client_namespace(name))
+    }
+
+    /// Looks up a host name in the client's namespace. Containers there with the same name count, too.
+    fn by_host_name(&self, name: &str) -> Option<Meaning> {
+        let mut addresses = self.addresses_in_client_namespace(&format!("{name}{HOST_NAME_SUFFIX}"));
+        if addresses.is_empty() {
+            return None;
+        }
+        addresses.extend(self.addresses_in_client_namespace(name));
+        Some(Meaning::Addresses(addresses))
+    }
+
+    /// Looks up `NAME.NETWORK` in the client's namespace, if the client is in that network. Both parts may
+    /// have dots.
+    fn by_name_and_network(&self, name: &str) -> Option<Meaning> {
         self.networks.get(&self.client)?.iter().find_map(|network| {
             let first = name.strip_suffix(network.to_ascii_lowercase().as_str())?.strip_suffix('.')?;
-            self.by_host_name(first).or_else(|| self.among_own(first))
+            self.by_host_name(first).or_else(|| self.by_container_name(first))
         })
     }
 
-    /// Returns whether a name may be `NAME.NETWORK` for a client that its runtime has not reported yet.
-    pub(crate) fn needs_networks(&self, name: &str) -> bool {
-        let Some((first, last)) = name.rsplit_once('.') else { return false };
-        self.identities.of(self.client) == Identified::Pending
-            && !COMMON_DOMAINS.contains(&last)
-            && !self.holders(first).is_empty()
-            && self.dotted(name).is_none()
-    }
-
-    /// Returns the running containers with a name in the client's namespace, which may be `default`.
-    fn among_own(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let holders = self.holders(name);
-        if holders.is_empty() {
-            return None;
+    /// Looks up `NAME.NAMESPACE` or `HOST.node`.
+    fn by_qualified_name(&self, name: &str) -> Option<Meaning> {
+        let (first, last) = name.rsplit_once('.')?;
+        let service = self.by_service(first, &last.replace('_', "-"));
+        if service.is_some() || last != NODES {
+            return service;
         }
-        let namespace = match self.identities.namespace_of(self.client) {
-            Some(namespace) => namespace.to_owned(),
-            None => self.client_namespace()?,
-        };
-        non_empty(addresses_in(holders, &namespace))
+        let nodes = self.nodes.iter().filter(|(_, node)| *node == name);
+        Meaning::from_addresses(nodes.map(|(&address, _)| address).collect())
     }
 
-    fn by_host_name(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let mut addresses = self.among_own(&format!("{name}{HOST_NAME_SUFFIX}"))?;
-        addresses.extend(self.among_own(name).unwrap_or_default());
-        Some(addresses)
-    }
-
-    fn by_id(&self, id: &str) -> Option<BTreeSet<IpAddr>> {
-        if id.len() != CONTAINER_LEN || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
-        let entries = self.listings.iter().flat_map(|listing| &listing.entries.names);
-        non_empty(entries.filter(|entry| entry.container == id).map(|entry| entry.address).collect())
-    }
-
-    /// Returns the addresses of a name of two labels that was asked for without the domain. `None` if it is
-    /// an outside name.
-    fn short_qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
+    /// Like [`Self::by_qualified_name`], but skips names that are probably public: those of more than two
+    /// labels, and those in one of the [`COMMON_DOMAINS`] that is not the client's namespace.
+    fn by_qualified_name_unless_public(&self, name: &str) -> Option<Meaning> {
         let (first, last) = name.rsplit_once('.')?;
         if first.contains('.') {
             return None;
         }
-        let addresses = self.qualified(name)?;
+        let meaning = self.by_qualified_name(name)?;
         if COMMON_DOMAINS.contains(&last) && self.client_namespace().as_deref() != Some(last) {
             return None;
         }
-        Some(addresses)
+        Some(meaning)
     }
 
-    /// Returns the addresses of `NAME.NAMESPACE` or `HOST.node`. `None` for other names.
-    fn qualified(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        let (first, last) = name.rsplit_once('.')?;
-        let containers = self.in_namespace(first, &last.replace('_', "-"));
-        if containers.is_some() || last != NODES {
-            return containers;
+    /// Looks up the first digits of a container's ID.
+    fn by_id(&self, id: &str) -> Option<Meaning> {
+        if id.len() != CONTAINER_LEN || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
         }
-        non_empty(self.nodes.iter().filter(|(_, node)| *node == name).map(|(&address, _)| address).collect())
+        let entries = self.listings.iter().flat_map(|listing| &listing.entries.names);
+        Meaning::from_addresses(
+            entries.filter(|entry| entry.container == id).map(|entry| entry.address).collect(),
+        )
     }
 
     /// Returns whether the addresses of a name depend on something that the agent expects to learn in a
@@ -151,24 +177,42 @@ impl Scope<'_> {
     pub(crate) fn must_wait(&self, name: &str) -> bool {
         let name = name.strip_suffix(PODMAN_SUFFIX).unwrap_or(name);
         match self.identities.of(self.client) {
-            Identified::Pending => {
-                self.is_service(name)
-                    || !self.holders(&format!("{name}{HOST_NAME_SUFFIX}")).is_empty()
-                    || (name.contains('.') && !self.holders(name).is_empty())
+            Identified::Pending => self.depends_on_client_namespace(name),
+            Identified::Unknown => {
+                self.is_ambiguous_for_unreported_client(name) || self.may_be_in_missing_listing(name)
             }
-            // Docker starts containers before its API answers. The node and the containers of podman have
-            // names without it.
-            Identified::Unknown
-                if self.services.namespace_count(name) > 1
-                    && !self.is_node()
-                    && self.client_entry().is_none() =>
-            {
-                true
-            }
-            Identified::Unknown | Identified::Known(_) => {
-                self.is_starting && self.is_service(name) && self.is_missing_in_own_namespace(name)
-            }
+            Identified::Known(_) => self.may_be_in_missing_listing(name),
         }
+    }
+
+    /// Returns whether a name may be `NAME.NETWORK` for a client that its runtime has not reported yet.
+    pub(crate) fn needs_networks(&self, name: &str) -> bool {
+        let Some((first, last)) = name.rsplit_once('.') else { return false };
+        let may_name_network = || !COMMON_DOMAINS.contains(&last) && self.has_holder(first);
+        self.identities.of(self.client) == Identified::Pending
+            && may_name_network()
+            && self.resolve_outside_domain(name).is_none()
+    }
+
+    /// Returns whether clients of different namespaces get different answers. Services, host names and
+    /// containers' names with dots each have a meaning of their own in their namespace.
+    fn depends_on_client_namespace(&self, name: &str) -> bool {
+        let is_host_name = || self.has_holder(&format!("{name}{HOST_NAME_SUFFIX}"));
+        let is_dotted_container_name = || name.contains('.') && self.has_holder(name);
+        self.is_service(name) || is_host_name() || is_dotted_container_name()
+    }
+
+    /// Returns whether several namespaces have this service, and nothing shows which one is the client's.
+    ///
+    /// Docker starts containers before its API answers. The node and the containers of podman have names
+    /// without it.
+    fn is_ambiguous_for_unreported_client(&self, name: &str) -> bool {
+        self.services.namespace_count(name) > 1 && !self.is_node() && self.client_entry().is_none()
+    }
+
+    /// Returns whether the client's own service may run on a peer whose listing has not arrived yet.
+    fn may_be_in_missing_listing(&self, name: &str) -> bool {
+        self.is_starting && self.is_service(name) && self.is_missing_in_own_namespace(name)
     }
 
     /// Returns whether a namespace other than `default` has this name.
@@ -180,7 +224,7 @@ impl Scope<'_> {
     /// Returns true if the client has a namespace, and the name has no address there.
     fn is_missing_in_own_namespace(&self, name: &str) -> bool {
         let Some(namespace) = self.client_namespace() else { return false };
-        self.in_namespace(name, &namespace).is_none_or(|own| own.is_empty())
+        matches!(self.by_service(name, &namespace), None | Some(Meaning::ServiceDown))
     }
 
     /// Returns `None` for the node itself, and for containers that belong to no project.
@@ -209,27 +253,32 @@ impl Scope<'_> {
         None
     }
 
-    /// Returns the addresses of a name in a namespace. `None` if the namespace has no such service.
-    fn in_namespace(&self, name: &str, namespace: &str) -> Option<BTreeSet<IpAddr>> {
-        let running = addresses_in(self.holders(name), namespace);
-        if !running.is_empty() {
-            return Some(running);
-        }
-        if !self.services.contains(name, namespace) && !self.is_announced(name, namespace) {
-            return None;
-        }
-        // With `weave dns-add`, the operator can name a successor for a service that has left the namespace.
-        Some(self.in_all_namespaces(&format!("{name}.{namespace}")))
-    }
-
     fn is_announced(&self, name: &str, namespace: &str) -> bool {
         let announcement = announcement_name(name, namespace);
         self.listings.iter().any(|listing| listing.entries.named(&announcement).any(is_announcement))
     }
 
-    fn in_all_namespaces(&self, name: &str) -> BTreeSet<IpAddr> {
+    /// Returns the running containers with a name in the client's namespace, which may be `default`.
+    fn addresses_in_client_namespace(&self, name: &str) -> BTreeSet<IpAddr> {
+        let holders = self.holders(name);
+        // Finding the client's namespace may search all listings.
+        if holders.is_empty() {
+            return BTreeSet::new();
+        }
+        let reported = self.identities.namespace_of(self.client).map(str::to_owned);
+        match reported.or_else(|| self.client_namespace()) {
+            Some(namespace) => addresses_in(holders, &namespace),
+            None => BTreeSet::new(),
+        }
+    }
+
+    fn addresses_in_all_namespaces(&self, name: &str) -> BTreeSet<IpAddr> {
         let entries = self.listings.iter().flat_map(|listing| listing.entries.named(name));
         entries.filter(|entry| !is_announcement(entry)).map(|entry| entry.address).collect()
+    }
+
+    fn has_holder(&self, name: &str) -> bool {
+        !self.holders(name).is_empty()
     }
 
     /// Returns the addresses of a name whose namespaces are known, each with its namespace.
@@ -248,10 +297,6 @@ impl Scope<'_> {
 
 fn addresses_in(holders: Vec<Holder>, namespace: &str) -> BTreeSet<IpAddr> {
     holders.into_iter().filter(|holder| holder.namespace == namespace).map(|holder| holder.address).collect()
-}
-
-fn non_empty(addresses: BTreeSet<IpAddr>) -> Option<BTreeSet<IpAddr>> {
-    if addresses.is_empty() { None } else { Some(addresses) }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use weave_proto::peer::directory::Listing;
 
 use crate::domain::Domain;
 use crate::health::prefer_healthy;
-use crate::scope::{HOST_NAME_SUFFIX, Scope};
+use crate::scope::{HOST_NAME_SUFFIX, Meaning, Scope};
 use crate::services::is_announcement;
 
 /// The longest answer by UDP with EDNS in bytes. It fits into the smallest packet of IPv6.
@@ -109,24 +109,25 @@ impl Zone {
 
         let name = text(&query.name);
         let relative = self.domain.strip(&name);
-        let addresses = match relative {
+        let meaning = match relative {
             Some("") => {
                 return Found {
                     records: Vec::from_iter(self.soa().map(|soa| soa.data)),
                     is_authoritative: true,
                 };
             }
-            Some(relative) => scope.addresses(relative),
+            Some(relative) => scope.resolve_in_domain(relative),
             // As in Weave Net, a single label is also found without a search domain.
-            None if query.name.iter().count() == 1 => scope.addresses(&name),
-            None => scope.dotted(&name),
+            None if query.name.iter().count() == 1 => scope.resolve_in_domain(&name),
+            None => scope.resolve_outside_domain(&name),
         };
 
         // A name that is down, or has only IPv4, must not get the address of another host from the host's
         // resolvers.
         let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
-        let is_authoritative = relative.is_some() || (asks_for_address && addresses.is_some());
-        let addresses = prefer_healthy(Vec::from_iter(addresses.unwrap_or_default()), scope.listings);
+        let is_authoritative = relative.is_some() || (asks_for_address && meaning.is_some());
+        let addresses = meaning.map(Meaning::into_addresses).unwrap_or_default();
+        let addresses = prefer_healthy(Vec::from_iter(addresses), scope.listings);
         Found { records: addresses.into_iter().map(RData::from).collect(), is_authoritative }
     }
 

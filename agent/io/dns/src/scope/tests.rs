@@ -48,7 +48,8 @@ impl Knowledge {
     /// Returns the addresses that a client gets. `None` while its query is held.
     fn ask(&self, client: Ipv4Addr, name: &str) -> Option<BTreeSet<IpAddr>> {
         self.with_scope(client, |scope| {
-            (!scope.must_wait(name)).then(|| scope.addresses(name).unwrap_or_default())
+            (!scope.must_wait(name))
+                .then(|| scope.resolve_in_domain(name).map(Meaning::into_addresses).unwrap_or_default())
         })
     }
 
@@ -145,7 +146,8 @@ fn unreported_client_gets_an_ambiguous_name_only_by_its_own_name() {
 fn project_hides_a_common_domain_only_from_itself() {
     let (mut known, _) = next_to_blog();
     known.listings.push(listing(&[("web", "10.32.0.99"), ("dev-web-1", "10.32.0.99")]));
-    let finds = |client| known.with_scope(client, |scope| scope.short_qualified("web.dev").is_some());
+    let finds =
+        |client| known.with_scope(client, |scope| scope.by_qualified_name_unless_public("web.dev").is_some());
     assert_eq!([finds(OUTSIDER), finds(WEB)], [true, false]);
     assert_eq!(known.ask(WEB, "web.dev"), Some([OUTSIDER.into()].into()), "it is found in the domain");
 }
@@ -154,7 +156,9 @@ fn project_hides_a_common_domain_only_from_itself() {
 fn dotted_name_holds_only_in_its_project_while_it_runs() {
     let alias = "auth.example.com";
     let (mut known, _) = next_to_blog();
-    let ask = |known: &Knowledge, client| known.with_scope(client, |scope| scope.dotted(alias));
+    let ask = |known: &Knowledge, client| {
+        known.with_scope(client, |scope| scope.resolve_outside_domain(alias).map(Meaning::into_addresses))
+    };
     known.listings.push(listing(&[
         (alias, "10.40.0.3"),
         ("auth", "10.40.0.3"),
@@ -177,7 +181,9 @@ fn name_with_a_network_holds_only_for_its_members() {
     let (mut known, _) = next_to_blog();
     known.listings.push(listing(&[("db", "10.40.0.4"), ("shop-db-1", "10.40.0.4")]));
     known.networks.insert(WEB.into(), ["shop_back".to_owned(), "My.Net".to_owned()].into());
-    let ask = |client, name: &str| known.with_scope(client, |scope| scope.dotted(name));
+    let ask = |client, name: &str| {
+        known.with_scope(client, |scope| scope.resolve_outside_domain(name).map(Meaning::into_addresses))
+    };
     for name in ["db.shop_back", "db.my.net"] {
         assert_eq!(ask(WEB, name), Some([[10, 40, 0, 4].into()].into()));
         assert_eq!(ask(OUTSIDER, name), None);
