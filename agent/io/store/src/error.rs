@@ -1,9 +1,11 @@
 //! Errors of the store. Each message names the file and says what helps.
 
-use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use weave_state_files::identity::IdentityError;
+
+/// An error of redb, of the file system or of a row, or a check of the store that has failed.
+type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why the store cannot be opened, or a change cannot be saved.
 #[derive(Debug, thiserror::Error)]
@@ -42,26 +44,26 @@ pub enum StoreError {
          and start again: this node then joins as a new peer, and `weave rmpeer` on another node frees the \
          addresses of the old one"
     )]
-    Damaged { path: PathBuf, reason: String },
+    Damaged { path: PathBuf, reason: Cause },
     #[error(
         "cannot write to the store {path}: {reason}; its content is unharmed: free space on that disk or look \
          at the kernel's log for its errors"
     )]
-    Commit { path: PathBuf, reason: String },
+    Commit { path: PathBuf, reason: Cause },
     #[error("cannot encode a row of the table {table} for the store: {reason}")]
-    Unencodable { table: &'static str, reason: String },
+    Unencodable { table: &'static str, reason: serde_json::Error },
     /// The identity in the store is malformed, or no new one can be generated.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
 
 impl StoreError {
-    pub(super) fn damaged(path: &Path, reason: impl Display) -> Self {
-        Self::Damaged { path: path.to_owned(), reason: reason.to_string() }
+    pub(super) fn damaged(path: &Path, reason: impl Into<Cause>) -> Self {
+        Self::Damaged { path: path.to_owned(), reason: reason.into() }
     }
 
-    pub(super) fn commit(path: &Path, reason: impl Display) -> Self {
-        Self::Commit { path: path.to_owned(), reason: reason.to_string() }
+    pub(super) fn commit(path: &Path, reason: impl Into<Cause>) -> Self {
+        Self::Commit { path: path.to_owned(), reason: reason.into() }
     }
 
     pub(super) fn unusable(path: &Path, error: std::io::Error) -> Self {

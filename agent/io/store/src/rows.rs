@@ -275,7 +275,7 @@ pub(super) fn put(
     value: &impl Serialize,
 ) -> Result<(), StoreError> {
     let value = serde_json::to_vec(value)
-        .map_err(|error| StoreError::Unencodable { table: table.name(), reason: error.to_string() })?;
+        .map_err(|error| StoreError::Unencodable { table: table.name(), reason: error })?;
     changes.insert((table, key.to_owned()), Some(value));
     Ok(())
 }
