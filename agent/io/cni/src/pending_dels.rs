@@ -17,11 +17,18 @@ use super::{AddressAllocator, Cni, PortManager};
 
 /// Bytes per read of inotify events. One event has at most 272.
 const EVENT_BUFFER_SIZE: usize = 4096;
+/// Errors that mean that there is no pending DEL. With the last two, the shim cannot have written one either.
+const MISSING: [ErrorKind; 3] = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidFilename];
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Performs all pending DELs. Logs errors.
     pub(super) async fn run_pending_dels(&self) {
-        for key in pending(&self.pending_dels_dir()) {
+        let dir = self.pending_dels_dir();
+        let keys = pending(&dir).unwrap_or_else(|error| {
+            tracing::warn!(path = %dir.display(), %error, "cannot list the pending DELs");
+            Vec::new()
+        });
+        for key in keys {
             let _lock = self.locks.lock(&key).await;
             if let Err(error) = self.run_pending_del(&key).await {
                 tracing::warn!(container = %key, %error, "cannot perform a DEL from the time when the agent was down");
@@ -86,9 +93,13 @@ pub async fn watch<A: AddressAllocator, P: PortManager>(cni: Arc<Cni<A, P>>) -> 
 }
 
 /// Returns the attachments with a pending DEL.
-fn pending(dir: &Path) -> Vec<AttachmentKey> {
-    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
-    let mut paths: Vec<_> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
+fn pending(dir: &Path) -> std::io::Result<Vec<AttachmentKey>> {
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if MISSING.contains(&error.kind()) => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
     paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
     paths.sort();
 
@@ -100,15 +111,12 @@ fn pending(dir: &Path) -> Vec<AttachmentKey> {
             Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read a pending DEL"),
         }
     }
-    keys
+    Ok(keys)
 }
 
 /// Reads a pending DEL. `None` if the file is missing or invalid. Renames an invalid file, so that it is
 /// reported only once.
 fn read(path: &Path) -> std::io::Result<Option<PendingDel>> {
-    // With the last two errors, the shim cannot have written such a file either.
-    const MISSING: [ErrorKind; 3] =
-        [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidFilename];
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if MISSING.contains(&error.kind()) => return Ok(None),
