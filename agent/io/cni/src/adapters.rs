@@ -78,6 +78,9 @@ pub trait PortManager: Send + Sync + 'static {
 }
 
 /// Why the allocator did not perform a request.
+///
+/// The causes belong to the event loop, which this crate does not know. So each variant has the text that the
+/// runtime shows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// The request may succeed later.

@@ -74,6 +74,9 @@ fn delegates_to_shim(names: &Names, plugin: &Value, files: &[PathBuf]) -> bool {
 }
 
 /// Returns the network configurations in the order in which a container runtime prefers them.
+///
+/// A directory that cannot be read counts as empty: the runtime, which also runs as root, finds no network
+/// there either.
 pub fn networks(conf_dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(conf_dir) else { return Vec::new() };
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();

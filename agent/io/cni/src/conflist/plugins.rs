@@ -137,6 +137,7 @@ pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPl
 pub fn find_standard_plugins(bin_dir: &Path) -> (Vec<ChainedPlugin>, Vec<MissingPlugin>) {
     let mut chained = Vec::new();
     for plugin in installed_plugins(bin_dir) {
+        // A plugin that does not report its versions gets only those that all plugins support.
         let versions = versions(&bin_dir.join(plugin.name())).unwrap_or_default();
         let supports_newest = versions.iter().any(|version| version == NEWEST_VERSION);
         chained.push(ChainedPlugin { plugin, supports_newest });
