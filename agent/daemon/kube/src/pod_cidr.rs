@@ -150,7 +150,8 @@ fn ipv4_parts(node: &Node) -> impl Iterator<Item = Cidr> {
 /// ConfigMap.
 pub(super) fn check_running_pods(cidr: Cidr) -> Result<(), PodCidrError> {
     let pods = running_pods().map_err(|error| PodCidrError::Unusable { cidr, reason: error.to_string() })?;
-    let addresses = Vec::from_iter(pods.into_iter().filter_map(|pod| pod.port).map(|port| port.address));
+    let addresses =
+        Vec::from_iter(pods.iter().filter_map(|pod| pod.external_port()).map(|port| port.address));
     // Some pods may have their addresses from another IPAM plugin.
     if let Some(address) = addresses.first()
         && !addresses.iter().any(|&address| cidr.contains(address))

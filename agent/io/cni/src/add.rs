@@ -21,7 +21,7 @@ use weave_proto::local::cni::{
     Add, AddResult, Address, AttachmentKey, CniError, Device, ErrorCode, PodPort, Route,
 };
 
-use super::attachments::Attachment;
+use super::attachments::{Attachment, AttachmentKind};
 use super::del::DetachRequest;
 use super::device::{MAX_NAME_ATTEMPTS, find_device, remove_host_end};
 use super::forwarding::wait_for_forwarding;
@@ -288,12 +288,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = port.at(given.address);
         created.has_file = true;
         let description = self.files.get(key).and_then(|attachment| attachment.description);
-        let attachment = Attachment::new(
-            key.clone(),
-            plan.add.network.clone(),
-            plan.add.begun.clone(),
-            Some(port.clone()),
-        );
+        let kind = AttachmentKind::ExternalPod { network: plan.add.network.clone(), port: port.clone() };
+        let attachment = Attachment::new(key.clone(), plan.add.begun.clone(), kind);
         self.write_attachment(Attachment { description, ..attachment }).await?;
         Ok(port)
     }

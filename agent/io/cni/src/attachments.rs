@@ -16,6 +16,8 @@ use weave_proto::local::cni::{
     AttachmentKey, BootTime, CniError, ContainerDescription, ErrorCode, PendingDel, PodPort,
 };
 
+use super::docker_names::{self, container_name, is_endpoint};
+
 /// The place of the files in the data directory. Released versions have written there, so the name must stay.
 const DIRECTORY: &str = "cni/records";
 
@@ -24,28 +26,42 @@ const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
 /// What a file says about an attachment.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(from = "StoredAttachment", into = "StoredAttachment")]
 pub struct Attachment {
     /// The container and its interface.
     pub key: AttachmentKey,
-    pub(crate) network: String,
     /// When the ADD started.
     pub(crate) begun: BootTime,
-    /// `None` if the interface belongs to another plugin, or if the allocator has the port.
-    pub port: Option<PodPort>,
-    /// Whether Docker has requested an IPv6 address. Its `Join` does not repeat the addresses.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_ipv6: bool,
+    pub(crate) kind: AttachmentKind,
     /// The container's name and labels. `None` if its runtime has not reported any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) description: Option<ContainerDescription>,
-    /// `None` unless this is an endpoint of Docker that has joined its container.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+}
+
+/// Why an attachment needs a file.
+#[derive(Debug, Clone)]
+pub(crate) enum AttachmentKind {
+    /// A pod whose address another IPAM plugin assigned.
+    ExternalPod { network: String, port: PodPort },
+    /// An address that `weave-ipam` assigned for an interface of another plugin.
+    AddressOnly { network: String },
+    /// An endpoint of Docker. The allocator has its port.
+    Endpoint(Endpoint),
+    /// A container with a name or labels. The allocator has everything else.
+    DescriptionOnly,
+}
+
+/// What Docker has reported about an endpoint.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Endpoint {
+    /// Whether Docker has requested an IPv6 address. Its `Join` does not repeat the addresses.
+    pub(crate) has_ipv6: bool,
+    /// `None` until the endpoint has joined its container.
     pub(crate) joined: Option<JoinedEndpoint>,
 }
 
 /// How an endpoint of Docker belongs to its container.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct JoinedEndpoint {
     pub(crate) id: String,
     /// The path of the container's network namespace.
@@ -55,35 +71,102 @@ pub(crate) struct JoinedEndpoint {
 }
 
 impl Attachment {
-    pub(crate) const fn new(
-        key: AttachmentKey,
-        network: String,
-        begun: BootTime,
-        port: Option<PodPort>,
-    ) -> Self {
-        Self { key, network, begun, port, has_ipv6: false, description: None, joined: None }
+    pub(crate) const fn new(key: AttachmentKey, begun: BootTime, kind: AttachmentKind) -> Self {
+        Self { key, begun, kind, description: None }
+    }
+
+    /// Returns the port of a pod whose address another IPAM plugin assigned.
+    pub fn external_port(&self) -> Option<PodPort> {
+        let AttachmentKind::ExternalPod { port, .. } = &self.kind else { return None };
+        Some(port.clone())
+    }
+
+    pub(crate) const fn is_external_pod(&self) -> bool {
+        matches!(self.kind, AttachmentKind::ExternalPod { .. })
+    }
+
+    /// Returns whether the file exists only for the container's name and labels.
+    pub const fn is_only_description(&self) -> bool {
+        matches!(self.kind, AttachmentKind::DescriptionOnly)
+    }
+
+    /// Returns the attachment's network. A description has none, so that no GC takes it for its own.
+    pub(crate) fn network(&self) -> Option<&str> {
+        match &self.kind {
+            AttachmentKind::ExternalPod { network, .. } | AttachmentKind::AddressOnly { network } => {
+                Some(network)
+            }
+            AttachmentKind::Endpoint(_) => Some(docker_names::NETWORK),
+            AttachmentKind::DescriptionOnly => None,
+        }
+    }
+
+    /// Returns whether this is an endpoint for which Docker has requested an IPv6 address.
+    pub(crate) const fn is_ipv6_endpoint(&self) -> bool {
+        matches!(self.kind, AttachmentKind::Endpoint(Endpoint { has_ipv6: true, .. }))
+    }
+
+    const fn joined(&self) -> Option<&JoinedEndpoint> {
+        let AttachmentKind::Endpoint(endpoint) = &self.kind else { return None };
+        endpoint.joined.as_ref()
     }
 
     pub(crate) fn is_interface_of(&self, sandbox: &str) -> bool {
-        self.joined.as_ref().is_some_and(|joined| joined.has_interface && joined.sandbox == sandbox)
+        self.joined().is_some_and(|joined| joined.has_interface && joined.sandbox == sandbox)
     }
 
     /// Returns the attachment whose interface this endpoint uses, if it has none itself.
     pub(crate) fn shared_interface<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        let joined = self.joined.as_ref().filter(|joined| !joined.has_interface)?;
+        let joined = self.joined().filter(|joined| !joined.has_interface)?;
         all.iter().find(|other| other.is_interface_of(&joined.sandbox))
     }
 
     /// Returns whether this endpoint has used the interface of another one, which is gone.
     pub(crate) fn has_lost_interface(&self, all: &[Self]) -> bool {
-        self.joined.as_ref().is_some_and(|joined| !joined.has_interface)
-            && self.shared_interface(all).is_none()
+        self.joined().is_some_and(|joined| !joined.has_interface) && self.shared_interface(all).is_none()
     }
+}
 
-    /// Returns whether the file exists only for the container's name and labels. It then names no network, so
-    /// that no GC of `weave-ipam` takes it for its own.
-    pub const fn is_only_description(&self) -> bool {
-        self.network.is_empty() && self.port.is_none()
+/// The JSON of a file. Released versions read and write it, so it has no field for the kind.
+#[derive(Serialize, Deserialize)]
+struct StoredAttachment {
+    key: AttachmentKey,
+    /// Empty for an attachment without a network.
+    network: String,
+    begun: BootTime,
+    port: Option<PodPort>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_ipv6: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    description: Option<ContainerDescription>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    joined: Option<JoinedEndpoint>,
+}
+
+impl From<StoredAttachment> for Attachment {
+    fn from(stored: StoredAttachment) -> Self {
+        let StoredAttachment { key, network, begun, port, has_ipv6, description, joined } = stored;
+        let kind = match port {
+            Some(port) => AttachmentKind::ExternalPod { network, port },
+            None if network.is_empty() && joined.is_none() => AttachmentKind::DescriptionOnly,
+            None if is_endpoint(&key) => AttachmentKind::Endpoint(Endpoint { has_ipv6, joined }),
+            None => AttachmentKind::AddressOnly { network },
+        };
+        Self { key, begun, kind, description }
+    }
+}
+
+impl From<Attachment> for StoredAttachment {
+    fn from(attachment: Attachment) -> Self {
+        Self {
+            network: attachment.network().unwrap_or_default().to_owned(),
+            port: attachment.external_port(),
+            has_ipv6: attachment.is_ipv6_endpoint(),
+            joined: attachment.joined().cloned(),
+            key: attachment.key,
+            begun: attachment.begun,
+            description: attachment.description,
+        }
     }
 }
 
@@ -146,18 +229,31 @@ impl AttachmentFiles {
     }
 
     /// Returns all attachments that have a file.
+    ///
+    /// Logs a warning for a directory or file that cannot be read, and leaves it out. The pods in the store
+    /// need no file, and must keep their network.
     pub fn list(&self) -> Vec<Attachment> {
-        let Ok(entries) = std::fs::read_dir(&self.0) else { return Vec::new() };
-        let mut attachments = Vec::new();
-        for entry in entries.flatten() {
-            // The name of a file that is still being written starts with a dot.
-            if !entry.file_name().as_encoded_bytes().starts_with(b".")
-                && let Some(attachment) = read(&entry.path())
-            {
-                attachments.push(attachment);
+        match self.file_paths() {
+            Ok(paths) => paths.iter().filter_map(|path| read(path)).collect(),
+            // The first write creates the directory.
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
+                tracing::warn!(path = %self.0.display(), %error, "cannot list the files of attachments");
+                Vec::new()
             }
         }
-        attachments
+    }
+
+    fn file_paths(&self) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for entry in std::fs::read_dir(&self.0)? {
+            let entry = entry?;
+            // The name of a file that is still being written starts with a dot.
+            if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+                paths.push(entry.path());
+            }
+        }
+        Ok(paths)
     }
 
     fn path(&self, key: &AttachmentKey) -> PathBuf {
@@ -168,14 +264,14 @@ impl AttachmentFiles {
 /// Returns the ports of pods whose address another IPAM plugin assigned. The node's desired state needs them
 /// in addition to those in the store.
 pub fn external_ports(data_dir: &Path) -> Vec<PodPort> {
-    AttachmentFiles::new(data_dir).list().into_iter().filter_map(|attachment| attachment.port).collect()
+    AttachmentFiles::new(data_dir).list().iter().filter_map(Attachment::external_port).collect()
 }
 
 /// Returns the addresses of Docker's endpoints without an interface, each with that of its container's
 /// interface.
 pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAddr> {
     // This runs whenever a container starts, so a node without Docker skips the files.
-    if !pods.iter().any(|port| port.pod.as_ref().is_some_and(|name| name.starts_with("docker/"))) {
+    if !pods.iter().any(|port| container_name(port).is_some()) {
         return BTreeMap::new();
     }
 
@@ -194,7 +290,7 @@ pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAdd
 
 /// Returns the address of an endpoint of Docker that has joined its container.
 fn endpoint_address(attachment: &Attachment, pods: &[PodPort]) -> Option<IpAddr> {
-    let joined = attachment.joined.as_ref()?;
+    let joined = attachment.joined()?;
     pods.iter().find(|pod| pod.netns == joined.id).map(|pod| pod.address)
 }
 
@@ -220,6 +316,24 @@ fn parse(bytes: &[u8]) -> io::Result<Option<Attachment>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_without_a_port_keep_their_kind_and_bytes() {
+        let read = |container: &str, network: &str, rest: &str| {
+            let key = AttachmentKey { container: container.to_owned(), interface: "eth0".to_owned() };
+            let key = serde_json::to_string(&key).unwrap();
+            let begun = serde_json::to_string(&BootTime { boot: "b".to_owned(), nanoseconds: 1 }).unwrap();
+            let text = format!(r#"{{"key":{key},"network":"{network}","begun":{begun},"port":null{rest}}}"#);
+            let attachment = parse(text.as_bytes()).unwrap().unwrap();
+            assert_eq!(serde_json::to_string(&attachment).unwrap(), text);
+            attachment
+        };
+        assert!(read("a", "", "").is_only_description());
+        assert!(matches!(read("a", "net", "").kind, AttachmentKind::AddressOnly { .. }));
+        let joined = r#","has_ipv6":true,"joined":{"id":"e","sandbox":"s","has_interface":true}"#;
+        let endpoint = read("a@docker", "weave-docker", joined);
+        assert!(endpoint.is_ipv6_endpoint() && endpoint.is_interface_of("s"));
+    }
 
     #[test]
     fn truncated_file_is_an_error_unless_it_is_empty() {

@@ -16,7 +16,7 @@ use weave_proto::{Ipv6Range, Names};
 
 use super::descriptions::is_of_podman;
 use super::device::{FoundDevice, MAX_NAME_ATTEMPTS, find_device, remove_device};
-use super::endpoints::{container_name, is_endpoint};
+use super::docker_names::{container_name, is_endpoint};
 use super::pod::PodNetns;
 use super::server::ShimConnection;
 use super::{AddressAllocator, Cni, PortManager, routes};
@@ -80,7 +80,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let key = request.key;
         let allocation = self.addresses.lookup(key.clone()).await?;
         let port = allocation.as_ref().and_then(|allocation| allocation.port.clone());
-        let port = port.or_else(|| self.files.get(key)?.port);
+        let port = port.or_else(|| self.files.get(key)?.external_port());
 
         let search = VethSearch::new(request, port.as_ref(), &self.boot, self.paths.names);
         let ipv6 = self.ipv6();

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
 
-use super::attachments::{Attachment, FileError};
-use super::endpoints::is_endpoint;
+use super::attachments::{Attachment, AttachmentKind, FileError};
+use super::docker_names::is_endpoint;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// The number of hexadecimal digits in the ID of a container of podman.
@@ -82,8 +82,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let lost: Vec<_> =
             all.iter().filter(|file| file.has_lost_interface(&all)).map(|file| file.key.clone()).collect();
         let mut descriptions = BTreeMap::new();
-        for Attachment { key, port, description, .. } in all {
-            if let Some(port) = port {
+        for Attachment { key, kind, description, .. } in all {
+            if let AttachmentKind::ExternalPod { port, .. } = kind {
                 ports.insert(key.clone(), port);
             }
             if let Some(description) = description {
@@ -146,7 +146,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         key: &AttachmentKey,
         description: ContainerDescription,
     ) -> Result<(), FileError> {
-        let only_description = || Attachment::new(key.clone(), String::new(), self.now(), None);
+        let only_description = || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
         let attachment = self.files.get(key).unwrap_or_else(only_description);
         self.write_attachment(Attachment { description: Some(description), ..attachment }).await
     }

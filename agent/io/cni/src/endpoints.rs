@@ -14,20 +14,14 @@ use std::net::IpAddr;
 
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
-use weave_proto::local::cni::{
-    AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort, mac_to_text,
-};
+use weave_proto::local::cni::{AttachmentKey, CniError, ContainerDescription, ErrorCode, mac_to_text};
 
-use super::attachments::{Attachment, JoinedEndpoint};
+use super::attachments::{Attachment, AttachmentKind, Endpoint, JoinedEndpoint};
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
+use super::docker_names::{NETWORK, container_name, is_endpoint, key_of, pod_name};
 use super::pod::{CreateError, VethPlan, create_veth};
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
-/// The network's name in files and aliases. A container runtime that cleans up its own networks keeps these
-/// attachments.
-const NETWORK: &str = "weave-docker";
-/// How the container ID of an endpoint ends. No ID of CNI has an `@`.
-const ID_SUFFIX: &str = "@docker";
 /// The prefix of an interface's name until Docker moves it into the container.
 const TEMPORARY_PREFIX: &str = "vethdock";
 
@@ -41,19 +35,6 @@ pub struct EndpointInterface {
     pub name: String,
     /// Whether Docker has requested an IPv6 address for it.
     pub has_ipv6: bool,
-}
-
-/// Returns whether an attachment belongs to Docker.
-pub(super) fn is_endpoint(key: &AttachmentKey) -> bool {
-    key.container.ends_with(ID_SUFFIX)
-}
-
-fn key_of(mac: [u8; 6]) -> AttachmentKey {
-    AttachmentKey { container: mac_to_text(mac).replace(':', "") + ID_SUFFIX, interface: "eth0".to_owned() }
-}
-
-pub(super) fn container_name(port: &PodPort) -> Option<&str> {
-    port.pod.as_ref()?.strip_prefix("docker/")
 }
 
 fn temporary_name(names: &Names, host_interface: &str) -> String {
@@ -129,12 +110,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(allocation) = self.addresses.lookup(key.clone()).await? else {
             return Err(failed("the container has no IPv4 address of weave, which it needs"));
         };
-        self.write_attachment(Attachment { has_ipv6: true, ..self.endpoint_attachment(&key) }).await?;
+        let kind = AttachmentKind::Endpoint(Endpoint { has_ipv6: true, joined: None });
+        self.write_attachment(Attachment::new(key.clone(), self.now(), kind)).await?;
         Ok(allocation.address)
     }
 
     fn endpoint_attachment(&self, key: &AttachmentKey) -> Attachment {
-        Attachment::new(key.clone(), NETWORK.to_owned(), self.now(), None)
+        Attachment::new(key.clone(), self.now(), AttachmentKind::Endpoint(Endpoint::default()))
     }
 
     /// Frees an address for which no interface was created. Any other address was freed with its endpoint,
@@ -222,13 +204,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = self.stored_port(&key).await?.filter(|port| port.netns == id).ok_or_else(unknown)?;
 
         let own = self.files.get(&key).unwrap_or_else(|| self.endpoint_attachment(&key));
-        let has_ipv6 = own.has_ipv6;
+        let has_ipv6 = own.is_ipv6_endpoint();
         let first = self
             .files
             .list()
             .into_iter()
             .find(|other| !sandbox.is_empty() && other.key != key && other.is_interface_of(sandbox));
-        if first.as_ref().is_some_and(|first| first.has_ipv6 != has_ipv6) {
+        if first.as_ref().is_some_and(|first| first.is_ipv6_endpoint() != has_ipv6) {
             return Err(failed(
                 "a container's networks of weave share one interface: give IPv6 to all of them, or to none",
             ));
@@ -236,7 +218,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let joined =
             JoinedEndpoint { id: id.to_owned(), sandbox: sandbox.to_owned(), has_interface: first.is_none() };
-        self.write_attachment(Attachment { joined: Some(joined), ..own }).await?;
+        let kind = AttachmentKind::Endpoint(Endpoint { has_ipv6, joined: Some(joined) });
+        self.write_attachment(Attachment { kind, ..own }).await?;
         if first.is_none() {
             let name = temporary_name(self.paths.names, &port.host_interface);
             return Ok(Some(EndpointInterface { name, has_ipv6 }));
@@ -245,7 +228,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         // The node reads the files when a port changes. So the port gets a name now, until Docker reports the
         // real one.
         let mut port = PortPlan::from(port);
-        port.pod.get_or_insert_with(|| format!("docker/{id:.SHORT_ID_LEN$}"));
+        port.pod.get_or_insert_with(|| pod_name(&format!("{id:.SHORT_ID_LEN$}")));
         self.addresses.allocate(key.clone(), None, Some(port)).await?;
         self.ports.update_containers().await.map_err(failed)?;
         Ok(None)
@@ -324,7 +307,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let _ = registry.save().await;
         }
 
-        let pod = Some(format!("docker/{}", names.first().map_or(id, String::as_str)));
+        let pod = Some(pod_name(names.first().map_or(id, String::as_str)));
         let port = PortPlan { host_interface: port.host_interface, mac: port.mac, netns: port.netns, pod };
         self.addresses.allocate(key.clone(), None, Some(port)).await?;
         Ok(())

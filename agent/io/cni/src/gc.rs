@@ -22,7 +22,7 @@ use weave_reporting::notes::ProblemKind;
 use super::attachments::Attachment;
 use super::del::DetachRequest;
 use super::device::{FoundDevice, devices_with_alias};
-use super::endpoints::is_endpoint;
+use super::docker_names::is_endpoint;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// Attachments that are removed at the same time.
@@ -64,7 +64,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub(super) async fn prune(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         let mut stale = self.files.list();
-        stale.retain(|file| file.port.is_none() && file.network == gc.network);
+        stale.retain(|file| !file.is_external_pod() && file.network() == Some(gc.network.as_str()));
         stale.retain(|file| !valid.contains(&file.key) && !file.begun.is_after(&gc.begun));
         self.detach_all(stale.into_iter().map(|file| file.key), &gc.begun).await
     }
@@ -80,7 +80,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         };
         for attachment in self.files.list() {
-            if attachment.port.is_none() && attachment.begun.boot != self.boot {
+            if !attachment.is_external_pod() && attachment.begun.boot != self.boot {
                 stale.insert(attachment.key);
             }
         }
@@ -175,7 +175,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
         let now = self.now();
         for attachment in self.files.list() {
-            if attachment.port.is_some() || is_old_endpoint(&attachment, &now) {
+            if attachment.is_external_pod() || is_old_endpoint(&attachment, &now) {
                 keys.insert(attachment.key);
             }
         }

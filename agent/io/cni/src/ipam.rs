@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use weave_proto::local::cni::{Address, Allocate, Allocated, AttachmentKey, CniError, ErrorCode, Release};
 
-use super::attachments::Attachment;
+use super::attachments::{Attachment, AttachmentKind};
 use super::server::ShimConnection;
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager, plan};
 
@@ -37,7 +37,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let existing = self.addresses.lookup(key.clone()).await?;
         let earlier_file = self.files.get(key);
-        let attachment = Attachment::new(key.clone(), allocate.network.clone(), allocate.begun.clone(), None);
+        let kind = AttachmentKind::AddressOnly { network: allocate.network.clone() };
+        let attachment = Attachment::new(key.clone(), allocate.begun.clone(), kind);
         self.write_attachment(attachment).await?;
 
         let allocation = match self.addresses.allocate(key.clone(), allocate.settings.address, None).await {

@@ -52,6 +52,7 @@ pub mod conflist;
 mod del;
 pub mod descriptions;
 mod device;
+mod docker_names;
 pub mod endpoints;
 mod failures;
 mod former_addresses;
@@ -188,7 +189,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Returns the port that is stored for an attachment: with its address, or in its file.
     async fn stored_port(&self, key: &AttachmentKey) -> Result<Option<PodPort>, AddressError> {
         let allocation = self.addresses.lookup(key.clone()).await?;
-        Ok(allocation.and_then(|allocation| allocation.port).or_else(|| self.files.get(key)?.port))
+        Ok(allocation.and_then(|allocation| allocation.port).or_else(|| self.files.get(key)?.external_port()))
     }
 
     /// Runs `work` in a thread for blocking calls, with a new netlink socket of the node's namespace.

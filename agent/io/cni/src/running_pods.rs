@@ -13,7 +13,7 @@ use weave_kernel::{KernelError, Netlink};
 use weave_proto::PeerName;
 use weave_proto::local::cni::{BootTime, PodPort};
 
-use super::attachments::Attachment;
+use super::attachments::{Attachment, AttachmentKind};
 use super::device::{FoundDevice, devices_with_alias, find_device, permanent_neighbours};
 
 /// Returns an attachment for each pod that the kernel has.
@@ -38,7 +38,7 @@ fn recover_attachment(device: FoundDevice, addresses: &BTreeMap<u32, IpAddr>) ->
     let port = PodPort { host_interface: device.name, mac, address, netns: String::new(), pod: None };
     let network = alias.network().to_owned();
     let begun = BootTime { boot: String::new(), nanoseconds: 0 };
-    Some(Attachment::new(key, network, begun, Some(port)))
+    Some(Attachment::new(key, begun, AttachmentKind::ExternalPod { network, port }))
 }
 
 /// Returns the peer that created this node's VXLAN device: its name is the device's MAC address. `None`

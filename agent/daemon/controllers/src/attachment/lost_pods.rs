@@ -48,7 +48,7 @@ pub fn find(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) ->
 
     let mut lost = Vec::new();
     for attachment in found {
-        let Some(port) = attachment.port.clone() else { continue };
+        let Some(port) = attachment.external_port() else { continue };
         let key = attachment.key.clone();
         let address = port.address;
         tracing::warn!(container = %key, %address, "running pod is missing in the agent's state; was the data directory deleted?");

@@ -93,7 +93,7 @@ impl LocalEnds {
     pub(super) fn update_with_external(&self) {
         let attachments = AttachmentFiles::new(&self.data_dir).list().into_iter();
         let external = attachments.filter_map(|attachment| {
-            let port = attachment.port?;
+            let port = attachment.external_port()?;
             Some(to_status(&attachment.key, port.address, Some(&port)))
         });
         self.known().external = external.collect();

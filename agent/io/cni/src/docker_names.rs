@@ -1,0 +1,31 @@
+//! Defines the keys and names by which the attachments of Docker differ from those of CNI runtimes.
+
+use weave_proto::local::cni::{AttachmentKey, PodPort, mac_to_text};
+
+/// The network's name in files and aliases. A container runtime that cleans up its own networks keeps these
+/// attachments.
+pub(super) const NETWORK: &str = "weave-docker";
+/// How the container ID of an endpoint ends. No ID of CNI has an `@`.
+const ID_SUFFIX: &str = "@docker";
+/// Precedes a container's name where a port has the namespace and name of a pod.
+const POD_PREFIX: &str = "docker/";
+
+/// Returns the key of the endpoint with this MAC address.
+pub(super) fn key_of(mac: [u8; 6]) -> AttachmentKey {
+    AttachmentKey { container: mac_to_text(mac).replace(':', "") + ID_SUFFIX, interface: "eth0".to_owned() }
+}
+
+/// Returns whether an attachment belongs to Docker.
+pub(super) fn is_endpoint(key: &AttachmentKey) -> bool {
+    key.container.ends_with(ID_SUFFIX)
+}
+
+/// Returns what the port of a container has in place of a pod's name.
+pub(super) fn pod_name(container_name: &str) -> String {
+    format!("{POD_PREFIX}{container_name}")
+}
+
+/// Returns the name of a port's container. `None` if the port is not Docker's, or has no name yet.
+pub(super) fn container_name(port: &PodPort) -> Option<&str> {
+    port.pod.as_ref()?.strip_prefix(POD_PREFIX)
+}
