@@ -173,11 +173,8 @@ pub(super) async fn request<T>(
     response: impl Future<Output = kube::Result<T>>,
 ) -> Result<T, ApiError> {
     match timeout(REQUEST_TIMEOUT, response).await {
-        Ok(response) => response.map_err(|error| ApiError::new(action, &error)),
-        Err(_) => {
-            let cause = format!("the API server did not answer within {} s", REQUEST_TIMEOUT.as_secs());
-            Err(ApiError::unreachable(action, &cause))
-        }
+        Ok(response) => response.map_err(|error| ApiError::from_client(action, error)),
+        Err(_) => Err(ApiError::timeout(action, REQUEST_TIMEOUT)),
     }
 }
 

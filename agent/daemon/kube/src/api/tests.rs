@@ -124,6 +124,15 @@ async fn error_for_a_refused_token_advises_no_role() {
 }
 
 #[tokio::test]
+async fn undecodable_response_is_not_blamed_on_kube_proxy() {
+    let server = Server::start(vec![http(200, "<html>")]).await;
+    let nodes = server.nodes();
+    let error = request("list nodes", nodes.list(&ListParams::default())).await.unwrap_err();
+    assert_eq!(error.kind, ApiErrorKind::Malformed);
+    assert!(!error.to_string().contains("kube-proxy"), "{error}");
+}
+
+#[tokio::test]
 async fn refused_page_is_repeated_after_the_headers_delay() {
     let first = r#"{"metadata":{"resourceVersion":"20","continue":"b"},"items":[{"metadata":{"name":"b"}}]}"#;
     let page = |body: &str| Reply::Http(200, body.to_owned());
@@ -140,6 +149,6 @@ async fn refused_page_is_repeated_after_the_headers_delay() {
 async fn error_of_an_overloaded_server_has_the_headers_delay() {
     let server = Server::start(vec![Reply::Overloaded(20)]).await;
     let error = request("list Nodes", server.nodes().list(&ListParams::default())).await.unwrap_err();
-    assert_eq!(error.retry_after, Duration::from_secs(20));
+    assert_eq!(error.retry_after(), Duration::from_secs(20));
     assert_eq!(error.to_string(), "cannot list Nodes: the API server is overloaded (429)");
 }
