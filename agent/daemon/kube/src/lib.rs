@@ -43,6 +43,7 @@ mod cni_dirs;
 mod condition;
 mod context;
 mod cut_off;
+mod daemon_set;
 mod dual_stack;
 mod episode;
 mod join;

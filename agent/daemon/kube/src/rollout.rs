@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
 use kube::api::ListParams;
-use serde_json::Value;
 use weave_policy::v1::Pod;
 use weave_proto::Names;
 
@@ -44,25 +43,13 @@ impl Cluster {
     async fn fetch_blocking_nodes(&self, names: &Names) -> Result<Vec<String>, ApiError> {
         let daemon_set = self.fetch_daemon_set(names).await?;
         // The list of all agents is large, and a healthy rollout does not need it.
-        if daemon_set["status"]["numberUnavailable"].as_u64().unwrap_or(0) == 0 {
+        if !daemon_set.has_unavailable_pods() {
             return Ok(Vec::new());
         }
         let selection = ListParams::default().labels(&format!("name={}", names.plugin));
         let pods = api::request("list the agents' pods", self.objects::<Pod>().list(&selection)).await?;
-        Ok(blocking_nodes(pods.items, &self.node, max_surge(&daemon_set)))
+        Ok(blocking_nodes(pods.items, &self.node, daemon_set.surge_limit()))
     }
-}
-
-/// Returns `maxSurge` as a number of nodes, rounded as the controller does.
-fn max_surge(daemon_set: &Value) -> usize {
-    let value = &daemon_set["spec"]["updateStrategy"]["rollingUpdate"]["maxSurge"];
-    let node_count = daemon_set["status"]["desiredNumberScheduled"].as_u64().unwrap_or(0);
-    let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u64>().ok());
-    let limit = match percent {
-        Some(percent) => (node_count * percent).div_ceil(100),
-        None => value.as_u64().unwrap_or(0),
-    };
-    usize::try_from(limit).unwrap_or(usize::MAX).max(1)
 }
 
 /// Returns the nodes on which the revision of the own pod has failed, if they leave no room for the own node within `limit`.
@@ -147,15 +134,5 @@ mod tests {
         }
         let pods = pods("a:new:unready own:old:ready b:old:ready own:new:unready b:new:unready");
         assert!(blocking_nodes(pods, "own", 2).is_empty());
-    }
-
-    #[test]
-    fn percentage_is_rounded_up() {
-        for (value, expected) in [(json!("10%"), 3), (json!(2), 2), (json!(null), 1)] {
-            let strategy = json!({"rollingUpdate": {"maxSurge": value}});
-            let daemon_set =
-                json!({"spec": {"updateStrategy": strategy}, "status": {"desiredNumberScheduled": 21}});
-            assert_eq!(max_surge(&daemon_set), expected);
-        }
     }
 }
