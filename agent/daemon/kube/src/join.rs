@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use tokio::time::{sleep, timeout};
+use tower::BoxError;
 use weave_controllers::membership::secret_copy;
 use weave_manifests::mesh_secret;
 use weave_node::net::overlap;
@@ -79,8 +80,45 @@ enum NodeAccessCause {
 /// Why an attempt to join has not completed.
 enum JoinError {
     /// The operator or another agent must act first.
-    Wait(String),
+    Wait(WaitReason),
     Api(ApiError),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum WaitReason {
+    #[error("waiting for the Kubernetes API")]
+    NodesNotListed,
+    #[error("waiting for the Kubernetes API: {0}")]
+    NodesNotWatched(ApiError),
+    #[error(
+        "waiting for the Node {0}, which does not exist: set NODE_NAME (or --node-name) to the name of the Node"
+    )]
+    NoOwnNode(String),
+    /// The ConfigMap or Secret with this name does not exist.
+    #[error("{}", missing(.0))]
+    NoObject(&'static str),
+    /// The text says what other agents must do first.
+    #[error("{0}")]
+    OtherAgents(String),
+    /// The text says what else uses the addresses of pods, and how to change that.
+    #[error("{0}")]
+    Overlap(String),
+    #[error(transparent)]
+    Decision(DecisionError),
+    #[error(transparent)]
+    PodCidr(PodCidrError),
+    /// The node's other networks cannot be listed.
+    #[error(transparent)]
+    Networks(BoxError),
+    /// The Secret is invalid, or its copy cannot be written.
+    #[error(transparent)]
+    Secret(BoxError),
+}
+
+impl From<WaitReason> for JoinError {
+    fn from(reason: WaitReason) -> Self {
+        Self::Wait(reason)
+    }
 }
 
 impl From<ApiError> for JoinError {
@@ -91,13 +129,13 @@ impl From<ApiError> for JoinError {
 
 impl From<DecisionError> for JoinError {
     fn from(error: DecisionError) -> Self {
-        Self::Wait(error.to_string())
+        Self::Wait(WaitReason::Decision(error))
     }
 }
 
 impl From<PodCidrError> for JoinError {
     fn from(error: PodCidrError) -> Self {
-        Self::Wait(error.to_string())
+        Self::Wait(WaitReason::PodCidr(error))
     }
 }
 
@@ -159,6 +197,7 @@ impl Joiner<'_> {
             let delay = match self.try_join().await {
                 Ok(result) => return result,
                 Err(JoinError::Wait(reason)) => {
+                    let reason = reason.to_string();
                     self.report_waiting(&reason).await;
                     on_wait(reason);
                     let interval = retry_interval(began.elapsed());
@@ -252,14 +291,15 @@ impl Joiner<'_> {
     fn nodes(&self) -> Result<Nodes, JoinError> {
         let cache = self.cluster.nodes.borrow();
         let Some(nodes) = cache.current() else {
-            let reason = cache.last_error.as_ref().map_or_else(String::new, |error| format!(": {error}"));
-            return Err(JoinError::Wait(format!("waiting for the Kubernetes API{reason}")));
+            return Err(cache
+                .last_error
+                .clone()
+                .map_or(WaitReason::NodesNotListed, WaitReason::NodesNotWatched)
+                .into());
         };
         let own = &self.cluster.node;
         if !nodes.contains_key(own) {
-            return Err(JoinError::Wait(format!(
-                "waiting for the Node {own}, which does not exist: set NODE_NAME (or --node-name) to the name of the Node"
-            )));
+            return Err(WaitReason::NoOwnNode(own.clone()).into());
         }
         Ok(nodes.clone())
     }
@@ -297,10 +337,10 @@ impl Joiner<'_> {
             return Ok(None);
         }
         if found.is_none() {
-            return Err(JoinError::Wait(missing(universe::NAME)));
+            return Err(WaitReason::NoObject(universe::NAME).into());
         }
         if let Some(reason) = universe::reason_to_wait(nodes, &self.cluster.node) {
-            return Err(JoinError::Wait(reason));
+            return Err(WaitReason::OtherAgents(reason).into());
         }
 
         let stated = self.cluster.stated_pod_cidrs().await?;
@@ -328,25 +368,26 @@ impl Joiner<'_> {
             }
         }
         match self.cluster.find_service_overlap(&ranges).await? {
-            Some(refusal) => Err(JoinError::Wait(refusal)),
+            Some(refusal) => Err(WaitReason::Overlap(refusal).into()),
             None => Ok(()),
         }
     }
 
     /// Checks that no other network of this node uses addresses of `range`.
     fn check_other_networks(&self, range: Cidr) -> Result<(), JoinError> {
-        let found = overlap::find(self.names, range).map_err(|error| JoinError::Wait(error.to_string()))?;
+        let found = overlap::find(self.names, range).map_err(|error| WaitReason::Networks(error.into()))?;
         let Some(overlap) = found else { return Ok(()) };
         let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-        Err(JoinError::Wait(format!("{overlap}. For another range, {}", setting.advice("CIDR", false))))
+        Err(WaitReason::Overlap(format!("{overlap}. For another range, {}", setting.advice("CIDR", false)))
+            .into())
     }
 
     /// Copies the Secret to this node. Fills it first if it is empty.
     async fn fetch_secret(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<(), JoinError> {
         let api: Api<Secret> = self.cluster.objects();
         let found = api::request("read the Secret", api.get_opt(mesh_secret::NAME)).await?;
-        let found = found.ok_or_else(|| JoinError::Wait(missing(mesh_secret::NAME)))?;
-        let text = match mesh_secret::read(&found).map_err(|error| JoinError::Wait(error.to_string()))? {
+        let found = found.ok_or(WaitReason::NoObject(mesh_secret::NAME))?;
+        let text = match mesh_secret::read(&found).map_err(|error| WaitReason::Secret(error.into()))? {
             Some(text) => text,
             None => {
                 let text = self.secret_for_empty_object(nodes, copy)?;
@@ -356,7 +397,7 @@ impl Joiner<'_> {
                 text
             }
         };
-        secret_copy::write(copy, &text).map_err(|error| JoinError::Wait(error.to_string()))
+        secret_copy::write(copy, &text).map_err(|error| WaitReason::Secret(error.into()).into())
     }
 
     /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has
@@ -368,7 +409,7 @@ impl Joiner<'_> {
             return Ok(text);
         }
         match secret::reason_to_wait(nodes, &self.cluster.node, empty_since, now) {
-            Some(reason) => Err(JoinError::Wait(reason)),
+            Some(reason) => Err(WaitReason::OtherAgents(reason).into()),
             None => Ok(weave_peer::random_secret()),
         }
     }
@@ -378,7 +419,7 @@ impl Joiner<'_> {
         let Cluster { node: own, name, .. } = self.cluster;
         let api: Api<ConfigMap> = self.cluster.objects();
         let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
-        let found = found.ok_or_else(|| JoinError::Wait(missing(universe::NAME)))?;
+        let found = found.ok_or(WaitReason::NoObject(universe::NAME))?;
         if let Some(decision) = Decision::read(&found, range)? {
             decision.check(nodes, own)?;
             return Ok(decision.founding());
@@ -387,7 +428,7 @@ impl Joiner<'_> {
         let now = Instant::now();
         let since = *self.universe_empty_since.get_or_insert(now);
         let founders = match universe::next_step(nodes, own, *name, since, now) {
-            FoundingStep::Wait(reason) => return Err(JoinError::Wait(reason)),
+            FoundingStep::Wait(reason) => return Err(WaitReason::OtherAgents(reason).into()),
             FoundingStep::Found(founders) => founders,
         };
         let founding = Founding { founders, nonce: u64::from_ne_bytes(random_bytes()) };
