@@ -6,6 +6,7 @@
 //! back.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -84,14 +85,21 @@ pub(super) async fn report_missing(context: &AgentContext, mut uses: watch::Rece
     }
 }
 
+/// Reads what an earlier agent has recorded. After an error, only the warning about its pods is lost.
 fn read_starts(file: &Path) -> Starts {
-    let bytes = std::fs::read(file).unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
+    match std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        Ok(starts) => starts,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Starts::new(),
+        Err(error) => {
+            tracing::warn!(%error, "cannot read which pods have started without a CNI plugin");
+            Starts::new()
+        }
+    }
 }
 
 fn write_starts(file: &Path, starts: &Starts) {
-    let bytes = serde_json::to_vec(starts).unwrap_or_default();
-    if let Err(error) = weave_files::replace_without_sync(file, &bytes, FILE_MODE) {
+    let bytes = serde_json::to_vec(starts).map_err(io::Error::from);
+    if let Err(error) = bytes.and_then(|bytes| weave_files::replace_without_sync(file, &bytes, FILE_MODE)) {
         tracing::warn!(%error, "cannot save which pods have started without a CNI plugin");
     }
 }
