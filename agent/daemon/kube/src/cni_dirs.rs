@@ -73,7 +73,9 @@ impl Cluster {
 
             // The kubelet starts no sandbox while the runtime has no network.
             let has_network = self.own_node(&self.nodes.borrow()).is_some_and(|node| !node.lacks_cni_network);
-            if !has_network || before.keys().any(|uid| !waiting.borrow().contains_key(uid)) {
+            // A pod that has started shows that the runtime finds the plugins.
+            let has_pod_started = before.keys().any(|uid| !waiting.borrow().contains_key(uid));
+            if !has_network || has_pod_started {
                 continue;
             }
             let Some((uid, namespace)) = before.into_iter().find(|(uid, _)| !checked.contains_key(uid))
@@ -91,11 +93,7 @@ impl Cluster {
             if let Some(error) = &error
                 && let Some(dir) = searched_dir(error, context.conflist.paths.names.plugin)
             {
-                let problem = format!(
-                    "the container runtime does not find weave's CNI plugin in {dir}: set the chart's value cni.binDir={dir} (in the \
-                     manifest, the path of the volume cni-bin); if it has that value, delete this node's pod of weave"
-                );
-                context.notes.set(ProblemKind::CniBinDir, Some(problem));
+                context.notes.set(ProblemKind::CniBinDir, Some(no_plugin_warning(dir)));
                 let _ = waiting.wait_for(|pods| !pods.contains_key(&uid)).await;
                 context.notes.set(ProblemKind::CniBinDir, None);
             }
@@ -122,6 +120,13 @@ impl Cluster {
             .filter(|event| event.last_timestamp.0 >= since);
         Ok(recent.max_by_key(|event| event.last_timestamp.0).and_then(|event| event.message))
     }
+}
+
+fn no_plugin_warning(dir: &str) -> String {
+    format!(
+        "the container runtime does not find weave's CNI plugin in {dir}: set the chart's value cni.binDir={dir} (in the \
+         manifest, the path of the volume cni-bin); if it has that value, delete this node's pod of weave"
+    )
 }
 
 /// The fields of an Event that the check reads.
