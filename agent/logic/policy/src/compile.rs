@@ -97,16 +97,23 @@ impl Compiler {
     /// Returns [`Self::snapshot`] in a form that needs less memory, and that can only be serialised.
     pub fn small_snapshot(&self) -> crate::Snapshot {
         let mut cluster = crate::Snapshot::from(&self.cluster);
-        // First, pods lose the reported addresses that now belong to others. Only pods that change are
-        // copied.
+        self.remove_lost_addresses(&mut cluster);
+        self.add_unreported_addresses(&mut cluster);
+        cluster
+    }
+
+    /// Removes the reported addresses that now belong to other pods. Only pods that change are copied.
+    fn remove_lost_addresses(&self, cluster: &mut crate::Snapshot) {
         for (name, pod) in self.cluster.pods.keys().zip(&mut cluster.pods) {
             let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
             if pod.is_selectable() && !pod.addresses.iter().all(is_own) {
                 Arc::make_mut(pod).addresses.retain(|address| is_own(address));
             }
         }
+    }
 
-        // Then they get the addresses that the API server does not report yet.
+    /// Gives pods the addresses that the API server does not report yet.
+    fn add_unreported_addresses(&self, cluster: &mut crate::Snapshot) {
         for address in self.addresses.attached().chain(self.addresses.announced()) {
             let Some(name) = self.pod_at(address).map(Pod::object_name) else { continue };
             let Ok(at) = cluster.pods.binary_search_by_key(&name, |pod| pod.object_name()) else { continue };
@@ -116,7 +123,6 @@ impl Compiler {
                 addresses.sort_unstable();
             }
         }
-        cluster
     }
 
     /// Returns the name of the pod that has this address. Its other properties may not be known yet.
@@ -213,10 +219,13 @@ impl Compiler {
     /// Uses an address that another node has announced for its new pod, until the API server reports the
     /// pod's address.
     pub fn announce(&mut self, address: Ipv4Addr, pod: ObjectName) {
+        if self.is_reported(address, &pod) {
+            return;
+        }
+
         let pods = &self.cluster.pods;
-        if !self.is_reported(address, &pod)
-            && self.addresses.announce(address, pod, |name| pods.contains_key(name))
-        {
+        let is_added = self.addresses.announce(address, pod, |name| pods.contains_key(name));
+        if is_added {
             self.update_address(address);
         }
     }

@@ -37,6 +37,8 @@ pub(crate) const MAX_STORED_RESOLUTIONS: usize = 4 * MAX_RESOLUTIONS;
 const MAX_TTL: u32 = 86_400;
 /// A resolution lasts longer than its TTL by this fraction of it. So most repeated answers change nothing.
 const SPARE_DIVISOR: u64 = 5;
+/// The domain in which most Kubernetes clusters name their pods and Services.
+const KUBERNETES_DOMAIN: &str = "cluster.local";
 
 /// What a trusted resolver has answered to a question of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,7 +84,7 @@ impl PodNetwork {
     fn refuses(&self, name: &DomainName, address: IpAddr, ipv6: Option<Ipv6Range>) -> bool {
         self.range.contains(to_ipv4(ipv6, address))
             && !name.is_below(&self.domain)
-            && !name.is_below("cluster.local")
+            && !name.is_below(KUBERNETES_DOMAIN)
     }
 }
 
@@ -217,16 +219,9 @@ impl Resolutions {
         known.has_answer = true;
 
         let origins = known.aliases.origins(&answer.name, now);
-        let mut names = vec![&answer.name];
-        names.extend(&origins);
-        for alias in &answer.aliases {
-            for origin in names.iter().filter(|name| is_allowed(&self.sets, pod, name)) {
-                known.aliases.insert(alias, origin, now + lifetime(answer.alias_ttl, min_ttl));
-            }
-            if is_allowed(&self.sets, pod, alias) {
-                names.push(alias);
-            }
-        }
+        let aliases_expire = now + lifetime(answer.alias_ttl, min_ttl);
+        let names =
+            known.follow_aliases(answer, &origins, aliases_expire, |name| is_allowed(&self.sets, pod, name));
 
         let mut learned = Vec::new();
         for &(address, ttl) in &answer.addresses {
@@ -265,9 +260,7 @@ impl Resolutions {
         let before = std::mem::replace(&mut self.expired_until, now);
         let mut has_expired = false;
         for (pod, known) in &mut self.pods {
-            // If the clock was set back, a resolution can also become valid again.
-            let is_due = known.is_full(now)
-                || known.expiries.values().any(|&expires| (expires <= before) != (expires <= now));
+            let is_due = known.is_full(now) || known.changes_between(before, now);
             has_expired |= is_due;
             // Expired ones count here, or one connection could collect names until there is no room.
             if is_due && known.expiries.len() > MAX_RESOLUTIONS {
@@ -373,6 +366,34 @@ impl Resolutions {
 }
 
 impl PodResolutions {
+    /// Remembers until `expires` to which aliases of an answer the allowed names lead. Returns the names for
+    /// which the answer counts: that of the question, its `origins`, and the allowed aliases.
+    fn follow_aliases<'a>(
+        &mut self,
+        answer: &'a DnsAnswer,
+        origins: &'a [DomainName],
+        expires: u64,
+        is_allowed: impl Fn(&DomainName) -> bool,
+    ) -> Vec<&'a DomainName> {
+        let mut names = vec![&answer.name];
+        names.extend(origins);
+        for alias in &answer.aliases {
+            for origin in names.iter().filter(|name| is_allowed(name)) {
+                self.aliases.insert(alias, origin, expires);
+            }
+            if is_allowed(alias) {
+                names.push(alias);
+            }
+        }
+        names
+    }
+
+    /// Returns whether a resolution is valid at only one of two times. If the clock was set back, it can also
+    /// become valid again.
+    fn changes_between(&self, before: u64, now: u64) -> bool {
+        self.expiries.values().any(|&expires| (expires <= before) != (expires <= now))
+    }
+
     /// Makes a resolution last for at least `lifetime`. Returns its new expiry, or `None` if it is unchanged
     /// or has no room.
     fn prolong(&mut self, name: &DomainName, address: IpAddr, lifetime: u64, now: u64) -> Option<u64> {

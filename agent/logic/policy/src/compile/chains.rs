@@ -143,28 +143,15 @@ impl Chains {
         let mut found = Vec::new();
         let mut blocks = BTreeSet::new();
         for peer in peers {
-            let set = match peer {
-                Peer::Pods(selector) => SetKey::Pods(selector.clone()),
-                Peer::Nodes(selector) => SetKey::Nodes(selector.clone()),
+            match peer {
+                Peer::Pods(selector) => found.extend(self.pod_alternatives(selector, ports.as_ref())),
+                Peer::Nodes(selector) => {
+                    found.extend(self.peer_conditions(SetKey::Nodes(selector.clone()), ports.as_ref()));
+                }
                 Peer::Block(block) => {
                     blocks.insert(block.clone());
-                    continue;
                 }
-                Peer::Domain(_) => continue,
-            };
-            let Some(ports) = &ports else {
-                found.push(vec![Condition::Peer(self.add_set(set))]);
-                continue;
-            };
-            if let Some(numbers) = self.port_condition(&ports.numbers) {
-                found.push(vec![Condition::Peer(self.add_set(set)), numbers]);
-            }
-            // Only pods have named ports. A set of named ports includes the pods' addresses, so one condition
-            // is enough.
-            if let Peer::Pods(selector) = peer
-                && let Some(named) = self.name_condition(Some(selector), &ports.names)
-            {
-                found.push(vec![named]);
+                Peer::Domain(_) => {}
             }
         }
 
@@ -172,20 +159,41 @@ impl Chains {
         if let Some(translated) = rule.translated_dns_rule(side.direction) {
             found.extend(self.alternatives(side, &translated));
         }
+        found.extend(self.block_alternatives(blocks, ports.as_ref()));
+        found
+    }
 
-        // All blocks of a rule share one set.
-        if !blocks.is_empty() {
-            let block = Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks)));
-            match ports {
-                None => found.push(vec![block]),
-                Some(ports) => {
-                    for port in self.port_alternatives(&ports) {
-                        found.push(vec![block.clone(), port]);
-                    }
-                }
-            }
+    /// Returns the alternatives for selected pods: one for numbered ports or all ports, and one for named ports.
+    fn pod_alternatives(&mut self, selector: &PodSelector, ports: Option<&RulePorts>) -> Vec<Vec<Condition>> {
+        let mut found = Vec::from_iter(self.peer_conditions(SetKey::Pods(selector.clone()), ports));
+        // A set of named ports includes the pods' addresses, so one condition is enough.
+        if let Some(ports) = ports {
+            found.extend(self.name_condition(Some(selector), &ports.names).map(|named| vec![named]));
         }
         found
+    }
+
+    /// Returns the conditions for a set of addresses and the numbered ports of a rule. `None` if the rule has
+    /// ports, but none with a number.
+    fn peer_conditions(&mut self, addresses: SetKey, ports: Option<&RulePorts>) -> Option<Vec<Condition>> {
+        let Some(ports) = ports else { return Some(vec![Condition::Peer(self.add_set(addresses))]) };
+        let numbers = self.port_condition(&ports.numbers)?;
+        Some(vec![Condition::Peer(self.add_set(addresses)), numbers])
+    }
+
+    /// Returns the alternatives for the blocks of a rule, which share one set.
+    fn block_alternatives(
+        &mut self,
+        blocks: BTreeSet<IpBlock>,
+        ports: Option<&RulePorts>,
+    ) -> Vec<Vec<Condition>> {
+        if blocks.is_empty() {
+            return Vec::new();
+        }
+
+        let block = Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks)));
+        let Some(ports) = ports else { return vec![vec![block]] };
+        self.port_alternatives(ports).into_iter().map(|port| vec![block.clone(), port]).collect()
     }
 
     /// Returns the conditions for the domain names of a rule, which share one set. `None` if they can match

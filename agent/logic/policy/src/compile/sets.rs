@@ -133,6 +133,7 @@ impl SetKey {
                     ports.extend(new);
                 }
             }
+            // The other sets do not depend on pods.
             _ => {}
         }
     }
@@ -141,6 +142,7 @@ impl SetKey {
 /// Returns `KIND_HASH`. Nobody can find other contents with the same hash, so no policy can change the sets
 /// of another.
 pub(super) fn hashed_name(kind: &str, content: &impl Serialize) -> String {
+    // Chains and keys of sets have no maps, and no `Serialize` of theirs can fail.
     let text = serde_json::to_vec(content).unwrap_or_default();
     let hash = digest(&SHA256, &text);
     let hexadecimal = hash.as_ref().iter().take(HASH_LEN).map(|byte| format!("{byte:02x}"));
