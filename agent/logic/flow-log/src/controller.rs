@@ -11,6 +11,8 @@ use weave_policy::{Labels, Pod};
 /// The label with the name of a container that belongs to no service of Compose and no job of Nomad. The
 /// agent adds it.
 pub const CONTAINER_NAME_LABEL: &str = "works.weave.name";
+/// The kind of such a container's workload.
+pub(crate) const CONTAINER_KIND: &str = "Container";
 /// Stands in the log for a label's value that differs in each run. Kubernetes allows no such value.
 pub const VARYING_VALUE: &str = "*";
 
@@ -199,7 +201,7 @@ fn is_dropped_label(key: &str, kind: &str) -> bool {
     match kind {
         "CronJob" => JOB_NAME_LABELS.contains(&key),
         // This label repeats the workload's name.
-        "Container" => key == CONTAINER_NAME_LABEL,
+        CONTAINER_KIND => key == CONTAINER_NAME_LABEL,
         _ => false,
     }
 }

@@ -124,10 +124,7 @@ impl Coverage {
         }
 
         // Most calls change nothing. One pass shows that, and saves two lookups per node.
-        let mut names = self.nodes.values().zip(owners.values());
-        if self.nodes.keys().eq(owners.keys())
-            && names.all(|(known, name)| name.is_none_or(|name| name == known))
-        {
+        if self.has_same_nodes(owners) {
             return;
         }
 
@@ -142,6 +139,13 @@ impl Coverage {
                 name.clone_into(known);
             }
         }
+    }
+
+    /// Returns whether the known nodes are exactly these owners, and none has another host name now.
+    fn has_same_nodes(&self, owners: &BTreeMap<PeerName, Option<&str>>) -> bool {
+        let mut names = self.nodes.values().zip(owners.values());
+        self.nodes.keys().eq(owners.keys())
+            && names.all(|(known, name)| name.is_none_or(|name| name == known))
     }
 
     /// Returns the time since the last reading as a loss, if counters may have expired in it.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use weave_policy::{Labels, NamedPort, Pod, WorkloadRef};
 
-use crate::controller::{CONTAINER_NAME_LABEL, Controller, controller, lasting_labels};
+use crate::controller::{CONTAINER_KIND, CONTAINER_NAME_LABEL, Controller, controller, lasting_labels};
 
 /// Limits the labels and named ports of a workload, in bytes. Kubernetes allows more than a megabyte.
 const MAX_DETAIL_BYTES: usize = 4096;
@@ -114,10 +114,15 @@ impl From<&Pod> for Workload {
 }
 
 impl Workload {
+    /// Returns whether this is a single container, which belongs to no service of Compose and no job of Nomad.
+    pub fn is_container(&self) -> bool {
+        self.kind == CONTAINER_KIND
+    }
+
     /// Returns a pod of the workload, for the evaluation of policies. It has no address and no node.
     pub fn to_pod(&self) -> Pod {
         let mut labels = self.labels.clone();
-        if self.kind == "Container" {
+        if self.is_container() {
             labels.insert(CONTAINER_NAME_LABEL, &self.name);
         }
         Pod {

@@ -114,6 +114,10 @@ impl Share {
         self.flows.iter().position(|flow| flow.key.port == key.port && flow.key == *key)
     }
 
+    const fn is_over_limit(&self) -> bool {
+        self.flows.len() > MAX_SHARE_FLOWS
+    }
+
     fn has_scan(&self, now: u64) -> bool {
         self.flows.iter().filter(|flow| flow.looks_like_scan(now)).count() > MAX_UNSUSTAINED_FLOWS
     }
@@ -188,27 +192,42 @@ impl FlowLog {
     /// with a known protocol and destination stands for outside hosts.
     pub fn add(&mut self, key: &FlowKey, observation: Observation, now: u64) {
         if observation.kind == ObservationKind::LateReply {
-            // The nodes of both ends see the reply, and one of them has the flow.
-            if self.has(key) {
-                self.flow(key, now).history.late_reply = Some(observation.time_ms / 1000);
-            }
-            return;
+            return self.note_late_reply(key, observation.time_ms / 1000, now);
         }
-        if *key.source == End::Many && *key.destination != End::Many && !key.is_plain_remainder() {
+
+        let is_from_outside_hosts =
+            *key.source == End::Many && *key.destination != End::Many && !key.is_plain_remainder();
+        if is_from_outside_hosts {
             let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None });
             return self.add(&FlowKey { source, ..key.clone() }, observation, now);
         }
 
         let id = ShareId::of(key);
         self.count_in_share(&id, key, observation, now);
-        if self.share(&id).flows.len() > MAX_SHARE_FLOWS {
-            self.join_full_share(&id, now);
-        }
-        if key.is_folded() || self.share(&id).flows.len() > MAX_SHARE_FLOWS {
-            self.detect_flood(&id, now);
-        }
-        self.trim(&id, now);
+        self.limit_share(&id, key, now);
         self.make_room(now);
+    }
+
+    /// Notes a late reply if the log has its flow. The nodes of both ends see the reply, and one of them has
+    /// the flow.
+    fn note_late_reply(&mut self, key: &FlowKey, time: u64, now: u64) {
+        if self.has(key) {
+            self.flow(key, now).history.late_reply = Some(time);
+        }
+    }
+
+    /// Brings a share back within its limit after it has counted `added`. The steps that keep more details
+    /// come first.
+    fn limit_share(&mut self, id: &ShareId, added: &FlowKey, now: u64) {
+        if self.share(id).is_over_limit() {
+            self.join_full_share(id, now);
+        }
+
+        // A folded key shows that connections did not fit before they reached the log.
+        if added.is_folded() || self.share(id).is_over_limit() {
+            self.detect_flood(id, now);
+        }
+        self.trim(id, now);
     }
 
     /// Counts connections in their own flow, or in the remainder if their share is flooded.

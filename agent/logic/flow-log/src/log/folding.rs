@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{
-    FLOOD_LIFETIME, FREED_PART, FlowLog, LARGE_SHARE_FLOWS, LoggedFlow, MAX_BYTES, MAX_SHARE_FLOWS, ShareId,
-};
+use super::{FLOOD_LIFETIME, FREED_PART, FlowLog, LARGE_SHARE_FLOWS, LoggedFlow, MAX_BYTES, ShareId};
 use crate::end::End;
 use crate::flow::FlowKey;
 use crate::groups::{host_group, is_in_group, jobs_of_runs, max_hosts_when_full};
@@ -44,7 +42,7 @@ impl FlowLog {
         self.join_runs(&jobs, now);
         self.join_large_groups(id, now);
         let share = self.share(id);
-        if share.flows.len() > MAX_SHARE_FLOWS {
+        if share.is_over_limit() {
             share.skipped_searches = SKIPPED_SEARCHES;
         }
     }
@@ -88,7 +86,7 @@ impl FlowLog {
             let key = FlowKey { source, destination, ..flow.key.clone() };
             self.join(flow, &key, now);
             let id = ShareId::of(&key);
-            if self.share(&id).flows.len() > MAX_SHARE_FLOWS {
+            if self.share(&id).is_over_limit() {
                 self.join_large_groups(&id, now);
                 self.trim(&id, now);
             }
@@ -98,7 +96,7 @@ impl FlowLog {
     /// Folds flows until the share is within its limit. The first fold may only replace a flow by a new
     /// remainder.
     pub(super) fn trim(&mut self, id: &ShareId, now: u64) {
-        while self.share(id).flows.len() > MAX_SHARE_FLOWS {
+        while self.share(id).is_over_limit() {
             self.fold_stalest(id, now);
         }
     }
