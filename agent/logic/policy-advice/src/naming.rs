@@ -59,7 +59,7 @@ pub(crate) fn naming_labels(workload: &Workload, is_running: bool) -> Vec<(&str,
     labels.retain(|(_, value)| !names_run(workload, value));
 
     let may_return = !has_random_name(workload) && !is_numbered(&workload.name);
-    if labels.is_empty() && workload.kind == "Container" && (is_running || may_return) {
+    if labels.is_empty() && workload.is_container() && (is_running || may_return) {
         labels.push((CONTAINER_NAME_LABEL, workload.name.as_str()));
     }
     labels
@@ -119,7 +119,7 @@ pub(crate) fn has_random_name(workload: &Workload) -> bool {
         |word: &str| word.len() >= MIN_WORD_LEN && word.chars().all(|letter| letter.is_ascii_lowercase());
     let is_two_words =
         workload.name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second));
-    workload.kind == "Container" && (is_two_words || workload.name.split('-').any(is_generated))
+    workload.is_container() && (is_two_words || workload.name.split('-').any(is_generated))
 }
 
 /// Returns whether a name has a number or a random suffix, as that of a run does.
@@ -141,7 +141,7 @@ pub(crate) fn shared_name(workload: &Workload) -> &str {
     for (index, _) in name.match_indices('-') {
         let part = name[index + 1..].split('-').next().unwrap_or_default();
         // Only Kubernetes generates suffixes without a digit.
-        let is_word_of_container = workload.kind == "Container" && part.chars().all(char::is_alphabetic);
+        let is_word_of_container = workload.is_container() && part.chars().all(char::is_alphabetic);
         if is_run_suffix(part) && !is_word_of_container {
             return &name[..index];
         }

@@ -71,7 +71,8 @@ pub struct Replay {
 pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
     let allowed: Vec<_> = flows.iter().filter(|flow| flow.key.denied_by.is_none()).collect();
     let names: BTreeSet<_> = allowed.iter().map(|&flow| FlowName::from(flow)).collect();
-    let mut replay = Replay { flows: names.len(), ..Replay::default() };
+    let opened = opened_flows(flows, before, after);
+    let mut replay = Replay { flows: names.len(), opened, ..Replay::default() };
 
     let changes = [
         (Direction::Egress, after.changed_policies(before, Direction::Egress)),
@@ -91,23 +92,33 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
 
         let is_known = before.knows(&flow.key.source) && before.knows(&flow.key.destination);
         // The log lacks the addresses of many outside hosts, so an `ipBlock` may match them all.
-        let has_hosts = matches!(*flow.key.source, End::Hosts { .. })
-            || matches!(*flow.key.destination, End::Hosts { .. });
-        if !is_known || (has_hosts && (has_blocks(&old) || has_blocks(&new))) || after.may_allow_by_name(flow)
-        {
+        let may_match_block = has_many_hosts(flow) && (has_blocks(&old) || has_blocks(&new));
+        let is_uncertain = !is_known || may_match_block || after.may_allow_by_name(flow);
+        if is_uncertain {
             add_denial(&mut replay.uncertain, flow, deniers(&new));
         } else if old.is_allowed() {
             add_denial(&mut replay.denied, flow, deniers(&new));
         }
     }
 
+    replay
+}
+
+/// Returns the flows that are denied in the log and before the change, but allowed after it.
+fn opened_flows(flows: &[Flow], before: &Cluster, after: &Cluster) -> BTreeMap<FlowName, Denial> {
+    let mut opened = BTreeMap::new();
     for flow in flows.iter().filter(|flow| flow.key.denied_by.is_some()) {
         let old = before.decide(flow);
         if !old.is_allowed() && after.decide(flow).is_allowed() {
-            add_denial(&mut replay.opened, flow, deniers(&old));
+            add_denial(&mut opened, flow, deniers(&old));
         }
     }
-    replay
+    opened
+}
+
+/// Returns whether an end of the flow stands for more outside hosts than the log lists.
+fn has_many_hosts(flow: &Flow) -> bool {
+    matches!(*flow.key.source, End::Hosts { .. }) || matches!(*flow.key.destination, End::Hosts { .. })
 }
 
 /// Returns whether a policy that denies the connection has a rule for addresses.

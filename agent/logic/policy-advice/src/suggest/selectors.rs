@@ -101,7 +101,7 @@ impl Condition<'_> {
 
 /// Returns the value of a label as policies see it. The log omits the one with a container's name.
 fn label<'a>(variant: &'a Workload, key: &str) -> Option<&'a str> {
-    if key == CONTAINER_NAME_LABEL && variant.kind == "Container" {
+    if key == CONTAINER_NAME_LABEL && variant.is_container() {
         return Some(&variant.name);
     }
     variant.labels.get(key)
