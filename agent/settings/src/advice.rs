@@ -6,6 +6,8 @@
 
 mod unit;
 
+use std::fmt;
+
 use self::unit::is_unit_active;
 use crate::sources::{Decision, Source};
 use crate::table::{LOCKED, NO_GATEWAY, RANGE, SECOND_NAMES, Setting, Sharing};
@@ -50,9 +52,26 @@ pub enum Deployment {
     /// The operator, although the unit is installed.
     InactiveUnit,
     Unit,
-    /// The DaemonSet with this name.
-    Manifest(&'static str),
+    /// A manifest that the operator has applied without Helm.
+    Manifest(DaemonSet),
     Helm,
+}
+
+/// The DaemonSet of a manifest. It is displayed as its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DaemonSet {
+    Usual,
+    /// The one with `--second-names`, which runs next to Weave Net's during a migration.
+    Second,
+}
+
+impl fmt::Display for DaemonSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Usual => "weave-net",
+            Self::Second => "weave-net2",
+        })
+    }
 }
 
 impl Deployment {
@@ -62,7 +81,7 @@ impl Deployment {
         if has("INSTALLED_BY_HELM") {
             Self::Helm
         } else if has("KUBERNETES_SERVICE_HOST") && has("NODE_NAME") {
-            Self::Manifest(if has(SECOND_NAMES.variable) { "weave-net2" } else { "weave-net" })
+            Self::Manifest(if has(SECOND_NAMES.variable) { DaemonSet::Second } else { DaemonSet::Usual })
         } else if !has_unit() {
             Self::Manual
         } else if is_unit_active() {
@@ -85,8 +104,10 @@ impl Deployment {
     pub fn manifest(self) -> &'static str {
         match self {
             Self::Helm => "the chart (`helm upgrade` with the same values)",
-            Self::Manifest("weave-net2") => "the manifest of your migration",
-            Self::Manifest(_) | Self::Manual | Self::InactiveUnit | Self::Unit => "weave-daemonset.yaml",
+            Self::Manifest(DaemonSet::Second) => "the manifest of your migration",
+            Self::Manifest(DaemonSet::Usual) | Self::Manual | Self::InactiveUnit | Self::Unit => {
+                "weave-daemonset.yaml"
+            }
         }
     }
 
@@ -207,6 +228,14 @@ impl Setting {
             "run `weave policy apply FOLDER` on the admin node".to_owned()
         } else {
             format!("run `weave set {}={value}` on the admin node", self.name)
+        }
+    }
+
+    /// Returns the step that changes a setting of a locked mesh whose value lists nodes.
+    pub fn advice_for_node_list(&self) -> String {
+        match self.other_command {
+            Some(advice) => advice.to_owned(),
+            None => self.advice("NODE,…", true),
         }
     }
 

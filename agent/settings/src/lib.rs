@@ -17,6 +17,7 @@
 
 pub mod access_key;
 pub mod advice;
+mod conflict;
 mod domains;
 mod identity;
 mod ipalloc_init;
@@ -48,6 +49,7 @@ use weave_proto::{Cidr, Names};
 
 use crate::values::parse_lenient_switch;
 
+pub use conflict::{Admission, Conflict};
 pub(crate) use domains::DomainSettings;
 pub use identity::IdentitySettings;
 pub use ipalloc_init::{IpallocInit, IpallocInitError};

@@ -4,6 +4,7 @@ use clap::Args;
 use weave_proto::Names;
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 
+use super::conflict::Conflict;
 use super::values::parse_trimmed;
 use super::{ListenAddress, Settings};
 
@@ -37,27 +38,19 @@ impl Settings {
 }
 
 impl MigrationSettings {
-    /// Returns why the agent cannot use its port, or cannot run next to the old network.
-    pub(super) fn refusal(self, settings: &Settings) -> Option<String> {
-        if settings.mesh.port.get() == settings.names.vxlan_port {
-            return Some(format!("choose another --port: packets of pods use {}", settings.mesh.port));
-        }
-        let old = self.migrate_from?;
+    /// Checks that the agent can run next to the old network.
+    pub(super) fn check(self, settings: &Settings) -> Result<(), Conflict> {
+        let Some(old) = self.migrate_from else { return Ok(()) };
         let range = settings.network.range;
         if range.overlaps(old.range) {
-            return Some(format!(
-                "the range {range} overlaps that of {old}: choose another with --ipalloc-range (or IPALLOC_RANGE)"
-            ));
+            return Err(Conflict::RangeOfOldNetwork { range, old });
         }
         if settings.ipam.ipv6_only {
-            return Some(format!("remove --ipv6-only: pods need IPv4 to reach those of {old}"));
+            return Err(Conflict::Ipv6OnlyInMigration(old));
         }
         if old.kind == OldNetworkKind::WeaveNet && !settings.names.are_second() {
-            return Some(
-                "add --second-names (or WEAVE_SECOND_NAMES): Weave Net has the usual names and ports"
-                    .to_owned(),
-            );
+            return Err(Conflict::NamesOfWeaveNet);
         }
-        None
+        Ok(())
     }
 }

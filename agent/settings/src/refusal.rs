@@ -1,61 +1,50 @@
 //! Finds the settings that contradict each other. Each refusal says which option to change.
 
-use std::fmt;
-
 use crate::Settings;
-
-/// An option that decides who can join the mesh.
-#[derive(Clone, Copy)]
-enum Admission {
-    Token,
-    TokenFile,
-    Password,
-    SecretFile,
-    OpenToAnyone,
-}
-
-impl fmt::Display for Admission {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Token => "--token (or WEAVE_TOKEN)",
-            Self::TokenFile => "--token-file",
-            Self::Password => "--password (or WEAVE_PASSWORD)",
-            Self::SecretFile => "--secret-file",
-            Self::OpenToAnyone => "--open-to-anyone",
-        })
-    }
-}
+use crate::conflict::{Admission, Conflict};
 
 impl Settings {
-    /// Returns why the settings contradict each other.
+    /// Returns the message for the operator if the settings contradict each other.
     pub fn refusal(&self) -> Option<String> {
+        self.check().err().map(|conflict| conflict.to_string())
+    }
+
+    /// Checks that no two settings contradict each other.
+    pub(crate) fn check(&self) -> Result<(), Conflict> {
+        self.check_admission()?;
+        self.check_policies()?;
+        self.check_network()
+    }
+
+    /// Checks that only one option decides who can join the mesh.
+    fn check_admission(&self) -> Result<(), Conflict> {
         let given = self.admissions();
         if let [one, other, ..] = given[..] {
-            return Some(format!("give {one} or {other}, not both: each decides who can join the mesh"));
+            return Err(Conflict::TwoAdmissions(one, other));
         }
         if let Some(option) = self.option_against_lock()
             && self.identity.locked
         {
-            return Some(format!(
-                "give --locked (or WEAVE_LOCKED) or {option}, not both: each decides who can join the mesh"
-            ));
+            return Err(Conflict::CannotLock { option });
         }
 
         // In a cluster, the secret comes from the API server.
         if self.kubernetes.kubernetes
             && let [flag @ (Admission::Token | Admission::TokenFile | Admission::OpenToAnyone)] = given[..]
         {
-            return Some(format!("remove {flag}: with --kubernetes, peers and secret come from the cluster"));
+            return Err(Conflict::AdmissionInKubernetes(flag));
         }
+        Ok(())
+    }
+
+    const fn check_policies(&self) -> Result<(), Conflict> {
         if self.kubernetes.kubernetes && self.network.policy_dir.is_some() {
-            return Some(
-                "remove --policy-dir: with --kubernetes, the policies come from the cluster".to_owned(),
-            );
+            return Err(Conflict::PolicyDirInKubernetes);
         }
-        if self.policies.no_policies && self.kubernetes.kubernetes {
-            return Some("remove --no-policies: with --kubernetes, use --expect-npc=false".to_owned());
+        if self.kubernetes.kubernetes && self.policies.no_policies {
+            return Err(Conflict::NoPoliciesInKubernetes);
         }
-        self.network_refusal()
+        Ok(())
     }
 
     fn admissions(&self) -> Vec<Admission> {
@@ -78,16 +67,16 @@ impl Settings {
         given
     }
 
-    /// Returns why the settings of addresses and tunnels contradict each other.
-    pub(crate) fn network_refusal(&self) -> Option<String> {
+    /// Checks the settings of addresses, ports and tunnels.
+    pub(crate) fn check_network(&self) -> Result<(), Conflict> {
         if self.ipam.ipv6_only && self.network.ipv6_prefix.is_none() {
-            return Some(
-                "--ipv6-only (or WEAVE_IPV6_ONLY) needs --ipv6-prefix (or WEAVE_IPV6_PREFIX)".to_owned(),
-            );
+            return Err(Conflict::Ipv6OnlyWithoutPrefix);
         }
-        self.migration
-            .refusal(self)
-            .or_else(|| self.tunnels.refusal(self.network.encrypt, self.identity.open_to_anyone))
+        if self.mesh.port.get() == self.names.vxlan_port {
+            return Err(Conflict::VxlanPort(self.mesh.port));
+        }
+        self.migration.check(self)?;
+        self.tunnels.check(self.network.encrypt, self.identity.open_to_anyone)
     }
 
     /// Returns the option with which this agent cannot belong to a locked mesh.

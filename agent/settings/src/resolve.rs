@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use weave_paths::Method;
 
 use crate::Settings;
+use crate::conflict::Conflict;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
 use crate::table::{
     DNS_DOMAIN, ENCRYPT, GATEWAYS, LOCKED, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE,
@@ -35,8 +36,8 @@ pub enum ResolveError {
     Value(#[from] ValueError),
     #[error("cannot use --{name} of the join token, so start with a new token: {error}")]
     TokenValue { name: String, error: ValueError },
-    #[error("{refusal} (the join token sets {options}; an option of this node takes precedence)")]
-    TokenConflict { refusal: String, options: String },
+    #[error("{conflict} (the join token sets {options}; an option of this node takes precedence)")]
+    TokenConflict { conflict: Conflict, options: String },
 }
 
 /// Why the node cannot have one value of its mesh.
@@ -48,9 +49,8 @@ enum SharedValueError {
     Value(#[from] ValueError),
     #[error("--password turns encryption on, so give the secret with --secret-file")]
     Password,
-    /// The value contradicts another setting.
-    #[error("{0}")]
-    Conflict(String),
+    #[error(transparent)]
+    Conflict(#[from] Conflict),
 }
 
 /// Returns the settings. A value of the mesh that contradicts the others is left out.
@@ -108,9 +108,9 @@ impl Resolved {
                 .map_err(|error| ResolveError::TokenValue { name: name.clone(), error })?;
         }
 
-        let Some(refusal) = self.settings.refusal() else { return Ok(()) };
+        let Err(conflict) = self.settings.check() else { return Ok(()) };
         let options = crate::token_options::line(token);
-        Err(ResolveError::TokenConflict { refusal, options })
+        Err(ResolveError::TokenConflict { conflict, options })
     }
 
     fn add_mesh(&mut self, mesh: &MeshValues) {
@@ -147,10 +147,8 @@ impl Resolved {
             self.decision(&Setting::plain("methods", "")).add("fastdp,sleeve,quic", Source::Mesh);
         }
 
-        match self.settings.network_refusal() {
-            Some(refusal) => Err(SharedValueError::Conflict(refusal)),
-            None => Ok(self),
-        }
+        self.settings.check_network()?;
+        Ok(self)
     }
 
     pub fn chosen(&self, setting: &Setting) -> SourcedValue {

@@ -13,7 +13,9 @@ use weave_proto::peer::settings::{AdvertisedSetting, DEFAULT_DOMAIN};
 use weave_proto::{Cidr, Ipv6Prefix, names};
 use weave_reporting::notes::ProblemKind;
 
-use crate::values::{List, OFF, OrOff, SettingValue, ValueError, normalise, parse_lenient_switch};
+use crate::values::{
+    List, OFF, OrOff, SettingValue, TEMPORARY_ADVICE, ValueError, normalise, parse_lenient_switch,
+};
 use crate::{DEFAULT_RANGE, Mtu, Settings};
 
 /// Values in their usual spelling, by the names of their settings.
@@ -40,6 +42,8 @@ pub struct Setting {
     pub after_change: Option<&'static str>,
     /// The problems of a node that leave the mesh's value without its effect.
     pub obstacle: Option<ProblemKind>,
+    /// How the operator changes the value, if another command than `weave set` does that.
+    pub(crate) other_command: Option<&'static str>,
     /// Checks a value, and returns its usual spelling.
     pub normalise: fn(&str) -> Result<String, ValueError>,
     pub(crate) read: fn(&Settings) -> String,
@@ -84,6 +88,7 @@ impl Setting {
             loss: None,
             after_change: None,
             obstacle: None,
+            other_command: None,
             normalise: |text| Ok(text.to_ascii_lowercase()),
             read: |_| String::new(),
             write: |_, _| Ok(()),
@@ -325,6 +330,7 @@ pub const OFTEN_OFF: Setting =
 pub const TEMPORARY: Setting = Setting {
     default: "none",
     sharing: Sharing::Members(&[]),
+    other_command: Some(TEMPORARY_ADVICE),
     normalise: |_| Err(ValueError::Temporary),
     ..Setting::plain("temporary", "")
 };

@@ -52,6 +52,9 @@ pub fn load(data_dir: &Path) -> Result<Option<Values>> {
 
 /// Returns whether the agent gets `--second-names` from the token in this process's environment, or from an
 /// earlier one.
+///
+/// An invalid token or an unreadable file counts as no. Commands must work for users who cannot read the data
+/// directory, and the agent reports these errors when it starts.
 pub fn inherits_second_names(data_dir: &Path) -> bool {
     let token = std::env::var_os("WEAVE_TOKEN").and_then(|text| text.to_str()?.parse::<JoinToken>().ok());
     let values = match token {

@@ -9,6 +9,7 @@ use clap::{ArgAction, Args};
 use weave_paths::Method;
 use zeroize::Zeroizing;
 
+use super::conflict::Conflict;
 use super::values::{List, ListOf, parse_lenient_switch};
 
 /// Methods and encryption of packets between nodes.
@@ -84,17 +85,21 @@ impl TunnelSettings {
         self.allows(Method::Sleeve) || self.allows(Method::Quic)
     }
 
-    /// Returns why these settings contradict each other, or contradict `--open-to-anyone`.
-    pub(super) fn refusal(&self, encrypts: bool, is_open_to_anyone: bool) -> Option<String> {
-        let refusal = if encrypts && is_open_to_anyone {
-            "--encrypt needs a secret: remove --open-to-anyone"
-        } else if (encrypts || self.password().is_some()) && !self.allows_user_space() {
-            "encryption is on, but --methods allows only fastdp, which cannot encrypt: add sleeve"
-        } else if !self.allows_user_space() && !self.allows(Method::FastDp) {
-            "no method is left to carry packets: change --methods or remove --no-fastdp"
-        } else {
-            return None;
-        };
-        Some(refusal.to_owned())
+    /// Checks that a transport is left, and that encryption has a transport and a secret.
+    pub(super) fn check(&self, encrypts: bool, is_open_to_anyone: bool) -> Result<(), Conflict> {
+        if encrypts && is_open_to_anyone {
+            return Err(Conflict::EncryptionWithoutSecret);
+        }
+        if self.allows_user_space() {
+            return Ok(());
+        }
+
+        if encrypts || self.password().is_some() {
+            return Err(Conflict::NoEncryptedTransport);
+        }
+        if !self.allows(Method::FastDp) {
+            return Err(Conflict::NoTransport);
+        }
+        Ok(())
     }
 }

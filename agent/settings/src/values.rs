@@ -21,6 +21,7 @@ use weave_peer::TOKEN_PREFIXES;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_topology::Target;
 
+pub(crate) use self::error::TEMPORARY_ADVICE;
 pub use self::error::ValueError;
 pub(crate) use self::limits::MAX_MULTICAST_RATE;
 pub use self::limits::{Mtu, Networks};

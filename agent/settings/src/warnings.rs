@@ -68,10 +68,11 @@ impl Resolved {
             }
 
             let is_watched = self.is_watched(setting, &value, source);
-            if source <= Source::Token
+            // The operator has chosen any value from a stronger source.
+            let is_accidental = source <= Source::Token;
+            if is_accidental
                 && let Some(last) = expected.get(setting.name)
-                && *last != value
-                && (last != GUESSED || !is_watched)
+                && !meets_expectation(last, &value, is_watched)
             {
                 warnings.push(format!("{effect}, because {}", self.describe_loss(setting, last, deployment)));
             } else if is_watched {
@@ -130,6 +131,11 @@ impl Resolved {
         };
         format!("{cause}: {restore}; if this is intended, use {confirmation} instead")
     }
+}
+
+/// Returns whether a value is the expected one. Any watched value confirms a guess.
+fn meets_expectation(expected: &str, value: &str, is_watched: bool) -> bool {
+    expected == value || (expected == GUESSED && is_watched)
 }
 
 /// Returns whether the operator could believe that an overruled value is in force.

@@ -5,7 +5,7 @@ use weave_proto::PeerName;
 use weave_state_files::data_dir::{EXPECTED_OPTIONS, MESH_OPTIONS};
 
 use super::*;
-use crate::advice::Deployment;
+use crate::advice::{DaemonSet, Deployment};
 use crate::sources::{Invocation, options_of_member};
 use crate::table::{MTU, MULTICAST};
 use crate::token_options;
@@ -137,7 +137,7 @@ fn advice_names_the_place_that_decides() {
         (Deployment::Unit, by_default, false, "`WEAVE_MULTICAST=VALUE` in /etc/weave/weave.env"),
         (Deployment::Unit, by_option, false, "systemctl edit"),
         (Deployment::Unit, by_option, true, "`weave set multicast=VALUE`"),
-        (Deployment::Manifest("weave-net"), by_default, false, "set env daemonset/weave-net"),
+        (Deployment::Manifest(DaemonSet::Usual), by_default, false, "set env daemonset/weave-net"),
         (Deployment::Helm, by_default, false, "--set multicast=VALUE"),
         (Deployment::Helm, by_option, false, "env.EXTRA_ARGS"),
     ] {
@@ -148,7 +148,7 @@ fn advice_names_the_place_that_decides() {
 
 #[test]
 fn plain_manifest_is_advised_only_where_it_was_applied() {
-    assert_eq!(Deployment::Manifest("weave-net").manifest(), "weave-daemonset.yaml");
-    assert!(Deployment::Manifest("weave-net2").manifest().contains("migration"));
+    assert_eq!(Deployment::Manifest(DaemonSet::Usual).manifest(), "weave-daemonset.yaml");
+    assert!(Deployment::Manifest(DaemonSet::Second).manifest().contains("migration"));
     assert!(Deployment::Helm.manifest().contains("helm upgrade"));
 }

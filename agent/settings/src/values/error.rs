@@ -2,12 +2,17 @@
 
 use std::num::NonZeroU16;
 
+use weave_dns::InvalidDomain;
 use weave_policy::Protocol;
+use weave_proto::ipv6::Ipv6PrefixError;
 use weave_proto::ports::DEFAULT_PORT;
 use weave_proto::{CidrError, Nickname};
 use weave_topology::TargetError;
 
 use super::limits::{MAX_MULTICAST_RATE, Mtu, Networks};
+
+/// How the operator changes the setting `temporary`, for which `weave set` takes no value.
+pub(crate) const TEMPORARY_ADVICE: &str = "use `weave invite --temporary`, or temporary= to keep all nodes";
 
 /// Why a value is refused. The text says what to write instead, and the caller names the option.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -39,13 +44,10 @@ pub enum ValueError {
     ReservedRange,
     #[error("hosts do not accept addresses from 240.0.0.0 on: use private ones")]
     ClassERange,
-    /// The reason is that of [`weave_proto::Ipv6Prefix`].
-    #[error("{0}")]
-    Ipv6Prefix(String),
-    /// The reason is that of [`weave_dns::Domain`].
-    #[error("{0}")]
-    Domain(String),
-
+    #[error(transparent)]
+    Ipv6Prefix(Ipv6PrefixError),
+    #[error(transparent)]
+    Domain(InvalidDomain),
     #[error("this is a {0} port: write a number from 1 to 65535")]
     Port(Protocol),
     #[error("write a number from 1 to 65535, then /TCP, /UDP or /SCTP if needed")]
@@ -65,16 +67,6 @@ pub enum ValueError {
     Nickname,
     #[error("a machine id is not empty")]
     EmptyMachineId,
-    #[error("use `weave invite --temporary`, or temporary= to keep all nodes")]
+    #[error("{TEMPORARY_ADVICE}")]
     Temporary,
-}
-
-impl ValueError {
-    pub(super) fn ipv6_prefix(reason: impl ToString) -> Self {
-        Self::Ipv6Prefix(reason.to_string())
-    }
-
-    pub(super) fn domain(reason: impl ToString) -> Self {
-        Self::Domain(reason.to_string())
-    }
 }

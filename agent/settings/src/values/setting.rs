@@ -116,7 +116,7 @@ impl SettingValue for Cidr {
 
 impl SettingValue for OrOff<Ipv6Prefix> {
     fn parse_value(text: &str) -> Result<Self, ValueError> {
-        or_off(text, parse_trimmed).map_err(ValueError::ipv6_prefix)
+        or_off(text, parse_trimmed).map_err(ValueError::Ipv6Prefix)
     }
 
     fn text(&self) -> String {
@@ -126,7 +126,7 @@ impl SettingValue for OrOff<Ipv6Prefix> {
 
 impl SettingValue for Domain {
     fn parse_value(text: &str) -> Result<Self, ValueError> {
-        parse_trimmed(text).map_err(ValueError::domain)
+        parse_trimmed(text).map_err(ValueError::Domain)
     }
 
     fn text(&self) -> String {

@@ -16,7 +16,7 @@ impl MeshChange<'_> {
     /// Says whether a protection ends on the node, and whether its own value counts. `present` is `None` if
     /// it does not answer.
     pub fn notes(self, setting: &Setting, present: Option<&Decision>) -> Vec<String> {
-        if self.before == self.after && (self.source == Source::Mesh || self.before.is_none()) {
+        if self.has_no_effect() {
             return Vec::new();
         }
         let Some(present) = present else { return Vec::from_iter(self.note_for_unknown_node(setting)) };
@@ -39,6 +39,13 @@ impl MeshChange<'_> {
             notes.push(format!("{origin} with {name}={} has no effect any more, so remove it", own.value));
         }
         notes
+    }
+
+    /// Returns whether the node keeps both the mesh's value and its precedence.
+    fn has_no_effect(self) -> bool {
+        // After an unlock, the node's own options overrule the value.
+        let loses_precedence = self.source != Source::Mesh && self.before.is_some();
+        self.before == self.after && !loses_precedence
     }
 
     /// Says which protection may end on a node whose own settings are unknown.

@@ -34,11 +34,7 @@ pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Depl
         if let Some(value) = list.settings.value.get(setting.name) {
             decision.add(&with_host_names(value, list), Source::Mesh);
         }
-        // A setting that takes no nodes names its own command.
-        let change = match (setting.normalise)("node") {
-            Ok(_) => setting.advice("NODE,…", true),
-            Err(error) => error.to_string(),
-        };
+        let change = setting.advice_for_node_list();
         settings.insert(setting.name.to_owned(), SettingStatus { decision, change });
     }
     settings
