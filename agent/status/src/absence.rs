@@ -3,7 +3,9 @@
 //! The marks of invitations are two settings of the mesh, so they travel and merge with the member list.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
+use serde::{Serialize, Serializer};
 use weave_proto::PeerName;
 use weave_proto::local::members::AbsenceMark;
 use weave_proto::local::status::{InvitationState, MembershipStatus, Status};
@@ -12,6 +14,42 @@ use weave_settings::table::{OFTEN_OFF, Setting, TEMPORARY, Values};
 /// The shortest absence after which a temporary node is revoked. An agent repeats a failed dial after at most
 /// 38 s.
 pub const MIN_ABSENCE_SECS: u32 = 60;
+
+/// Why it is no problem that a node is unreachable. JSON has the same text as messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Excuse {
+    OftenOff,
+    Temporary,
+    Revoked,
+    /// Its Kubernetes Node no longer exists.
+    NodeDeleted,
+}
+
+impl From<AbsenceMark> for Excuse {
+    fn from(mark: AbsenceMark) -> Self {
+        match mark {
+            AbsenceMark::OftenOff => Self::OftenOff,
+            AbsenceMark::Temporary(_) => Self::Temporary,
+        }
+    }
+}
+
+impl fmt::Display for Excuse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::OftenOff => "often off",
+            Self::Temporary => "temporary",
+            Self::Revoked => "revoked",
+            Self::NodeDeleted => "Node deleted",
+        })
+    }
+}
+
+impl Serialize for Excuse {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
 
 fn items<'a>(mesh: &'a MembershipStatus, setting: &Setting) -> Vec<&'a str> {
     mesh.settings.get(setting.name).map(|value| value.split(',').collect()).unwrap_or_default()
@@ -61,13 +99,13 @@ pub fn with_mark(mesh: &MembershipStatus, invitation: &str, mark: AbsenceMark) -
 }
 
 /// Returns the unreachable nodes whose absence is no problem, each with the reason.
-pub fn excused(status: &Status) -> BTreeMap<PeerName, &'static str> {
+pub fn excused(status: &Status) -> BTreeMap<PeerName, Excuse> {
     let mut excused = BTreeMap::new();
     if let Some(mesh) = status.membership.as_deref().filter(|mesh| mesh.locked) {
         for (peer, mark) in marks(mesh) {
-            excused.insert(peer, if mark == AbsenceMark::OftenOff { "often off" } else { "temporary" });
+            excused.insert(peer, Excuse::from(mark));
         }
-        excused.extend(mesh.revoked.iter().map(|peer| (peer.name, "revoked")));
+        excused.extend(mesh.revoked.iter().map(|peer| (peer.name, Excuse::Revoked)));
     }
 
     // A brief status has only the shares.
@@ -75,7 +113,7 @@ pub fn excused(status: &Status) -> BTreeMap<PeerName, &'static str> {
         if share.reachable {
             excused.remove(&share.peer);
         } else if share.node_deleted {
-            excused.insert(share.peer, "Node deleted");
+            excused.insert(share.peer, Excuse::NodeDeleted);
         }
     }
     for peer in status.router.peers.iter().filter(|peer| peer.reachable) {

@@ -9,6 +9,7 @@ use weave_proto::local::status::{
 
 use super::table::{Table, aligned, clean, widths};
 use super::{completed, named};
+use crate::absence::{Excuse, excused};
 use crate::peers::has_left;
 
 pub(super) fn targets(status: &Status) -> String {
@@ -134,7 +135,7 @@ fn link_cells(link: &PeerLinkStatus) -> Vec<String> {
 pub(super) fn ipam(status: &Status) -> String {
     let Some(ipam) = &status.ipam else { return "the IP allocator is disabled\n".to_owned() };
     let mut table = Table::default();
-    let excused = crate::absence::excused(status);
+    let excused = excused(status);
     for share in &ipam.shares {
         let text = share_text(share, ipam.range, excused.get(&share.peer).copied());
         table.row([named(share.peer, share.nickname.as_ref()), text]);
@@ -149,7 +150,7 @@ pub(super) fn ipam(status: &Status) -> String {
     out
 }
 
-fn share_text(share: &ShareStatus, range: Cidr, excuse: Option<&str>) -> String {
+fn share_text(share: &ShareStatus, range: Cidr, excuse: Option<Excuse>) -> String {
     #[expect(clippy::cast_precision_loss, reason = "one decimal is shown")]
     let percentage = share.addresses as f64 * 100.0 / range.len() as f64;
     let active = share.active.map(|active| format!(" ({active} active)")).unwrap_or_default();

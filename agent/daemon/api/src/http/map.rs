@@ -130,7 +130,7 @@ struct ContainersReport {
 #[derive(Serialize)]
 struct HealthDocument {
     /// The reason for each node whose absence is normal.
-    excused: BTreeMap<PeerName, &'static str>,
+    excused: BTreeMap<PeerName, absence::Excuse>,
     nodes: BTreeMap<PeerName, NodeHealth>,
 }
 
