@@ -198,17 +198,20 @@ fn node_document(cluster: &ClusterState, status: &Status) -> NodeDocument {
 fn pod_document<'a>(
     cluster: &ClusterState,
     pod: &'a Pod,
-    [sources, destinations]: Connectivity,
+    Connectivity { sources, destinations }: Connectivity,
 ) -> PodDocument<'a> {
     PodDocument {
         allowed: allowed_field(cluster),
         egress: policies(cluster, pod, Direction::Egress),
-        from: sources.into_iter().map(|(src, conn)| AllowedSource { conn, src }).collect(),
+        from: sources.into_iter().map(|end| AllowedSource { conn: end.ports, src: end.name }).collect(),
         ingress: policies(cluster, pod, Direction::Ingress),
         labels: &pod.labels,
         pod: pod.object_name(),
         resolved: None,
-        to: destinations.into_iter().map(|(dst, conn)| AllowedDestination { conn, dst }).collect(),
+        to: destinations
+            .into_iter()
+            .map(|end| AllowedDestination { conn: end.ports, dst: end.name })
+            .collect(),
     }
 }
 
@@ -276,7 +279,11 @@ fn denied_table(denied: Vec<DeniedPackets>) -> Table {
     table
 }
 
-fn one_pod(cluster: &ClusterState, pod: &Pod, [sources, destinations]: Connectivity) -> String {
+fn one_pod(
+    cluster: &ClusterState,
+    pod: &Pod,
+    Connectivity { sources, destinations }: Connectivity,
+) -> String {
     let mut out = String::new();
     let ends = [
         (Direction::Ingress, "Connections to", sources),
@@ -287,8 +294,8 @@ fn one_pod(cluster: &ClusterState, pod: &Pod, [sources, destinations]: Connectiv
         let by = if names.is_empty() { "no policy applies".to_owned() } else { names.join(", ") };
         let _ = writeln!(out, "{title} {} ({by}):", pod.object_name());
         let mut table = Table::default();
-        for (peer, ports) in &peers {
-            table.row([format!("  {peer}"), ports.clone()]);
+        for peer in &peers {
+            table.row([format!("  {}", peer.name), peer.ports.clone()]);
         }
         let _ = if peers.is_empty() { writeln!(out, "  none") } else { write!(out, "{table}") };
     }

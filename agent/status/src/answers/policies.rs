@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use weave_flow_log::Workload;
 use weave_policy::{ClusterState, ObjectName, Pod, PodConnectivity, Protocol, Resolution, connectivity_of};
 use weave_policy_advice::ProbePorts;
@@ -15,9 +15,38 @@ use weave_proto::local::status::{AllocationStatus, Status};
 
 use crate::containers::pod_filter;
 
-/// Two lists of (name, ports): the sources that may connect to a pod, and the destinations to which it may
-/// connect.
-pub type Connectivity = [Vec<(String, String)>; 2];
+/// The connections that policies allow for one pod.
+///
+/// It is sent as an array, so the order of the fields is part of the format.
+#[derive(Debug, Deserialize)]
+pub struct Connectivity {
+    /// The ends that may connect to the pod.
+    pub sources: Vec<AllowedEnd>,
+    /// The ends to which the pod may connect.
+    pub destinations: Vec<AllowedEnd>,
+}
+
+// The derived `Deserialize` reads a struct from an array, too.
+impl Serialize for Connectivity {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (&self.sources, &self.destinations).serialize(serializer)
+    }
+}
+
+/// The other end of allowed connections. It is sent as an array, like [`Connectivity`].
+#[derive(Debug, Deserialize)]
+pub struct AllowedEnd {
+    /// A workload, a range of addresses or a domain name.
+    pub name: String,
+    /// The destination ports, such as `TCP 80,UDP 53`.
+    pub ports: String,
+}
+
+impl Serialize for AllowedEnd {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (&self.name, &self.ports).serialize(serializer)
+    }
+}
 
 /// A port of a container that Docker offers at a port of its node. No policy sees the connections to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -63,34 +92,27 @@ impl PolicyObjects {
         selection: &PodSelection,
         status: &Status,
     ) -> Self {
-        let (names, connectivity) = match selection {
-            PodSelection::Local => (local_names(status), None),
+        let mut connectivity = None;
+        match selection {
             PodSelection::Workloads(namespaces) => return Self::select_workloads(cluster, namespaces),
-            PodSelection::Named(names) => (names.clone(), None),
-            PodSelection::Connectivity(name) => {
-                let pod = cluster.pods.get(&ObjectName::from(name.clone()));
-                (vec![name.clone()], pod.map(|pod| connectivity(&cluster, pod)))
+            PodSelection::Local => {
+                retain_by_full_name(&mut cluster, &local_names(status));
+                // The overview of all local pods shows no resolutions.
+                resolved.clear();
             }
-        };
+            PodSelection::Named(names) => {
+                let filters: Vec<_> = names.iter().map(|name| pod_filter(name)).collect();
+                retain_selected(&mut cluster, names, |pod| filters.iter().any(|selects| selects(pod)));
+            }
+            PodSelection::Connectivity(name) => {
+                if let Some(pod) = cluster.pods.get(&ObjectName::from(name.clone())) {
+                    connectivity = Some(self::connectivity(&cluster, pod));
+                }
+                retain_by_full_name(&mut cluster, std::slice::from_ref(name));
+            }
+        }
 
-        // Each name is an address or NAMESPACE/POD. Those from the operator may have any form.
-        let mut addresses: BTreeSet<IpAddr> = names.iter().filter_map(|name| name.parse().ok()).collect();
-        let in_namespaces: BTreeSet<_> = names.iter().filter_map(|name| name.split_once('/')).collect();
-        let filters: Vec<_> = names.iter().map(|name| pod_filter(name)).collect();
-        cluster.pods.retain(|_, pod| {
-            let is_named = if let PodSelection::Named(_) = selection {
-                filters.iter().any(|selects| selects(pod))
-            } else {
-                in_namespaces.contains(&(&*pod.namespace, &*pod.name))
-            };
-            let has_address = pod.addresses.iter().any(|address| addresses.contains(address));
-            is_named || has_address
-        });
-
-        addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
-        cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));
-        // The overview of all local pods shows no resolutions.
-        resolved.retain(|pod, _| *selection != PodSelection::Local && cluster.pods.contains_key(pod));
+        resolved.retain(|pod, _| cluster.pods.contains_key(pod));
         Self { cluster, connectivity, resolved, probes: ProbePorts::new() }
     }
 
@@ -103,6 +125,24 @@ impl PolicyObjects {
         });
         Self { cluster, connectivity: None, resolved: Resolved::new(), probes: ProbePorts::new() }
     }
+}
+
+/// Like [`retain_selected`], for names that are each an address or exactly `NAMESPACE/POD`.
+fn retain_by_full_name(cluster: &mut ClusterState, names: &[String]) {
+    let full_names: BTreeSet<_> = names.iter().filter_map(|name| name.split_once('/')).collect();
+    retain_selected(cluster, names, |pod| full_names.contains(&(&*pod.namespace, &*pod.name)));
+}
+
+/// Keeps the pods that `is_named` accepts, or whose address is among `names`. Keeps the nodes that have such an
+/// address, or that of a kept pod.
+fn retain_selected(cluster: &mut ClusterState, names: &[String], is_named: impl Fn(&Pod) -> bool) {
+    let mut addresses: BTreeSet<IpAddr> = names.iter().filter_map(|name| name.parse().ok()).collect();
+    cluster
+        .pods
+        .retain(|_, pod| is_named(pod) || pod.addresses.iter().any(|address| addresses.contains(address)));
+
+    addresses.extend(cluster.pods.values().flat_map(|pod| &pod.addresses));
+    cluster.nodes.retain(|_, node| node.addresses.iter().any(|address| addresses.contains(address)));
 }
 
 /// Returns the pod's name and the address of each allocation. Without Kubernetes, only the address identifies
@@ -121,8 +161,9 @@ fn local_names(status: &Status) -> Vec<String> {
 /// Returns who may connect to a pod, and to whom it may connect. `cluster` must have all pods.
 pub fn connectivity(cluster: &ClusterState, pod: &Pod) -> Connectivity {
     let PodConnectivity { incoming, outgoing } = connectivity_of(cluster, pod);
-    [
-        incoming.into_iter().map(|pair| (pair.source, pair.ports.to_string())).collect(),
-        outgoing.into_iter().map(|pair| (pair.destination, pair.ports.to_string())).collect(),
-    ]
+    let sources =
+        incoming.into_iter().map(|pair| AllowedEnd { name: pair.source, ports: pair.ports.to_string() });
+    let destinations =
+        outgoing.into_iter().map(|pair| AllowedEnd { name: pair.destination, ports: pair.ports.to_string() });
+    Connectivity { sources: sources.collect(), destinations: destinations.collect() }
 }
