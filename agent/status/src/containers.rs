@@ -8,6 +8,13 @@ const FULL_ID_LEN: usize = 64;
 /// How many digits of an ID the runtimes show.
 const SHORT_ID_LEN: usize = 12;
 
+/// How the agent's own IDs begin, such as `weave:expose`.
+const RESERVED_ID_PREFIX: &str = "weave:";
+/// How the IDs end under which the drivers for Docker attach containers.
+const ENDPOINT_ID_SUFFIX: &str = "@docker";
+/// The kinds of owners that name a pod after themselves, as policies print them.
+const NAMING_OWNERS: [&str; 2] = ["[ReplicaSet]", "[Job]"];
+
 /// Returns the ID that the container's runtime shows.
 pub fn id(allocation: &AllocationStatus) -> &str {
     allocation.runtime_id.as_deref().unwrap_or(&allocation.container)
@@ -16,8 +23,8 @@ pub fn id(allocation: &AllocationStatus) -> &str {
 /// Returns the ID as `weave ps` shows it.
 pub fn short_id(allocation: &AllocationStatus) -> String {
     let id = id(allocation);
-    // The agent's own IDs, such as weave:expose, stay whole.
-    id.chars().take(if id.starts_with("weave:") { FULL_ID_LEN } else { SHORT_ID_LEN }).collect()
+    let length = if id.starts_with(RESERVED_ID_PREFIX) { FULL_ID_LEN } else { SHORT_ID_LEN };
+    id.chars().take(length).collect()
 }
 
 /// Returns the name of the pod, or else the container's DNS names. `None` if it has neither.
@@ -35,7 +42,7 @@ pub fn is_called(allocation: &AllocationStatus, name: &str) -> bool {
 
 /// Returns whether the drivers for Docker have attached the container.
 pub fn is_endpoint(allocation: &AllocationStatus) -> bool {
-    allocation.container.ends_with("@docker")
+    allocation.container.ends_with(ENDPOINT_ID_SUFFIX)
 }
 
 /// Returns the allocations of this node, including the lost ones, whose addresses now belong to another peer.
@@ -120,29 +127,44 @@ pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
 
 /// Rates a text for an attached container or pod.
 pub fn match_allocation(allocation: &AllocationStatus, text: &str) -> Option<Match> {
-    let pod = allocation.pod.as_deref().map(split_name);
-    // A container of Docker has `docker/NAME` in place of a pod's name.
-    let docker_name = if is_endpoint(allocation) { pod.map(|(_, name)| name) } else { None };
-    let ids = [allocation.container.as_str(), id(allocation)];
-    if ids.contains(&text)
-        || [label(allocation).as_deref(), docker_name].contains(&Some(text))
-        || allocation.names.iter().any(|name| name.eq_ignore_ascii_case(text))
-        || text.parse() == Ok(allocation.address)
-    {
+    if is_listed_as(allocation, text) {
         return Some(Match::Exact);
     }
     if short_id(allocation).eq_ignore_ascii_case(text) {
         return Some(Match::Qualified);
     }
 
+    let pod = allocation.pod.as_deref().map(split_name);
     let by_pod = pod.and_then(|(namespace, name)| match_names(without_kind(text), namespace, &[name]));
     let by_name = by_pod.max(match_identity(allocation, text));
     if by_name.is_some() {
         return by_name;
     }
 
-    let is_id_prefix = !text.is_empty() && ids.iter().any(|id| id.starts_with(text));
+    let is_id_prefix = !text.is_empty() && both_ids(allocation).iter().any(|id| id.starts_with(text));
     if is_id_prefix { Some(Match::IdPrefix) } else { None }
+}
+
+/// Returns whether `text` is a whole ID, name or address of the container.
+fn is_listed_as(allocation: &AllocationStatus, text: &str) -> bool {
+    let is_id = both_ids(allocation).contains(&text);
+    let is_name = label(allocation).as_deref() == Some(text) || docker_name(allocation) == Some(text);
+    let is_dns_name = allocation.names.iter().any(|name| name.eq_ignore_ascii_case(text));
+    is_id || is_name || is_dns_name || text.parse() == Ok(allocation.address)
+}
+
+/// Returns the ID under which the container was attached, and the one that its runtime shows.
+fn both_ids(allocation: &AllocationStatus) -> [&str; 2] {
+    [&allocation.container, id(allocation)]
+}
+
+/// Returns the name of a container of Docker, which has `docker/NAME` in place of a pod's name.
+fn docker_name(allocation: &AllocationStatus) -> Option<&str> {
+    if !is_endpoint(allocation) {
+        return None;
+    }
+    let (_, name) = split_name(allocation.pod.as_deref()?);
+    Some(name)
 }
 
 /// Rates a text for the names that the runtime has reported for a container.
@@ -152,7 +174,7 @@ fn match_identity(allocation: &AllocationStatus, text: &str) -> Option<Match> {
     names.extend(allocation.names.iter().map(String::as_str));
 
     // Policies print a pod's direct owner, whose name is the pod's without the last part.
-    let names_owner = text.ends_with("[ReplicaSet]") || text.ends_with("[Job]");
+    let names_owner = NAMING_OWNERS.iter().any(|kind| text.ends_with(kind));
     if names_owner && let Some((owner, _)) = identity.name.rsplit_once('-') {
         names.push(owner);
     }

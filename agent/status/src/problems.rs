@@ -39,8 +39,18 @@ pub use self::reachability::{methods, reached_peers};
 /// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
 const MAX_NAMED: usize = 5;
 
-/// Since when each object has a problem of a category. The node itself has the empty name.
-type StartTimes = BTreeMap<(ProblemCategory, String), u64>;
+/// Since when each subject has a problem of a category.
+type StartTimes = BTreeMap<(ProblemCategory, Subject), u64>;
+
+/// What keeps its start time from one update to the next.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    ThisNode,
+    /// An affected object, by its name.
+    Object(String),
+    /// A problem that names no objects, by its summary.
+    WholeProblem(String),
+}
 
 /// Finds the problems, and remembers since when each exists.
 #[derive(Debug, Default)]
@@ -122,12 +132,12 @@ impl ProblemTracker {
             let category = line.kind.category();
             let mut times = Vec::new();
             for affected in &line.affected {
-                let object = affected.object.clone().unwrap_or_default();
-                times.push(self.keep_time((category, object), &earlier, noticed));
+                let subject = affected.object.clone().map_or(Subject::ThisNode, Subject::Object);
+                times.push(self.keep_time((category, subject), &earlier, noticed));
             }
             let Some(since) = times.iter().copied().min() else {
-                // The summary identifies a problem without objects.
-                let since = self.keep_time((category, line.summary.clone()), &earlier, noticed);
+                let subject = Subject::WholeProblem(line.summary.clone());
+                let since = self.keep_time((category, subject), &earlier, noticed);
                 entries.push(line.into_status(since, None));
                 continue;
             };
@@ -141,7 +151,7 @@ impl ProblemTracker {
     }
 
     /// Records and returns since when an object is affected: its `earlier` time, or else `noticed`.
-    fn keep_time(&mut self, key: (ProblemCategory, String), earlier: &StartTimes, noticed: u64) -> u64 {
+    fn keep_time(&mut self, key: (ProblemCategory, Subject), earlier: &StartTimes, noticed: u64) -> u64 {
         let began = earlier.get(&key).copied().unwrap_or(noticed);
         self.began.insert(key, began);
         began
@@ -166,8 +176,9 @@ impl ProblemTracker {
             let summary = summary.to_owned();
             let pods = node.dropped_pods.get(reason).map(Vec::as_slice).unwrap_or_default();
             // The problem dates from the first drop, not from the moment at which it is first reported.
-            for object in pods.iter().chain([&summary]) {
-                self.began.entry((kind.category(), object.clone())).or_insert(first_drop);
+            let objects = pods.iter().cloned().map(Subject::Object);
+            for subject in objects.chain([Subject::WholeProblem(summary.clone())]) {
+                self.began.entry((kind.category(), subject)).or_insert(first_drop);
             }
             let affected = pods.iter().map(Affected::without_reason).collect();
             problems.push(Problem { kind, summary, affected, remedy: Some(remedy) });

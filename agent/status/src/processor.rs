@@ -43,12 +43,13 @@ enum Shortage {
 impl ProcessorTimes {
     /// Reads the current values.
     pub fn observe() -> Self {
-        let folders = cgroup_folders(&read("/proc/self/cgroup"));
-        let throttled = folders.iter().find_map(|folder| throttled_time(&read(folder.join("cpu.stat"))));
+        let folders = cgroup_folders(&read_or_empty("/proc/self/cgroup"));
+        let throttled =
+            folders.iter().find_map(|folder| throttled_time(&read_or_empty(folder.join("cpu.stat"))));
         let mut times = Self { throttled: throttled.unwrap_or_default(), ..Self::default() };
         for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
-            if read(thread.path().join("comm")).starts_with(THREAD_PREFIX) {
-                let schedstat = read(thread.path().join("schedstat"));
+            if read_or_empty(thread.path().join("comm")).starts_with(THREAD_PREFIX) {
+                let schedstat = read_or_empty(thread.path().join("schedstat"));
                 let mut fields = schedstat.split(' ').flat_map(str::parse).map(Duration::from_nanos);
                 times.running += fields.next().unwrap_or_default();
                 times.waiting += fields.next().unwrap_or_default();
@@ -119,7 +120,11 @@ impl Shortage {
     }
 }
 
-fn read(path: impl AsRef<Path>) -> String {
+/// Returns the text of a file of the kernel, or an empty text if it cannot be read.
+///
+/// That is normal: a thread can end meanwhile, and a kernel or a container may lack these statistics. The times
+/// then stay zero, and cause no warning.
+fn read_or_empty(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 

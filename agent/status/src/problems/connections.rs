@@ -84,8 +84,10 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
     if let Some(peer) = peers.get(&name) {
         // The method `quic` has the port of links.
         let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected(MethodName::Quic));
-        return !peer.is_reachable
-            || (cannot_answer && connection.outbound && !connection.tcp && !connection.other_secret);
+        let is_udp_dial = connection.outbound && !connection.tcp;
+        // A peer with another secret has answered.
+        let is_expected_silence = cannot_answer && is_udp_dial && !connection.other_secret;
+        return !peer.is_reachable || is_expected_silence;
     }
 
     // After a peer has left, the agent still dials it for an hour. At first the peer is still listed, and
