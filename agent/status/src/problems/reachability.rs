@@ -144,6 +144,56 @@ fn last_error(status: &Status, peer: PeerName) -> Option<&str> {
     Some(&failed.info)
 }
 
+/// How packets to a peer take a slower path than they should.
+enum Detour {
+    /// This peer relays them.
+    Relay(PeerName),
+    /// They go directly, but these faster methods get no reply.
+    Blocked(Vec<MethodName>),
+}
+
+impl Detour {
+    /// Returns `None` if the path is as fast as can be expected.
+    fn find(method: &MethodStatus, status: &Status) -> Option<Self> {
+        // Without discovery, the operator chooses which peers are connected directly. A relay alone is then
+        // no problem.
+        let is_relay_unexpected =
+            method.via.is_some() && status.router.discovery && !method.is_silence_expected(MethodName::Quic);
+        let blocked =
+            Vec::from_iter(method.blocked.iter().copied().filter(|&name| !method.is_silence_expected(name)));
+        if blocked.is_empty() && !is_relay_unexpected {
+            return None;
+        }
+
+        Some(match method.via {
+            Some(relay) => Self::Relay(relay),
+            None => Self::Blocked(blocked),
+        })
+    }
+
+    /// Returns whether the port of a method may be closed.
+    fn avoids(&self, name: MethodName) -> bool {
+        match self {
+            // A relayed peer may never have been probed directly, so all methods count as blocked for it.
+            Self::Relay(_) => true,
+            Self::Blocked(blocked) => blocked.contains(&name),
+        }
+    }
+
+    fn describe(&self, used: &MethodStatus, peers: &OtherPeers<'_>) -> String {
+        match self {
+            Self::Relay(relay) => {
+                let label = peers.get(relay).map_or_else(|| relay.to_string(), |relay| relay.label.clone());
+                format!("relayed by {label}")
+            }
+            Self::Blocked(blocked) => {
+                let silent = Vec::from_iter(blocked.iter().map(|name| name.as_str()));
+                format!("{}, no reply on {}", used.name, silent.join(" and "))
+            }
+        }
+    }
+}
+
 pub(super) fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
     // VXLAN gets no reply until this node has an address, even if its port is open.
     status.node.address?;
@@ -152,31 +202,10 @@ pub(super) fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) 
     let mut blocked_ports = BTreeSet::new();
     for peer in peers.values().filter(|peer| peer.is_reachable) {
         let Some(method) = peer.method else { continue };
-        // Without discovery, the operator chooses which peers are connected directly. A relay alone is then
-        // no problem.
-        let is_relay_unexpected =
-            method.via.is_some() && status.router.discovery && !method.is_silence_expected(MethodName::Quic);
-        let blocked =
-            Vec::from_iter(method.blocked.iter().copied().filter(|&name| !method.is_silence_expected(name)));
-        if blocked.is_empty() && !is_relay_unexpected {
-            continue;
-        }
-
-        let reason = match method.via {
-            Some(relay) => {
-                let label = peers.get(&relay).map_or_else(|| relay.to_string(), |relay| relay.label.clone());
-                format!("relayed by {label}")
-            }
-            None => {
-                let silent = Vec::from_iter(blocked.iter().map(|name| name.as_str()));
-                format!("{}, no reply on {}", method.name, silent.join(" and "))
-            }
-        };
-        affected.push(Affected::new(&peer.label, reason));
-
+        let Some(detour) = Detour::find(method, status) else { continue };
+        affected.push(Affected::new(&peer.label, detour.describe(method, peers)));
         for (name, port) in methods(names) {
-            // A relayed peer may never have been probed directly, so all methods count as blocked for it.
-            if method.via.is_some() || blocked.contains(&name) {
+            if detour.avoids(name) {
                 blocked_ports.insert(port.to_string());
             }
         }
