@@ -5,6 +5,7 @@
 //! **index** for it, which the other one writes into the records that it sends. This node identifies a
 //! session by its own index.
 
+pub mod address;
 pub mod offers;
 pub mod ports;
 pub mod quic_connector;

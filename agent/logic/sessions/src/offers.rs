@@ -23,7 +23,7 @@
 //! that receives the same offer twice sends a record, because the other peer may not have received one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::num::NonZeroU8;
 use std::time::{Duration, Instant};
 
@@ -34,8 +34,9 @@ use weave_sleeve::session::SessionConfig;
 use weave_topology::LinkId;
 use zeroize::Zeroizing;
 
+use crate::address::{NO_PORT, RemoteAddress};
 use crate::retry::RetryInterval;
-use crate::sessions::{NO_PORT, SessionSettings, Sessions, udp_address};
+use crate::sessions::{SessionSettings, Sessions};
 
 /// The time between repetitions of an offer. A session is normally confirmed within two round trips.
 const OFFER_INTERVAL: RetryInterval =
@@ -249,7 +250,7 @@ impl LinkOffers {
 
         let KeyLink { peer, role, address, udp_port } = entry.link;
         let port = if udp_port.is_some() { offer.udp_port() } else { None };
-        let ends = SessionEnds { peer, remote: udp_address(address, port), role, own: indices.own };
+        let ends = SessionEnds { peer, remote: RemoteAddress::new(address, port), role, own: indices.own };
         let negotiated = match ends.session(&offer, inputs) {
             Ok(Some(negotiated)) => negotiated,
             // TLS exports no secret if the link has just gone down.
@@ -292,7 +293,7 @@ pub struct SessionEnds {
     /// The other peer.
     pub peer: PeerName,
     /// Where the other peer receives records.
-    pub remote: SocketAddr,
+    pub remote: RemoteAddress,
     /// This peer's role in the TLS handshake that the keys come from.
     pub role: Role,
     /// The own index.

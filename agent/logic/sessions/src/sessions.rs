@@ -34,7 +34,7 @@
 //! that [is live](Session::is_live). Otherwise they wait for a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
@@ -42,6 +42,7 @@ use weave_sleeve::session::SessionConfig;
 use weave_topology::LinkId;
 
 use crate::LinkEnd;
+use crate::address::RemoteAddress;
 use crate::retry::RetryInterval;
 
 /// How long an unlinked session still decrypts records after another one has replaced it. No record travels
@@ -63,14 +64,6 @@ pub const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest time between two key confirmations.
 const MAX_CONFIRM_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The port of a peer that receives nothing over UDP, in offers and in [`SessionSettings::remote`].
-pub(crate) const NO_PORT: u16 = 0;
-
-/// Returns the value of [`SessionSettings::remote`]. Without a `port`, no record is sent to the address.
-pub fn udp_address(address: IpAddr, port: Option<u16>) -> SocketAddr {
-    SocketAddr::new(address, port.unwrap_or(NO_PORT))
-}
-
 /// The settings of a new session.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionSettings {
@@ -79,8 +72,8 @@ pub struct SessionSettings {
     pub index: u32,
     /// The peer at the other end.
     pub peer: PeerName,
-    /// The peer's address, until a record arrives from another one. See [`udp_address`].
-    pub remote: SocketAddr,
+    /// The peer's address, until a record arrives from another one.
+    pub remote: RemoteAddress,
     /// The negotiated parameters.
     pub config: SessionConfig,
 }
@@ -94,7 +87,7 @@ pub struct Session {
     /// mesh.
     pub(crate) link: Option<LinkId>,
     /// The peer's address when the session was opened.
-    pub remote: SocketAddr,
+    pub remote: RemoteAddress,
     /// The order in which sessions were opened.
     number: u64,
     opened: Instant,
@@ -118,13 +111,12 @@ impl Session {
 
     /// Returns the peer's underlay address when the session was opened. `None` if only relays reach the peer.
     pub const fn address(&self) -> Option<IpAddr> {
-        let address = self.remote.ip();
-        if address.is_unspecified() { None } else { Some(address) }
+        self.remote.ip()
     }
 
     /// Returns whether the peer receives records over UDP.
     pub const fn accepts_udp(&self) -> bool {
-        self.remote.port() != NO_PORT
+        self.remote.udp().is_some()
     }
 
     const fn is_confirmed(&self) -> bool {
@@ -349,7 +341,7 @@ mod tests {
 
     fn two() -> (Sessions, Instant) {
         let (mut sessions, now) = (Sessions::default(), Instant::now());
-        let remote = SocketAddr::from(([192, 0, 2, 1], 6785));
+        let remote = RemoteAddress::new([192, 0, 2, 1].into(), Some(6785));
         let config = SessionConfig {
             role: Role::Initiator,
             suite: Suite::Aes128Gcm,

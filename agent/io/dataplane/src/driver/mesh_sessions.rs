@@ -7,15 +7,15 @@
 //! stays usable, and expires when it is replaced or idle, or soon after the cluster secret that admitted its
 //! peer was withdrawn.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
 use weave_peer::MeshOffer;
 use weave_proto::PeerName;
 use weave_proto::peer::MeshHandshake;
 use weave_router::UnlinkedPeer;
+use weave_sessions::address::RemoteAddress;
 use weave_sessions::offers::{OfferParams, SessionEnds, SessionInputs};
-use weave_sessions::sessions::{Sessions, udp_address};
+use weave_sessions::sessions::Sessions;
 use weave_sleeve::header::OVERHEAD;
 use weave_sleeve::relay::RELAY_LEN;
 
@@ -96,10 +96,12 @@ impl Driver {
         let Ok(tunnel) = &self.tunnel else { return };
 
         let remote = match (unlinked.underlay, verified.offer.records.udp_port()) {
-            (Some(address), Some(port)) if !unlinked.awaits_introduction => SocketAddr::new(address, port),
+            (Some(address), Some(port)) if !unlinked.awaits_introduction => {
+                RemoteAddress::new(address, Some(port))
+            }
             // The peer's address is unknown or behind NAT, or it receives nothing over UDP. So only relays
             // can reach it.
-            _ => udp_address(Ipv4Addr::UNSPECIFIED.into(), None),
+            _ => RemoteAddress::UNKNOWN,
         };
         let ends = SessionEnds { peer, remote, role: *role, own: own.records.index };
         let inputs = SessionInputs {
@@ -134,7 +136,8 @@ impl Driver {
     pub(super) fn max_relayed_packet(&mut self, peer: PeerName, max_direct: Option<u32>) -> u32 {
         let relays = self.mesh_handshakes.relays(peer).iter();
         let sessions = relays.filter_map(|&relay| self.sessions.session_for(relay));
-        let max_to_relay = sessions.map(|(_, session)| self.underlay.max_packet(session.remote.ip())).max();
+        let addresses = sessions.map(|(_, session)| session.remote.to_socket_addr().ip());
+        let max_to_relay = addresses.map(|address| self.underlay.max_packet(address)).max();
         max_to_relay.or(max_direct).unwrap_or(FALLBACK_MAX_PACKET).saturating_sub(RELAY_LEN as u32)
     }
 }

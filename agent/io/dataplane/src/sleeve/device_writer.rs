@@ -29,8 +29,8 @@ pub(super) struct DeviceWriter<'a> {
     /// peer.
     pub(super) count: &'a Counters,
     pub(super) table: &'a Table,
-    /// The sending peer's index in `table.peers`.
-    pub(super) slot: u32,
+    /// The sending peer's index in `table.peers`. `None` if it owns no address.
+    pub(super) slot: Option<u32>,
     /// Source addresses that every peer may use, while the cluster migrates from another network.
     pub(super) old_range: Option<&'a weave_proto::Cidr>,
     /// Number of packets with a source address of the peer.
@@ -43,7 +43,7 @@ pub(super) struct DeviceWriter<'a> {
 impl PacketSink for DeviceWriter<'_> {
     #[inline]
     fn accepts_source(&mut self, source: IpAddr) -> bool {
-        let is_of_peer = self.table.ranges.lookup(source) == Some(self.slot)
+        let is_of_peer = self.slot.is_some_and(|slot| self.table.ranges.lookup(source) == Some(slot))
             || self.old_range.is_some_and(|range| range.contains(source));
         self.accepted += u64::from(is_of_peer);
         is_of_peer
@@ -105,7 +105,7 @@ pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coa
         tun,
         count,
         table: &table,
-        slot: 0,
+        slot: None,
         old_range: None,
         accepted: 0,
         coalescing: &mut coalescing,

@@ -5,12 +5,13 @@
 //! To *seal* a record is to encrypt it, and to *open* a record is to decrypt it.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use weave_proto::{Cidr, PeerName};
+use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::{PerPort, Port, PortChoice};
 use weave_sessions::sessions::SessionSettings;
 use weave_sleeve::encapsulate::{Encapsulator, SendParams};
@@ -21,9 +22,7 @@ use weave_sleeve::session::{Output, SealEpoch, Session};
 use super::counters::{PeerCounters, SessionCounts};
 use super::endpoint::{Egress, Endpoint, EndpointWriter, JoinedRecords, NextHop, SendVia};
 use super::socket::{Destination, Socket};
-use super::table::{
-    NO_SLOT, PeerSlot, ReceiveKeys, ReceiveSession, RelayRoute, SendRoute, SharedSessionState, Table,
-};
+use super::table::{PeerSlot, ReceiveKeys, ReceiveSession, RelayRoute, SendRoute, SharedSessionState, Table};
 
 /// How to reach a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,8 +62,8 @@ struct SessionState {
     peer: PeerName,
     /// The session index in sent records.
     remote_index: u32,
-    /// The peer's addresses. Nothing is sent to one whose port is 0.
-    remote: PerPort<SocketAddr>,
+    /// The peer's address for each local port.
+    remote: PerPort<RemoteAddress>,
     port_choice: PortChoice,
     /// The keys for sending, one per queue.
     send_keys: Option<Arc<SealEpoch>>,
@@ -132,24 +131,21 @@ impl EngineState {
 
     /// Returns the address of the peer's links, and the port to start a new session on. Both are those of the busiest earlier
     /// session with that machine. Without one, the peer probably has the same port for links as this node.
-    fn first_link_address_and_port(&self, peer: PeerName, mut remote: SocketAddr) -> (SocketAddr, Port) {
-        if remote.port() == 0 {
-            return (remote, Port::Sleeve);
+    fn first_link_address_and_port(&self, peer: PeerName, remote: RemoteAddress) -> (RemoteAddress, Port) {
+        let Some(address) = remote.udp() else { return (remote, Port::Sleeve) };
+        let earlier =
+            self.sessions.values().filter(|it| it.peer == peer && it.has_link_port_at(address.ip()));
+        match earlier.max_by_key(|it| it.status.received.load(Ordering::Relaxed)) {
+            Some(busiest) => (busiest.remote[Port::Link], busiest.port_choice.selected()),
+            None => (remote.with_port(self.link_port), Port::Sleeve),
         }
-        let is_usable = |address: SocketAddr| address.ip() == remote.ip() && address.port() != 0;
-        let earlier = self.sessions.values().filter(|it| it.peer == peer && is_usable(it.remote[Port::Link]));
-        if let Some(earlier) = earlier.max_by_key(|it| it.status.received.load(Ordering::Relaxed)) {
-            return (earlier.remote[Port::Link], earlier.port_choice.selected());
-        }
-        remote.set_port(self.link_port.unwrap_or(0));
-        (remote, Port::Sleeve)
     }
 
     pub(super) fn set_remote_link_port(&mut self, index: u32, port: u16) {
         if let Some(session) = self.sessions.get_mut(&index)
-            && session.remote[Port::Link].port() != 0
+            && session.remote[Port::Link].udp().is_some()
         {
-            session.remote[Port::Link].set_port(port);
+            session.remote[Port::Link] = session.remote[Port::Link].with_port(Some(port));
             self.changed = true;
         }
     }
@@ -205,13 +201,14 @@ impl EngineState {
         let Some(session) = self.sessions.get(&index) else { return false };
         let peer = session.peer;
         let old_address = session.remote[port];
-        if old_address == from {
+        let new_address = RemoteAddress::from(from);
+        if old_address == new_address {
             return false;
         }
 
         for session in self.sessions.values_mut() {
             if session.peer == peer && session.remote[port] == old_address {
-                session.remote[port] = from;
+                session.remote[port] = new_address;
             }
         }
         self.changed = true;
@@ -304,7 +301,7 @@ impl EngineState {
             table.sessions.push(ReceiveSession {
                 index,
                 peer: session.peer,
-                slot: slots.get(&session.peer).copied().unwrap_or(NO_SLOT),
+                slot: slots.get(&session.peer).copied(),
                 remote: session.remote,
                 epochs: session.receive_keys.clone(),
                 status: Arc::clone(&session.status),
@@ -336,9 +333,8 @@ impl EngineState {
         let direct = |endpoint| Some(ResolvedEgress { endpoint, relay_header: None });
         match egress {
             Egress::Udp => direct(Endpoint::Udp(session.destination())),
-            &Egress::UdpPort(port) if session.remote[port].port() == 0 => None,
             &Egress::UdpPort(port) => {
-                direct(Endpoint::Udp(Destination { port, address: session.remote[port] }))
+                direct(Endpoint::Udp(Destination { port, address: session.remote[port].udp()? }))
             }
             Egress::Quic(quic) => direct(Endpoint::Quic(quic.clone())),
             Egress::Relay(next) => {
@@ -380,7 +376,12 @@ impl EngineState {
 impl SessionState {
     fn destination(&self) -> Destination {
         let port = self.port_choice.selected();
-        Destination { port, address: self.remote[port] }
+        Destination { port, address: self.remote[port].to_socket_addr() }
+    }
+
+    /// Returns whether the session knows the port of the peer's links at this address.
+    fn has_link_port_at(&self, ip: IpAddr) -> bool {
+        self.remote[Port::Link].udp().is_some_and(|address| address.ip() == ip)
     }
 
     /// Returns how many records with packets were sent.

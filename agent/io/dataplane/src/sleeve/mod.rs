@@ -214,8 +214,10 @@ impl Engine {
     /// Opens a session with the secret that both peers have `exported` from their TLS connection. Its records
     /// are decrypted from now on. [`Engine::set_peers`] selects it for sending.
     pub fn open_session(&self, settings: SessionSettings, exported: &[u8], now: Instant) {
-        let first = self.workers.first();
-        let remote = first.map_or(settings.remote, |worker| worker.socket.mapped(settings.remote));
+        let remote = match self.workers.first() {
+            Some(worker) => worker.socket.mapped(settings.remote.to_socket_addr()).into(),
+            None => settings.remote,
+        };
         self.shared.change(|state| state.open_session(SessionSettings { remote, ..settings }, exported, now));
     }
 

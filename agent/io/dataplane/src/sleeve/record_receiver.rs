@@ -27,7 +27,7 @@ use super::device_writer::{DeliveredCounts, DeviceWriter};
 use super::endpoint::RecordSource;
 use super::shared::{Event, Shared, Worker};
 use super::socket::Socket;
-use super::table::{NO_SLOT, ReceiveSession, Table};
+use super::table::{ReceiveSession, Table};
 
 /// The properties that all datagrams of a run share.
 #[derive(Debug, Clone, Copy)]
@@ -104,7 +104,7 @@ impl RecordReceiver {
             tun: &self.tun,
             count: &self.shared.count,
             table: &self.table,
-            slot: NO_SLOT,
+            slot: None,
             old_range: None,
             accepted: 0,
             coalescing: &mut self.coalescing,
@@ -283,7 +283,7 @@ impl RecordReceiver {
             self.shared.on_confirmed(session.index, confirmed);
         }
         if let Some(RecordSource::Udp(port, from)) = source
-            && from != session.remote[port]
+            && session.remote[port] != from.into()
         {
             self.shared.on_roamed(session, port, from);
         }
@@ -299,7 +299,7 @@ fn accept_frame<'t>(
 ) -> Option<AcceptedFrame<'t>> {
     let session = table.session(header.receiver)?;
     let is_from_peer = match source {
-        RecordSource::Udp(port, from) => session.remote[*port] == *from,
+        RecordSource::Udp(port, from) => session.remote[*port] == (*from).into(),
         RecordSource::Quic(peer) => session.peer == *peer,
         RecordSource::Relay(_) => false,
     };

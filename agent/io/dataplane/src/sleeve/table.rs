@@ -4,11 +4,12 @@
 //! `engine_state.rs` builds them. A peer's *slot* is its index in `Table::peers`. A session's *index* is the
 //! number by which its receiver identifies it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use weave_proto::PeerName;
+use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::PerPort;
 use weave_sleeve::keys::QueueKey;
 use weave_sleeve::prefix_table::PrefixTable;
@@ -18,9 +19,6 @@ use weave_sleeve::session::{OpenEpoch, SealEpoch};
 
 use super::counters::Counters;
 use super::endpoint::Endpoint;
-
-/// The slot of a peer that is not in [`Table::peers`]. It owns no address.
-pub(super) const NO_SLOT: u32 = u32::MAX;
 
 /// The tables of all packet threads.
 #[derive(Default)]
@@ -70,10 +68,11 @@ pub(super) struct ReceiveSession {
     /// The session index in received records.
     pub(super) index: u32,
     pub(super) peer: PeerName,
-    /// The peer's index in [`Table::peers`], for comparison with the owner of a source address.
-    pub(super) slot: u32,
+    /// The peer's index in [`Table::peers`], for comparison with the owner of a source address. `None` if
+    /// the peer is not there. It then owns no address.
+    pub(super) slot: Option<u32>,
     /// The present addresses of the peer.
-    pub(super) remote: PerPort<SocketAddr>,
+    pub(super) remote: PerPort<RemoteAddress>,
     pub(super) epochs: Vec<Arc<ReceiveKeys>>,
     pub(super) status: Arc<SharedSessionState>,
 }

@@ -78,7 +78,7 @@ impl End {
     fn open(&self, lab: &Lab, side: Side, index: u32, secret: &[u8]) {
         let remote = SocketAddr::new(lab.outer(side.other()).into(), SLEEVE_PORT);
         let config = config(side, index, RECORD_LEN);
-        let settings = SessionSettings { index, peer: name(side.other()), remote, config };
+        let settings = SessionSettings { index, peer: name(side.other()), remote: remote.into(), config };
         self.engine.open_session(settings, secret, Instant::now());
     }
 }
@@ -374,8 +374,12 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
     let between = lab.inside(Side::B, || UdpSocket::bind((lab.outer(Side::B), 0)).unwrap());
     between.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let remote = between.local_addr().unwrap();
-    let settings =
-        SessionSettings { index: 2, peer: name(Side::B), remote, config: config(Side::A, 2, RECORD_LEN) };
+    let settings = SessionSettings {
+        index: 2,
+        peer: name(Side::B),
+        remote: remote.into(),
+        config: config(Side::A, 2, RECORD_LEN),
+    };
     a.engine.open_session(settings, &[5; 32], Instant::now());
     b.open(&lab, Side::B, 2, &[5; 32]);
     a.engine.set_peers(vec![peer_of(Side::A, 2, RECORD_LEN)]);

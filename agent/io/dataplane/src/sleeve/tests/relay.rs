@@ -38,7 +38,7 @@ fn start(lab: &Lab, side: Side, sessions: &[Side], peers: Vec<PeerConfig>) -> En
         } else {
             SocketAddr::new(lab.outer_towards(other, side).into(), SLEEVE_PORT)
         };
-        let settings = SessionSettings { index, peer: name(other), remote, config };
+        let settings = SessionSettings { index, peer: name(other), remote: remote.into(), config };
         engine.open_session(settings, &index.to_be_bytes().repeat(8), Instant::now());
     }
     engine.set_peers(peers);
