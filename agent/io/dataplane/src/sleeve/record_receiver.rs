@@ -21,13 +21,11 @@ use weave_sleeve::relay::{HopLimitExceeded, RELAY_LEN, RelayHeader};
 use weave_sleeve::replay::Replayed;
 
 use super::counters::Counters;
-#[cfg(test)]
-pub(super) use super::device_writer::refuse_gso;
 use super::device_writer::{DeliveredCounts, DeviceWriter};
 use super::endpoint::RecordSource;
 use super::shared::{Event, Shared, Worker};
 use super::socket::Socket;
-use super::table::{ReceiveSession, Table};
+use super::table::{ReceiveQueue, ReceiveSession, Table};
 
 /// The properties that all datagrams of a run share.
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +53,38 @@ pub(super) struct RecordReceiver {
 struct AcceptedFrame<'t> {
     header: RelayHeader,
     previous_hop: &'t ReceiveSession,
+}
+
+/// Where the records of one batch come from. They share a key and a replay window.
+struct BatchOrigin<'a> {
+    session: &'a ReceiveSession,
+    queue: &'a ReceiveQueue,
+    /// The header of the first record.
+    first: Header,
+    info: &'a RunInfo,
+}
+
+impl BatchOrigin<'_> {
+    /// Returns whether a record has the session, the queue and the epoch of the first one.
+    #[inline]
+    const fn includes(&self, header: &Header) -> bool {
+        header.receiver == self.first.receiver
+            && header.queue == self.first.queue
+            && header.epoch == self.first.epoch
+    }
+}
+
+/// What the authentic records of one batch have contained.
+#[derive(Default)]
+struct OpenedBatch {
+    records: u64,
+    /// Packets with a source address of the peer.
+    packets: u64,
+    packet_bytes: usize,
+    /// The newest epoch that the peer has received from this node. `None` without an authentic record.
+    confirmed: Option<u8>,
+    /// Whether a record was newer than all earlier ones of its queue.
+    has_newest: bool,
 }
 
 impl RecordReceiver {
@@ -179,12 +209,12 @@ impl RecordReceiver {
                 rest.next();
                 continue;
             };
-            self.open_records(table, session, info, &mut rest);
+            self.receive_batch(table, session, info, &mut rest);
         }
     }
 
-    /// Decrypts the next records of the same session, queue and epoch. Normally that is the entire batch.
-    fn open_records<'r>(
+    /// Handles the next records of the same session, queue and epoch. Normally that is the entire batch.
+    fn receive_batch<'r>(
         &mut self,
         table: &Table,
         session: &ReceiveSession,
@@ -200,6 +230,32 @@ impl RecordReceiver {
             return;
         };
 
+        let opened = self.open_batch(table, &BatchOrigin { session, queue, first, info }, records);
+        count.records_opened.add(opened.records);
+        count.packets_opened.add(opened.packets);
+        count.packet_bytes_opened.add(opened.packet_bytes as u64);
+        self.decapsulator.set_coalescing(self.coalescing);
+        if let Some(confirmed) = opened.confirmed {
+            session.status.received.fetch_add(opened.records, Ordering::Relaxed);
+            // Only the newest record may change the peer's address: an older one can come from its former
+            // address.
+            let newest_source = if opened.has_newest { Some(info.source) } else { None };
+            self.update_session(session, &first, confirmed, newest_source);
+        }
+        count_drops(&mut self.decapsulator, count);
+    }
+
+    /// Decrypts the next records of one origin, and writes their packets to the device. Counts the replayed
+    /// and forged ones.
+    #[inline]
+    fn open_batch<'r>(
+        &mut self,
+        table: &Table,
+        origin: &BatchOrigin<'_>,
+        records: &mut std::iter::Peekable<impl Iterator<Item = &'r [u8]>>,
+    ) -> OpenedBatch {
+        let BatchOrigin { session, queue, info, .. } = *origin;
+        let count = &*session.status.count;
         let Self { tun, shared, coalescing, delivered, .. } = self;
         let slot = session.slot;
         let engine = &shared.count;
@@ -210,15 +266,11 @@ impl RecordReceiver {
         let mut window = lock(&queue.window);
         let next_counter_before = window.next_counter();
         let outer = Ecn::of(info.traffic_class);
-        let mut opened = 0;
-        let mut bytes = 0;
-        // Each record confirms the newest epoch that its sender has received from this node.
-        let mut confirmed = None;
+        let mut opened = OpenedBatch::default();
         while let Some(record) = records.peek() {
             let Ok(record) = Record::parse(record, outer) else { break };
             let header = record.header;
-            if header.receiver != first.receiver || header.queue != first.queue || header.epoch != first.epoch
-            {
+            if !origin.includes(&header) {
                 break;
             }
             records.next();
@@ -228,7 +280,7 @@ impl RecordReceiver {
                 continue;
             }
             match self.decapsulator.open(&record, &queue.key, &mut device) {
-                Ok(Opened::Packets) => bytes += record.bytes.len().saturating_sub(OVERHEAD),
+                Ok(Opened::Packets) => opened.packet_bytes += record.bytes.len().saturating_sub(OVERHEAD),
                 Ok(Opened::Probe(plain)) => shared.emit(Event::Probe {
                     peer: session.peer,
                     session: session.index,
@@ -243,25 +295,13 @@ impl RecordReceiver {
 
             // Cannot fail: the counter was fresh, and the window is still locked.
             let _: Result<(), Replayed> = window.mark_received(header.counter);
-            opened += 1;
-            confirmed = Some(header.confirmed);
+            opened.records += 1;
+            opened.confirmed = Some(header.confirmed);
         }
         self.decapsulator.end_batch(&mut device);
-        // Only the newest record may change the peer's address: an older one can come from its former
-        // address.
-        let has_newest = window.next_counter() > next_counter_before;
-        drop(window);
-
-        count.records_opened.add(opened);
-        count.packets_opened.add(device.accepted);
-        count.packet_bytes_opened.add(bytes as u64);
-        self.decapsulator.set_coalescing(self.coalescing);
-        if let Some(confirmed) = confirmed {
-            session.status.received.fetch_add(opened, Ordering::Relaxed);
-            let newest_source = if has_newest { Some(info.source) } else { None };
-            self.update_session(session, &first, confirmed, newest_source);
-        }
-        count_drops(&mut self.decapsulator, count);
+        opened.packets = device.accepted;
+        opened.has_newest = window.next_counter() > next_counter_before;
+        opened
     }
 
     /// Reports a new epoch, a new confirmation or a new address of the peer. Most batches have none.

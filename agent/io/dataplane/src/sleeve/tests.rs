@@ -224,7 +224,7 @@ fn gso_packet_is_segmented_if_the_kernel_refuses_it() {
     };
     let mut frame = [&vnet.to_bytes()[..], &packet].concat();
     let count = Counters::default();
-    let coalescing = record_receiver::refuse_gso(&tun.queues[0], &count, &mut frame);
+    let coalescing = device_writer::refuse_gso(&tun.queues[0], &count, &mut frame);
     assert!(coalescing.tcp && !coalescing.udp, "UDP packets are no longer coalesced");
     assert_eq!((count.device_splits.get(), count.device_writes.get()), (1, 3));
     let mut buffer = [0; 2000];
