@@ -72,7 +72,7 @@ struct LinkOffer {
     /// The indices of the open session. A second session with both would have the same keys.
     open_indices: Option<Indices>,
     /// Why no session could be derived from the last offer.
-    last_error: Option<String>,
+    last_error: Option<NegotiationError>,
     /// The source address of VXLAN packets that was last sent to the peer.
     vxlan_source: Option<IpAddr>,
 }
@@ -162,11 +162,8 @@ impl LinkOffers {
     }
 
     /// Returns why no session with a peer could be derived from its offers.
-    pub fn last_error(&self, peer: PeerName) -> Option<&str> {
-        self.all
-            .values()
-            .filter(|entry| entry.link.peer == peer)
-            .find_map(|entry| entry.last_error.as_deref())
+    pub fn last_error(&self, peer: PeerName) -> Option<NegotiationError> {
+        self.all.values().filter(|entry| entry.link.peer == peer).find_map(|entry| entry.last_error)
     }
 
     /// Returns the links whose peers must receive the new source address of this node's VXLAN packets.
@@ -256,10 +253,9 @@ impl LinkOffers {
             // TLS exports no secret if the link has just gone down.
             Ok(None) => return None,
             Err(error) => {
-                let reason = error.to_string();
-                if entry.last_error.as_ref() != Some(&reason) {
-                    tracing::warn!(%peer, reason, "cannot agree on a session");
-                    entry.last_error = Some(reason);
+                if entry.last_error != Some(error) {
+                    tracing::warn!(%peer, reason = error.to_string(), "cannot agree on a session");
+                    entry.last_error = Some(error);
                 }
                 return None;
             }

@@ -211,7 +211,8 @@ impl<C> QuicConnector<C> {
                 state.unlinked_since = Some(now);
             }
             for open in &mut state.open {
-                if open.links.remove(&id) && (end == LinkEnd::SecretWithdrawn || open.links.is_empty()) {
+                let had_link = open.links.remove(&id);
+                if had_link && (end == LinkEnd::SecretWithdrawn || open.links.is_empty()) {
                     open.retire(now);
                 }
             }

@@ -83,9 +83,7 @@ pub struct SessionSettings {
 pub struct Session {
     /// The peer at the other end.
     pub peer: PeerName,
-    /// The link that the keys come from. `None` if it is down, or if the session was negotiated through the
-    /// mesh.
-    pub(crate) link: Option<LinkId>,
+    state: LinkState,
     /// The peer's address when the session was opened.
     pub remote: RemoteAddress,
     /// The order in which sessions were opened.
@@ -95,12 +93,32 @@ pub struct Session {
     /// Number of records received at the last check.
     received: u64,
     last_received: Option<Instant>,
-    unlinked_since: Option<Instant>,
-    /// Since when the session is unlinked and another one is selected. The peer may select that one a little
-    /// later.
+}
+
+/// Whether the source of a session's keys still keeps the session open.
+#[derive(Debug, Clone, Copy)]
+enum LinkState {
+    /// The keys come from this link, which is up.
+    Linked(LinkId),
+    /// The keys were negotiated through the mesh, and are still needed.
+    Mesh,
+    Unlinked(Unlinked),
+}
+
+/// The state of a session that ends when it is replaced or idle.
+#[derive(Debug, Clone, Copy)]
+struct Unlinked {
+    since: Instant,
+    /// Since when another session is selected. The peer may select that one a little later.
     replaced_since: Option<Instant>,
     /// Whether the secret that admitted the peer was withdrawn.
     withdrawn: bool,
+}
+
+impl Unlinked {
+    const fn new(since: Instant) -> Self {
+        Self { since, replaced_since: None, withdrawn: false }
+    }
 }
 
 impl Session {
@@ -119,15 +137,30 @@ impl Session {
         self.remote.udp().is_some()
     }
 
+    /// Returns the link that the keys come from, if it is up.
+    pub(crate) const fn link(&self) -> Option<LinkId> {
+        match self.state {
+            LinkState::Linked(link) => Some(link),
+            LinkState::Mesh | LinkState::Unlinked(_) => None,
+        }
+    }
+
+    const fn unlinked_since(&self) -> Option<Instant> {
+        match self.state {
+            LinkState::Unlinked(unlinked) => Some(unlinked.since),
+            LinkState::Linked(_) | LinkState::Mesh => None,
+        }
+    }
+
     const fn is_confirmed(&self) -> bool {
         self.last_received.is_some()
     }
 
     /// Returns whether the session is unlinked, and has been replaced, withdrawn or silent for long enough.
     fn is_over(&self, now: Instant) -> bool {
-        let Some(unlinked_since) = self.unlinked_since else { return false };
-        let retired_since = if self.withdrawn { Some(unlinked_since) } else { self.replaced_since };
-        let silent_since = self.last_received.unwrap_or(unlinked_since).max(unlinked_since);
+        let LinkState::Unlinked(unlinked) = self.state else { return false };
+        let retired_since = if unlinked.withdrawn { Some(unlinked.since) } else { unlinked.replaced_since };
+        let silent_since = self.last_received.unwrap_or(unlinked.since).max(unlinked.since);
         retired_since.is_some_and(|since| now >= since + RETIRED_LIFETIME)
             || now >= silent_since + IDLE_TIMEOUT
     }
@@ -135,8 +168,8 @@ impl Session {
     /// Returns the five criteria of the module's documentation. The session with the highest rank is
     /// selected.
     fn rank(&self) -> impl Ord + use<> {
-        let Self { link, unlinked_since, number, .. } = *self;
-        (self.is_confirmed(), link.is_some(), unlinked_since.is_none(), unlinked_since, number)
+        let unlinked_since = self.unlinked_since();
+        (self.is_confirmed(), self.link().is_some(), unlinked_since.is_none(), unlinked_since, self.number)
     }
 }
 
@@ -157,16 +190,13 @@ impl Sessions {
         self.last_number += 1;
         let session = Session {
             peer,
-            link,
+            state: link.map_or(LinkState::Mesh, LinkState::Linked),
             remote,
             number: self.last_number,
             opened: now,
             last_confirmation: None,
             received: 0,
             last_received: None,
-            unlinked_since: None,
-            replaced_since: None,
-            withdrawn: false,
         };
         self.remove(index);
         self.all.insert(index, session);
@@ -231,41 +261,45 @@ impl Sessions {
 
     /// Marks the sessions of a link as unlinked.
     pub fn link_down(&mut self, link: LinkId, end: LinkEnd, now: Instant) {
-        for session in self.all.values_mut().filter(|session| session.link == Some(link)) {
-            session.link = None;
-            session.unlinked_since = Some(now);
-            session.withdrawn = end == LinkEnd::SecretWithdrawn;
+        for session in self.all.values_mut().filter(|session| session.link() == Some(link)) {
+            let withdrawn = end == LinkEnd::SecretWithdrawn;
+            session.state = LinkState::Unlinked(Unlinked { withdrawn, ..Unlinked::new(now) });
         }
     }
 
     /// Marks a session as unlinked.
     pub fn unlink(&mut self, index: u32, now: Instant) {
-        if let Some(session) = self.all.get_mut(&index) {
-            session.link = None;
-            session.unlinked_since.get_or_insert(now);
+        if let Some(session) = self.all.get_mut(&index)
+            && session.unlinked_since().is_none()
+        {
+            session.state = LinkState::Unlinked(Unlinked::new(now));
         }
     }
 
     /// Marks a session as unlinked, and the secret that admitted its peer as no longer valid.
     pub fn withdraw(&mut self, index: u32, now: Instant) {
         self.unlink(index, now);
-        if let Some(session) = self.all.get_mut(&index) {
-            session.withdrawn = true;
+        if let Some(session) = self.all.get_mut(&index)
+            && let LinkState::Unlinked(unlinked) = &mut session.state
+        {
+            unlinked.withdrawn = true;
         }
     }
 
     /// Returns the own indices of a peer's sessions without a link.
     pub fn without_link(&self, peer: PeerName) -> Vec<u32> {
-        self.with_peer(peer).filter(|(_, session)| session.link.is_none()).map(|(index, _)| index).collect()
+        self.with_peer(peer).filter(|(_, session)| session.link().is_none()).map(|(index, _)| index).collect()
     }
 
     /// Treats the unlinked sessions that `includes` selects as if their secret were withdrawn. Their
     /// certificates are no longer known, so they cannot be checked against new secrets.
     pub fn withdraw_unlinked(&mut self, includes: impl Fn(&Session) -> bool, now: Instant) {
         for session in self.all.values_mut() {
-            if session.unlinked_since.is_some() && !session.withdrawn && includes(session) {
-                session.unlinked_since = Some(now);
-                session.withdrawn = true;
+            if let LinkState::Unlinked(unlinked) = session.state
+                && !unlinked.withdrawn
+                && includes(session)
+            {
+                session.state = LinkState::Unlinked(Unlinked { since: now, withdrawn: true, ..unlinked });
             }
         }
     }
@@ -292,14 +326,15 @@ impl Sessions {
 
     /// Notes for each unlinked session since when another one is selected for its peer.
     fn note_replaced(&mut self, now: Instant) {
-        let unlinked = self.all.values().filter(|session| session.unlinked_since.is_some());
+        let unlinked = self.all.values().filter(|session| session.unlinked_since().is_some());
         let selected: BTreeSet<u32> =
             unlinked.filter_map(|session| self.session_for(session.peer)).map(|(index, _)| index).collect();
         for (index, session) in &mut self.all {
+            let LinkState::Unlinked(unlinked) = &mut session.state else { continue };
             if selected.contains(index) {
-                session.replaced_since = None;
-            } else if session.unlinked_since.is_some() {
-                session.replaced_since.get_or_insert(now);
+                unlinked.replaced_since = None;
+            } else {
+                unlinked.replaced_since.get_or_insert(now);
             }
         }
     }

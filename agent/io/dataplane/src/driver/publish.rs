@@ -140,13 +140,16 @@ impl Driver {
         if let Err(error) = &self.tunnel {
             return error.to_string();
         }
-        let last_error = self.mesh_handshakes.last_error(peer).or_else(|| self.links.last_error(peer));
-        let reason = match last_error {
-            Some(last_error) => last_error,
-            None if self.mesh_handshakes.contains(peer) => {
-                "no link; keys are being negotiated through the mesh"
-            }
-            None => "keys are being negotiated",
+        if let Some(error) = self.mesh_handshakes.last_error(peer) {
+            return error.to_owned();
+        }
+        if let Some(error) = self.links.last_error(peer) {
+            return error.to_string();
+        }
+        let reason = if self.mesh_handshakes.contains(peer) {
+            "no link; keys are being negotiated through the mesh"
+        } else {
+            "keys are being negotiated"
         };
         reason.to_owned()
     }

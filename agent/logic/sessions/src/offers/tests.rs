@@ -208,7 +208,7 @@ impl World {
         let Some((index, session)) = here.sessions.session_for(PEERS[1 - end]) else { return false };
         let Some(own) = here.engine.get(&index) else { return false };
         let opened = there.engine.get(&own.remote).is_some_and(|open| open.keys == own.keys);
-        opened && here.sessions.is_confirmed(index) && session.link.is_some()
+        opened && here.sessions.is_confirmed(index) && session.link().is_some()
     }
 }
 
