@@ -27,32 +27,28 @@ const ANSWERS_TCP_OFFSET: usize = 3;
 const NONCE_OFFSET: usize = 4;
 const LEN_OFFSET: usize = 12;
 
+// Values of the field `kind`.
+const KIND_REQUEST: u8 = 1;
+const KIND_REPLY: u8 = 2;
+const KIND_KEY_CONFIRMATION: u8 = 3;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    Request = 1,
-    Reply = 2,
-    KeyConfirmation = 3,
-}
-
-impl Kind {
-    const fn from_number(number: u8) -> Option<Self> {
-        match number {
-            1 => Some(Self::Request),
-            2 => Some(Self::Reply),
-            3 => Some(Self::KeyConfirmation),
-            _ => None,
-        }
-    }
+    Request {
+        /// Whether packets from the sender's pods to the receiver may be lost.
+        urgent: bool,
+    },
+    Reply {
+        /// Whether the sender also answers probes in TCP. Agents before 0.5.0 do not.
+        answers_tcp: bool,
+    },
+    KeyConfirmation,
 }
 
 /// A probe packet without its padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ProbePacket {
     pub(super) kind: Kind,
-    /// Whether packets from the sender's pods to the receiver may be lost.
-    pub(super) urgent: bool,
-    /// False in requests, and in replies of agents before 0.5.0.
-    pub(super) answers_tcp: bool,
     pub(super) nonce: u64,
     /// Length of the pod packet that the probe represents, in bytes.
     pub(super) len: u32,
@@ -60,19 +56,27 @@ pub(super) struct ProbePacket {
 
 impl ProbePacket {
     pub(super) const fn request(nonce: u64, len: u32) -> Self {
-        Self { kind: Kind::Request, urgent: false, answers_tcp: false, nonce, len }
+        Self { kind: Kind::Request { urgent: false }, nonce, len }
     }
 
     pub(super) const fn reply(self) -> Self {
-        Self { kind: Kind::Reply, urgent: false, answers_tcp: true, ..self }
+        Self { kind: Kind::Reply { answers_tcp: true }, ..self }
     }
 
     pub(super) fn to_bytes(self) -> [u8; PROBE_LEN] {
         let mut bytes = [0; PROBE_LEN];
         bytes[VERSION_OFFSET] = VERSION;
-        bytes[KIND_OFFSET] = self.kind as u8;
-        bytes[URGENT_OFFSET] = self.urgent.into();
-        bytes[ANSWERS_TCP_OFFSET] = self.answers_tcp.into();
+        match self.kind {
+            Kind::Request { urgent } => {
+                bytes[KIND_OFFSET] = KIND_REQUEST;
+                bytes[URGENT_OFFSET] = urgent.into();
+            }
+            Kind::Reply { answers_tcp } => {
+                bytes[KIND_OFFSET] = KIND_REPLY;
+                bytes[ANSWERS_TCP_OFFSET] = answers_tcp.into();
+            }
+            Kind::KeyConfirmation => bytes[KIND_OFFSET] = KIND_KEY_CONFIRMATION,
+        }
         bytes[NONCE_OFFSET..LEN_OFFSET].copy_from_slice(&self.nonce.to_be_bytes());
         bytes[LEN_OFFSET..].copy_from_slice(&self.len.to_be_bytes());
         bytes
@@ -85,10 +89,14 @@ impl ProbePacket {
         if packet[VERSION_OFFSET] != VERSION {
             return None;
         }
+        let kind = match packet[KIND_OFFSET] {
+            KIND_REQUEST => Kind::Request { urgent: packet[URGENT_OFFSET] == 1 },
+            KIND_REPLY => Kind::Reply { answers_tcp: packet[ANSWERS_TCP_OFFSET] == 1 },
+            KIND_KEY_CONFIRMATION => Kind::KeyConfirmation,
+            _ => return None,
+        };
         Some(Self {
-            kind: Kind::from_number(packet[KIND_OFFSET])?,
-            urgent: packet[URGENT_OFFSET] == 1,
-            answers_tcp: packet[ANSWERS_TCP_OFFSET] == 1,
+            kind,
             nonce: u64::from_be_bytes(*packet[NONCE_OFFSET..].first_chunk()?),
             len: u32::from_be_bytes(*packet[LEN_OFFSET..].first_chunk()?),
         })
@@ -101,19 +109,14 @@ mod tests {
 
     #[test]
     fn encoded_packets_are_decoded_and_others_are_refused() {
-        for (kind, urgent) in [
-            (Kind::Request, false),
-            (Kind::Request, true),
-            (Kind::Reply, false),
-            (Kind::KeyConfirmation, false),
+        for kind in [
+            Kind::Request { urgent: false },
+            Kind::Request { urgent: true },
+            Kind::Reply { answers_tcp: false },
+            Kind::Reply { answers_tcp: true },
+            Kind::KeyConfirmation,
         ] {
-            let packet = ProbePacket {
-                kind,
-                urgent,
-                answers_tcp: kind == Kind::Reply,
-                nonce: 0x0102_0304_0506_0708,
-                len: 1440,
-            };
+            let packet = ProbePacket { kind, nonce: 0x0102_0304_0506_0708, len: 1440 };
             let mut bytes = packet.to_bytes().to_vec();
             bytes.extend([0xaa; 100]);
             assert_eq!(ProbePacket::parse(&bytes), Some(packet));

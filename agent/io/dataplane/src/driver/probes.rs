@@ -39,7 +39,7 @@ impl Driver {
         content: &[u8],
     ) {
         let Some(packet) = ProbePacket::parse(content) else { return };
-        if packet.kind != Kind::Reply {
+        if !matches!(packet.kind, Kind::Reply { .. }) {
             self.report_contact(peer, from);
         }
         // Only the smallest probes select the port, because larger ones may exceed the MTU.
@@ -47,20 +47,22 @@ impl Driver {
             && packet.len == 0
         {
             self.update_port_choice(session, |choice| match packet.kind {
-                Kind::Request => choice.handle_request(port),
-                Kind::Reply => choice.handle_reply(port),
+                Kind::Request { .. } => choice.handle_request(port),
+                Kind::Reply { .. } => choice.handle_reply(port),
                 Kind::KeyConfirmation => {}
             });
         }
 
         match packet.kind {
-            Kind::Request => {
+            Kind::Request { urgent } => {
                 let Some(egress) = self.return_egress(from) else { return };
                 // If the reply cannot be sent, the peer repeats its probe.
                 self.send_in_session(session, &egress, packet.reply(), 0);
-                self.report_if_urgent(peer, packet);
+                if urgent {
+                    self.emit(DriverEvent::UrgentProbe(peer));
+                }
             }
-            Kind::Reply => {
+            Kind::Reply { .. } => {
                 let method = match from {
                     RecordSource::Udp(..) | RecordSource::Relay(_) => Method::Sleeve,
                     RecordSource::Quic(_) => Method::Quic,
@@ -102,8 +104,7 @@ impl Driver {
             self.pending_probes.values().rev().take_while(|pending| pending.sent.elapsed() < REPEAT_WINDOW);
         for &PendingProbe { probe, .. } in recent {
             if probe.peer == peer && probe.packet_len == 0 && probe.path.method.is_encrypted() {
-                let packet = ProbePacket { urgent: probe.urgent, ..ProbePacket::request(probe.nonce, 0) };
-                self.probe_session(probe, packet, 0);
+                self.probe_session(probe, request_packet(probe), 0);
             }
         }
     }
@@ -113,13 +114,15 @@ impl Driver {
         let ReceivedProbe { from, packet } = probe;
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == from) else { return };
         match packet.kind {
-            Kind::Request => {
+            Kind::Request { urgent } => {
                 if let Err(error) = self.probers.towards(vtep.underlay).send(from, packet.reply(), 0) {
                     tracing::debug!(peer = %from, %error, "cannot answer a VXLAN probe");
                 }
-                self.report_if_urgent(from, packet);
+                if urgent {
+                    self.emit(DriverEvent::UrgentProbe(from));
+                }
             }
-            Kind::Reply => self.on_probe_reply(from, packet, Method::FastDp),
+            Kind::Reply { .. } => self.on_probe_reply(from, packet, Method::FastDp),
             Kind::KeyConfirmation => {}
         }
     }
@@ -133,12 +136,6 @@ impl Driver {
         };
         if self.table.remote_peers.contains(&peer) {
             self.emit(DriverEvent::Contact(peer, method));
-        }
-    }
-
-    fn report_if_urgent(&self, peer: PeerName, packet: ProbePacket) {
-        if packet.urgent {
-            self.emit(DriverEvent::UrgentProbe(peer));
         }
     }
 
@@ -156,12 +153,7 @@ impl Driver {
         }
         self.pending_probes.remove(&packet.nonce);
 
-        let is_testable = match method {
-            Method::FastDp => packet.answers_tcp,
-            Method::Sleeve => true,
-            Method::Quic => self.quic_connection(peer).is_some_and(|quic| quic.protocol() == Protocol::Udp),
-        };
-        if is_testable && probe.path == (Path { method, via: Via::Direct }) {
+        if probe.path == Path::direct(method) && self.can_test_offloads(tested, packet) {
             let is_selected = self.table.route(peer).is_some_and(|route| route.path == probe.path);
             let has_failed = self.offload_tests.failed().contains(&tested);
             if is_selected || has_failed {
@@ -172,9 +164,19 @@ impl Driver {
                 return;
             }
         }
-
         let reply = ProbeReply { peer, path: probe.path, nonce: packet.nonce, packet_len: packet.len };
         self.emit(DriverEvent::ProbeReply(reply));
+    }
+
+    /// Returns whether the offloads can be tested on the path on which `reply` has arrived.
+    fn can_test_offloads(&self, path: TestedPath, reply: ProbePacket) -> bool {
+        match path.method {
+            Method::FastDp => matches!(reply.kind, Kind::Reply { answers_tcp: true }),
+            Method::Sleeve => true,
+            Method::Quic => {
+                self.quic_connection(path.peer).is_some_and(|quic| quic.protocol() == Protocol::Udp)
+            }
+        }
     }
 
     pub(super) fn send_probe(&mut self, probe: Probe) {
@@ -186,8 +188,8 @@ impl Driver {
             oldest.remove();
         }
 
-        let Probe { urgent, nonce, packet_len, .. } = probe;
-        let packet = ProbePacket { urgent, ..ProbePacket::request(nonce, packet_len) };
+        let Probe { nonce, packet_len, .. } = probe;
+        let packet = request_packet(probe);
         let len = packet_len.min(u16::MAX.into()) as usize;
         let is_sent = match probe.path.method {
             Method::FastDp => self.probe_vxlan(probe.peer, packet, len),
@@ -274,4 +276,8 @@ impl Driver {
         let Ok(tunnel) = &self.tunnel else { return false };
         tunnel.engine.probe(index, egress, &packet.to_bytes(), len.max(PROBE_LEN) + egress.overhead())
     }
+}
+
+const fn request_packet(probe: Probe) -> ProbePacket {
+    ProbePacket { kind: Kind::Request { urgent: probe.urgent }, nonce: probe.nonce, len: probe.packet_len }
 }
