@@ -41,6 +41,7 @@ impl Driver {
             udp_file: self.settings.run_dir.join(NO_UDP_OFFLOAD),
             reported_failure: None,
         };
+        // The file is normally missing. If it is unreadable, the next test finds the fault again.
         if let Ok(nic) = fs::read_to_string(&fixes.udp_file) {
             self.turn_udp_offload_off(&nic, &fixes);
         }
@@ -56,6 +57,11 @@ impl Driver {
             }
         }
 
+        self.report_damaging_path(fixes);
+    }
+
+    /// Sets or clears the warning about a path that damages packets even without offloads.
+    fn report_damaging_path(&self, fixes: &mut OffloadFixes) {
         let failure = self.offload_tests.failed().first().copied();
         if failure != fixes.reported_failure {
             fixes.reported_failure = failure;

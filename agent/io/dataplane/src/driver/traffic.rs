@@ -174,6 +174,7 @@ impl Traffic {
         let Some(kernel_request) = &mut self.kernel_request else { return std::future::pending().await };
         let result = kernel_request.await;
         self.kernel_request = None;
+        // The request was cancelled or has panicked. The next sample starts another one.
         let Ok(sample) = result else { return Vec::new() };
 
         match sample {

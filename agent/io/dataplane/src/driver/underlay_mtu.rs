@@ -81,6 +81,8 @@ impl UnderlayMtu {
             return cached;
         }
 
+        // If the kernel cannot be asked, Ethernet's MTU is assumed until the next refresh. That is safe,
+        // because probes lower the size to what the path carries.
         if self.lookup.is_none() {
             self.lookup = mtu::UnderlayLookup::new().ok();
         }
