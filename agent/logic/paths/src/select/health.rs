@@ -52,6 +52,17 @@ pub(crate) struct SuspectPolicy {
     pub(crate) probe_interval: Duration,
 }
 
+/// What the replies have shown so far. A suspect path is still alive.
+#[derive(Debug, Clone, Copy)]
+enum Liveness {
+    Unproven,
+    Alive {
+        /// When the path first replied since it was last down.
+        since: Instant,
+    },
+    Down,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
     /// When the first probe was sent. Before that, when it became due.
@@ -65,10 +76,7 @@ pub(crate) struct Health {
     last_contact: Option<Instant>,
     /// When the newest probe with a reply was sent. The peer's agent was running after that time.
     pub(super) last_answered_probe: Option<Instant>,
-    /// When the path first replied since it was last down.
-    pub(super) alive_since: Option<Instant>,
-    /// The result of the last [`Self::update_state`].
-    pub(super) is_down: bool,
+    state: Liveness,
     /// The smoothed round-trip time.
     pub(super) round_trip: Option<Duration>,
     /// Twice the usual reply time, and at least [`REPLY_TIMEOUT`].
@@ -84,8 +92,7 @@ impl Health {
             last_reply: None,
             last_contact: None,
             last_answered_probe: None,
-            alive_since: None,
-            is_down: false,
+            state: Liveness::Unproven,
             round_trip: None,
             reply_timeout: REPLY_TIMEOUT,
         }
@@ -123,7 +130,6 @@ impl Health {
         // Probes that were lost before a successful one say nothing about the present.
         self.unanswered.retain(|_, at| *at > sent);
         self.last_reply = Some(now);
-        self.is_down = false;
         self.last_answered_probe = self.last_answered_probe.max(Some(sent));
 
         let trip = now.saturating_duration_since(sent);
@@ -131,28 +137,43 @@ impl Health {
             self.round_trip.map_or(trip, |old| (old * (RTT_SMOOTHING - 1) + trip) / RTT_SMOOTHING);
         self.round_trip = Some(round_trip);
         self.reply_timeout = (2 * trip.max(round_trip)).max(REPLY_TIMEOUT);
-        self.alive_since.get_or_insert(now);
+        if !self.is_alive() {
+            self.state = Liveness::Alive { since: now };
+        }
     }
 
     /// Marks the path as down if it has been silent for long enough, and has lost enough probes.
     pub(crate) fn update_state(&mut self, now: Instant) {
         let is_silent = now >= self.last_reply_or_start() + DOWN_AFTER;
-        self.is_down |= is_silent && self.overdue_since(self.usable_since, now) >= MIN_LOST_PROBES;
-        if self.is_down {
-            self.alive_since = None;
+        if is_silent && self.overdue_since(self.usable_since, now) >= MIN_LOST_PROBES {
+            self.set_down();
+        }
+        if self.is_down() {
             self.round_trip = None;
         }
     }
 
     /// Marks the path as down until the next reply.
     pub(crate) const fn set_down(&mut self) {
-        self.is_down = true;
-        self.alive_since = None;
+        self.state = Liveness::Down;
+    }
+
+    /// Returns whether the path is down, as of the last [`Self::update_state`].
+    pub(crate) const fn is_down(&self) -> bool {
+        matches!(self.state, Liveness::Down)
+    }
+
+    /// Returns when the path first replied since it was last down. `None` if it is not alive.
+    pub(crate) const fn alive_since(&self) -> Option<Instant> {
+        match self.state {
+            Liveness::Alive { since } => Some(since),
+            Liveness::Unproven | Liveness::Down => None,
+        }
     }
 
     /// Returns whether the path has replied and is not down. A suspect path is still alive.
     pub(crate) const fn is_alive(&self) -> bool {
-        self.alive_since.is_some()
+        self.alive_since().is_some()
     }
 
     /// Returns whether a reply is missing for longer than this path's reply timeout, or than `max_reply_wait`

@@ -110,7 +110,7 @@ impl PeerState {
         if self.info.is_sparse && !self.is_remote() && !self.traffic.has_any(now) {
             // While the peer waits for its first probe of `fastdp`, only `sleeve` shows whether UDP passes.
             let probed = if self.awaits_survey() { PathId::SLEEVE } else { id };
-            let is_down = self.paths.get(&probed).is_some_and(|path| path.health.is_down);
+            let is_down = self.paths.get(&probed).is_some_and(|path| path.health.is_down());
             return !is_down && !self.is_transport_down(id);
         }
         self.paths.get(&id).is_some_and(|path| path.health.is_alive() && !self.loses_probes(path, now))

@@ -54,7 +54,7 @@ impl Overlay {
         for method in Method::ALL {
             let id = PathId::Direct(method);
             let is_preferred = selected.is_some_and(|selected| id < selected.id);
-            let is_down = state.paths.get(&id).is_some_and(|path| path.health.is_down);
+            let is_down = state.paths.get(&id).is_some_and(|path| path.health.is_down());
             if is_preferred && is_down && state.permitted(id, &context).is_ok() {
                 blocked.push(method);
             }
@@ -151,7 +151,7 @@ fn selection_reason(
         return reason.to_owned();
     }
     let health = state.paths.get(&selected.id).map(|path| &path.health);
-    if let Some(health) = health.filter(|health| health.is_down) {
+    if let Some(health) = health.filter(|health| health.is_down()) {
         let silence = now.saturating_duration_since(health.last_reply_or_start()).as_secs();
         return format!("no reply for {silence} s, used because no other path replies");
     }

@@ -46,7 +46,7 @@ impl PeerState {
     pub(crate) fn select_path(&mut self, context: &SelectionContext<'_>, now: Instant) {
         for (id, state) in &mut self.paths {
             state.health.update_state(now);
-            if state.health.alive_since.is_some_and(|since| now >= since + MAX_HOLD) {
+            if state.health.alive_since().is_some_and(|since| now >= since + MAX_HOLD) {
                 self.failures.remove(id);
             }
         }
@@ -113,7 +113,7 @@ impl PeerState {
     /// Returns whether the selected path needs the peer's agent, and the agent replies on no path.
     fn has_lost_agent(&self, selected: SelectedPath) -> bool {
         let is_down = match self.paths.get(&selected.id) {
-            Some(state) => state.health.is_down,
+            Some(state) => state.health.is_down(),
             // After a restart of this agent, the path may still become ready.
             None => selected.basis == SelectionBasis::Alive && self.is_transport_down(selected.id),
         };
@@ -148,7 +148,7 @@ impl PeerState {
     /// because a stopping agent still replies for a moment.
     fn reply_time_left(&self, id: PathId, hold: Duration) -> Option<Duration> {
         let health = &self.paths.get(&id)?.health;
-        let left = (health.alive_since? + hold).saturating_duration_since(health.last_answered_probe?);
+        let left = (health.alive_since()? + hold).saturating_duration_since(health.last_answered_probe?);
         if left.is_zero() {
             return None;
         }
@@ -200,7 +200,7 @@ impl PeerState {
                 || self.permitted(selected.id, context).is_err();
             return if is_down { others.next() } else { None };
         };
-        if !failed.health.is_down {
+        if !failed.health.is_down() {
             return None;
         }
         if selected.id.is_encrypted() {
@@ -213,7 +213,7 @@ impl PeerState {
     /// the peer's agent. The kernel forwards by `fastdp` during a restart, and a restarted agent needs time
     /// to reply on all paths.
     fn proves_fastdp_down(&self, other: PathId, fastdp: &PathState, now: Instant) -> bool {
-        let Some(alive_since) = self.paths.get(&other).and_then(|path| path.health.alive_since) else {
+        let Some(alive_since) = self.paths.get(&other).and_then(|path| path.health.alive_since()) else {
             return false;
         };
         let Some(&proven_since) = self.agent_proven_since.get(&other) else { return false };
@@ -247,7 +247,7 @@ impl PeerState {
             return true;
         }
         match self.paths.get(&best) {
-            Some(path) => path.health.is_down || (path.health.is_alive() && self.loses_probes(path, now)),
+            Some(path) => path.health.is_down() || (path.health.is_alive() && self.loses_probes(path, now)),
             // A missing session is a fault only if packets have waited for it.
             None if best.is_encrypted() => self.traffic.own_duration(now) >= DOWN_AFTER,
             None => self.is_transport_down(best),
