@@ -103,7 +103,7 @@ impl Overlay {
             return Err(NoPath::OwnsNothing);
         }
         let overlay = state.info.overlay.ok_or(NoPath::NoOverlayAddress)?;
-        let selected = state.selected.ok_or_else(|| state.no_path_reason(&self.context(state)))?;
+        let selected = state.selected_path(&self.context(state))?;
         let underlay = state.info.underlay;
         // Encrypted methods send to the address from which the peer last sent, so they need none here.
         if underlay.is_none() && selected.path == Path::direct(Method::FastDp) {

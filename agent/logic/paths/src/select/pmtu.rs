@@ -52,7 +52,31 @@ struct SizeTest {
     spans_a_reply: bool,
 }
 
+/// What the lost probes of a test show.
+#[derive(Debug, Clone, Copy)]
+enum Verdict {
+    /// Another probe is needed.
+    Undecided,
+    /// The path works, but not for this size.
+    TooLarge,
+    /// The whole path may be down.
+    PathSilent,
+}
+
 impl SizeTest {
+    fn verdict(&self, health: &Health) -> Verdict {
+        if self.sent.len() < MIN_LOST_PROBES {
+            Verdict::Undecided
+        } else if self.spans_a_reply {
+            Verdict::TooLarge
+        } else if self.has_path_replied(health) {
+            // The path has replied only after the last probe, so one more probe decides.
+            Verdict::Undecided
+        } else {
+            Verdict::PathSilent
+        }
+    }
+
     /// Returns whether a small probe was answered that was sent after this test began.
     fn has_path_replied(&self, health: &Health) -> bool {
         self.sent.values().any(|&sent| health.last_answered_probe > Some(sent))
@@ -168,21 +192,24 @@ impl Pmtu {
         if now < self.next_probe_at {
             return None;
         }
-        if let Some(test) = self.test.as_ref().filter(|test| test.sent.len() >= MIN_LOST_PROBES) {
-            if test.spans_a_reply {
+        match self.test.as_ref().map(|test| test.verdict(health)) {
+            Some(Verdict::TooLarge) => {
                 self.conclude_loss(usage, nonce, now);
-                return None;
+                None
             }
-            if !test.has_path_replied(health) {
-                // The whole path may be down, so the test is repeated. An idle path sends small probes
-                // rarely. It repeats without a pause, so that the next small probe falls within a test.
+            Some(Verdict::PathSilent) => {
+                // The test is repeated. An idle path sends small probes rarely. It repeats without a pause, so
+                // that the next small probe falls within a test.
                 self.test = None;
                 self.next_probe_at = if usage == Usage::InUse { now + health.reply_timeout } else { now };
-                return None;
+                None
             }
-            // The path has replied only after the last probe, so one more probe decides.
+            Some(Verdict::Undecided) | None => Some(self.add_probe(nonce, usage, health, now)),
         }
+    }
 
+    /// Adds a probe to the running test, or starts a test with it. Returns its size.
+    fn add_probe(&mut self, nonce: u64, usage: Usage, health: &Health, now: Instant) -> u32 {
         let is_raise_due = self.raise_at.is_some_and(|at| at <= now);
         if is_raise_due && self.test.is_none() {
             self.too_large = None;
@@ -200,7 +227,7 @@ impl Pmtu {
         let waits_for_loss = usage == Usage::Idle || test.sent.len() >= MIN_LOST_PROBES;
         let round_trip = SIZE_PROBE_INTERVAL.max(health.round_trip.unwrap_or_default());
         self.next_probe_at = now + if waits_for_loss { health.reply_timeout } else { round_trip };
-        Some(size)
+        size
     }
 
     /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it was one for the

@@ -42,37 +42,13 @@ impl Overlay {
     pub fn report(&self, peer: PeerName, now: Instant) -> Option<PathReport> {
         let state = self.peers.get(&peer)?;
         let context = self.context(state);
-        let no_path = self.route_to(peer, state).err();
-        let selected = if no_path.is_none() { state.selected } else { None };
-        let reason = match (no_path, selected) {
-            (Some(no_path), _) => no_path.explain(self.names),
-            (None, Some(selected)) => selection_reason(state, selected, &context, now),
-            (None, None) => String::new(),
+        let routed = self.route_to(peer, state).and_then(|_| state.selected_path(&context));
+        let reason = match routed {
+            Ok(selected) => selection_reason(state, selected, &context, now),
+            Err(no_path) => no_path.explain(self.names),
         };
-
-        let mut blocked = Vec::new();
-        for method in Method::ALL {
-            let id = PathId::Direct(method);
-            let is_preferred = selected.is_some_and(|selected| id < selected.id);
-            let is_down = state.paths.get(&id).is_some_and(|path| path.health.is_down());
-            if is_preferred && is_down && state.permitted(id, &context).is_ok() {
-                blocked.push(method);
-            }
-        }
-
-        let mut rejected = Vec::new();
-        for id in state.path_ids() {
-            if selected.is_some_and(|selected| selected.id == id) {
-                continue;
-            }
-            let health = state.paths.get(&id).map(|path| &path.health);
-            let has_no_reply = health.is_some_and(|health| health.was_probed() && !health.is_alive());
-            rejected.push(RejectedMethod {
-                name: path_name(id),
-                reason: rejection_reason(state, id, &context, now),
-                is_silent: has_no_reply && state.usable(id, &context).is_ok(),
-            });
-        }
+        let selected = routed.ok();
+        let selected_id = selected.map(|selected| selected.id);
 
         // With a single NAT, a direct path is certain to follow. Otherwise only the relay is.
         let expects_relay = state.awaits_path() && state.info.obstacle != Some(Obstacle::Nat);
@@ -84,16 +60,21 @@ impl Overlay {
             encrypted: selected.is_some_and(|selected| selected.path.is_encrypted()),
             mtu: selected.and_then(|selected| selected.mtu),
             is_measuring_mtu: selected_state.is_some_and(|path| path.pmtu.is_provisional()),
-            blocked,
+            blocked: blocked_methods(state, selected_id, &context),
             round_trip: selected_state.and_then(|path| path.health.round_trip),
             encryption_required: context.encryption_required,
-            rejected,
+            rejected: rejected_paths(state, selected_id, &context, now),
         })
     }
 }
 
 impl PeerState {
-    pub(super) fn no_path_reason(&self, context: &SelectionContext<'_>) -> NoPath {
+    /// Returns the selected path, or why there is none.
+    pub(super) fn selected_path(&self, context: &SelectionContext<'_>) -> Result<SelectedPath, NoPath> {
+        self.selected.ok_or_else(|| self.no_path_reason(context))
+    }
+
+    fn no_path_reason(&self, context: &SelectionContext<'_>) -> NoPath {
         if self.info.underlay.is_none() && self.info.relays.is_empty() && !self.info.has_tcp_link() {
             return NoPath::NoDirectLink;
         }
@@ -105,6 +86,44 @@ impl PeerState {
         }
         if context.encryption_required { NoPath::NoEncryptedMethod } else { NoPath::NoCommonMethod }
     }
+}
+
+/// Returns the permitted direct methods that are better than the selected path, but are down.
+fn blocked_methods(
+    state: &PeerState,
+    selected: Option<PathId>,
+    context: &SelectionContext<'_>,
+) -> Vec<Method> {
+    let mut blocked = Vec::new();
+    for method in Method::ALL {
+        let id = PathId::Direct(method);
+        let is_preferred = selected.is_some_and(|selected| id < selected);
+        let is_down = state.paths.get(&id).is_some_and(|path| path.health.is_down());
+        if is_preferred && is_down && state.permitted(id, context).is_ok() {
+            blocked.push(method);
+        }
+    }
+    blocked
+}
+
+/// Returns all paths except the selected one, best first, each with the reason against it.
+fn rejected_paths(
+    state: &PeerState,
+    selected: Option<PathId>,
+    context: &SelectionContext<'_>,
+    now: Instant,
+) -> Vec<RejectedMethod> {
+    let mut rejected = Vec::new();
+    for id in state.path_ids().filter(|&id| Some(id) != selected) {
+        let health = state.paths.get(&id).map(|path| &path.health);
+        let has_no_reply = health.is_some_and(|health| health.was_probed() && !health.is_alive());
+        rejected.push(RejectedMethod {
+            name: path_name(id),
+            reason: rejection_reason(state, id, context, now),
+            is_silent: has_no_reply && state.usable(id, context).is_ok(),
+        });
+    }
+    rejected
 }
 
 /// Describes the change if a peer's packets no longer take the path `from`.
