@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use anyhow::{Result, anyhow, bail};
 use tokio::sync::{mpsc, watch};
 use weave_dataplane::driver::{
-    Driver, DriverCommand, DriverEvent, DriverSettings, PeerServices, QuicDialer, Tunnel, TunnelError,
+    Driver, DriverCommand, DriverEvent, DriverSettings, LinkEnd, PeerServices, QuicDialer, Tunnel,
+    TunnelError,
 };
 use weave_dataplane::sleeve;
 use weave_event_loop::{Input, MembersReceiver};
@@ -15,7 +16,6 @@ use weave_peer::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet,
 use weave_proto::peer::{Hello, RefusalCode};
 use weave_settings::TunnelSettings;
 use weave_state_files::identity::Identity;
-use weave_topology::Direction;
 
 use super::{PEER_EVENTS, Wiring};
 
@@ -201,15 +201,16 @@ fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
     match event {
         PeerEvent::LinkUp(up) => Some(DriverCommand::LinkUp {
             link: up.link,
-            dialled: up.direction == Direction::Outbound,
+            direction: up.direction,
             addr: up.addr,
             is_tcp: up.is_tcp,
             peer: up.hello.name,
             key: up.key,
         }),
         PeerEvent::LinkDown { link, reason } => {
-            let withdrawn = reason.refusal_code() == Some(RefusalCode::SecretWithdrawn);
-            Some(DriverCommand::LinkDown { link: *link, withdrawn })
+            let is_withdrawn = reason.refusal_code() == Some(RefusalCode::SecretWithdrawn);
+            let end = if is_withdrawn { LinkEnd::SecretWithdrawn } else { LinkEnd::Closed };
+            Some(DriverCommand::LinkDown { link: *link, end })
         }
         PeerEvent::DialFailed { .. }
         | PeerEvent::Refused { .. }

@@ -7,7 +7,8 @@ use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
 use weave_proto::peer::{MeshHandshake, Message, SessionOffer};
 use weave_proto::{PeerKey, PeerName};
 use weave_router::UnlinkedPeer;
-use weave_topology::LinkId;
+use weave_sessions::LinkEnd;
+use weave_topology::{Direction, LinkId};
 
 use super::DataplaneStats;
 
@@ -18,8 +19,8 @@ pub enum DriverCommand {
     LinkUp {
         /// The link.
         link: LinkId,
-        /// Whether this peer dialled the link.
-        dialled: bool,
+        /// Which peer dialled the link.
+        direction: Direction,
         /// The peer's address.
         addr: SocketAddr,
         /// Whether the link uses TCP. Its address then receives no UDP.
@@ -33,8 +34,8 @@ pub enum DriverCommand {
     LinkDown {
         /// The link.
         link: LinkId,
-        /// Whether the secret that admitted the peer is no longer valid.
-        withdrawn: bool,
+        /// Why it has ended.
+        end: LinkEnd,
     },
     /// A peer has sent an offer for a session with the keys of a link.
     Offer {

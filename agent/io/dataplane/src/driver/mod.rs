@@ -53,11 +53,12 @@ use weave_paths::{ForwardingTable, Transport, TransportEvent};
 use weave_peer::{DataConnectionEvent, LinkKeys, MeshTrust};
 use weave_proto::PeerName;
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_sessions::LinkEnd;
+pub use weave_sessions::LinkEnd;
 use weave_sessions::offers::{KeyLink, LinkOffers};
 use weave_sessions::quic_connector::{ControlLink, QuicConnector};
 use weave_sessions::sessions::{CONFIRM_INTERVAL, Sessions};
 use weave_sleeve::keys::Role;
+use weave_topology::Direction;
 
 use self::mesh_handshakes::MeshHandshakes;
 pub use self::messages::{DriverCommand, DriverEvent};
@@ -278,16 +279,13 @@ impl Driver {
     fn handle_command(&mut self, command: DriverCommand) {
         let now = Instant::now();
         match command {
-            DriverCommand::LinkUp { link, dialled, addr, is_tcp, peer, key } => {
-                let role = role(dialled);
+            DriverCommand::LinkUp { link, direction, addr, is_tcp, peer, key } => {
+                let role = role(direction == Direction::Outbound);
                 let udp_port = if is_tcp { None } else { Some(addr.port()) };
                 self.quic_connector.link_up(link, peer, ControlLink { addr, key, role, since: now });
                 self.on_link_up(link, KeyLink { peer, role, address: addr.ip(), udp_port }, now);
             }
-            DriverCommand::LinkDown { link, withdrawn } => {
-                let end = if withdrawn { LinkEnd::SecretWithdrawn } else { LinkEnd::Closed };
-                self.on_link_down(link, end, now);
-            }
+            DriverCommand::LinkDown { link, end } => self.on_link_down(link, end, now),
             DriverCommand::Offer { link, peer, offer } => self.on_offer(link, peer, offer),
             DriverCommand::UnlinkedPeers(unlinked) => self.on_unlinked_peers(unlinked),
             DriverCommand::CloseSessions(peer) => self.close_sessions(peer),
