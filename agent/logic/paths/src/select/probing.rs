@@ -39,22 +39,30 @@ impl Overlay {
             let Some(path) = state.paths.get_mut(&id) else { continue };
 
             let at = path.health.next_probe_at(rate, interval, suspect);
-            if at > now {
-                timers.push(ProbeTimer::on_time(at));
-            } else if let Err(wake) = self.budget.take_probe(rate, now) {
-                timers.push(ProbeTimer { at, wake });
+            let timer = if at > now {
+                ProbeTimer::on_time(at)
             } else {
-                let nonce = self.next_nonce;
-                path.health.on_probe_sent(nonce, now);
-                self.send(Probe { peer, path: path.path, nonce, packet_len: 0, urgent });
-                timers.push(ProbeTimer::on_time(path.health.next_probe_at(rate, interval, suspect)));
-            }
+                match self.budget.take_probe(rate, now) {
+                    Ok(()) => {
+                        self.send_small_probe(peer, path, urgent, now);
+                        ProbeTimer::on_time(path.health.next_probe_at(rate, interval, suspect))
+                    }
+                    Err(wake) => ProbeTimer { at, wake },
+                }
+            };
+            timers.push(timer);
 
             if path.health.is_alive() && rate != ProbeRate::KeepAlive {
                 timers.push(self.probe_size(peer, path, usage, now));
             }
         }
         self.timers.set(peer, timers.into_iter().reduce(ProbeTimer::earliest));
+    }
+
+    fn send_small_probe(&mut self, peer: PeerName, state: &mut PathState, urgent: bool, now: Instant) {
+        let nonce = self.next_nonce;
+        state.health.on_probe_sent(nonce, now);
+        self.send(Probe { peer, path: state.path, nonce, packet_len: 0, urgent });
     }
 
     /// Sends a probe for the path MTU if one is due. Returns the timer of the next one.
