@@ -277,7 +277,8 @@ impl MeshHandshakes {
                 if is_from_initiator != entry.is_initiator =>
             {
                 let starts_handshake = is_from_initiator && number == 0;
-                if starts_handshake && entry.last_start.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL) {
+                let may_answer = entry.last_start.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL);
+                if starts_handshake && may_answer {
                     entry.begin(message.attempt, self.trust.accept(offer(&entry.unlinked)), now);
                 }
                 entry.handle_flight(message.attempt, number, tls)

@@ -170,7 +170,8 @@ impl Run {
     fn push(&mut self, datagram: &Bytes, receiver: &mut RecordReceiver) {
         // A shorter datagram ends the run.
         let is_open = !self.bytes.is_empty() && self.bytes.len().is_multiple_of(self.segment);
-        if !is_open || datagram.len() > self.segment || self.bytes.len() + datagram.len() > RUN_LEN {
+        let fits = datagram.len() <= self.segment && self.bytes.len() + datagram.len() <= RUN_LEN;
+        if !is_open || !fits {
             self.deliver(receiver);
             self.segment = datagram.len().max(1);
         }
