@@ -1,16 +1,16 @@
 //! The commands that the event loop sends to the driver, and the events that it receives.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
+use weave_proto::local::status::{SessionStatus, TunnelStatus};
 use weave_proto::peer::{MeshHandshake, Message, SessionOffer};
 use weave_proto::{PeerKey, PeerName};
 use weave_router::UnlinkedPeer;
 use weave_sessions::LinkEnd;
 use weave_topology::{Direction, LinkId};
-
-use super::DataplaneStats;
 
 /// A command to the driver.
 #[derive(Debug)]
@@ -89,4 +89,13 @@ pub enum DriverEvent {
     Relayed(Vec<PeerName>),
     /// New statistics.
     Stats(Box<DataplaneStats>),
+}
+
+/// The counters of the tunnels, and of the session that is used to send to each peer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DataplaneStats {
+    /// The sum of all tunnels.
+    pub tunnels: TunnelStatus,
+    /// The session of each peer.
+    pub sessions: BTreeMap<PeerName, SessionStatus>,
 }

@@ -61,13 +61,13 @@ use weave_sleeve::keys::Role;
 use weave_topology::Direction;
 
 use self::mesh_handshakes::MeshHandshakes;
-pub use self::messages::{DriverCommand, DriverEvent};
+pub use self::messages::{DataplaneStats, DriverCommand, DriverEvent};
 use self::offload_test::OffloadTests;
 use self::probes::PendingProbe;
 pub use self::quic::QuicDialer;
 use self::quic::TunnelConnection;
 use self::stats::StatsReporter;
-pub use self::stats::{DataplaneStats, tunnel_status};
+pub use self::stats::tunnel_status;
 use self::traffic::Traffic;
 pub use self::tunnel::{Tunnel, TunnelError};
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 use weave_proto::local::status::{PeerTraffic, SessionStatus, TunnelStatus};
 
-use super::{Driver, DriverEvent, Tunnel};
+use super::{DataplaneStats, Driver, DriverEvent, Tunnel};
 use crate::sleeve::{CountersSnapshot, SessionCounts};
 
 /// Time between two reports. Prometheus typically reads the metrics every 15 s.
@@ -16,15 +16,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time between two reports if packets were dropped since. Operators look for these counters.
 const DROPS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The counters of the tunnels, and of the session that is used to send to each peer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DataplaneStats {
-    /// The sum of all tunnels.
-    pub tunnels: TunnelStatus,
-    /// The session of each peer.
-    pub sessions: BTreeMap<PeerName, SessionStatus>,
-}
 
 impl Driver {
     /// Reads the counters, and reports them if that is due.
