@@ -7,11 +7,9 @@ use clap::Args;
 use weave_os::text::trim;
 use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
-use weave_settings::shared::{self, SharedSettings};
+use weave_settings::shared;
 use weave_settings::sources::Source;
-use weave_settings::table::{
-    FLOW_READERS, GATEWAYS, OFTEN_OFF, Setting, Sharing, TABLE, TRUSTED_SUBNETS, Values,
-};
+use weave_settings::table::{DefaultRule, Setting, Sharing, TABLE, Values};
 use weave_settings::values::{did_you_mean, list_items};
 use weave_status::absence::marks;
 use weave_status::peers::{is_revoked, member_names, resolve_member};
@@ -59,13 +57,21 @@ pub(super) struct SetArgs {
     output: JsonArgs,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct Assignment {
-    key: &'static str,
-    sharing: Sharing,
+    setting: &'static Setting,
     /// `None` removes the key.
     value: Option<String>,
 }
+
+// A setting has pointers to functions, which cannot be compared. Its name identifies it.
+impl PartialEq for Assignment {
+    fn eq(&self, other: &Self) -> bool {
+        self.setting.name == other.setting.name && self.value == other.value
+    }
+}
+
+impl Eq for Assignment {}
 
 /// New values by their keys. `None` removes the key.
 type Changes = BTreeMap<String, Option<String>>;
@@ -91,7 +97,7 @@ fn parse_assignment(text: &str) -> Result<Assignment, String> {
         "" => None,
         text => Some((setting.normalise)(text).map_err(|error| error.to_string())?),
     };
-    Ok(Assignment { key: setting.name, sharing: setting.sharing, value })
+    Ok(Assignment { setting, value })
 }
 
 pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -103,54 +109,95 @@ pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'
 
 fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
     let status = admin_status(agent, IN_KUBERNETES, terminal)?;
-    let before = status.membership.clone().unwrap_or_default().settings.clone();
     let changes = resolve_assignments(&status, &args.assignments)?;
-    let after = with_changes(&before, &changes);
-
-    // An agent of 0.4.0 does not check the change.
-    shared::check_combination(&before, &after, status.node.ipv6_range.is_some())
-        .map_err(|error| CommandError::usage(error.to_string()))?;
-    if after.contains_key(OFTEN_OFF.name) && !before.contains_key(OFTEN_OFF.name) {
-        refuse_old_agents(agent, &status)?;
-    }
-    terminal.print_notes(consequences(agent, &status, &after, Source::Mesh)?);
+    let transition = Transition::new(&status, &changes);
+    transition.check(agent)?;
+    terminal.print_notes(consequences(agent, &status, &transition.after, Source::Mesh)?);
 
     agent.members(MembersRequest::Set { settings: changes })?;
-
-    let mut changed = Vec::new();
-    for setting in shared_settings() {
-        let key = setting.name;
-        if after.get(key) == before.get(key) {
-            continue;
-        }
-        changed.push(Change { key, old: before.get(key).cloned(), new: after.get(key).cloned() });
-
-        let old = shown_value(&status, &before, setting).unwrap_or_default();
-        let new = shown_value(&status, &after, setting).unwrap_or_default();
-        // A closed pipe must not end the command with success before the nodes have answered.
-        let _ = writeln!(terminal.out, "Set {key}={new}. Before: {key}={old}");
-        terminal.print_notes(setting.after_change);
-    }
-
-    terminal.print_notes(lost_marks(&status, &after));
-    let starts_encrypting =
-        !SharedSettings::parse(&before).encrypts() && SharedSettings::parse(&after).encrypts();
-    if starts_encrypting && !after.contains_key(TRUSTED_SUBNETS.name) {
-        terminal.print_notes(["nodes keep their own --trusted-subnets, unless you set trusted-subnets=off"]);
-    }
+    transition.print(terminal);
 
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    Ok(Outcome::changed_if(before != after)
-        .with_rollout(rollout)
-        .with_details(Details::Changes { changes: changed }))
+    Ok(transition.outcome().with_rollout(rollout))
+}
+
+/// The values of the mesh before and after a change.
+struct Transition<'a> {
+    /// The status before the change.
+    status: &'a Status,
+    before: Values,
+    after: Values,
+}
+
+impl<'a> Transition<'a> {
+    fn new(status: &'a Status, changes: &Changes) -> Self {
+        let before = mesh_values(status);
+        let mut after = before.clone();
+        for (key, value) in changes {
+            match value {
+                Some(value) => after.insert(key.clone(), value.clone()),
+                None => after.remove(key),
+            };
+        }
+        Self { status, before, after }
+    }
+
+    fn changed_settings(&self) -> impl Iterator<Item = &'static Setting> {
+        shared_settings().filter(|setting| self.before.get(setting.name) != self.after.get(setting.name))
+    }
+
+    /// Refuses values that contradict each other, or that a connected agent does not know.
+    fn check(&self, agent: &AgentClient) -> CommandResult {
+        // An agent of 0.4.0 does not check the change.
+        shared::check_combination(&self.before, &self.after, self.status.node.ipv6_range.is_some())
+            .map_err(|error| CommandError::usage(error.to_string()))?;
+
+        let mut added = self.changed_settings().filter(|setting| !self.before.contains_key(setting.name));
+        if added.any(|setting| setting.marks_members) {
+            refuse_old_agents(agent, self.status)?;
+        }
+        Ok(())
+    }
+
+    /// Prints each changed value, and the effects that the operator may not expect.
+    fn print(&self, terminal: &mut Terminal<'_>) {
+        for setting in self.changed_settings() {
+            let key = setting.name;
+            let old = shown_value(self.status, &self.before, setting).unwrap_or_default();
+            let new = shown_value(self.status, &self.after, setting).unwrap_or_default();
+            // A closed pipe must not end the command with success before the nodes have answered.
+            let _ = writeln!(terminal.out, "Set {key}={new}. Before: {key}={old}");
+            terminal.print_notes(setting.after_change);
+        }
+        terminal.print_notes(lost_marks(self.status, &self.after));
+        terminal.print_notes(shared::encryption_note(&self.before, &self.after));
+    }
+
+    fn outcome(&self) -> Outcome {
+        let mut changes = Vec::new();
+        for setting in self.changed_settings() {
+            let key = setting.name;
+            changes.push(Change {
+                key,
+                old: self.before.get(key).cloned(),
+                new: self.after.get(key).cloned(),
+            });
+        }
+        Outcome::changed_if(self.before != self.after).with_details(Details::Changes { changes })
+    }
+}
+
+fn mesh_values(status: &Status) -> Values {
+    status.membership.as_ref().map(|mesh| mesh.settings.clone()).unwrap_or_default()
 }
 
 /// Returns the changes as the member list stores them.
 fn resolve_assignments(status: &Status, assignments: &[Assignment]) -> CommandResult<Changes> {
     let mut changes = Changes::new();
     for assignment in assignments {
-        let key = assignment.key;
-        if changes.insert(key.to_owned(), stored_value(status, assignment)?).is_some() {
+        let key = assignment.setting.name;
+        let earlier = changes.insert(key.to_owned(), stored_value(status, assignment)?);
+        if earlier.is_some() {
             return Err(CommandError::usage(format!("give {key} only once")));
         }
     }
@@ -160,32 +207,16 @@ fn resolve_assignments(status: &Status, assignments: &[Assignment]) -> CommandRe
 /// Returns the value for the member list. `None` removes the key.
 fn stored_value(status: &Status, assignment: &Assignment) -> CommandResult<Option<String>> {
     let Some(text) = &assignment.value else { return Ok(None) };
-    let key = assignment.key;
-    if let Sharing::Members(words) = assignment.sharing
+    let setting = assignment.setting;
+    if let Sharing::Members(words) = setting.sharing
         && !words.contains(&text.as_str())
     {
-        return resolve_members(status, key, text).map(Some);
+        return resolve_members(status, setting, text).map(Some);
     }
-
-    // An agent of 0.3.0 reports a key that it does not know. So these keys are removed if they have their
-    // default.
-    for setting in [GATEWAYS, OFTEN_OFF] {
-        if key == setting.name && text == setting.default {
-            return Ok(None);
-        }
+    if setting.default_rule == DefaultRule::NeverStored && text == setting.default {
+        return Ok(None);
     }
     Ok(Some(text.clone()))
-}
-
-fn with_changes(before: &Values, changes: &Changes) -> Values {
-    let mut after = before.clone();
-    for (key, value) in changes {
-        match value {
-            Some(value) => after.insert(key.clone(), value.clone()),
-            None => after.remove(key),
-        };
-    }
-    after
 }
 
 /// Returns a note for each member whose mark ends with these values. The old value may have only the ID of
@@ -208,7 +239,7 @@ fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
 }
 
 /// Replaces host names with the names of peers, because a new node chooses its own host name.
-fn resolve_members(status: &Status, key: &str, text: &str) -> CommandResult<String> {
+fn resolve_members(status: &Status, setting: &Setting, text: &str) -> CommandResult<String> {
     let members = member_names(status);
     let mesh = status.membership.clone().unwrap_or_default();
 
@@ -217,8 +248,7 @@ fn resolve_members(status: &Status, key: &str, text: &str) -> CommandResult<Stri
         match resolve_member(status, item) {
             Ok(peer) if members.contains_key(&peer) => resolved.push(peer.to_string()),
             Ok(_) => return Err(CommandError::usage(format!("{item} is no member"))),
-            // `often-off` also takes the ID of an invitation.
-            Err(_) if key == OFTEN_OFF.name && require_known(&mesh, item).is_ok() => {
+            Err(_) if setting.marks_members && require_known(&mesh, item).is_ok() => {
                 resolved.push(item.to_owned())
             }
             Err(error) => {
@@ -241,7 +271,7 @@ fn shown_value(status: &Status, values: &Values, setting: &Setting) -> Option<St
     let mut shown = Vec::new();
     for item in value.split(',') {
         match item.parse().ok() {
-            Some(peer) if setting.name == OFTEN_OFF.name && is_revoked(status, peer) => {}
+            Some(peer) if setting.marks_members && is_revoked(status, peer) => {}
             Some(peer) => shown.push(members.get(&peer).map_or(item, String::as_str)),
             None => shown.push(item),
         }
@@ -250,8 +280,10 @@ fn shown_value(status: &Status, values: &Values, setting: &Setting) -> Option<St
 }
 
 fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let mut values = status.membership.clone().unwrap_or_default().settings.clone();
-    values.entry(FLOW_READERS.name.to_owned()).or_insert_with(|| FLOW_READERS.default.to_owned());
+    let mut values = mesh_values(status);
+    for setting in shared_settings().filter(|setting| setting.default_rule == DefaultRule::AlwaysShown) {
+        values.entry(setting.name.to_owned()).or_insert_with(|| setting.default.to_owned());
+    }
     if output.json {
         return terminal.print_json(&values);
     }

@@ -130,6 +130,16 @@ pub fn check_combination(
     Ok(())
 }
 
+/// Returns a note if a change starts encryption, but leaves its exceptions to the nodes.
+pub fn encryption_note(before: &Values, after: &Values) -> Option<&'static str> {
+    let starts_encrypting =
+        !SharedSettings::parse(before).encrypts() && SharedSettings::parse(after).encrypts();
+    if !starts_encrypting || after.contains_key(TRUSTED_SUBNETS.name) {
+        return None;
+    }
+    Some("nodes keep their own --trusted-subnets, unless you set trusted-subnets=off")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -34,6 +34,10 @@ pub struct Setting {
     pub must_agree: bool,
     pub comparison: Option<Comparison>,
     pub sharing: Sharing,
+    pub default_rule: DefaultRule,
+    /// Whether the value marks members. It can then name an invitation in place of its members, and has no
+    /// effect on a revoked node.
+    pub marks_members: bool,
     /// The value that protects containers. A new locked mesh has it.
     pub protection: Option<&'static str>,
     /// What happens on a node that loses its value, and so has the default. The agent then warns.
@@ -63,6 +67,16 @@ pub enum Sharing {
     Policies,
 }
 
+/// How `weave set` treats the default of a setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DefaultRule {
+    LikeOtherValues,
+    /// The default removes the key, because an agent of 0.3.0 reports a key that it does not know.
+    NeverStored,
+    /// The JSON has the default if the key is not set.
+    AlwaysShown,
+}
+
 /// How the status names peers with another value.
 #[derive(Debug, Clone, Copy)]
 pub struct Comparison {
@@ -84,6 +98,8 @@ impl Setting {
             must_agree: false,
             comparison: None,
             sharing: Sharing::Never,
+            default_rule: DefaultRule::LikeOtherValues,
+            marks_members: false,
             protection: None,
             loss: None,
             after_change: None,
@@ -312,6 +328,7 @@ pub const GATEWAYS: Setting = Setting {
         "all other nodes close, but a former gateway stays open while its agent is stopped or cut off",
     ),
     sharing: Sharing::Members(&["none"]),
+    default_rule: DefaultRule::NeverStored,
     ..Setting::plain("gateways", "")
 };
 
@@ -319,12 +336,18 @@ pub const GATEWAYS: Setting = Setting {
 pub const FLOW_READERS: Setting = Setting {
     default: "admin",
     sharing: Sharing::Members(&["admin", "all"]),
+    default_rule: DefaultRule::AlwaysShown,
     ..Setting::plain("flow-readers", "")
 };
 
 /// The members whose absence is no problem. The ID of an invitation stands for its members.
-pub const OFTEN_OFF: Setting =
-    Setting { default: "none", sharing: Sharing::Members(&["none"]), ..Setting::plain("often-off", "") };
+pub const OFTEN_OFF: Setting = Setting {
+    default: "none",
+    sharing: Sharing::Members(&["none"]),
+    default_rule: DefaultRule::NeverStored,
+    marks_members: true,
+    ..Setting::plain("often-off", "")
+};
 
 /// The invitations whose members are revoked after an absence, each as `ID:SECONDS`.
 pub const TEMPORARY: Setting = Setting {
