@@ -86,46 +86,63 @@ pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Hand
         return classify_without_kind(object);
     }
 
-    // Other projects have kinds with the same names as Kubernetes, so the group decides. Their groups always
-    // have a dot. A group that resembles one in `KINDS` counts as a misspelt group of Kubernetes.
-    let is_kubernetes = !group.contains('.')
-        || group.ends_with(".k8s.io")
-        || KINDS.iter().any(|known| resembles(group, group_of(known.version)));
-    let item_kind = kind.strip_suffix("List").unwrap_or(kind);
     if kind.ends_with("List") && object["items"].is_array() {
         return Ok(Handling::List);
     }
 
-    let similar = KINDS.iter().find(|known| resembles(kind, known.kind) || resembles(item_kind, known.kind));
-    let Some(&KnownKind { kind: known_kind, version: known_version, handling }) = similar else {
-        if is_kubernetes && !item_kind.ends_with("AdminNetworkPolicy") && resembles_policy(object, kind) {
-            let expected = "NetworkPolicy or ClusterNetworkPolicy";
-            return Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected });
-        }
-        return Ok(skipped(object, kind, version));
-    };
-
-    if kind == known_kind {
-        // All versions of a workload have the same template, and other projects copy it.
-        let has_usual_template = group == group_of(known_version)
-            || group == "extensions"
-            || (!is_kubernetes && has_template(object));
-        let is_known_version =
-            version.is_empty() || KINDS.iter().any(|known| known.kind == kind && known.version == version);
-        if is_known_version || (matches!(handling, Handling::Workload(_)) && has_usual_template) {
-            return Ok(handling);
-        }
+    let similar =
+        KINDS.iter().find(|known| resembles(kind, known.kind) || resembles(item_kind(kind), known.kind));
+    match similar {
+        None => classify_unknown_kind(object, kind, version),
+        Some(known) if known.kind == kind => classify_known_kind(object, known, version),
+        Some(_) if !is_kubernetes_group(group) => Ok(skipped(object, kind, version)),
+        Some(known) if known.kind == item_kind(kind) => Ok(Handling::List),
+        Some(known) => Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected: known.kind }),
     }
+}
 
-    if !is_kubernetes {
-        Ok(skipped(object, kind, version))
-    } else if kind == known_kind {
-        Err(ObjectError::UnknownVersion { version: version.to_owned(), expected: known_version })
-    } else if item_kind == known_kind {
-        Ok(Handling::List)
+/// Decides by the version whether an object with the exact name of a known kind is of that kind.
+fn classify_known_kind(object: &Value, known: &KnownKind, version: &str) -> Result<Handling, ObjectError> {
+    let group = group_of(version);
+    let is_kubernetes = is_kubernetes_group(group);
+    let is_known_version =
+        version.is_empty() || KINDS.iter().any(|other| other.kind == known.kind && other.version == version);
+    // All versions of a workload have the same template, and other projects copy it.
+    let has_usual_template =
+        group == group_of(known.version) || group == "extensions" || (!is_kubernetes && has_template(object));
+    let is_usual_workload = matches!(known.handling, Handling::Workload(_)) && has_usual_template;
+
+    if is_known_version || is_usual_workload {
+        Ok(known.handling)
+    } else if is_kubernetes {
+        Err(ObjectError::UnknownVersion { version: version.to_owned(), expected: known.version })
     } else {
-        Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected: known_kind })
+        Ok(skipped(object, known.kind, version))
     }
+}
+
+/// Skips an object whose kind resembles no known one, unless it was meant as a policy of Kubernetes.
+fn classify_unknown_kind(object: &Value, kind: &str, version: &str) -> Result<Handling, ObjectError> {
+    // Kubernetes has these policies, too, but weave does not enforce them.
+    let is_admin_policy = item_kind(kind).ends_with("AdminNetworkPolicy");
+    if is_kubernetes_group(group_of(version)) && !is_admin_policy && resembles_policy(object, kind) {
+        let expected = "NetworkPolicy or ClusterNetworkPolicy";
+        return Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected });
+    }
+    Ok(skipped(object, kind, version))
+}
+
+/// Returns whether an API group belongs to Kubernetes. Other projects have kinds with the same names, but
+/// their groups always have a dot. A group that resembles one in [`KINDS`] counts as misspelt.
+fn is_kubernetes_group(group: &str) -> bool {
+    !group.contains('.')
+        || group.ends_with(".k8s.io")
+        || KINDS.iter().any(|known| resembles(group, group_of(known.version)))
+}
+
+/// Returns `Pod` for both `PodList` and `Pod`.
+fn item_kind(kind: &str) -> &str {
+    kind.strip_suffix("List").unwrap_or(kind)
 }
 
 fn classify_without_kind(document: &Value) -> Result<Handling, ObjectError> {
