@@ -69,7 +69,7 @@ pub(super) enum FoundFile {
     /// The reason why the file is skipped, although the operator may expect it to count.
     Skipped(&'static str),
     /// The reason why the file or folder cannot be read.
-    Unreadable(String),
+    Unreadable(io::Error),
 }
 
 /// Calls `visit` for a file, or for the files below a folder, sorted by name. `folders` are those that were
@@ -80,7 +80,7 @@ pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut imp
     }
     let entries = match new_entries(path, folders) {
         Ok(entries) => entries,
-        Err(error) => return visit(path, FoundFile::Unreadable(error.to_string())),
+        Err(error) => return visit(path, FoundFile::Unreadable(error)),
     };
     for path in entries.iter().filter(|path| !path.ends_with(".git")) {
         if is_hidden(path) {
@@ -177,7 +177,7 @@ fn mentions_policy(text: &str) -> bool {
 pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
     let text = match read {
         Ok(text) => text,
-        Err(error) => return FoundFile::Unreadable(error.to_string()),
+        Err(error) => return FoundFile::Unreadable(error),
     };
     // `cat` leaves the byte order mark of each file at the beginning of a line.
     let text = text.trim_start_matches(BOM).replace("\n\u{feff}", "\n");

@@ -17,6 +17,7 @@ mod object;
 mod packed;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -62,13 +63,26 @@ pub struct Manifests {
 }
 
 /// Why a file or a folder has given no objects.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum Gap {
     BeingWritten,
-    Unreadable(String),
+    Unreadable(io::Error),
     /// It is empty or has another text, such as the error page of a failed download.
     NoManifest,
 }
+
+/// Two errors are equal if the operator would read the same about them.
+impl PartialEq for Gap {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Unreadable(own), Self::Unreadable(other)) => own.to_string() == other.to_string(),
+            (Self::BeingWritten, Self::BeingWritten) | (Self::NoManifest, Self::NoManifest) => true,
+            (Self::BeingWritten | Self::Unreadable(_) | Self::NoManifest, _) => false,
+        }
+    }
+}
+
+impl Eq for Gap {}
 
 /// The `kind` and `apiVersion` of an object. As in Kubernetes, a missing field equals an empty one.
 #[derive(Clone, Copy, Default)]
@@ -98,20 +112,15 @@ impl Manifests {
         let mut manifests = Self::default();
         let mut gaps = BTreeMap::new();
         files::walk(folder, &mut BTreeSet::new(), &mut |file, found| {
-            let gap = match &found {
-                _ if being_written.contains(file) => Some(Gap::BeingWritten),
-                FoundFile::Unreadable(error) => Some(Gap::Unreadable(error.clone())),
-                FoundFile::Text(Ok(documents), _) if !documents.iter().any(is_manifest) => {
-                    Some(Gap::NoManifest)
+            if being_written.contains(file) {
+                gaps.insert(file.to_owned(), Gap::BeingWritten);
+            } else if let FoundFile::Unreadable(error) = found {
+                gaps.insert(file.to_owned(), Gap::Unreadable(error));
+            } else {
+                if lacks_manifest(&found) {
+                    gaps.insert(file.to_owned(), Gap::NoManifest);
                 }
-                FoundFile::Skipped(_) => Some(Gap::NoManifest),
-                FoundFile::Text(..) | FoundFile::Comments | FoundFile::Spare(_) => None,
-            };
-            if matches!(gap, None | Some(Gap::NoManifest)) {
                 manifests.add_found(file, found);
-            }
-            if let Some(gap) = gap {
-                gaps.insert(file.to_owned(), gap);
             }
         });
         manifests.build_cluster();
@@ -123,7 +132,7 @@ impl Manifests {
         let mut manifests = Self::default();
         for stream in streams {
             if let Err(error) = packed::unpack(stream, &mut |file, found| manifests.add_found(file, found)) {
-                manifests.add_found(stream, FoundFile::Unreadable(error.to_string()));
+                manifests.add_found(stream, FoundFile::Unreadable(error));
             }
         }
         manifests.build_cluster();
@@ -329,6 +338,17 @@ impl Manifests {
                 let Some(owner) = controllers.get(&key) else { break };
                 pod.workload = owner.clone();
             }
+        }
+    }
+}
+
+/// Returns whether a file has no manifest, and neither an error nor comments explain that.
+fn lacks_manifest(found: &FoundFile) -> bool {
+    match found {
+        FoundFile::Text(Ok(documents), _) => !documents.iter().any(is_manifest),
+        FoundFile::Skipped(_) => true,
+        FoundFile::Text(Err(_), _) | FoundFile::Comments | FoundFile::Spare(_) | FoundFile::Unreadable(_) => {
+            false
         }
     }
 }

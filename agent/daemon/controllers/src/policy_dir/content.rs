@@ -4,8 +4,10 @@
 //! written, unreadable or empty. Changes of the other files apply meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use weave_manifests::{Gap, Manifests};
 use weave_policy::{Labels, ObjectName, Policy};
@@ -153,9 +155,9 @@ impl Content {
 
 /// Adds the remedy for a lack of rights. Under systemd, the agent lacks root's right to read the private
 /// files of other users.
-fn explain_unreadable(path: &Path, error: &str) -> String {
+fn explain_unreadable(path: &Path, error: &io::Error) -> String {
     let path = path.display();
-    if error == std::io::Error::from(rustix::io::Errno::ACCESS).to_string() {
+    if Errno::from_io_error(error) == Some(Errno::ACCESS) {
         format!("{path}: {error}: run `chmod a+rX {path}`, and keep it outside of home folders")
     } else {
         format!("{path}: {error}")
