@@ -30,29 +30,14 @@ pub(crate) fn apply(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Termin
 fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
     let status = admin_status(agent, "use `kubectl apply -f FOLDER`", terminal)?;
     let applied = request_bundle(agent, MembersRequest::ShowPolicies {})?;
-    let bundle = match &args.folder {
-        Some(folder) => {
-            let mut bundle = pack(folder, terminal)?;
-            super::bindings::add(&mut bundle, applied.as_ref(), &status)?;
-            if let Some(applied) = &applied {
-                refuse_emptied_files(folder, applied)?;
-            }
-            bundle
-        }
-        None => request_bundle(agent, MembersRequest::PreviousPolicies {})?.unwrap_or_default(),
-    };
-
+    let bundle = choose_bundle(agent, args, applied.as_ref(), &status, terminal)?;
     let is_new = applied.as_ref() != Some(&bundle);
     if args.dry_run && !is_new {
         terminal.print_line("Nothing would change: the mesh has these policies.")?;
         return Ok(Outcome::unchanged().with_details(Details::DryRun { openings: None, would_change: false }));
     }
 
-    // A file may have changed meanwhile, so the trial reads what the nodes will read.
-    let manifests = without_errors(Manifests::parse_all(&bundle.files))?.cluster;
-    if manifests.policies.is_empty() && !args.allow_empty {
-        return Err(no_policy_error(args));
-    }
+    let manifests = parse_bundle(&bundle, args)?;
     if is_new {
         let comparison = compare(agent, &manifests, terminal)?;
         let trial = try_out(agent, args, &status, &comparison, terminal);
@@ -65,20 +50,54 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
         trial?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
     }
-
-    let old = status.membership.as_ref().and_then(|mesh| mesh.policies.clone());
-    let new = agent.change_members(MembersRequest::Policies { bundle: Some(bundle) })?.policies;
-    let changes = if is_new { vec![Change { key: "policies", old, new }] } else { Vec::new() };
-    let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    Ok(Outcome::changed_if(is_new).with_rollout(rollout).with_details(Details::Changes { changes }))
+    roll_out(agent, &status, bundle, is_new, terminal)
 }
 
-fn no_policy_error(args: &ApplyArgs) -> CommandError {
+/// Returns the files of the folder, or with `--previous` those from before the last change.
+fn choose_bundle(
+    agent: &AgentClient,
+    args: &ApplyArgs,
+    applied: Option<&PolicyBundle>,
+    status: &Status,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<PolicyBundle> {
+    let Some(folder) = &args.folder else {
+        return Ok(request_bundle(agent, MembersRequest::PreviousPolicies {})?.unwrap_or_default());
+    };
+    let mut bundle = pack(folder, terminal)?;
+    super::bindings::add(&mut bundle, applied, status)?;
+    if let Some(applied) = applied {
+        refuse_emptied_files(folder, applied)?;
+    }
+    Ok(bundle)
+}
+
+/// Returns the objects as the nodes will read them. The folder may have changed since it was packed.
+fn parse_bundle(bundle: &PolicyBundle, args: &ApplyArgs) -> CommandResult<ClusterState> {
+    let manifests = without_errors(Manifests::parse_all(&bundle.files))?.cluster;
+    if !manifests.policies.is_empty() || args.allow_empty {
+        return Ok(manifests);
+    }
     let source = match &args.folder {
         Some(folder) => folder.display().to_string(),
         None => "the previous state of this node".to_owned(),
     };
-    CommandError::usage(format!("{source} has no policy: to remove all policies, add --allow-empty"))
+    Err(CommandError::usage(format!("{source} has no policy: to remove all policies, add --allow-empty")))
+}
+
+/// Gives the bundle to the agent, and waits until the nodes enforce it.
+fn roll_out(
+    agent: &AgentClient,
+    status: &Status,
+    bundle: PolicyBundle,
+    is_new: bool,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
+    let old = status.membership.as_ref().and_then(|mesh| mesh.policies.clone());
+    let new = agent.change_members(MembersRequest::Policies { bundle: Some(bundle) })?.policies;
+    let changes = if is_new { vec![Change { key: "policies", old, new }] } else { Vec::new() };
+    let rollout = wait_for_nodes(agent, status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
+    Ok(Outcome::changed_if(is_new).with_rollout(rollout).with_details(Details::Changes { changes }))
 }
 
 fn request_bundle(agent: &AgentClient, request: MembersRequest) -> CommandResult<Option<PolicyBundle>> {
@@ -133,24 +152,7 @@ fn try_out(
     let isolates =
         !manifests.policies.is_empty() && super::isolation::report(agent, status, manifests, terminal)?;
 
-    let Observations { mut report, whole_log, cluster } =
-        match Observations::request(agent, None, args.since, terminal) {
-            Ok(observations) => observations,
-            Err(error) if args.dry_run || error.exit() != Exit::NotReady => return Err(error),
-            Err(error) => {
-                terminal.print_notes([format!("the flow log cannot say what would break: {error}")]);
-                return Ok(());
-            }
-        };
-    if args.since.is_some() {
-        report.flows = whole_log;
-    }
-
-    let trial = Trial::of_replacement(&report, &cluster, manifests);
-    terminal.print_notes(&trial.notes);
-    let text = to_text(&trial, &report, "These policies", terminal.screen());
-    let _ = writeln!(terminal.out, "{text}");
-
+    let Some(trial) = replay_flows(agent, args, manifests, terminal)? else { return Ok(()) };
     if args.fail_on_opening && !trial.replay.opened.is_empty() {
         return Err(CommandError::failed(OPENS));
     }
@@ -161,6 +163,35 @@ fn try_out(
         return Err(CommandError::failed("the first policy would isolate the containers named above"));
     }
     to_result(&trial, "the lines above")
+}
+
+/// Tries the policies on the flow log, and prints the result. `None` if no node has sent its log. That is an
+/// error only in a dry run.
+fn replay_flows(
+    agent: &AgentClient,
+    args: &ApplyArgs,
+    manifests: &ClusterState,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Option<Trial>> {
+    let Observations { mut report, whole_log, cluster } =
+        match Observations::request(agent, None, args.since, terminal) {
+            Ok(observations) => observations,
+            Err(error) if args.dry_run || error.exit() != Exit::NotReady => return Err(error),
+            Err(error) => {
+                terminal.print_notes([format!("the flow log cannot say what would break: {error}")]);
+                return Ok(None);
+            }
+        };
+    // `--since` limits only the gaps. Older flows still count.
+    if args.since.is_some() {
+        report.flows = whole_log;
+    }
+
+    let trial = Trial::of_replacement(&report, &cluster, manifests);
+    terminal.print_notes(&trial.notes);
+    let text = to_text(&trial, &report, "These policies", terminal.screen());
+    let _ = writeln!(terminal.out, "{text}");
+    Ok(Some(trial))
 }
 
 fn print_changes(before: &ClusterState, after: &ClusterState, terminal: &mut Terminal<'_>) {

@@ -5,11 +5,10 @@ use weave_manifests::Manifests;
 use weave_policy::{ClusterState, connectivity};
 use weave_policy_advice::host_network_notes;
 use weave_proto::text::abridged;
-use weave_status::answers::policies::Resolved;
 use weave_status::render;
 
 use super::args::CheckArgs;
-use super::ends::Objects;
+use super::ends::{Objects, Origin};
 use super::observed;
 use super::question::{Question, answer};
 use crate::client::AgentClient;
@@ -42,9 +41,7 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
     if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
         let objects = Objects {
             cluster: &manifests.cluster,
-            services: Some(&manifests.services),
-            resolved: &Resolved::new(),
-            resolver: None,
+            origin: Origin::Manifests { services: &manifests.services },
         };
         return answer(&objects, &Question { from, to, port, mesh_name: None }, args.output, terminal);
     }

@@ -6,26 +6,36 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_policy::v1::{IntOrString, Service, ServicePort};
-use weave_policy::{ClusterState, DomainName, Endpoint, Pod, Protocol};
+use weave_policy::{ClusterState, Connection, DomainName, Endpoint, Pod, Protocol};
 use weave_settings::values::{PortArg, did_you_mean};
 use weave_status::answers::policies::Resolved;
 use weave_status::containers::{Match, best_matches, match_pod, split_name, without_kind};
 
+use super::domains::{Judgement, judge};
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::{Resolver, ambiguous};
 
 /// The objects from which a question is answered: those in manifests, or those of the agent.
 pub(super) struct Objects<'a> {
     pub(super) cluster: &'a ClusterState,
-    /// The Services in manifests. `None` if the agent answers, which knows no Services.
-    pub(super) services: Option<&'a [Service]>,
-    /// Empty for manifests.
-    pub(super) resolved: &'a Resolved,
-    /// `None` for manifests.
-    pub(super) resolver: Option<&'a Resolver<'a>>,
+    pub(super) origin: Origin<'a>,
+}
+
+/// Where the objects come from, with what only that origin knows.
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    Manifests { services: &'a [Service] },
+    Agent { resolved: &'a Resolved, resolver: &'a Resolver<'a> },
 }
 
 impl<'a> Objects<'a> {
+    pub(super) fn judge(&self, connection: &Connection<'_>) -> Judgement<'a> {
+        match self.origin {
+            Origin::Manifests { .. } => judge(self.cluster, &Resolved::new(), connection),
+            Origin::Agent { resolved, .. } => judge(self.cluster, resolved, connection),
+        }
+    }
+
     /// Returns the ends that the source of a question names. An error if there is none.
     pub(super) fn sources(&self, name: &str, port: PortArg) -> CommandResult<Vec<End<'a>>> {
         let found = ends(self.cluster, name, port)?;
@@ -56,8 +66,9 @@ impl<'a> Objects<'a> {
     }
 
     fn service(&self, name: &str) -> Option<&'a Service> {
+        let Origin::Manifests { services } = self.origin else { return None };
         let (namespace, name) = split_name(name.trim_end_matches("[Service]"));
-        self.services?.iter().find(|Service { metadata, .. }| {
+        services.iter().find(|Service { metadata, .. }| {
             metadata.name.as_deref() == Some(name)
                 && metadata.namespace.as_deref().unwrap_or("default") == namespace
         })
@@ -66,21 +77,21 @@ impl<'a> Objects<'a> {
     /// Returns the end of a message that offers the nearest name.
     fn offer(&self, name: &str) -> String {
         let names = self.cluster.pods.values().map(|pod| without_kind(&pod.to_string()).to_owned());
-        match self.resolver {
-            Some(resolver) => resolver.offer(name, names),
-            None => did_you_mean(name, names),
+        match self.origin {
+            Origin::Agent { resolver, .. } => resolver.offer(name, names),
+            Origin::Manifests { .. } => did_you_mean(name, names),
         }
     }
 
     /// Returns the error for the source of a connection that does not exist.
     fn no_source(&self, name: &str) -> CommandError {
-        let message = match self.services {
-            Some(_) => format!("the manifests have no workload {name:?}"),
-            None if !is_kubernetes(self.cluster) => format!(
+        let message = match self.origin {
+            Origin::Manifests { .. } => format!("the manifests have no workload {name:?}"),
+            Origin::Agent { .. } if !is_kubernetes(self.cluster) => format!(
                 "no container or service of Compose is known as {name:?}; write NAMESPACE/NAME or an address. \
                  `weave status policy` lists the containers of a node"
             ),
-            None => {
+            Origin::Agent { .. } => {
                 format!("Kubernetes has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
             }
         };
@@ -100,13 +111,13 @@ impl<'a> Objects<'a> {
             ));
         }
 
-        let message = match self.services {
-            Some(_) => format!(
+        let message = match self.origin {
+            Origin::Manifests { .. } => format!(
                 "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
             ),
             // Without Kubernetes, there are no Services.
-            None if !is_kubernetes(self.cluster) => return self.no_source(name),
-            None => {
+            Origin::Agent { .. } if !is_kubernetes(self.cluster) => return self.no_source(name),
+            Origin::Agent { .. } => {
                 let (namespace, short_name) = split_name(name);
                 format!(
                     "Kubernetes has no pod or workload {name:?}; write NAMESPACE/NAME or an address. For a Service \

@@ -8,7 +8,7 @@ use weave_policy::{Connection, DomainName, Verdict};
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::render;
 
-use super::domains::{Judgement, judge};
+use super::domains::Judgement;
 use super::ends::{End, Family, Objects};
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::terminal::{JsonArgs, Terminal};
@@ -76,7 +76,7 @@ fn answer_for_pair<'a>(
         protocol,
         port,
     };
-    let Judgement { verdict, hint, .. } = judge(objects.cluster, objects.resolved, &connection);
+    let Judgement { verdict, hint, .. } = objects.judge(&connection);
 
     let mut other_by_ipv6 = None;
     if named_family.is_none()
@@ -84,7 +84,7 @@ fn answer_for_pair<'a>(
         && let Some(destination) = destination.in_family(Family::Ipv6)
     {
         let connection = Connection { source, destination, protocol, port };
-        let by_ipv6 = judge(objects.cluster, objects.resolved, &connection).verdict;
+        let by_ipv6 = objects.judge(&connection).verdict;
         if by_ipv6.is_allowed() != verdict.is_allowed() {
             other_by_ipv6 = Some(by_ipv6);
         }

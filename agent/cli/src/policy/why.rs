@@ -1,12 +1,14 @@
 //! `weave policy why`: explains what the policies that the agent enforces decide on one connection.
 
+use std::net::IpAddr;
+
 use weave_policy::{Connection, Decision, DomainName, Endpoint};
 use weave_proto::local::directory::DnsRequest;
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::answers::policies::PolicyObjects;
 
 use super::args::WhyArgs;
-use super::ends::{Objects, is_kubernetes};
+use super::ends::{Objects, Origin, is_kubernetes};
 use super::gateways::{self, Routing};
 use super::lookup::{NO_POLICIES, destination_in_policies, name_in_policies, request_named};
 use super::published::Bypass;
@@ -16,6 +18,36 @@ use crate::destination::Destination;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::resolver::Resolver;
 use crate::terminal::Terminal;
+
+/// Explains the decision about one connection.
+pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let (target, port) = target_and_port(args)?;
+    let resolver = Resolver { agent, status: &agent.status()? };
+    let inquiry = Inquiry::new(&resolver, args, target, port)?;
+    if let Some(decision) = inquiry.check_gateway(terminal)? {
+        return inquiry.print_entry_decision(decision, terminal);
+    }
+
+    let PolicyObjects { cluster, resolved, .. } = inquiry.request_objects()?;
+    if cluster.policies.is_empty() {
+        // The agent knows no pods then, so it cannot look up the names.
+        return inquiry.print_no_policies(terminal);
+    }
+    let objects =
+        Objects { cluster: &cluster, origin: Origin::Agent { resolved: &resolved, resolver: &resolver } };
+    let mesh_name = inquiry.mesh_name();
+    let question = Question { from: &inquiry.from, to: &inquiry.to, port, mesh_name: mesh_name.as_ref() };
+    check_destination(agent, &objects, &question, terminal)?;
+
+    let bypasses = find_bypasses(agent, &objects, &question)?;
+    if let Some(decision) = inquiry.check_forwarded_port(&bypasses)? {
+        return inquiry.print_entry_decision(decision, terminal);
+    }
+    terminal.print_notes(bypasses.iter().map(ToString::to_string));
+
+    let from = inquiry.visible_source(&objects, &question, terminal)?;
+    answer(&objects, &Question { from: &from, ..question }, args.output, terminal)
+}
 
 /// Returns the destination's name and port.
 fn target_and_port(args: &WhyArgs) -> CommandResult<(String, PortArg)> {
@@ -28,141 +60,179 @@ fn target_and_port(args: &WhyArgs) -> CommandResult<(String, PortArg)> {
     Ok((destination.name, port))
 }
 
+/// The connection that the operator asks about.
+struct Inquiry<'a> {
+    resolver: &'a Resolver<'a>,
+    args: &'a WhyArgs,
+    /// The destination as the operator has written it, without its port.
+    target: String,
+    port: PortArg,
+    /// The source as the policies know it.
+    from: String,
+    /// The destination as the policies know it.
+    to: String,
+    /// The address of the node of `--via`.
+    entry: Option<IpAddr>,
+}
+
 /// How the node of `--via` decides on a connection before any policy sees it, with the reason.
-enum Entry {
+enum EntryDecision {
     Closed(String),
     BypassesPolicies(String),
 }
 
-/// Prints the answer for a connection that no policy sees.
-fn answer_by_entry(
-    args: &WhyArgs,
-    to: &str,
-    port: PortArg,
-    entry: Entry,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult {
-    let (allowed, ingress) = match entry {
-        Entry::Closed(reason) => (false, reason),
-        Entry::BypassesPolicies(reason) => (true, reason),
-    };
-    let document = AnswerDocument { allowed, ingress, ..unrestricted(args, to, port) };
-    let text = if args.output.json {
-        serde_json::to_string(&document)?
-    } else {
-        format!("{} => {to} : {} is {}", args.from, document.conn, document.ingress)
-    };
-    // A closed pipe must not turn a denial into the exit status 0.
-    let printed = terminal.print_line(&text);
-    if allowed { printed } else { Err(CommandError::Printed(Exit::Failed)) }
+impl<'a> Inquiry<'a> {
+    fn new(
+        resolver: &'a Resolver<'a>,
+        args: &'a WhyArgs,
+        target: String,
+        port: PortArg,
+    ) -> CommandResult<Self> {
+        let from = name_in_policies(resolver, &args.from)?;
+        let to = destination_in_policies(resolver, &from, &target)?;
+        let entry = args.via.as_ref().map(|via| gateways::entry_address(resolver, via, &from)).transpose()?;
+        Ok(Self { resolver, args, target, port, from, to, entry })
+    }
+
+    /// Returns a denial if the connection needs a gateway, and the node of `--via` is none.
+    fn check_gateway(&self, terminal: &mut Terminal<'_>) -> CommandResult<Option<EntryDecision>> {
+        let Some(via) = self.args.via.as_ref().filter(|_| !self.args.forwarded) else { return Ok(None) };
+        match gateways::routing(self.resolver, via)? {
+            Routing::Gateway => Ok(None),
+            Routing::Closed => {
+                let reason = format!("denied, {via} is no gateway; if it forwards a port, add --forwarded");
+                Ok(Some(EntryDecision::Closed(reason)))
+            }
+            Routing::Unknown { reason } => {
+                terminal.print_notes([format!(
+                    "this answer holds only if {via} is a gateway. This node cannot ask it: {reason}"
+                )]);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Returns a permission if the port that the node of `--via` forwards is one of the `bypasses`.
+    fn check_forwarded_port(&self, bypasses: &[Bypass]) -> CommandResult<Option<EntryDecision>> {
+        let Some(via) = self.args.via.as_ref().filter(|_| self.args.forwarded) else { return Ok(None) };
+        let node = self.resolver.node(via)?;
+        let bypass = bypasses.iter().find(|bypass| bypass.peer == node);
+        Ok(bypass.map(|bypass| EntryDecision::BypassesPolicies(format!("allowed, {bypass}"))))
+    }
+
+    fn request_objects(&self) -> CommandResult<PolicyObjects> {
+        let entry = self.entry.map(|address| address.to_string());
+        let mut names = vec![self.from.as_str(), self.to.as_str()];
+        names.extend(entry.as_deref());
+        request_named(self.resolver.agent, &names)
+    }
+
+    /// Returns the destination's name if the operator has written it with the mesh's DNS domain.
+    fn mesh_name(&self) -> Option<DomainName> {
+        let host = plain_name(&self.target);
+        self.resolver.without_domain(&host).and_then(|_| host.parse().ok())
+    }
+
+    /// Returns the source that the destination's policies see. Prints a note if the node by which an outside
+    /// host enters matters.
+    fn visible_source(
+        &self,
+        objects: &Objects<'_>,
+        question: &Question<'_>,
+        terminal: &mut Terminal<'_>,
+    ) -> CommandResult<String> {
+        let from = &self.from;
+        let Some(entry) = self.entry else {
+            terminal.print_notes(gateways::note_about_other_nodes(self.resolver, objects, question)?);
+            return Ok(from.clone());
+        };
+        if !gateways::hides_client(objects, question, entry)? {
+            return Ok(from.clone());
+        }
+        terminal.print_notes([format!(
+            "the destination's policies see {from} as {entry}, the address of the node by which it enters"
+        )]);
+        Ok(entry.to_string())
+    }
+
+    fn print_entry_decision(&self, decision: EntryDecision, terminal: &mut Terminal<'_>) -> CommandResult {
+        let (allowed, ingress) = match decision {
+            EntryDecision::Closed(reason) => (false, reason),
+            EntryDecision::BypassesPolicies(reason) => (true, reason),
+        };
+        let document = AnswerDocument { allowed, ingress, ..self.unrestricted() };
+        let text = if self.args.output.json {
+            serde_json::to_string(&document)?
+        } else {
+            format!("{} => {} : {} is {}", document.src, document.dst, document.conn, document.ingress)
+        };
+        // A closed pipe must not turn a denial into the exit status 0.
+        let printed = terminal.print_line(&text);
+        if allowed { printed } else { Err(CommandError::Printed(Exit::Failed)) }
+    }
+
+    fn print_no_policies(&self, terminal: &mut Terminal<'_>) -> CommandResult {
+        let text = if self.args.output.json {
+            serde_json::to_string(&self.unrestricted())?
+        } else {
+            NO_POLICIES.to_owned()
+        };
+        Ok(writeln!(terminal.out, "{text}")?)
+    }
+
+    /// Returns the document for a connection on which no policy decides.
+    fn unrestricted(&self) -> AnswerDocument<'_> {
+        AnswerDocument {
+            allowed: true,
+            conn: format!("{} {}", self.port.protocol, self.port.number),
+            dst: &self.target,
+            egress: Decision::Unrestricted.to_string(),
+            hint: None,
+            ingress: Decision::Unrestricted.to_string(),
+            ipv6: None,
+            src: &self.args.from,
+        }
+    }
 }
 
-/// Returns the document for a connection on which no policy decides.
-fn unrestricted<'a>(args: &'a WhyArgs, to: &'a str, port: PortArg) -> AnswerDocument<'a> {
-    AnswerDocument {
-        allowed: true,
-        conn: format!("{} {}", port.protocol, port.number),
-        dst: to,
-        egress: Decision::Unrestricted.to_string(),
-        hint: None,
-        ingress: Decision::Unrestricted.to_string(),
-        ipv6: None,
-        src: &args.from,
+/// Keeps the name of a stopped or mistyped container from passing for an outside host in silence.
+fn check_destination(
+    agent: &AgentClient,
+    objects: &Objects<'_>,
+    question: &Question<'_>,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let &Question { to, port, mesh_name, .. } = question;
+    if is_kubernetes(objects.cluster) || !objects.destinations(to, None, port)?.is_empty() {
+        return Ok(());
     }
+    if mesh_name.is_some() && agent.dns(DnsRequest::List)?.names.iter().all(|listed| listed.name != to) {
+        return Err(objects.no_destination(to, port));
+    }
+    // Such a domain name also has the form NAME.NAMESPACE.
+    if to.split('.').count() == 2 {
+        terminal.print_notes([format!(
+            "no running container is called {to}, so the answer is for an outside host of that name"
+        )]);
+    }
+    Ok(())
 }
 
 /// Returns the published ports that lead around the policies of the destination's containers.
 fn find_bypasses(
     agent: &AgentClient,
     objects: &Objects<'_>,
-    to: &str,
-    port: PortArg,
+    question: &Question<'_>,
 ) -> CommandResult<Vec<Bypass>> {
     let mut bypasses = Vec::new();
-    for end in objects.destinations(to, None, port)? {
+    for end in objects.destinations(question.to, None, question.port)? {
         let connection = Connection {
             source: Endpoint::default(),
             destination: end.endpoint,
-            protocol: port.protocol,
+            protocol: question.port.protocol,
             port: end.port,
         };
         bypasses.extend(Bypass::find(agent, objects.cluster, &connection));
     }
     Ok(bypasses)
-}
-
-/// Explains the decision about one connection.
-pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let (target, port) = target_and_port(args)?;
-    let resolver = Resolver { agent, status: &agent.status()? };
-    let from = name_in_policies(&resolver, &args.from)?;
-    let to = destination_in_policies(&resolver, &from, &target)?;
-
-    let entry = args.via.as_ref().map(|via| gateways::entry_address(&resolver, via, &from)).transpose()?;
-    if let Some(via) = &args.via
-        && !args.forwarded
-    {
-        match gateways::routing(&resolver, via)? {
-            Routing::Gateway => {}
-            Routing::Closed => {
-                let reason = format!("denied, {via} is no gateway; if it forwards a port, add --forwarded");
-                return answer_by_entry(args, &target, port, Entry::Closed(reason), terminal);
-            }
-            Routing::Unknown { reason } => terminal.print_notes([format!(
-                "this answer holds only if {via} is a gateway. This node cannot ask it: {reason}"
-            )]),
-        }
-    }
-
-    let entry_text = entry.map(|address| address.to_string());
-    let mut names = vec![from.as_str(), to.as_str()];
-    names.extend(entry_text.as_deref());
-    let PolicyObjects { cluster, resolved, .. } = request_named(agent, &names)?;
-    if cluster.policies.is_empty() {
-        // The agent knows no pods then, so it cannot look up the names.
-        let document = unrestricted(args, &target, port);
-        let text = if args.output.json { serde_json::to_string(&document)? } else { NO_POLICIES.to_owned() };
-        return Ok(writeln!(terminal.out, "{text}")?);
-    }
-
-    let objects =
-        Objects { cluster: &cluster, services: None, resolved: &resolved, resolver: Some(&resolver) };
-    let host = plain_name(&target);
-    let mesh_name: Option<DomainName> = resolver.without_domain(&host).and_then(|_| host.parse().ok());
-    // The name of a stopped or mistyped container must not pass for an outside host in silence.
-    if !is_kubernetes(&cluster) && objects.destinations(&to, None, port)?.is_empty() {
-        if mesh_name.is_some() && agent.dns(DnsRequest::List)?.names.iter().all(|listed| listed.name != to) {
-            return Err(objects.no_destination(&to, port));
-        }
-        if to.split('.').count() == 2 {
-            terminal.print_notes([format!(
-                "no running container is called {to}, so the answer is for an outside host of that name"
-            )]);
-        }
-    }
-
-    let bypasses = find_bypasses(agent, &objects, &to, port)?;
-    if args.forwarded
-        && let Some(via) = &args.via
-    {
-        let node = resolver.node(via)?;
-        if let Some(bypass) = bypasses.iter().find(|bypass| bypass.peer == node) {
-            let entry = Entry::BypassesPolicies(format!("allowed, {bypass}"));
-            return answer_by_entry(args, &target, port, entry, terminal);
-        }
-    }
-    terminal.print_notes(bypasses.iter().map(ToString::to_string));
-
-    let mut question = Question { from: &from, to: &to, port, mesh_name: mesh_name.as_ref() };
-    match entry.zip(entry_text.as_deref()) {
-        Some((address, text)) if gateways::hides_client(&objects, &question, address)? => {
-            terminal.print_notes([format!(
-                "the destination's policies see {from} as {text}, the address of the node by which it enters"
-            )]);
-            question.from = text;
-        }
-        Some(_) => {}
-        None => terminal.print_notes(gateways::note_about_other_nodes(&resolver, &objects, &question)?),
-    }
-    answer(&objects, &question, args.output, terminal)
 }
