@@ -27,20 +27,46 @@ pub(super) struct TraceEnd {
     pub(super) name: String,
     pub(super) address: IpAddr,
     pub(super) kind: EndKind,
-    /// The peer of its node. `None` for addresses outside the mesh.
-    pub(super) peer: Option<PeerName>,
-    /// The host name of its node. Empty for addresses outside the mesh.
-    pub(super) node: String,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+impl TraceEnd {
+    /// Returns the peer of its node. `None` for addresses outside the mesh.
+    pub(super) const fn peer(&self) -> Option<PeerName> {
+        match &self.kind {
+            EndKind::Pod(node) | EndKind::Node(node) => Some(node.peer),
+            EndKind::Outside => None,
+        }
+    }
+
+    /// Returns what a text calls the place of this end: the host name of its node, if it has one.
+    pub(super) fn place(&self) -> &str {
+        match &self.kind {
+            EndKind::Pod(node) | EndKind::Node(node) => &node.host_name,
+            EndKind::Outside => &self.name,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum EndKind {
-    /// A pod or another container.
-    Pod,
+    /// A pod or another container on this node.
+    Pod(MeshNode),
     /// A node, by its address in the overlay.
-    Node,
+    Node(MeshNode),
     /// Something outside the mesh, or a Service.
     Outside,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct MeshNode {
+    pub(super) peer: PeerName,
+    pub(super) host_name: String,
+}
+
+impl MeshNode {
+    fn of(status: &Status, peer: PeerName) -> Self {
+        Self { peer, host_name: host_name(status, peer) }
+    }
 }
 
 /// Finds both ends, with addresses of one family. Returns them with the packet to send.
@@ -165,13 +191,7 @@ fn find(
             )]);
         }
         let name = containers::label(&found.allocation).unwrap_or(name);
-        return Ok(TraceEnd {
-            name,
-            address,
-            kind: EndKind::Pod,
-            peer: Some(peer),
-            node: host_name(status, peer),
-        });
+        return Ok(TraceEnd { name, address, kind: EndKind::Pod(MeshNode::of(status, peer)) });
     }
 
     let peer = if is_node { resolve_running(status, text) } else { resolver.node(text) };
@@ -208,12 +228,12 @@ pub(super) fn with_address(status: &Status, address: IpAddr) -> TraceEnd {
     let own_pod = allocations.find(|allocation| allocation.address == ipv4).and_then(containers::label);
     let name = own_pod.unwrap_or_else(|| address.to_string());
     if let Some(peer) = node_at(status, ipv4) {
-        let node = host_name(status, peer);
-        TraceEnd { name: node.clone(), address, kind: EndKind::Node, peer: Some(peer), node }
+        let node = MeshNode::of(status, peer);
+        TraceEnd { name: node.host_name.clone(), address, kind: EndKind::Node(node) }
     } else if let Some(peer) = owner_of(status, ipv4) {
-        TraceEnd { name, address, kind: EndKind::Pod, peer: Some(peer), node: host_name(status, peer) }
+        TraceEnd { name, address, kind: EndKind::Pod(MeshNode::of(status, peer)) }
     } else {
-        TraceEnd { name, address, kind: EndKind::Outside, peer: None, node: String::new() }
+        TraceEnd { name, address, kind: EndKind::Outside }
     }
 }
 

@@ -79,7 +79,7 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
                     `weave doctor` on its node examines the node";
     let pod_step = |step, end, report| evidence.ping_step(step, describe_end(end), report, pod_help);
     let FirewallSteps { first: first_firewall, last: last_firewall, reply: reply_firewall } =
-        evidence.firewalls.steps(&from.node, &to.node);
+        evidence.firewalls.steps(from.place(), to.place());
     let has_passed_first_firewall = !has_failed(first_firewall.as_ref());
 
     let mut steps = Vec::new();
@@ -94,8 +94,8 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
     }
     if let Some(report) = &evidence.between {
         let method = evidence.method.as_ref().map_or_else(|| "unknown".to_owned(), describe_method);
-        let text = format!("{} -> {} by {method}", from.node, to.node);
-        let help = format!("`weave check {}` tests the paths of this node", to.node);
+        let text = format!("{} -> {} by {method}", from.place(), to.place());
+        let help = format!("`weave check {}` tests the paths of this node", to.place());
         steps.push(evidence.ping_step("path", text, report, &help));
     }
     steps.extend(last_firewall);
@@ -113,9 +113,9 @@ fn fact(step: &'static str, text: String) -> TraceStep {
 fn describe_end(end: &TraceEnd) -> String {
     let address = end.address.to_string();
     if end.name == address {
-        format!("{address} on {}", end.node)
+        format!("{address} on {}", end.place())
     } else {
-        format!("{} ({address}) on {}", end.name, end.node)
+        format!("{} ({address}) on {}", end.name, end.place())
     }
 }
 
@@ -136,10 +136,10 @@ fn policy_step(Policies { is_allowed, egress, ingress, hint, is_uncertain }: &Po
 
 fn describe_route(evidence: &Evidence) -> String {
     let device = evidence.whole.device.as_deref().unwrap_or("none");
-    let from = &evidence.from.node;
+    let from = evidence.from.place();
     match evidence.to.kind {
         EndKind::Outside => format!("{from} sends it out of the overlay by {device}"),
-        EndKind::Pod | EndKind::Node => format!("{from} sends it by {device}"),
+        EndKind::Pod(_) | EndKind::Node(_) => format!("{from} sends it by {device}"),
     }
 }
 
@@ -183,12 +183,13 @@ fn help_for_silence(Evidence { from, to, content, firewalls, .. }: &Evidence) ->
         "many UDP programs ignore an empty datagram; trace without the port, or try their own client"
             .to_owned()
     } else if !is_lost_behind_firewalls {
-        format!("run `weave check {}`, and `weave doctor` on the nodes of both ends", from.node)
+        format!("run `weave check {}`, and `weave doctor` on the nodes of both ends", from.place())
     } else if to.kind == EndKind::Outside {
         format!(
             "no firewall on {} drops it: look at {} and at the network in between. If that is a Service, check the port and \
              that kube-proxy runs",
-            from.node, to.address
+            from.place(),
+            to.address
         )
     } else {
         format!("no firewall of the nodes drops it: look inside {}", to.name)

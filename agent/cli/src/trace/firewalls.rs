@@ -53,7 +53,7 @@ pub(super) fn watch(
     }
     let Some(source) = sent.source else { return Firewalls::default() };
     let destination = sent.translated.map_or(packet.to, |pod| pod.ip());
-    let receiver = ends::with_address(status, destination).peer.filter(|peer| *peer != sender);
+    let receiver = ends::with_address(status, destination).peer().filter(|peer| *peer != sender);
 
     let mut is_answered = false;
     let mut firewalls = thread::scope(|scope| {

@@ -119,7 +119,7 @@ fn collect(
     to: TraceEnd,
     content: PacketContent,
 ) -> CommandResult<Evidence> {
-    let Some(sender) = from.peer else {
+    let Some(sender) = from.peer() else {
         let message = format!(
             "{} is neither a pod nor a node, so no packet can start there; `weave policy why` says which connections from \
              outside are allowed",
@@ -129,11 +129,11 @@ fn collect(
     };
 
     // First, one packet travels the whole path.
-    let pod = if from.kind == EndKind::Pod { Some(from.address) } else { None };
+    let pod = if matches!(from.kind, EndKind::Pod(_)) { Some(from.address) } else { None };
     let flow = Some(u64::from_ne_bytes(random_bytes()));
     let packet = TracePacket { from: pod, to: to.address, content, flow };
     let whole: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
-        let message = format!("{}: {}", from.node, failure.message);
+        let message = format!("{}: {}", from.place(), failure.message);
         ClientError::Refused(Failure { message, ..failure })
     })?;
     let firewalls = firewalls::watch(agent, status, sender, packet, &whole);
@@ -148,7 +148,7 @@ fn collect(
     };
 
     // Then pings test the parts of the path.
-    let receiver = to.peer.filter(|&receiver| receiver != sender);
+    let receiver = to.peer().filter(|&receiver| receiver != sender);
     let mut last_node = receiver.and_then(|receiver| ends::overlay_address(status, receiver));
     if to.address.is_ipv6() {
         last_node = last_node.and_then(|address| status.node.ipv6_twin(address));
@@ -172,10 +172,8 @@ fn ping(agent: &AgentClient, peer: PeerName, to: IpAddr) -> Result<TraceReport, 
 
 /// Lets a pod's own node ping it. `None` if the end is no pod.
 fn ping_pod(agent: &AgentClient, end: &TraceEnd) -> Option<Result<TraceReport, Failure>> {
-    if end.kind != EndKind::Pod {
-        return None;
-    }
-    Some(ping(agent, end.peer?, end.address))
+    let EndKind::Pod(node) = &end.kind else { return None };
+    Some(ping(agent, node.peer, end.address))
 }
 
 const fn port_of(content: PacketContent) -> u16 {

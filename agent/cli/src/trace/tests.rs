@@ -1,6 +1,7 @@
 use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketOutcome, TraceAnswer};
 use weave_status::samples::{peer, sample};
 
+use super::ends::MeshNode;
 use super::*;
 
 fn report(answer: TraceAnswer) -> TraceReport {
@@ -13,14 +14,12 @@ fn report(answer: TraceAnswer) -> TraceReport {
     }
 }
 
+fn mesh_node(number: u8) -> MeshNode {
+    MeshNode { peer: peer(number), host_name: format!("node{number}") }
+}
+
 fn pod(name: &str, address: [u8; 4], node: u8) -> TraceEnd {
-    TraceEnd {
-        name: name.to_owned(),
-        address: address.into(),
-        kind: EndKind::Pod,
-        peer: Some(peer(node)),
-        node: format!("node{node}"),
-    }
+    TraceEnd { name: name.to_owned(), address: address.into(), kind: EndKind::Pod(mesh_node(node)) }
 }
 
 fn evidence(whole: TraceAnswer) -> Evidence {
@@ -140,13 +139,13 @@ fn destination_is_a_name_or_address_with_an_optional_port() {
 #[test]
 fn addresses_belong_to_nodes_pods_or_the_outside() {
     let status = sample();
-    let kind = |address: [u8; 4]| {
+    let is_node_and_peer = |address: [u8; 4]| {
         let end = ends::with_address(&status, address.into());
-        (end.kind, end.peer)
+        (matches!(end.kind, EndKind::Node(_)), end.peer())
     };
-    assert_eq!(kind([10, 32, 0, 1]), (EndKind::Node, Some(peer(1))));
-    assert_eq!(kind([10, 32, 0, 3]), (EndKind::Node, Some(peer(3))));
-    assert_eq!(kind([192, 0, 2, 7]), (EndKind::Outside, None));
+    assert_eq!(is_node_and_peer([10, 32, 0, 1]), (true, Some(peer(1))));
+    assert_eq!(is_node_and_peer([10, 32, 0, 3]), (true, Some(peer(3))));
+    assert_eq!(is_node_and_peer([192, 0, 2, 7]), (false, None));
 }
 
 #[test]
