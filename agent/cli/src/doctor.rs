@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use weave_diagnose::doctor::{Finding, Node, PeerClock, Severity};
+use weave_diagnose::doctor::{AgentState, Finding, Fix, Node, PeerClock, Severity};
 use weave_diagnose::weave_net::WeaveNetPaths;
 use weave_os::time::unix_time;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
@@ -77,23 +77,18 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let DoctorArgs { fix, ipalloc_range, port, data_dir, proc_sys, cni, output } = args;
-    let (status, agent_error) = match agent.status() {
-        Ok(status) => (Some(status), None),
-        Err(ClientError::NotRunning(_)) => (None, None),
-        Err(error @ ClientError::NotPermitted(_)) => return Err(error.into()),
-        Err(error) => (None, Some(error.to_string())),
-    };
+    let state = agent_state(agent)?;
+    let status = state.status();
 
     // A running agent knows its range and its port better than the options do.
-    let ipam = status.as_ref().and_then(|status| status.ipam.as_ref());
+    let ipam = status.and_then(|status| status.ipam.as_ref());
     let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
-    let control_port = status.as_ref().map_or_else(|| names.in_place_of(port), |status| status.router.port);
+    let control_port = status.map_or_else(|| names.in_place_of(port), |status| status.router.port);
     let paths = WeaveNetPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
-    let clocks = status.as_ref().map(|status| read_clocks(agent, status)).unwrap_or_default();
+    let clocks = status.map(|status| read_clocks(agent, status)).unwrap_or_default();
     let root = PathBuf::from("/");
-    let last_failure = agent.last_failure();
-    let node =
-        Node { root, last_failure, proc_sys, paths, range, names, control_port, status, agent_error, clocks };
+
+    let node = Node { root, proc_sys, paths, range, names, control_port, agent: state, clocks };
 
     let mut findings = backend.examine(&node);
     if fix && findings.iter().any(|finding| finding.fix.is_some()) {
@@ -108,6 +103,19 @@ pub(super) fn run(
     }
     let is_problem = |finding: &Finding| finding.severity == Severity::Problem;
     if findings.iter().any(is_problem) { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+}
+
+/// Asks the agent for its status. Fails only if this user may not ask.
+fn agent_state(agent: &AgentClient) -> CommandResult<AgentState> {
+    match agent.status() {
+        Ok(status) => Ok(AgentState::Responding(Box::new(status))),
+        Err(ClientError::NotRunning(_)) => Ok(match agent.last_failure() {
+            Some(error) => AgentState::Failed { error },
+            None => AgentState::NotRunning,
+        }),
+        Err(error @ ClientError::NotPermitted(_)) => Err(error.into()),
+        Err(error) => Ok(AgentState::Unresponsive { error: error.to_string() }),
+    }
 }
 
 fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
@@ -130,12 +138,12 @@ fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
 /// Applies the fixes, and reports each on standard error.
 fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) {
     for fix in findings.iter().filter_map(|finding| finding.fix.as_ref()) {
-        let path = fix.path.display();
+        let path = fix.path().display();
         let _ = match fix.apply() {
-            Ok(()) => {
-                let next = fix.reload.map(|command| format!(": now run `{command}`")).unwrap_or_default();
-                writeln!(terminal.err, "wrote {path}{next}")
-            }
+            Ok(()) => match fix {
+                Fix::KernelSetting { .. } => writeln!(terminal.err, "wrote {path}"),
+                Fix::NewFile(file) => writeln!(terminal.err, "wrote {path}: now run `{}`", file.reload),
+            },
             Err(error) => writeln!(terminal.err, "weave: cannot write {path}: {error}"),
         };
     }

@@ -1,6 +1,6 @@
 //! `weave doctor`.
 
-use weave_diagnose::doctor::{Finding, Fix, Severity};
+use weave_diagnose::doctor::{ConfigFile, Finding, Fix, Severity};
 
 use super::*;
 
@@ -37,7 +37,11 @@ Problems: 1, warnings: 1.
 fn only_fix_writes_files() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("new/weave.conf");
-    let fix = Some(Fix { path: path.clone(), content: "text".to_owned(), reload: Some("reload it") });
+    let fix = Some(Fix::NewFile(ConfigFile {
+        path: path.clone(),
+        content: "text".to_owned(),
+        reload: "reload it",
+    }));
     let found = vec![Finding { fix, ..finding("tun", Severity::Warning) }];
     let done = doctor(found.clone(), &[]);
     assert!(done.out.ends_with("`weave doctor --fix` repairs 1 of them.\n"), "{}", done.out);

@@ -30,7 +30,7 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
     let conf_dir = &node.paths.conf_dir;
     let plugin = bin_dir.join(node.names.plugin);
     if !plugin.is_file() {
-        if advice::has_unit_below(&node.root) && node.status.is_none() && node.agent_error.is_none() {
+        if advice::has_unit_below(&node.root) && !node.agent.is_running() {
             return vec![Finding::skipped(
                 CHECK,
                 "the unit weave.service installs the plugin when it starts",
@@ -99,7 +99,7 @@ pub(super) fn connections(node: &Node) -> Vec<Finding> {
     let remedy = format!(
         "run `sysctl -w net.netfilter.nf_conntrack_max={doubled}`, and write the setting to /etc/sysctl.d for the next boot"
     );
-    let fix = Fix { path: max_path, content: doubled, reload: None };
+    let fix = Fix::KernelSetting { path: max_path, value: doubled };
     vec![Finding::problem(CHECK, text, remedy).fixed_by(fix)]
 }
 

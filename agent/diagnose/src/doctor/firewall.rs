@@ -31,7 +31,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 }
 
 fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
-    let status = node.status.as_ref();
+    let status = node.agent.status();
     let misses_packets = status.is_some_and(misses_packets);
     if !misses_packets && status.is_some_and(receives_expected_connections) {
         return Finding::ok(CHECK, "the agent misses no packets of other nodes");
@@ -112,7 +112,7 @@ fn chain_names(chains: &[&ForeignChain]) -> String {
 /// Says how to open the agent's ports in these chains.
 fn remedy(node: &Node, uplink: Option<&str>, chains: &[&ForeignChain]) -> String {
     let mut needed: Vec<_> = node.ports().into_iter().map(|ports| ("udp", ports)).collect();
-    if let Some(port) = node.status.as_ref().and_then(|status| status.router.tcp_port) {
+    if let Some(port) = node.agent.status().and_then(|status| status.router.tcp_port) {
         needed.push(("tcp", port..=port));
     }
 

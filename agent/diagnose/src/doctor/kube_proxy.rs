@@ -32,7 +32,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     if ranges.is_empty() {
         return vec![Finding::skipped(CHECK, "the agent has no pod CIDR yet")];
     }
-    if node.status.as_ref().is_some_and(|status| status.node.ipv6_only) {
+    if node.agent.status().is_some_and(|status| status.node.ipv6_only) {
         ranges.retain(|range| range.first().is_ipv6());
     }
     match configuration((Ipv4Addr::LOCALHOST, PORT).into()) {

@@ -9,7 +9,7 @@ use weave_proto::Names;
 
 use super::files::read;
 use super::systemd::{CONFIGURATION_DIRS, SystemdFile, files_in};
-use super::{Finding, Fix, Node, or_ok};
+use super::{ConfigFile, Finding, Fix, Node, or_ok};
 
 /// The devices of the agent, as patterns of NetworkManager and systemd.
 fn devices(names: &Names) -> [String; 2] {
@@ -48,8 +48,8 @@ fn network_manager(node: &Node) -> Option<Finding> {
     let text = "NetworkManager may change the addresses and routes of the agent's devices";
     let remedy = "run `weave doctor --fix`, then `nmcli general reload`";
     let content = format!("[keyfile]\nunmanaged-devices+={patterns}\n");
-    let fix = Fix { path, content, reload: Some("nmcli general reload") };
-    Some(Finding::warning("network managers", text, remedy).fixed_by(fix))
+    let fix = ConfigFile { path, content, reload: "nmcli general reload" };
+    Some(Finding::warning("network managers", text, remedy).fixed_by(Fix::NewFile(fix)))
 }
 
 /// Returns whether `unmanaged-devices` has a pattern that matches the ports of pods.
@@ -79,10 +79,10 @@ fn networkd(node: &Node) -> Option<Finding> {
 
     let file = SystemdFile::find_applied(node, "network").into_iter().find(|file| !file.is_unmanaged())?;
     let text = format!("systemd-networkd configures the agent's devices by {}", file.path.display());
-    let fix = Fix {
+    let fix = ConfigFile {
         path: root.join("etc/systemd/network/00-weave.network"),
         content: format!("[Match]\nName={}\n\n[Link]\nUnmanaged=yes\n", devices(node.names).join(" ")),
-        reload: Some("networkctl reload"),
+        reload: "networkctl reload",
     };
     Some(warn(&file, node, "network managers", text, fix))
 }
@@ -104,13 +104,13 @@ pub(super) fn udev(node: &Node) -> Vec<Finding> {
             changes.join(", "),
             file.path.display()
         );
-        let fix = Fix {
+        let fix = ConfigFile {
             path: node.root.join("etc/systemd/network/00-weave.link"),
             content: format!(
                 "[Match]\nOriginalName={}\n\n[Link]\nMACAddressPolicy=none\n",
                 devices(node.names).join(" ")
             ),
-            reload: Some("udevadm control --reload"),
+            reload: "udevadm control --reload",
         };
         return vec![warn(&file, node, CHECK, text, fix)];
     }
@@ -118,11 +118,11 @@ pub(super) fn udev(node: &Node) -> Vec<Finding> {
 }
 
 /// Returns a warning about a file of systemd. It has the fix only if systemd reads the new file first.
-fn warn(file: &SystemdFile, node: &Node, check: &'static str, text: String, fix: Fix) -> Finding {
-    let reload = fix.reload.unwrap_or_default();
+fn warn(file: &SystemdFile, node: &Node, check: &'static str, text: String, fix: ConfigFile) -> Finding {
+    let reload = fix.reload;
     if fix.path.file_name() < file.path.file_name() {
         return Finding::warning(check, text, format!("run `weave doctor --fix`, then `{reload}`"))
-            .fixed_by(fix);
+            .fixed_by(Fix::NewFile(fix));
     }
     let remedy = format!(
         "exclude {} in the file's section [Match], then run `{reload}`",

@@ -36,7 +36,7 @@ mod tests;
 
 use std::io::{self, Write as _};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use weave_proto::local::status::{self, Status};
@@ -62,14 +62,37 @@ pub struct Node {
     pub names: &'static Names,
     /// The UDP port for links between agents.
     pub control_port: u16,
-    /// The agent's status. `None` if it is not running or does not answer.
-    pub status: Option<Status>,
-    /// Why a running agent has sent no status.
-    pub agent_error: Option<String>,
-    /// The error with which the last agent has ended.
-    pub last_failure: Option<String>,
+    pub agent: AgentState,
     /// The clocks of the peers that have answered.
     pub clocks: Vec<PeerClock>,
+}
+
+/// What a request for the agent's status has shown.
+#[derive(Debug)]
+pub enum AgentState {
+    Responding(Box<Status>),
+    /// The agent runs, but has sent no status.
+    Unresponsive {
+        error: String,
+    },
+    /// The last agent has ended with an error.
+    Failed {
+        error: String,
+    },
+    NotRunning,
+}
+
+impl AgentState {
+    pub fn status(&self) -> Option<&Status> {
+        match self {
+            Self::Responding(status) => Some(status),
+            Self::Unresponsive { .. } | Self::Failed { .. } | Self::NotRunning => None,
+        }
+    }
+
+    const fn is_running(&self) -> bool {
+        matches!(self, Self::Responding(_) | Self::Unresponsive { .. })
+    }
 }
 
 impl Node {
@@ -81,11 +104,11 @@ impl Node {
     /// Returns the range of pods, and their IPv6 range if the running agent has one.
     fn ranges(&self) -> Vec<Cidr> {
         // An agent that waits for its cluster may get any pod CIDR. Its status names an overlap.
-        if self.status.as_ref().is_some_and(|status| status.ipam.is_none()) {
+        if self.agent.status().is_some_and(|status| status.ipam.is_none()) {
             return Vec::new();
         }
         let mut ranges = vec![self.range];
-        ranges.extend(self.status.as_ref().and_then(|status| status.node.ipv6_range));
+        ranges.extend(self.agent.status().and_then(|status| status.node.ipv6_range));
         ranges
     }
 
@@ -142,32 +165,48 @@ pub struct Finding {
     pub fix: Option<Fix>,
 }
 
-/// Writes a file that makes another program leave the agent's devices alone, or a kernel setting.
+/// A repair that is safe while pods are connected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fix {
-    /// The file.
+pub enum Fix {
+    /// Changes a kernel setting, which takes effect at once.
+    KernelSetting {
+        path: PathBuf,
+        value: String,
+    },
+    NewFile(ConfigFile),
+}
+
+/// A file that makes another program leave the agent's devices alone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigFile {
     pub path: PathBuf,
-    /// Its new content.
     pub content: String,
-    /// The command by which the other program reads the file. `None` for a kernel setting, which exists and
-    /// changes at once.
-    pub reload: Option<&'static str>,
+    /// The command by which the other program reads the file.
+    pub reload: &'static str,
 }
 
 impl Fix {
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::KernelSetting { path, .. } | Self::NewFile(ConfigFile { path, .. }) => path,
+        }
+    }
+
     /// Writes the file.
     ///
     /// # Errors
     /// Returns an error if the file or its directory cannot be written. A configuration file that exists is
     /// not replaced.
     pub fn apply(&self) -> io::Result<()> {
-        if self.reload.is_none() {
-            return std::fs::write(&self.path, &self.content);
+        match self {
+            Self::KernelSetting { path, value } => std::fs::write(path, value),
+            Self::NewFile(ConfigFile { path, content, .. }) => {
+                if let Some(directory) = path.parent() {
+                    std::fs::create_dir_all(directory)?;
+                }
+                std::fs::File::create_new(path)?.write_all(content.as_bytes())
+            }
         }
-        if let Some(directory) = self.path.parent() {
-            std::fs::create_dir_all(directory)?;
-        }
-        std::fs::File::create_new(&self.path)?.write_all(self.content.as_bytes())
     }
 }
 
@@ -253,19 +292,23 @@ pub fn examine(node: &Node) -> Vec<Finding> {
 /// Returns the problems that the agent reports itself, or why it reports none.
 fn agent(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "agent";
-    if let Some(error) = &node.agent_error {
-        return vec![Finding::problem(CHECK, error, "read its log, and restart it. Pods keep their network")];
-    }
-    let Some(status) = &node.status else {
-        if let Some(failure) = &node.last_failure {
-            return vec![Finding::problem(CHECK, failure, "remove this cause, and start the agent again")];
+    let status = match &node.agent {
+        AgentState::Responding(status) => status,
+        AgentState::Unresponsive { error } => {
+            return vec![Finding::problem(
+                CHECK,
+                error,
+                "read its log, and restart it. Pods keep their network",
+            )];
         }
-        let text = "the agent is not running, so nothing is known about other nodes";
-        return vec![Finding::warning(
-            CHECK,
-            text,
-            format!("start it with `{}`", weave_settings::advice::start_command()),
-        )];
+        AgentState::Failed { error } => {
+            return vec![Finding::problem(CHECK, error, "remove this cause, and start the agent again")];
+        }
+        AgentState::NotRunning => {
+            let text = "the agent is not running, so nothing is known about other nodes";
+            let remedy = format!("start it with `{}`", weave_settings::advice::start_command());
+            return vec![Finding::warning(CHECK, text, remedy)];
+        }
     };
 
     let mut found = Vec::new();

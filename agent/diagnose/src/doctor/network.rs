@@ -22,7 +22,7 @@ const MAX_RELAYED: usize = 5;
 
 pub(super) fn ports(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "ports";
-    if node.status.is_some() || node.agent_error.is_some() {
+    if node.agent.is_running() {
         return vec![Finding::ok(CHECK, "the agent uses them")];
     }
     let devices = match net::device_names() {
@@ -77,7 +77,7 @@ fn overlap_finding(check: &'static str, node: &Node, route: &OverlappingRoute) -
         "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
     );
 
-    if node.status.is_none() {
+    if node.agent.status().is_none() {
         // Without a running agent, any overlap is a problem, because a new agent refuses to start with it.
         Finding::problem(check, route.overlap.to_string(), remedy)
     } else if route.diverts_pods {
@@ -90,7 +90,7 @@ fn overlap_finding(check: &'static str, node: &Node, route: &OverlappingRoute) -
 /// Says which NAT the node is behind, and why peers are relayed. Neither is a fault.
 pub(super) fn nat(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "nat";
-    let Some(status) = &node.status else {
+    let Some(status) = node.agent.status() else {
         return vec![Finding::skipped(CHECK, "only other nodes can see whether this one is behind NAT")];
     };
     let own = match status.router.nat {
@@ -143,8 +143,8 @@ fn iptables_variants(family: IpFamily) -> Finding {
 /// delay.
 pub(super) fn mtu(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "mtu";
-    let mtu = node.status.as_ref().and_then(|status| status.node.mtu);
-    let (Some(status), Some(mtu)) = (&node.status, mtu) else {
+    let mtu = node.agent.status().and_then(|status| status.node.mtu);
+    let (Some(status), Some(mtu)) = (node.agent.status(), mtu) else {
         return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
     };
 
@@ -211,6 +211,7 @@ pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
         }
     }
 
+    // The search for Weave Net also lists the devices, and has reported a failure to do so.
     let all_devices = net::device_names().unwrap_or_default();
     for (network, patterns) in OTHER_NETWORKS {
         let is_its = |device: &&String| patterns.iter().any(|pattern| matches_pattern(device, pattern));

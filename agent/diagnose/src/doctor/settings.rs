@@ -33,7 +33,7 @@ fn read_setting(node: &Node, setting: &str) -> Option<String> {
 }
 
 fn fix(node: &Node, setting: &str, value: String) -> Fix {
-    Fix { path: node.proc_sys.join(setting), content: value, reload: None }
+    Fix::KernelSetting { path: node.proc_sys.join(setting), value }
 }
 
 /// Finds out whether the kernel drops packets from other networks to pods. Each device has its own switch.

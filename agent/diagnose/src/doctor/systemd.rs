@@ -148,6 +148,7 @@ fn systemd_files(root: &Path, subdirectory: &str, extension: &str) -> Vec<PathBu
 }
 
 pub(super) fn files_in(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    // Most nodes have only some of the directories, and systemd also skips one that it cannot read.
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     let paths = entries.flatten().map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()

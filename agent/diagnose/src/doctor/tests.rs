@@ -30,11 +30,10 @@ fn node(files: &[(&str, &str)]) -> (TempDir, Node) {
             proc_sys,
             paths,
             range: "10.32.0.0/12".parse().unwrap(),
-            status: Some(sample()),
+            agent: AgentState::Responding(Box::new(sample())),
             names: &weave_proto::names::USUAL,
             control_port: weave_proto::ports::DEFAULT_PORT,
-            agent_error: None,
-            last_failure: None,
+
             clocks: Vec::new(),
         },
     )
@@ -206,7 +205,7 @@ fn only_clocks_outside_of_the_round_trip_differ() {
 fn missing_plugin_is_no_problem_before_the_unit_starts() {
     let (_dir, mut node) = node(&[("usr/lib/systemd/system/weave.service", "")]);
     assert_eq!(files::cni(&node)[0].severity, Severity::Problem);
-    node.status = None;
+    node.agent = AgentState::NotRunning;
     assert_eq!(files::cni(&node)[0].severity, Severity::Skipped);
 }
 
