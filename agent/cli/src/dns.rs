@@ -1,6 +1,7 @@
 //! `weave dns-add`, `dns-remove`, `dns-lookup`, `dns-args` and `weave status dns`, with the arguments of
 //! Weave Net.
 
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -168,17 +169,10 @@ pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_
     // A DNS name gets only the server's answer, because the operator tests the server with this command.
     let is_id = name.len() >= MIN_ID_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id || !is_dns_name {
-        let status = &agent.status()?;
-        let resolver = Resolver { agent, status };
-        for address in resolver.replicas(name)?.iter().map(|replica| replica.allocation.address) {
-            addresses.push(address);
-            addresses.extend(status.node.ipv6_twin(address));
-        }
+        addresses = container_addresses(agent, name)?;
     }
     if is_dns_name && addresses.is_empty() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let found = runtime.and_then(|runtime| runtime.block_on(weave_dns::lookup(server, name)));
-        addresses = found
+        addresses = ask_server(server, name)
             .map_err(|error| CommandError::failed(format!("cannot look up {name:?} at {server}: {error}")))?;
     }
 
@@ -189,6 +183,23 @@ pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_
         writeln!(terminal.out, "{address}")?;
     }
     Ok(())
+}
+
+/// Returns the addresses of the named containers, in both families.
+fn container_addresses(agent: &AgentClient, name: &str) -> CommandResult<Vec<IpAddr>> {
+    let status = &agent.status()?;
+    let resolver = Resolver { agent, status };
+    let mut addresses = Vec::new();
+    for replica in resolver.replicas(name)? {
+        addresses.push(replica.allocation.address);
+        addresses.extend(status.node.ipv6_twin(replica.allocation.address));
+    }
+    Ok(addresses)
+}
+
+fn ask_server(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(weave_dns::lookup(server, name))
 }
 
 pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {

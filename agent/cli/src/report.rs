@@ -127,7 +127,6 @@ fn write_bundle(
     }
 
     let mut nodes = collect(agent, &names, terminal)?;
-    let incomplete = nodes.values().filter(|node| node.failed.is_some()).count();
     let notes = failure_notes(&nodes);
     // Unlike an answer to a query, this node's own status also has the links between other peers.
     if let Some(node) = nodes.get_mut(&own.name) {
@@ -137,8 +136,21 @@ fn write_bundle(
     let nodes: Vec<_> = nodes.into_values().collect();
     let omitted = mesh_size - names.len();
     let document = Bundle { created: unix_time(), nodes, omitted_nodes: omitted, version: VERSION };
-    let text = serde_json::to_string_pretty(&document)?;
+    save(&document, file, terminal)?;
+    if omitted > 0 && args.node.is_empty() {
+        writeln!(
+            terminal.err,
+            "note: the mesh has {mesh_size} nodes. The file has this one, and those with faults, links or traffic; --node and --all \
+             choose others"
+        )?;
+    }
+    terminal.print_notes(notes);
+    Ok(())
+}
 
+/// Writes the bundle, and confirms that.
+fn save(bundle: &Bundle<'_>, file: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
+    let text = serde_json::to_string_pretty(bundle)?;
     // If the bundle goes to standard output, the confirmation must go elsewhere.
     let (confirmation, target): (&mut dyn Write, _) = if file == Path::new("-") {
         writeln!(terminal.out, "{text}")?;
@@ -151,18 +163,9 @@ fn write_bundle(
     writeln!(
         confirmation,
         "wrote to {target}: the state and the newest log lines of {} of {} nodes, with names and addresses, but without secrets",
-        names.len() - incomplete,
-        names.len()
+        bundle.nodes.iter().filter(|node| node.failed.is_none()).count(),
+        bundle.nodes.len()
     )?;
-
-    if omitted > 0 && args.node.is_empty() {
-        writeln!(
-            terminal.err,
-            "note: the mesh has {mesh_size} nodes. The file has this one, and those with faults, links or traffic; --node and --all \
-             choose others"
-        )?;
-    }
-    terminal.print_notes(notes);
     Ok(())
 }
 

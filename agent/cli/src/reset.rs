@@ -106,36 +106,16 @@ fn remove(
         return reset_weave_net(args, backend, terminal);
     }
 
-    let names = paths.names;
-    let run_dir = paths.run_dir.as_path();
-    // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
-    if !names.are_second() {
-        weave_net::ensure_stopped(&args.data_dir)?;
-    }
+    ensure_removable(agent, args, paths)?;
     let is_locked = LOCKED.at(&args.data_dir).exists();
-    if !args.delete_admin_key && is_admin_of_others(agent, &args.data_dir) {
-        return Err(CommandError::failed(
-            "this node has the admin key of a locked mesh, which the other nodes need for joins and changes: move the key with \
-             `weave admin backup FILE` here and `weave admin take-over FILE` on another node, or add --delete-admin-key. Nothing \
-             was removed",
-        ));
-    }
-
-    let departure = end_agent(agent, args.force, is_locked, run_dir)?;
+    let departure = end_agent(agent, args.force, is_locked, &paths.run_dir)?;
     let is_late = departure.as_ref().is_some_and(|departure| departure.is_late);
     let message = match departure {
         Some(departure) => Some(departure.text),
         None => Store::mesh_member(&args.data_dir).map(|name| removal_advice(name, is_locked)),
     };
 
-    let mut items = cni_files::remove(names, &args.cni, &args.netavark);
-    items.extend(args.docker.remove(run_dir));
-    terminal.print_notes(detachment_note(backend.attached_containers()));
-    items.extend(backend.reset(paths));
-    items.extend(remove_run_files(run_dir));
-    items.extend(remove_empty(run_dir));
-    items.extend(remove_empty(&args.data_dir));
-
+    let items = remove_objects(args, paths, backend, terminal);
     print_items(&items, terminal)?;
     if let Some(message) = &message {
         writeln!(terminal.out, "{message}")?;
@@ -146,6 +126,39 @@ fn remove(
         outcome.error.get_or_insert(CommandError::Printed(Exit::NotReady));
     }
     Ok(outcome)
+}
+
+/// Refuses a reset that would break Weave Net, or take the admin key from other nodes.
+fn ensure_removable(agent: &AgentClient, args: &ResetArgs, paths: &ResetPaths) -> CommandResult {
+    // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
+    if !paths.names.are_second() {
+        weave_net::ensure_stopped(&args.data_dir)?;
+    }
+    if !args.delete_admin_key && is_admin_of_others(agent, &args.data_dir) {
+        return Err(CommandError::failed(
+            "this node has the admin key of a locked mesh, which the other nodes need for joins and changes: move the key with \
+             `weave admin backup FILE` here and `weave admin take-over FILE` on another node, or add --delete-admin-key. Nothing \
+             was removed",
+        ));
+    }
+    Ok(())
+}
+
+fn remove_objects(
+    args: &ResetArgs,
+    paths: &ResetPaths,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> Vec<ResetItem> {
+    let run_dir = paths.run_dir.as_path();
+    let mut items = cni_files::remove(paths.names, &args.cni, &args.netavark);
+    items.extend(args.docker.remove(run_dir));
+    terminal.print_notes(detachment_note(backend.attached_containers()));
+    items.extend(backend.reset(paths));
+    items.extend(remove_run_files(run_dir));
+    items.extend(remove_empty(run_dir));
+    items.extend(remove_empty(&args.data_dir));
+    items
 }
 
 fn remove_run_files(run_dir: &Path) -> Vec<ResetItem> {

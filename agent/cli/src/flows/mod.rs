@@ -89,6 +89,22 @@ pub(super) struct FlowsArgs {
 }
 
 impl FlowsArgs {
+    fn filter(&self) -> FlowFilter {
+        FlowFilter {
+            namespace: self.namespace.clone(),
+            from: self.from.clone(),
+            to: self.to.clone(),
+            port: self.port.map(|port| port.number),
+            denied: self.denied,
+            since_seconds: self.since.map(|since| since.seconds_ago),
+            details: false,
+        }
+    }
+
+    const fn has_names(&self) -> bool {
+        self.namespace.is_some() || self.from.is_some() || self.to.is_some()
+    }
+
     /// Returns whether a flow has the protocol of `--port`. The agents select only by its number.
     fn has_protocol_of(&self, Flow { key, .. }: &Flow) -> bool {
         match self.port {
@@ -101,15 +117,6 @@ impl FlowsArgs {
 }
 
 pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let mut filter = FlowFilter {
-        namespace: args.namespace.clone(),
-        from: args.from.clone(),
-        to: args.to.clone(),
-        port: args.port.map(|port| port.number),
-        denied: args.denied,
-        since_seconds: args.since.map(|since| since.seconds_ago),
-        details: false,
-    };
     for end in args.from.iter().chain(&args.to) {
         check_network(agent, end)?;
     }
@@ -118,45 +125,64 @@ pub(super) fn run(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal
         terminal.print_notes([format!("the period begins at {start} UTC")]);
     }
 
-    let has_names = args.namespace.is_some() || args.from.is_some() || args.to.is_some();
-    if args.follow && !has_names {
-        return follow::run(agent, filter, args, terminal);
+    if !args.follow {
+        return show(agent, args, terminal);
     }
+    let filter = if args.has_names() { search(agent, args, terminal)?.filter } else { args.filter() };
+    follow::run(agent, filter, args, terminal)
+}
 
+/// The result of a first query with the names that the operator has written.
+struct Search {
+    /// The flows that these names select.
+    report: FlowReport,
+    /// The filter with the names that the log has for them.
+    filter: FlowFilter,
+    has_unknown_names: bool,
+}
+
+/// Requests the flows. If the names select nothing, translates them and prints a note for each unknown one.
+/// Only that needs the whole log.
+fn search(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult<Search> {
     let node = args.node.as_deref();
-    let mut report = gather(agent, &filter, node, terminal)?;
+    let mut filter = args.filter();
+    let report = gather(agent, &filter, node, terminal)?;
+
+    let selects_nothing = report.answered > 0 && report.flows.iter().all(|flow| flow.key.is_folded());
     let mut unknown_names = Vec::new();
-    // The whole log is requested only if the names select nothing as they are written.
-    if has_names && report.answered > 0 && report.flows.iter().all(|flow| flow.key.is_folded()) {
+    if args.has_names() && selects_nothing {
         let all = gather(agent, &FlowFilter::default(), node, terminal)?;
-        let written = filter.clone();
         unknown_names = names::translate(&Resolver { agent, status: &agent.status()? }, &all, &mut filter);
         terminal.print_notes(&unknown_names);
-        if filter != written && !args.follow {
-            report = gather(agent, &filter, node, terminal)?;
-        }
     }
-    if args.follow {
-        return follow::run(agent, filter, args, terminal);
-    }
+    Ok(Search { report, filter, has_unknown_names: !unknown_names.is_empty() })
+}
 
+/// Prints the flows once. Fails if a node that should be present has not answered.
+fn show(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let Search { mut report, filter, has_unknown_names } = search(agent, args, terminal)?;
+    if filter != args.filter() {
+        report = gather(agent, &filter, args.node.as_deref(), terminal)?;
+    }
     report.flows.retain(|flow| args.has_protocol_of(flow));
+
+    // "No flows." would mislead if no log was searched, or if a name is unknown.
+    let has_result = report.answered > 0 && !(has_unknown_names && report.flows.is_empty());
     if args.json {
         for flow in &report.flows {
             writeln!(terminal.out, "{}", text::json_line(flow)?)?;
         }
-    } else if report.answered > 0 && (unknown_names.is_empty() || !report.flows.is_empty()) {
+    } else if has_result {
         report = report.by_workload();
         let table = text::table(&report, terminal.screen(), unix_time());
         write!(terminal.out, "{table}")?;
     }
-
     terminal.out.flush()?;
     for warning in report.warnings() {
         let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
     }
 
-    if node.is_none() && !have_all_answered(&report) {
+    if args.node.is_none() && !have_all_answered(&report) {
         remove_excused_gaps(&mut report, &agent.status()?);
     }
     if have_all_answered(&report) { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }

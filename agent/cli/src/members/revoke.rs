@@ -94,31 +94,15 @@ struct Revocation {
 
 pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let before = admin_status(agent, IN_KUBERNETES, terminal)?;
-    let invitation = args.invitation.map(|id| id.to_string());
-    let mut peers = match &invitation {
-        Some(id) => invited_peers(membership(&before)?, id)?,
+    let peers = match args.invitation {
+        Some(id) => invited_peers(membership(&before)?, &id.to_string())?,
         None => named_peers(&before, &args.nodes)?,
     };
     confirm(agent, &before, &peers, args.confirm, terminal)?;
 
     // Nodes may have joined while the operator read the question.
     let status = agent.status()?;
-    let mut after = membership(&status)?.clone();
-    if let Some(id) = invitation {
-        if is_open(&after, &id) {
-            after = agent.change_members(MembersRequest::Cancel { invitation: id.clone() })?;
-        }
-        peers = invited_peers(&after, &id)?;
-    }
-    if !peers.is_empty() {
-        let peers = peers.iter().copied().collect();
-        after =
-            agent.change_members(MembersRequest::Revoke { peers, keep_invitations: args.keep_invitation })?;
-    }
-
-    let cancelled = newly_cancelled(membership(&status)?, &after);
-    let names = names(&status, &peers);
-    let changed = !cancelled.is_empty() || peers.iter().any(|peer| !is_revoked(&status, *peer));
+    let Change { names, cancelled, changed } = request_revocation(agent, &status, args, peers)?;
     if !args.output.json {
         print_change(&names, &cancelled, terminal)?;
         if !changed {
@@ -143,6 +127,42 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
         print_addresses(&revoked?, terminal)?;
     }
     result
+}
+
+/// What the requests have done to the member list.
+struct Change {
+    /// The host names of the revoked peers.
+    names: BTreeMap<PeerName, String>,
+    /// The IDs of the invitations that were still open.
+    cancelled: Vec<String>,
+    /// False if an earlier command has done all of it.
+    changed: bool,
+}
+
+/// Revokes the peers. With `--invitation`, cancels that first, and revokes all that it has admitted by then.
+fn request_revocation(
+    agent: &AgentClient,
+    status: &Status,
+    args: &RevokeArgs,
+    mut peers: BTreeSet<PeerName>,
+) -> CommandResult<Change> {
+    let before = membership(status)?;
+    let mut after = before.clone();
+    if let Some(id) = args.invitation.map(|id| id.to_string()) {
+        if is_open(&after, &id) {
+            after = agent.change_members(MembersRequest::Cancel { invitation: id.clone() })?;
+        }
+        peers = invited_peers(&after, &id)?;
+    }
+    if !peers.is_empty() {
+        let peers = peers.iter().copied().collect();
+        after =
+            agent.change_members(MembersRequest::Revoke { peers, keep_invitations: args.keep_invitation })?;
+    }
+
+    let cancelled = newly_cancelled(before, &after);
+    let changed = !cancelled.is_empty() || peers.iter().any(|peer| !is_revoked(status, *peer));
+    Ok(Change { names: names(status, &peers), cancelled, changed })
 }
 
 /// Shows the peers and the risks of revoking them, and asks the operator.
