@@ -43,6 +43,7 @@ impl DockerArgs {
     /// Removes the file if it names the socket in `run_dir`.
     pub(super) fn remove(&self, run_dir: &Path) -> Option<ResetItem> {
         let file = self.file();
+        // A file that cannot be read stays, because it may belong to another agent.
         let is_ours = fs::read_to_string(&file).ok()? == content(run_dir).ok()?;
         if is_ours { Some(ResetItem::remove_file(&file)) } else { None }
     }

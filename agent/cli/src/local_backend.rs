@@ -26,6 +26,7 @@ pub(super) struct LocalBackend {
 
 impl Backend for LocalBackend {
     fn is_privileged(&self) -> bool {
+        // If the capabilities are unknown, the kernel decides when the command tries.
         capabilities(None).ok().is_none_or(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
     }
 
@@ -42,6 +43,7 @@ impl Backend for LocalBackend {
     }
 
     fn attached_containers(&self) -> usize {
+        // The number is only for a note, so an error must not stop the reset.
         weave_cni_server::running_pods::running_pods().map_or(0, |pods| pods.len())
     }
 

@@ -51,6 +51,7 @@ impl NetavarkArgs {
     /// Removes the driver if it is a link to `plugin`.
     pub(super) fn remove(&self, plugin: &Path) -> Option<ResetItem> {
         let driver = self.driver();
+        // A file that cannot be read as a link stays, because it may belong to another program.
         let is_ours = fs::read_link(&driver).ok()? == std::path::absolute(plugin).ok()?;
         if is_ours { Some(ResetItem::remove_file(&driver)) } else { None }
     }

@@ -24,6 +24,7 @@ const RESTART_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
+    // The status is only for a note. An agent that sends none must still be stopped.
     let peers = agent.status().map(|status| status.router.peers).unwrap_or_default();
     let encrypts = peers.iter().filter_map(|peer| peer.method.as_ref()).any(|path| path.encryption_required);
     match end(agent) {

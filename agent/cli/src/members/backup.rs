@@ -67,6 +67,7 @@ pub(super) fn save(agent: &AgentClient, file: &Path, terminal: &mut Terminal<'_>
 
 /// Compares what is at `file` with a new backup.
 fn compare(file: &Path, backup: &str) -> CommandResult<Existing> {
+    // A path that cannot be examined cannot be written either, and the caller reports that error.
     let Ok(metadata) = file.symlink_metadata() else { return Ok(Existing::Nothing) };
     if !metadata.is_file() {
         return Ok(Existing::OtherFile);

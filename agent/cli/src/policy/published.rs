@@ -59,6 +59,7 @@ impl fmt::Display for Bypass {
 fn published_ports(agent: &AgentClient, peer: PeerName, address: IpAddr) -> Vec<PublishedPort> {
     let query = Query::Find { container: address.to_string() };
     let mut found: Vec<FoundContainer> = Vec::new();
+    // The ports only add a note to an answer, so a failed query must not fail the command.
     let _ = agent.ask(PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 }, |answer| {
         if let Ok(document) = answer.result {
             found = serde_json::from_value(document).unwrap_or_default();
