@@ -66,9 +66,15 @@ pub enum Expression {
     /// Adds the value to a set with a lifetime, and counts the packet there. Ends the rule if the set is
     /// full.
     AddToSet(String),
-    /// Matches if the value has had more than the first number of packets per second, after a burst of the
-    /// second number. A set with a lifetime counts them.
-    RateAbove(String, u32, u32),
+    /// Matches if the value exceeds a rate of packets.
+    RateAbove {
+        /// The set with a lifetime that measures the rate of each value.
+        set: String,
+        /// The allowed packets per second.
+        per_second: u32,
+        /// The packets that are allowed at once.
+        burst: u32,
+    },
     /// Replaces the first bytes of the frame: its destination.
     SetFrameDestination([u8; 6]),
     /// Replaces the labels of the packet's connection.
@@ -208,7 +214,7 @@ impl Rule {
     /// Matches packets whose field has had more than `per_second` packets per second, after `burst` packets
     /// at once.
     pub fn rate_above(self, field: Field, set: &str, per_second: u32, burst: u32) -> Self {
-        self.load([field]).with(Expression::RateAbove(set.to_owned(), per_second, burst))
+        self.load([field]).with(Expression::RateAbove { set: set.to_owned(), per_second, burst })
     }
 
     pub fn set_frame_destination(self, mac: [u8; 6]) -> Self {

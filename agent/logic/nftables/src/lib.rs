@@ -42,7 +42,7 @@ pub use expression::{
 };
 pub use message::{Message, attribute, attributes};
 pub use object::{Object, difference, kind};
-pub use set::{KeyField, Set};
+pub use set::{KeyField, MapValue, Set};
 pub use table::{BaseHook, Chain, Hook, HookType, SetId, Table, TableFamily};
 pub use trace::TraceEvent;
 

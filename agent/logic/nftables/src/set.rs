@@ -108,6 +108,15 @@ impl KeyField {
     }
 }
 
+/// What the elements of a map have in addition to their keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MapValue {
+    /// A verdict.
+    Verdict,
+    /// A value of this type.
+    Data(KeyField),
+}
+
 /// A set, or a map from keys to verdicts or values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names explain the other fields")]
@@ -117,10 +126,8 @@ pub struct Set {
     /// Most elements. With a limit the kernel uses a hash table of fixed size, which is faster.
     pub size: Option<u32>,
     pub has_ranges: bool,
-    /// Whether its elements have verdicts.
-    pub has_verdicts: bool,
-    /// The type of its elements' values, if they have any.
-    pub value: Option<KeyField>,
+    /// `None` unless the set is a map.
+    pub value: Option<MapValue>,
     /// For a set to which rules add elements: how long an element stays after its last packet.
     pub lifetime: Option<Duration>,
     /// Whether the kernel counts the packets that match each element.
@@ -135,11 +142,15 @@ impl Set {
             key,
             size: None,
             has_ranges: false,
-            has_verdicts: false,
             value: None,
             lifetime: None,
             has_counters: false,
         }
+    }
+
+    /// Describes a map from single keys to verdicts, without a size.
+    pub fn verdict_map(name: impl Into<Cow<'static, str>>, key: Vec<KeyField>) -> Self {
+        Self { value: Some(MapValue::Verdict), ..Self::new(name, key) }
     }
 
     const fn has_concatenated_ranges(&self) -> bool {
@@ -157,7 +168,7 @@ impl Set {
         if self.lifetime.is_some() {
             flags |= NFT_SET_TIMEOUT | NFT_SET_EVAL;
         }
-        if self.has_verdicts || self.value.is_some() {
+        if self.value.is_some() {
             flags |= NFT_SET_MAP;
         }
         flags
@@ -173,11 +184,13 @@ impl Set {
         set.number(NFTA_SET_FLAGS, self.flags());
         set.number(NFTA_SET_KEY_TYPE, key_type);
         set.number(NFTA_SET_KEY_LEN, key_length);
-        if self.has_verdicts {
-            set.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT);
-        } else if let Some(value) = self.value {
-            set.number(NFTA_SET_DATA_TYPE, value.type_number());
-            set.number(NFTA_SET_DATA_LEN, value.length());
+        match self.value {
+            Some(MapValue::Verdict) => set.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT),
+            Some(MapValue::Data(value)) => {
+                set.number(NFTA_SET_DATA_TYPE, value.type_number());
+                set.number(NFTA_SET_DATA_LEN, value.length());
+            }
+            None => {}
         }
 
         set.nest(NFTA_SET_DESC, |description| {

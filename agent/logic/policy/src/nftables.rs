@@ -208,7 +208,7 @@ fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
         let address = KeyField::address(family);
         let set = |name, key| Set::new(set_name(name, family), key);
         for map in [EGRESS, INGRESS] {
-            sets.push(Set { has_verdicts: true, ..set(map, vec![address]) });
+            sets.push(Set::verdict_map(set_name(map, family), vec![address]));
         }
         sets.push(set(ITSELF, vec![address, address]));
         // These two sets have no twin: every table has the first, and a table with IPv6 also has the second.

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use weave_kernel::names::Mac;
-use weave_nftables::{Batch, Element as RawElement, KeyField, Layer, SetId, TableFamily, Verdict, octets};
+use weave_nftables::{
+    Batch, Element as RawElement, KeyField, Layer, MapValue, SetId, TableFamily, Verdict, octets,
+};
 use weave_proto::Ipv6Range;
 
 /// The name of both tables.
@@ -267,11 +269,17 @@ impl Set {
             Self::AgentPorts | Self::HttpPorts => (vec![Port], Some(MAX_AGENT_PORTS)),
         };
 
-        let is_address_map = matches!(self, Self::Translations | Self::Translations6);
+        let value = if self == Self::Origins {
+            Some(MapValue::Verdict)
+        } else if matches!(self, Self::Translations | Self::Translations6) {
+            // An address is translated to one of the same family.
+            Some(MapValue::Data(key[0]))
+        } else {
+            None
+        };
         weave_nftables::Set {
             size,
-            has_verdicts: self == Self::Origins,
-            value: if is_address_map { Some(key[0]) } else { None },
+            value,
             has_counters: Self::COUNTED.contains(&self),
             ..weave_nftables::Set::new(self.name(), key)
         }

@@ -27,7 +27,7 @@ impl Expression {
             Self::Outside(set) => look_up(list, set, None, NFT_LOOKUP_F_INV),
             Self::Map(map) => look_up(list, map, Some(NFT_REG_VERDICT), 0),
             Self::AddToSet(set) => update_set(list, set, "counter", |_| {}),
-            Self::RateAbove(set, per_second, burst) => update_set(list, set, "limit", |data| {
+            Self::RateAbove { set, per_second, burst } => update_set(list, set, "limit", |data| {
                 rate(data, (*per_second).into());
                 data.number(NFTA_LIMIT_BURST, *burst);
                 data.number(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);

@@ -49,7 +49,7 @@ pub(super) fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
         let set = Set::new(set_name(FRAGMENTED, family), vec![KeyField::Device, KeyField::address(family)]);
         sets.push(Set { size: Some(MAX_FRAGMENTED), lifetime: Some(FRAGMENTS_LIFETIME), ..set });
     }
-    sets.push(Set { has_verdicts: true, ..Set::new(RECEIVERS, vec![KeyField::Device]) });
+    sets.push(Set::verdict_map(RECEIVERS, vec![KeyField::Device]));
     sets
 }
 
