@@ -2,13 +2,12 @@
 //!
 //! A restarted agent needs them to tell which running connections the policies allow. A line is written before the pod gets its
 //! answer, so a killed agent loses none. The file need not survive a power cut, because no pod does.
-//!
-//! In a line, `expires` counts from 1970, which is all that version 0.2.0 knows. `expires_uptime` counts from the boot `boot_id`.
 
 use std::io::{self, BufRead};
+use std::net::{IpAddr, Ipv4Addr};
 
-use serde_json::{Value, json};
-use weave_policy::Resolution;
+use serde::{Deserialize, Serialize};
+use weave_policy::{DomainName, Resolution};
 use weave_state_files::data_dir::DataFile;
 
 use super::clock::{boot_id, boot_time};
@@ -16,18 +15,60 @@ use super::clock::{boot_id, boot_time};
 /// The file is not rewritten for fewer obsolete lines than this.
 const MIN_OBSOLETE_LINES: usize = 10_000;
 
+/// A stored [`Resolution`].
+#[derive(Serialize, Deserialize)]
+struct Line {
+    address: IpAddr,
+    /// The boot from which `expires_uptime` counts. Version 0.2.0 writes neither of the two.
+    boot_id: Option<String>,
+    device: String,
+    /// In seconds since 1970.
+    expires: u64,
+    /// In seconds since the boot. Unlike `expires`, it stays right when the time of day is set.
+    expires_uptime: Option<u64>,
+    name: DomainName,
+    pod: Ipv4Addr,
+}
+
+impl Line {
+    fn new(resolution: &Resolution, boot_id: &str) -> Self {
+        Self {
+            address: resolution.address,
+            boot_id: Some(boot_id.to_owned()),
+            device: resolution.device.to_string(),
+            expires: boot_time() + resolution.expires,
+            expires_uptime: Some(resolution.expires),
+            name: resolution.name.clone(),
+            pod: resolution.pod,
+        }
+    }
+
+    /// Returns the resolution, with its time counted from this boot.
+    fn into_resolution(self, this_boot: &str, boot_time: u64) -> Resolution {
+        let expires = match self.expires_uptime {
+            Some(uptime) if self.boot_id.as_deref() == Some(this_boot) => uptime,
+            Some(_) | None => self.expires.saturating_sub(boot_time),
+        };
+        Resolution {
+            pod: self.pod,
+            device: self.device.into(),
+            name: self.name,
+            address: self.address,
+            expires,
+        }
+    }
+}
+
 /// Returns the resolutions in a file. Skips damaged lines, such as one that a full disk has cut short.
 pub(super) fn read(file: &DataFile, boot_time: u64) -> impl Iterator<Item = Resolution> + use<> {
     let this_boot = boot_id();
     file.load(Ok).into_iter().flat_map(lines).filter_map(move |line| {
-        let line: Value = serde_json::from_slice(&line).ok()?;
-        let uptime = if line["boot_id"] == this_boot { line["expires_uptime"].as_u64() } else { None };
-        let resolution: Resolution = serde_json::from_value(line).ok()?;
-        let expires = uptime.unwrap_or_else(|| resolution.expires.saturating_sub(boot_time));
-        Some(Resolution { expires, ..resolution })
+        let line: Line = serde_json::from_slice(&line).ok()?;
+        Some(line.into_resolution(&this_boot, boot_time))
     })
 }
 
+/// Returns the lines up to the first error. The addresses of the others open again with the next answer.
 fn lines(reader: impl BufRead) -> impl Iterator<Item = Vec<u8>> {
     reader.split(b'\n').map_while(Result::ok)
 }
@@ -42,6 +83,7 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(file: &DataFile) -> Self {
+        // An unreadable file counts as empty, which only delays its rewrite.
         let reader = file.read(Ok).ok().flatten();
         Self { file: file.clone(), lines: reader.into_iter().flat_map(lines).count(), boot_id: boot_id() }
     }
@@ -68,17 +110,14 @@ fn encode(resolutions: &[Resolution], boot_id: &str) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for resolution in resolutions {
         bytes.push(b'\n');
-        let mut line = serde_json::to_value(resolution)?;
-        line["expires"] = json!(boot_time() + resolution.expires);
-        line["expires_uptime"] = json!(resolution.expires);
-        line["boot_id"] = json!(boot_id);
-        serde_json::to_writer(&mut bytes, &line)?;
+        serde_json::to_writer(&mut bytes, &Line::new(resolution, boot_id))?;
     }
     Ok(bytes)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
     use weave_lab::releases::{assert_contains, stored_texts};
     use weave_state_files::data_dir::RESOLUTIONS;
 
