@@ -23,7 +23,7 @@ use weave_nftables::{IpFamily, Message};
 pub use self::connection::Connection;
 pub use self::entry::Tuple;
 use self::entry::{
-    SUBSYSTEM, change, for_each_entry, has_label, ignore_expired, list_all, request_for, tuples,
+    SUBSYSTEM, change, for_each_entry, has_label, ignore_expired, list_all, read_number, request_for, tuples,
 };
 pub use self::open::{OpenConnection, for_each_open};
 use crate::uapi::{
@@ -31,7 +31,7 @@ use crate::uapi::{
     CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET,
     IPCTNL_MSG_CT_GET_STATS, IPCTNL_MSG_CT_NEW, IPS_SEEN_REPLY, IPS_SRC_NAT,
 };
-use crate::{Netlink, attribute, errno};
+use crate::{Netlink, errno};
 
 mod connection;
 mod entry;
@@ -91,10 +91,9 @@ pub fn delete_untranslated(
     for family in [IpFamily::V4, IpFamily::V6] {
         for_each_entry(netfilter, &list_all(family), |entry| {
             let Some((original, replies)) = tuples(entry) else { return };
-            let Some(&status) = attribute(entry, CTA_STATUS).and_then(<[u8]>::first_chunk) else { return };
-            if u32::from_be_bytes(status) & (IPS_SEEN_REPLY | IPS_SRC_NAT) == 0
-                && needs_nat(original.source, replies.source)
-            {
+            let Some(status) = read_number(entry, CTA_STATUS) else { return };
+            let has_reply_or_nat = status & (IPS_SEEN_REPLY | IPS_SRC_NAT) != 0;
+            if !has_reply_or_nat && needs_nat(original.source, replies.source) {
                 deletions.push(deletion(entry));
             }
         })?;
@@ -144,6 +143,8 @@ pub fn probe(netfilter: &Netlink) -> io::Result<()> {
 /// Returns the address and port to which the destination of a connection was translated. `None` if it was not
 /// translated, or the kernel does not know the connection. The kernel keeps a connection only if its first
 /// packet is not dropped on this node.
+///
+/// The result only adds a detail to a diagnosis, so a failed request counts as an unknown connection.
 pub fn translated_destination(
     protocol: u8,
     source: SocketAddr,

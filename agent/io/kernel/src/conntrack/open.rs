@@ -80,15 +80,11 @@ fn read(entry: &[u8], timeouts: &Timeouts) -> Option<OpenConnection> {
     let left = read_number(entry, CTA_TIMEOUT)?;
     let is_assured = read_number(entry, CTA_STATUS)? & IPS_ASSURED != 0;
 
+    let tcp = Tcp::read(entry);
     // Where the timeout is not known, the connection counts as in use now.
-    let timeout = match Tcp::read(entry) {
+    let timeout = match tcp {
         Some(tcp) if tcp.state != TCP_CONNTRACK_ESTABLISHED || !is_assured => return None,
-        Some(tcp)
-            if tcp.flags & (IP_CT_TCP_FLAG_BE_LIBERAL | IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED) != 0
-                && left <= UNACKNOWLEDGED_TIMEOUT =>
-        {
-            left
-        }
+        Some(tcp) if may_have_short_timeout(tcp, left) => left,
         Some(_) => timeouts.tcp,
         None if original.protocol == IPPROTO_UDP && is_assured => timeouts.assured_udp,
         None if original.protocol == IPPROTO_UDP => timeouts.udp,
@@ -100,9 +96,19 @@ fn read(entry: &[u8], timeouts: &Timeouts) -> Option<OpenConnection> {
     // that sent it.
     let idle = Duration::from_secs(timeout.saturating_sub(left).saturating_sub(1).into());
 
-    // All of today's systems send the window scale option in their handshake.
-    let is_picked_up = Tcp::read(entry).is_some_and(|tcp| {
-        tcp.flags & (IP_CT_TCP_FLAG_BE_LIBERAL | IP_CT_TCP_FLAG_WINDOW_SCALE) == IP_CT_TCP_FLAG_BE_LIBERAL
-    });
+    let is_picked_up = tcp.is_some_and(lacks_handshake);
     Some(OpenConnection { original, replies, idle, is_assured, is_picked_up })
+}
+
+/// Returns whether the seconds that are `left` may count from [`UNACKNOWLEDGED_TIMEOUT`]. The kernel uses that
+/// while it has missed packets, or waits for an acknowledgement.
+const fn may_have_short_timeout(tcp: Tcp, left: u32) -> bool {
+    tcp.flags & (IP_CT_TCP_FLAG_BE_LIBERAL | IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED) != 0
+        && left <= UNACKNOWLEDGED_TIMEOUT
+}
+
+/// Returns whether the kernel has missed the handshake. It then relaxes its checks, and has not seen the
+/// window scale option, which all of today's systems send.
+const fn lacks_handshake(tcp: Tcp) -> bool {
+    tcp.flags & (IP_CT_TCP_FLAG_BE_LIBERAL | IP_CT_TCP_FLAG_WINDOW_SCALE) == IP_CT_TCP_FLAG_BE_LIBERAL
 }
