@@ -43,7 +43,7 @@ pub struct PacketQueue {
 /// A packet that the kernel holds.
 #[derive(Debug)]
 pub struct HeldPacket {
-    /// Its number, for [`PacketQueue::release`].
+    /// Its number, for [`PacketQueue::release_up_to`] or [`PacketQueue::release_only`].
     pub id: u32,
     /// The hook whose rule has queued it (`NF_INET_…`).
     pub hook: u8,
@@ -102,7 +102,7 @@ impl PacketQueue {
     }
 
     /// Lets the packet with this ID continue, and all earlier ones.
-    pub fn release(&self, id: u32) -> io::Result<()> {
+    pub fn release_up_to(&self, id: u32) -> io::Result<()> {
         self.accept(NFQNL_MSG_VERDICT_BATCH, id)
     }
 

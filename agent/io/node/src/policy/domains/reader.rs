@@ -129,7 +129,7 @@ impl Worker {
                 self.learn(&answer);
             }
         }
-        self.shared.report("cannot release a DNS packet", self.sockets.queue.release(packet.id));
+        self.shared.report("cannot release a DNS packet", self.sockets.queue.release_up_to(packet.id));
     }
 
     fn learn(&mut self, answer: &DnsAnswer) {
