@@ -105,6 +105,8 @@ impl Devices {
     }
 
     /// Returns the device of the route to an address, if that is a pod's port or one of the [`TUNNELS`].
+    ///
+    /// The kernel reports a missing route as an error. So each error gives `None`, and the flow is not cached.
     pub(crate) fn towards(&self, address: IpAddr) -> Option<Device> {
         let index = self.route.output_index(None, address).ok().flatten()?;
         let name = rustix::net::netdevice::index_to_name(self.route.as_fd(), index).ok()?;

@@ -31,6 +31,7 @@ mod uplink;
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader, PipeWriter};
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -169,15 +170,8 @@ fn run(
     stop_pipe: &PipeReader,
 ) -> Result<()> {
     ensure!(is_permitted(), "the agent lacks the capability BPF");
-    let load_at = Instant::now() + LOAD_DELAY;
-    while Instant::now() < load_at
-        && !has_port_with(names, BUSY_PACKETS).context("cannot list the devices")?
-    {
-        let mut awaited = [PollFd::new(stop_pipe, PollFlags::IN)];
-        let timeout = Timespec::try_from(TICK)?;
-        if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
-            return Ok(());
-        }
+    if wait_until_needed(names, stop_pipe)?.is_break() {
+        return Ok(());
     }
     let programs = load(steering, published);
     // The loader has read the descriptions of all types of the kernel.
@@ -185,6 +179,21 @@ fn run(
     let programs = programs?;
     let shortcut = has_shortcut.then(|| Shortcut::new(names.vxlan_port));
     Admission::new(names, programs, shortcut, published)?.run(stop_pipe)
+}
+
+/// Waits until a pod is busy, or for [`LOAD_DELAY`]. Returns `Break` if the other end of `stop_pipe` is closed first.
+fn wait_until_needed(names: &Names, stop_pipe: &PipeReader) -> Result<ControlFlow<()>> {
+    let load_at = Instant::now() + LOAD_DELAY;
+    while Instant::now() < load_at
+        && !has_port_with(names, BUSY_PACKETS).context("cannot list the devices")?
+    {
+        let mut awaited = [PollFd::new(stop_pipe, PollFlags::IN)];
+        let timeout = Timespec::try_from(TICK)?;
+        if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
+            return Ok(ControlFlow::Break(()));
+        }
+    }
+    Ok(ControlFlow::Continue(()))
 }
 
 /// Loads all programs, and returns those of the cache.

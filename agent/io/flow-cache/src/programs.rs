@@ -85,6 +85,7 @@ impl Programs {
         Ok(Self { object, flows, ports, node, reports, attached: BTreeMap::new() })
     }
 
+    /// Returns `None` if the flow has no entry, which is the only way in which this lookup fails.
     pub(crate) fn entry(&self, flow: Flow) -> Option<Entry> {
         self.flows.get(&flow, 0).ok()
     }

@@ -45,13 +45,13 @@ pub(crate) struct Shortcut {
     ipsec: io::Result<Ipsec>,
     /// The underlays that were found since the last tick, by the peer's gateway.
     underlays: BTreeMap<Ipv4Addr, Underlay>,
-    /// The uplinks that were checked since the last tick, each with the reason why it has no shortcut.
-    obstacles: BTreeMap<u32, Option<String>>,
+    /// The uplinks that were checked since the last tick. An error says why one has no shortcut.
+    reviews: BTreeMap<u32, Result<(), String>>,
 }
 
 impl Shortcut {
     pub(crate) fn new(vxlan_port: u16) -> Self {
-        Self { vxlan_port, ipsec: Ipsec::open(), underlays: BTreeMap::new(), obstacles: BTreeMap::new() }
+        Self { vxlan_port, ipsec: Ipsec::open(), underlays: BTreeMap::new(), reviews: BTreeMap::new() }
     }
 
     /// Returns what becomes readable when [`Self::suspend`] must be called.
@@ -71,7 +71,7 @@ impl Shortcut {
     /// Makes the next calls ask the kernel again.
     pub(crate) fn forget(&mut self) {
         self.underlays.clear();
-        self.obstacles.clear();
+        self.reviews.clear();
     }
 
     /// Returns the underlay to a pod behind a VXLAN device.
@@ -93,16 +93,16 @@ impl Shortcut {
         programs: &mut Programs,
         now: Instant,
     ) {
-        if self.obstacles.contains_key(&uplink) {
+        if self.reviews.contains_key(&uplink) {
             return;
         }
-        let obstacle = self.open(uplink, devices, programs, now).err();
-        if obstacle.is_some() {
+        let opened = self.open(uplink, devices, programs, now);
+        if opened.is_err() {
             for program in PROGRAMS {
                 programs.detach(program, uplink);
             }
         }
-        self.obstacles.insert(uplink, obstacle.map(|error| format!("{error:#}")));
+        self.reviews.insert(uplink, opened.map_err(|error| format!("{error:#}")));
     }
 
     /// Returns why a flow does not take the shortcut. `misses` is from its entry.
@@ -112,10 +112,10 @@ impl Shortcut {
         match underlay {
             Underlay::Ipv6 => Some("VXLAN to a peer uses IPv6"),
             Underlay::Unknown => Some("the uplink to a peer is unknown"),
-            Underlay::Uplink(index) => match self.obstacles.get(&index)? {
-                Some(obstacle) => Some(obstacle),
-                None if misses > MAX_MISSES => Some(CHANGED),
-                None => None,
+            Underlay::Uplink(index) => match self.reviews.get(&index)? {
+                Err(obstacle) => Some(obstacle),
+                Ok(()) if misses > MAX_MISSES => Some(CHANGED),
+                Ok(()) => None,
             },
         }
     }

@@ -1,4 +1,6 @@
 //! Finds the *uplink* for a pod of another node: the device by which the VXLAN packets for that pod leave.
+//!
+//! A failed lookup gives `None`, whatever its cause. The flow then takes no shortcut, and the status reports an unknown uplink.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd as _;
