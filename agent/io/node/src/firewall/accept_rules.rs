@@ -13,7 +13,7 @@ use weave_proto::names::USUAL;
 
 use super::iptables_legacy;
 
-use super::foreign::ForeignChain;
+use super::foreign::{Backend, ForeignChain};
 use super::iptables::{
     COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, has_our_comment, legacy_program, nft_program, run,
 };
@@ -27,19 +27,18 @@ pub(crate) fn insert_accept_rules(
     chains: &[ForeignChain],
 ) -> io::Result<Vec<String>> {
     let mut changed = Vec::new();
-    if has_forward_chain(chains, TableFamily::from(family).name()) {
+    let forward_chains = || chains.iter().filter(|chain| is_iptables_forward(chain, family));
+    if forward_chains().any(|chain| chain.backend == Backend::Nftables(family.into())) {
         changed.extend(accept_nft(netfilter, names, family)?);
     }
-    if has_forward_chain(chains, legacy_program(family)) {
+    if forward_chains().any(ForeignChain::is_legacy) {
         changed.extend(accept_legacy(names, family)?);
     }
     Ok(changed)
 }
 
-fn has_forward_chain(chains: &[ForeignChain], table_family: &str) -> bool {
-    chains.iter().any(|chain| {
-        chain.table_family == table_family && chain.table == IPTABLES_TABLE && chain.chain == IPTABLES_FORWARD
-    })
+fn is_iptables_forward(chain: &ForeignChain, family: IpFamily) -> bool {
+    chain.family == family && chain.table == IPTABLES_TABLE && chain.chain == IPTABLES_FORWARD
 }
 
 /// Adds the missing accept rules as `iptables-nft` 1.8.9 to 1.8.13 writes them, and returns their texts. The
@@ -155,6 +154,7 @@ fn accept_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     for devices in accepted_devices(names) {
         let rule =
             format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
+        // `-C` fails if the rule is missing. After any other failure, `-I` fails too, and reports it.
         let exists = run(program, "-C", &rule).is_ok();
         if !exists {
             run(program, "-I", &rule)?;
@@ -192,7 +192,9 @@ fn remove_accepts_of(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<St
         let listed = run(program, "-S", IPTABLES_FORWARD).unwrap_or_default();
         for line in listed.lines().filter(|line| has_our_comment(line)) {
             let rule = line.trim_start_matches("-A ").trim_end();
-            if run(program, "-D", rule).is_ok() {
+            // A rule that cannot be deleted must not keep the others. It is left out of the result.
+            let is_deleted = run(program, "-D", rule).is_ok();
+            if is_deleted {
                 changed.push(format!("the rule {rule} of {program}"));
             }
         }

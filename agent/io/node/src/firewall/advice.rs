@@ -155,7 +155,8 @@ pub fn open_ports(
     let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
     let with_colon = ports.replace('-', ":");
 
-    let ForeignChain { table_family, table, chain: name, .. } = chain;
+    let ForeignChain { table, chain: name, .. } = chain;
+    let table_family = chain.backend_name();
     match chain.manager() {
         Some(Manager::Firewalld) => {
             let zone = uplink.map(|device| zone_of(device) + " ").unwrap_or_default();

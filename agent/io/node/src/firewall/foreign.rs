@@ -40,18 +40,50 @@ pub struct ForeignChain {
     /// The family of the packets for which it was listed. A chain of the table family `inet` is listed for
     /// each.
     pub(crate) family: IpFamily,
-    /// The table family in nftables, or the name of the legacy program.
-    pub(super) table_family: &'static str,
+    pub(super) backend: Backend,
     pub(crate) table: String,
     pub(super) chain: String,
-    /// Whether it sees packets to this node. Otherwise it sees forwarded ones.
-    pub(crate) is_input: bool,
+    pub(crate) hook: FilterHook,
     manager: Option<Manager>,
     drops_by_policy: bool,
     /// The number of its rules (their bytes with `iptables-legacy`). `None` if unknown.
     size: Option<u32>,
-    /// A hash of its table's rules with `iptables-legacy`, whose changes the kernel does not report.
-    rules_hash: Option<u64>,
+}
+
+/// The part of the kernel that has a chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Backend {
+    Nftables(TableFamily),
+    /// The tables of `iptables-legacy`, whose changes the kernel does not report.
+    Legacy {
+        /// A hash of the table's rules. `None` if they cannot be read.
+        rules_hash: Option<u64>,
+    },
+}
+
+/// The packets that a chain sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FilterHook {
+    /// Those that the node forwards.
+    Forward,
+    /// Those to this node.
+    Input,
+}
+
+impl FilterHook {
+    const fn number(self) -> u32 {
+        match self {
+            Self::Forward => NF_INET_FORWARD,
+            Self::Input => NF_INET_LOCAL_IN,
+        }
+    }
+
+    const fn iptables_chain(self) -> &'static str {
+        match self {
+            Self::Forward => IPTABLES_FORWARD,
+            Self::Input => IPTABLES_INPUT,
+        }
+    }
 }
 
 /// A firewall that keeps its rules in its own files.
@@ -68,7 +100,7 @@ impl ForeignChain {
         if !iptables_legacy::has_filter_table(family) {
             return None;
         }
-        let found = Self::read_legacy(family, NF_INET_FORWARD);
+        let found = Self::read_legacy(family, FilterHook::Forward);
         Some(found.unwrap_or_else(|| Self::new_legacy(family, false, None)))
     }
 
@@ -77,15 +109,12 @@ impl ForeignChain {
         if !iptables_legacy::has_filter_table(IpFamily::V4) {
             return None;
         }
-        Some(Self {
-            chain: IPTABLES_INPUT.to_owned(),
-            is_input: true,
-            ..Self::read_legacy(IpFamily::V4, NF_INET_LOCAL_IN)?
-        })
+        Self::read_legacy(IpFamily::V4, FilterHook::Input)
     }
 
-    fn read_legacy(family: IpFamily, hook: u32) -> Option<Self> {
-        let found = iptables_legacy::chain(family, hook as usize).ok()?;
+    /// Returns `None` if the table cannot be read, which is normal for a long one.
+    fn read_legacy(family: IpFamily, hook: FilterHook) -> Option<Self> {
+        let found = iptables_legacy::chain(family, hook.number() as usize).ok()?;
         let has_ufw = found.table.iter().any(|rule| rule.chain == ufw_chain(family));
 
         let mut hasher = DefaultHasher::new();
@@ -94,7 +123,9 @@ impl ForeignChain {
         }
         Some(Self {
             manager: if has_ufw { Some(Manager::Ufw) } else { None },
-            rules_hash: Some(hasher.finish()),
+            backend: Backend::Legacy { rules_hash: Some(hasher.finish()) },
+            chain: hook.iptables_chain().to_owned(),
+            hook,
             ..Self::new_legacy(family, found.drops_by_policy, Some(found.size))
         })
     }
@@ -102,27 +133,40 @@ impl ForeignChain {
     pub(crate) fn new_legacy(family: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {
         Self {
             family,
-            table_family: legacy_program(family),
+            backend: Backend::Legacy { rules_hash: None },
             table: IPTABLES_TABLE.to_owned(),
             chain: IPTABLES_FORWARD.to_owned(),
-            is_input: false,
+            hook: FilterHook::Forward,
             manager: None,
             drops_by_policy,
             size,
-            rules_hash: None,
         }
     }
 
     /// Returns whether the chain belongs to `iptables-legacy`.
-    pub fn is_legacy(&self) -> bool {
-        self.table_family == legacy_program(self.family)
+    pub const fn is_legacy(&self) -> bool {
+        matches!(self.backend, Backend::Legacy { .. })
     }
 
     /// Returns whether the chain belongs to one of the two variants of iptables.
     pub fn is_iptables(&self) -> bool {
-        let is_nft =
-            self.table_family == TableFamily::from(self.family).name() && self.table == IPTABLES_TABLE;
-        self.is_legacy() || (is_nft && self.chain.chars().all(|letter| letter.is_ascii_uppercase()))
+        match self.backend {
+            Backend::Legacy { .. } => true,
+            // Only iptables names its chains in capitals.
+            Backend::Nftables(table_family) => {
+                table_family == TableFamily::from(self.family)
+                    && self.table == IPTABLES_TABLE
+                    && self.chain.chars().all(|letter| letter.is_ascii_uppercase())
+            }
+        }
+    }
+
+    /// Returns the table family in nftables, or the name of the legacy program.
+    pub(super) const fn backend_name(&self) -> &'static str {
+        match self.backend {
+            Backend::Nftables(table_family) => table_family.name(),
+            Backend::Legacy { .. } => legacy_program(self.family),
+        }
     }
 
     /// Returns whether the chain drops the packets that no rule accepts. firewalld does so by its last rule.
@@ -154,14 +198,14 @@ impl ForeignChain {
 
 impl fmt::Display for ForeignChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.table_family, self.table, self.chain)?;
+        write!(f, "{} {} {}", self.backend_name(), self.table, self.chain)?;
         f.write_str(if self.drops_by_policy { " (policy drop)" } else { "" })
     }
 }
 
 /// Returns the chains of other programs that forwarded packets of one family pass, in stable order.
 pub fn forward_chains(netfilter: &Netlink, family: IpFamily) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, family, NF_INET_FORWARD)?;
+    let mut chains = nftables_chains(netfilter, family, FilterHook::Forward)?;
     chains.extend(ForeignChain::find_legacy(family));
     chains.sort();
     Ok(chains)
@@ -169,7 +213,7 @@ pub fn forward_chains(netfilter: &Netlink, family: IpFamily) -> Result<Vec<Forei
 
 /// Returns the chains of other programs that IPv4 packets to this node pass, in stable order.
 pub fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, IpFamily::V4, NF_INET_LOCAL_IN)?;
+    let mut chains = nftables_chains(netfilter, IpFamily::V4, FilterHook::Input)?;
     chains.extend(ForeignChain::find_legacy_input());
     chains.sort();
     Ok(chains)
@@ -178,13 +222,13 @@ pub fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelErro
 fn nftables_chains(
     netfilter: &Netlink,
     family: IpFamily,
-    hook: u32,
+    hook: FilterHook,
 ) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = Vec::new();
     for table_family in [family.into(), TableFamily::Inet] {
         let all = nftables::list(netfilter, kind::CHAIN, table_family, &[])?;
         for chain in &all {
-            if let Some(found) = chain_of_hook(hook, family, table_family.name(), &chain.attributes, &all) {
+            if let Some(found) = chain_of_hook(hook, family, table_family, &chain.attributes, &all) {
                 chains.push(found);
             }
         }
@@ -194,9 +238,9 @@ fn nftables_chains(
 
 /// Reads a chain from its attributes. `None` unless another program has attached it to the `wanted` hook.
 fn chain_of_hook(
-    wanted: u32,
+    wanted: FilterHook,
     family: IpFamily,
-    table_family: &'static str,
+    table_family: TableFamily,
     list: &[u8],
     all_chains: &[Object],
 ) -> Option<ForeignChain> {
@@ -204,7 +248,7 @@ fn chain_of_hook(
     let hook = read_number(attribute(list, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
     // The agent's other tables have names such as `weave_policy`.
     let is_own_table = table.split('_').next() == Some(TABLE);
-    if hook != wanted || is_own_table {
+    if hook != wanted.number() || is_own_table {
         return None;
     }
 
@@ -219,11 +263,10 @@ fn chain_of_hook(
 
     Some(ForeignChain {
         family,
-        table_family,
-        is_input: wanted == NF_INET_LOCAL_IN,
+        backend: Backend::Nftables(table_family),
+        hook: wanted,
         manager,
         table,
-        rules_hash: None,
         chain: read_text(list, NFTA_CHAIN_NAME)?,
         drops_by_policy: read_number(list, NFTA_CHAIN_POLICY) == Some(NF_DROP),
         size: read_number(list, NFTA_CHAIN_USE),

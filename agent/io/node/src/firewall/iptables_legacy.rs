@@ -116,6 +116,7 @@ impl<'a> Entry<'a> {
 /// Returns whether there is a filter table. The kernel creates it when a program first uses it.
 pub(super) fn has_filter_table(family: IpFamily) -> bool {
     let list = format!("/proc/thread-self/net/{}_tables_names", TableFamily::from(family).name());
+    // The file is missing until the kernel has loaded the module for these tables.
     let tables = std::fs::read_to_string(list).unwrap_or_default();
     tables.lines().any(|table| table == FILTER)
 }

@@ -13,10 +13,10 @@ use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
 use super::error::NetError;
-use super::forward_probe;
+use super::forward_probe::{self, Verdicts};
 use super::kernel::Kernel;
 use crate::firewall::advice::{self, Blockage, Traffic};
-use crate::firewall::foreign::{self, ForeignChain};
+use crate::firewall::foreign::{self, FilterHook, ForeignChain};
 use crate::firewall::overridden::overridden_rule;
 use crate::firewall::{Verdict, accept_rules};
 use crate::spec::{ForwardAccept, NodeSpec};
@@ -88,7 +88,11 @@ impl ProbeResult {
     /// Returns whether the table of `iptables-legacy` has changed since the last probe. The kernel reports no
     /// such change.
     pub(super) fn has_legacy_firewall_changed(&self, kernel: &Kernel) -> bool {
-        let before = self.chains.iter().filter(|chain| chain.is_legacy() && !chain.is_input).cloned();
+        let before = self
+            .chains
+            .iter()
+            .filter(|chain| chain.is_legacy() && chain.hook == FilterHook::Forward)
+            .cloned();
         let families = IpFamily::enabled(kernel.options.ipv6.is_some()).iter().copied();
         families.filter_map(ForeignChain::find_legacy).ne(before)
     }
@@ -133,10 +137,8 @@ impl ProbeResult {
 
     fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>) {
         let earlier = std::mem::replace(self, Self { chains, ..Self::default() });
-        if spec.options.forward_accept == ForwardAccept::Never
-            && let Err(error) = accept_rules::remove_accepts(&kernel.netfilter)
-        {
-            self.warnings.push(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"));
+        if spec.options.forward_accept == ForwardAccept::Never {
+            self.remove_accept_rules(kernel);
         }
         for range in ranges(spec) {
             if let Err(error) = self.probe_range(kernel, spec, range) {
@@ -145,12 +147,7 @@ impl ProbeResult {
             }
         }
 
-        let prevented: Vec<_> =
-            ranges(spec).filter_map(|range| self.blockage(spec, range, Traffic::Forwarded)).collect();
-        let overridden = prevented.iter().find_map(|blockage| find_overridden_rule(kernel, blockage));
-        if let Some(rule) = overridden {
-            self.warnings.push(advice::override_warning(&rule, &prevented));
-        }
+        self.warnings.extend(self.override_warning(kernel, spec));
         self.warnings.extend(self.blockages.iter().map(ToString::to_string));
         for reason in self.warnings.iter().filter(|warning| !earlier.warnings.contains(warning)) {
             tracing::warn!(%reason, "found a conflict with another firewall");
@@ -159,6 +156,20 @@ impl ProbeResult {
         self.probed_at = Some(Instant::now());
         // The probe may have met a reload, after which the table looks as it did before.
         self.is_outdated = self.has_legacy_firewall_changed(kernel);
+    }
+
+    fn remove_accept_rules(&mut self, kernel: &Kernel) {
+        if let Err(error) = accept_rules::remove_accepts(&kernel.netfilter) {
+            self.warnings.push(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"));
+        }
+    }
+
+    /// Returns a warning if the agent's accept rules override a rule of the operator.
+    fn override_warning(&self, kernel: &Kernel, spec: &NodeSpec) -> Option<String> {
+        let prevented: Vec<_> =
+            ranges(spec).filter_map(|range| self.blockage(spec, range, Traffic::Forwarded)).collect();
+        let rule = prevented.iter().find_map(|blockage| find_overridden_rule(kernel, blockage))?;
+        Some(advice::override_warning(&rule, &prevented))
     }
 
     fn probe_range(&mut self, kernel: &mut Kernel, spec: &NodeSpec, range: Cidr) -> Result<(), NetError> {
@@ -170,15 +181,21 @@ impl ProbeResult {
         let mut verdicts = forward_probe::probe(kernel, spec, family)?;
         let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
         // A firewall that drops only packets between pods does so by an explicit rule, which must hold.
-        if verdicts.to_outside == Verdict::Dropped
-            && may_add_rules
-            && add_accept_rules(kernel, family, &self.chains)
-        {
-            // The new rules have changed the chains. That must not trigger another update.
-            self.chains = passed_chains(kernel)?;
-            verdicts = forward_probe::probe(kernel, spec, family)?;
+        if verdicts.to_outside == Verdict::Dropped && may_add_rules {
+            let has_added = add_accept_rules(kernel, family, &self.chains);
+            if has_added {
+                // The new rules have changed the chains. That must not trigger another update.
+                self.chains = passed_chains(kernel)?;
+                verdicts = forward_probe::probe(kernel, spec, family)?;
+            }
         }
 
+        self.add_verdicts(spec, range, verdicts);
+        Ok(())
+    }
+
+    /// Notes the blockages that the test packets of one range have revealed.
+    fn add_verdicts(&mut self, spec: &NodeSpec, range: Cidr, verdicts: Verdicts) {
         self.is_inconclusive |= [verdicts.between_pods, verdicts.to_outside].contains(&Verdict::Lost);
         let forwarded = match (verdicts.between_pods, verdicts.to_outside) {
             (Verdict::Dropped, Verdict::Dropped) => Some(Traffic::Forwarded),
@@ -192,14 +209,13 @@ impl ProbeResult {
         if verdicts.dns == Verdict::Dropped {
             self.blockages.extend(self.blockage(spec, range, Traffic::Dns));
         }
-        Ok(())
     }
 
     /// Describes the loss of these packets. `None` if none of the chains can drop them.
     fn blockage(&self, spec: &NodeSpec, range: Cidr, traffic: Traffic) -> Option<Blockage> {
         let family = IpFamily::of(range.first());
-        let is_input = traffic == Traffic::Dns;
-        let passed = self.chains.iter().filter(|chain| chain.family == family && chain.is_input == is_input);
+        let hook = if traffic == Traffic::Dns { FilterHook::Input } else { FilterHook::Forward };
+        let passed = self.chains.iter().filter(|chain| chain.family == family && chain.hook == hook);
         let suspects: Vec<_> = passed.filter(|chain| chain.can_drop()).cloned().collect();
         if suspects.is_empty() {
             None
