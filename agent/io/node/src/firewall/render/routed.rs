@@ -260,22 +260,32 @@ impl SkeletonInputs {
             let address = family.address?;
             // Packets of pods keep their address, unless kube-proxy has marked them.
             rules.push(family.sent_from_range(rule()).equals(Field::MARK.masked(mark), [0; 4]).accept());
-            // `is_local` says whether these devices lead to pods of this node.
-            for (name, is_local) in [
-                (TUNNEL_PREFIX.as_bytes().to_vec(), false),
-                (device(self.names.bridge).to_vec(), true),
-                (self.names.port_prefix.as_bytes().to_vec(), true),
-            ] {
-                let entering = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, name));
-                if !(self.keep_client_addresses && is_local) {
-                    let from_outside = differs_network(entering.clone(), family.ip.source(), family.range);
-                    rules.push(from_outside.source_nat(address));
+            let to_tunnel = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX));
+            rules.push(from_outside(to_tunnel.clone(), &family).source_nat(address));
+            rules.push(marked_for_masquerade(to_tunnel).source_nat(address));
+            let to_bridge = rule().equals(Field::OUTPUT_NAME, device(self.names.bridge));
+            let to_port = rule().equals(Field::OUTPUT_NAME, self.names.port_prefix);
+            for to_device in [to_bridge, to_port] {
+                let to_local_pod = family.sent_to_range(to_device);
+                if !self.keep_client_addresses {
+                    rules.push(from_outside(to_local_pod.clone(), &family).source_nat(address));
                 }
-                rules.push(entering.equals(Field::MARK.masked(mark), mark).source_nat(address));
+                rules.push(marked_for_masquerade(to_local_pod).source_nat(address));
             }
         }
         Some(base_chain(INTO_OVERLAY, BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
     }
+}
+
+/// Matches packets whose source is outside the mesh's range.
+fn from_outside(rule: Rule, family: &PodFamily) -> Rule {
+    differs_network(rule, family.ip.source(), family.range)
+}
+
+/// Matches packets that kube-proxy has marked for masquerading.
+fn marked_for_masquerade(rule: Rule) -> Rule {
+    let mark = MASQUERADE_MARK.to_ne_bytes();
+    rule.equals(Field::MARK.masked(mark), mark)
 }
 
 /// Returns the chain that checks the IPv6 source of a packet from a VXLAN device.
