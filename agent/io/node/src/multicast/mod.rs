@@ -31,6 +31,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use self::entries::ForwardingEntries;
 use self::limits::Excess;
 pub use self::limits::Members;
+use crate::net::observe::{ObservedDevice, Snooping};
 use crate::net::{GroupWatch, NodeNetwork, observe, reset};
 
 /// How often the device and its entries are compared with the kernel's. Another program may have changed
@@ -130,6 +131,26 @@ impl Multicast {
         self.notes.set(ProblemKind::MulticastForwarding, warning);
     }
 
+    /// Reads the groups of the bridge's ports, publishes their members, and notes the `excess`.
+    fn publish_members(
+        &self,
+        netlink: &Netlink,
+        bridge: &ObservedDevice,
+        excess: &mut Excess,
+    ) -> Result<(), KernelError> {
+        if bridge.snooping == Snooping::Overflowed {
+            excess.bridge_full_at = Some(Instant::now());
+            // Without snooping, some kernels list no groups. The last members then stay.
+            if self.members.borrow().is_some() {
+                return Ok(());
+            }
+        }
+        let groups = kernel::groups_by_port(netlink, self.names, bridge.index)?;
+        let members = limits::members(&groups, excess);
+        self.members.send_if_modified(|old| old.replace(members.clone()) != Some(members));
+        Ok(())
+    }
+
     /// Publishes the members, notes the `excess`, and updates the device. Returns its entries, or `None` if
     /// the bridge or the paths are not known yet. With `keeps_earlier`, a peer whose listing has not arrived
     /// keeps its entries.
@@ -141,19 +162,7 @@ impl Multicast {
         excess: &mut Excess,
     ) -> Result<Option<ForwardingEntries>, KernelError> {
         let Some(bridge) = observe::device_by_name(netlink, self.names.bridge)? else { return Ok(None) };
-        // The agent switches the querier and snooping on together. When the multicast database is full, the
-        // kernel switches only snooping off.
-        let is_bridge_full = bridge.is_querier && !bridge.has_multicast;
-        if is_bridge_full {
-            excess.bridge_full_at = Some(Instant::now());
-        }
-
-        // Without snooping, some kernels list no groups. The last members then stay.
-        if !is_bridge_full || self.members.borrow().is_none() {
-            let groups = kernel::groups_by_port(netlink, self.names, bridge.index)?;
-            let members = limits::members(&groups, excess);
-            self.members.send_if_modified(|old| old.replace(members.clone()) != Some(members));
-        }
+        self.publish_members(netlink, &bridge, excess)?;
 
         let Some(remotes) = self.remotes.borrow_and_update().clone() else { return Ok(None) };
         let device = kernel::ensure_device(netlink, self.names, bridge.index)?;

@@ -112,7 +112,10 @@ impl Kernel {
 
     /// Deletes a device if it exists.
     pub(super) fn delete_device(&mut self, name: &str) -> Result<(), KernelError> {
-        if self.update_index(name).is_err() {
+        // A failed lookup counts as a missing device. If it does exist, the next `create_veth` replaces or
+        // reports it.
+        let exists = self.update_index(name).is_ok();
+        if !exists {
             return Ok(());
         }
         let result =
@@ -129,10 +132,9 @@ impl Kernel {
         let mut is_guarded = true;
         let mut missing_devices = BTreeSet::new();
         for step in steps {
-            let enables_port = matches!(step, Step::EnslavePort { .. } | Step::SetPortFlags { .. });
             let lacks_device =
                 step.device(self.options.names).is_some_and(|device| missing_devices.contains(device));
-            if (enables_port && !is_guarded) || lacks_device {
+            if (step.enables_port() && !is_guarded) || lacks_device {
                 continue;
             }
 
@@ -344,18 +346,8 @@ fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(
 /// but was not observed as the agent's, belongs to another program.
 fn interpret(step: &Step, result: io::Result<()>) -> Result<(), KernelError> {
     let Err(error) = result else { return Ok(()) };
-    let is_deletion = matches!(
-        step,
-        Step::DeleteDevice { .. }
-            | Step::DeleteAddress { .. }
-            | Step::DeleteRoute { .. }
-            | Step::DeleteRule { .. }
-            | Step::DeleteNeighbour { .. }
-            | Step::DeleteTunnel { .. }
-            | Step::DeletePortMac { .. }
-    );
     match (errno(&error), step) {
-        (Some(Errno::NOENT | Errno::SRCH | Errno::NODEV | Errno::ADDRNOTAVAIL), _) if is_deletion => Ok(()),
+        (Some(Errno::NOENT | Errno::SRCH | Errno::NODEV | Errno::ADDRNOTAVAIL), _) if step.is_deletion() => Ok(()),
         (Some(Errno::EXIST), Step::AddRoute { key, .. }) => Err(KernelError::Foreign {
             object: format!("a route to {key}"),
             reason: "another program's route has the same destination and metric: remove it, or choose another range \

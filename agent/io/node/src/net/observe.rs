@@ -18,7 +18,7 @@ use weave_proto::{Cidr, Names};
 
 pub(crate) use self::devices::device_by_name;
 pub(super) use self::devices::names_by_index;
-pub use self::devices::{ObservedDevice, Shape, devices};
+pub use self::devices::{ObservedDevice, PortFlags, Shape, Snooping, devices};
 pub(crate) use self::neighbours::tunnels;
 use self::neighbours::{Neighbour, neighbours, port_macs};
 pub(super) use self::routes::{RouteAttributes, own_routes};
@@ -98,7 +98,7 @@ impl ObservedAddress {
 impl ObservedState {
     /// Returns whether this kernel can have a setting.
     pub(super) fn can_have(&self, key: &str) -> bool {
-        self.kernel_has_ipv6 || !key.starts_with("net/ipv6/")
+        self.kernel_has_ipv6 || !sysctl::is_about_ipv6(key)
     }
 
     /// Returns whether the bridge has no room for another port.
@@ -119,6 +119,40 @@ impl ObservedState {
         let neighbours = desired.neighbours.iter().filter(|((device, _), _)| TUNNEL_DEVICES.contains(device));
         self.neighbours.extend(neighbours.map(|(&key, &mac)| (key, Some(mac))));
         self.tunnels.clone_from(&desired.tunnels);
+    }
+
+    /// Reads the addresses and the forwarding entries of the bridge and the tunnel devices.
+    fn read_own_devices(
+        &mut self,
+        netlink: &Netlink,
+        names: &Names,
+        families: &[IpFamily],
+        scope: Scope,
+    ) -> Result<(), KernelError> {
+        for name in routed_devices(names) {
+            let Some(device) = self.devices.get(name) else { continue };
+            for &family in families {
+                self.addresses.extend(addresses(netlink, name, device.index, family)?);
+            }
+            if name == names.bridge {
+                self.port_macs = port_macs(netlink, device.index, &names_by_index(&self.devices))?;
+            } else if scope == Scope::Complete && matches!(device.shape, Shape::Vxlan { .. }) {
+                let entries = tunnels(netlink, device.index)?;
+                self.tunnels.extend(entries.into_iter().map(|(mac, underlay)| ((name, mac), underlay)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the indices of the devices whose routes and neighbours are outside the scope. A local pass
+    /// skips those of the tunnel devices, because each peer has some.
+    fn skipped_devices(&self, scope: Scope) -> Vec<u32> {
+        match scope {
+            Scope::Local => {
+                TUNNEL_DEVICES.iter().filter_map(|&name| Some(self.devices.get(name)?.index)).collect()
+            }
+            Scope::Complete => Vec::new(),
+        }
     }
 
     /// Adds a neighbour if its device is one of the agent's.
@@ -154,26 +188,9 @@ pub(super) fn observe(
     // If pods have no IPv6, it is disabled on the agent's devices, so these have no IPv6 addresses or
     // neighbours. IPv6 routes and rules can be left from an earlier run, and are read below.
     let families = IpFamily::enabled(kernel_has_ipv6 && desired.ipv6.is_some());
-    for name in routed_devices(desired.names) {
-        let Some(device) = observed.devices.get(name) else { continue };
-        for &family in families {
-            observed.addresses.extend(addresses(netlink, name, device.index, family)?);
-        }
-        if name == desired.names.bridge {
-            observed.port_macs = port_macs(netlink, device.index, &by_index)?;
-        } else if scope == Scope::Complete && matches!(device.shape, Shape::Vxlan { .. }) {
-            let entries = tunnels(netlink, device.index)?;
-            observed.tunnels.extend(entries.into_iter().map(|(mac, underlay)| ((name, mac), underlay)));
-        }
-    }
+    observed.read_own_devices(netlink, desired.names, families, scope)?;
 
-    // A local pass skips the routes and neighbours of the tunnel devices, because each peer has some.
-    let skipped: Vec<u32> = match scope {
-        Scope::Local => {
-            TUNNEL_DEVICES.iter().filter_map(|&name| Some(observed.devices.get(name)?.index)).collect()
-        }
-        Scope::Complete => Vec::new(),
-    };
+    let skipped = observed.skipped_devices(scope);
     for &family in families {
         for neighbour in neighbours(netlink, &skipped, family)? {
             if let Some(device) = by_index.get(&neighbour.index) {
@@ -193,19 +210,26 @@ pub(super) fn observe(
         observed.ipv6_rules = RoutingRules::observe(netlink, IpFamily::V6)?;
     }
 
-    for key in desired.sysctls.keys().map(String::as_str).chain([sysctl::ALL_REVERSE_PATH]) {
-        let value =
-            sysctls.read(key).map_err(|error| KernelError::Observe { what: "kernel settings", error })?;
-        if let Some(value) = value {
-            observed.sysctls.insert(key.to_owned(), value);
-        }
-    }
+    observed.sysctls = settings(sysctls, desired)?;
 
     // A pod may have been deleted while these lists were read. Later lists then lack its routes and
     // neighbours. Leave out its device, too, or these would look like changes by another program.
     let remaining = devices(netlink)?;
     observed.devices.retain(|name, old| remaining.get(name).is_some_and(|new| new.index == old.index));
     Ok(observed)
+}
+
+/// Reads the kernel settings that the plan needs. Leaves out those that do not exist.
+fn settings(sysctls: &Sysctls, desired: &DesiredState) -> Result<BTreeMap<String, String>, KernelError> {
+    let mut found = BTreeMap::new();
+    for key in desired.sysctls.keys().map(String::as_str).chain([sysctl::ALL_REVERSE_PATH]) {
+        let value =
+            sysctls.read(key).map_err(|error| KernelError::Observe { what: "kernel settings", error })?;
+        if let Some(value) = value {
+            found.insert(key.to_owned(), value);
+        }
+    }
+    Ok(found)
 }
 
 /// Lists the addresses of the device with this name and index.

@@ -23,7 +23,7 @@ use weave_proto::ipv6::to_ipv4;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
-use super::observe::{ObservedDevice, ObservedState, PortNeighbour, Shape};
+use super::observe::{ObservedDevice, ObservedState, PortFlags, PortNeighbour, Shape, Snooping};
 use super::state::{DesiredState, Device, DeviceKind, PortPod, Route, RouteKey, TUNNEL_DEVICES};
 use super::step::{BridgeMode, DeviceChange, Step};
 use super::sysctl;
@@ -337,7 +337,7 @@ impl<'a> Planner<'a> {
             if !enslaved || found.group != PORT_GROUP {
                 self.push(Step::EnslavePort { port: port.clone(), bridge });
             }
-            if !enslaved || !found.has_port_flags || found.has_multicast != has_multicast {
+            if !enslaved || found.port_flags != PortFlags::of_pod(has_multicast) {
                 self.push(Step::SetPortFlags { port: port.clone(), has_multicast });
             }
             if !enslaved || !self.observed.port_macs.contains(&(port.clone(), mac)) {
@@ -426,7 +426,8 @@ impl DeviceMatch {
         };
         match (desired.kind, &found.shape) {
             (DeviceKind::Bridge, Shape::Bridge { plain, filters_vlans }) => {
-                if !plain || found.has_multicast != desired.has_multicast {
+                let has_multicast = found.snooping == Snooping::On;
+                if !plain || has_multicast != desired.has_multicast {
                     change.bridge_mode = Some(BridgeMode::of(desired));
                 }
                 change.stops_vlan_filter = *filters_vlans;

@@ -11,6 +11,7 @@ use weave_proto::{Cidr, Names};
 
 use super::error::Problem;
 use super::state::{Device, Route, RouteKey};
+use super::sysctl;
 use crate::firewall;
 
 /// One change to the kernel.
@@ -64,6 +65,25 @@ impl Step {
         Problem { port: self.port(names).map(str::to_owned), text }
     }
 
+    /// Returns whether this step lets the frames of a pod reach the bridge.
+    pub(super) const fn enables_port(&self) -> bool {
+        matches!(self, Self::EnslavePort { .. } | Self::SetPortFlags { .. })
+    }
+
+    /// Returns whether this step deletes an object.
+    pub(super) const fn is_deletion(&self) -> bool {
+        matches!(
+            self,
+            Self::DeleteDevice { .. }
+                | Self::DeleteAddress { .. }
+                | Self::DeleteRoute { .. }
+                | Self::DeleteRule { .. }
+                | Self::DeleteNeighbour { .. }
+                | Self::DeleteTunnel { .. }
+                | Self::DeletePortMac { .. }
+        )
+    }
+
     /// Returns the device that must exist for this step, if it is one of the agent's.
     pub(crate) fn device(&self, names: &Names) -> Option<&str> {
         match self {
@@ -79,11 +99,7 @@ impl Step {
             | Self::SetPortFlags { .. }
             | Self::PutPortMac { .. }
             | Self::DeletePortMac { .. } => Some(names.bridge),
-            Self::Sysctl { key, .. } => {
-                let device_setting =
-                    key.strip_prefix("net/ipv4/conf/").or_else(|| key.strip_prefix("net/ipv6/conf/"));
-                device_setting?.split('/').next()
-            }
+            Self::Sysctl { key, .. } => sysctl::device_of(key),
             Self::Firewall(_)
             | Self::DeleteDevice { .. }
             | Self::DeleteRoute { .. }

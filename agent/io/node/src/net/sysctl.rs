@@ -95,6 +95,17 @@ pub(crate) fn desired<'a>(
     settings
 }
 
+/// Returns whether a setting exists only in a kernel with IPv6.
+pub(super) fn is_about_ipv6(key: &str) -> bool {
+    key.starts_with("net/ipv6/")
+}
+
+/// Returns the device to which a setting belongs. `None` for a setting outside `conf`.
+pub(super) fn device_of(key: &str) -> Option<&str> {
+    let device_setting = key.strip_prefix("net/ipv4/conf/").or_else(|| key.strip_prefix("net/ipv6/conf/"));
+    device_setting?.split('/').next()
+}
+
 /// Reads and writes settings.
 #[derive(Debug, Clone)]
 pub(crate) struct Sysctls {
@@ -125,7 +136,7 @@ impl Sysctls {
     /// Returns an error if the setting cannot be written. If `/proc/sys` is read-only, the text has the remedy.
     pub(crate) fn write(&self, names: &Names, key: &str, value: &str) -> io::Result<()> {
         // Switching on IPv6 forwarding, even for one device, deletes the default routes that came from router advertisements.
-        if key.starts_with("net/ipv6/") && key.ends_with("/forwarding") {
+        if is_about_ipv6(key) && key.ends_with("/forwarding") {
             self.keep_router_advertisements(names)?;
         }
         let path = self.root.join(key);

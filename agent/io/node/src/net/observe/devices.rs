@@ -34,12 +34,42 @@ pub struct ObservedDevice {
     pub master: Option<u32>,
     /// Settings that depend on the kind.
     pub shape: Shape,
-    /// Whether it is a bridge port with the flags of a pod's port.
-    pub has_port_flags: bool,
-    /// Whether it is a bridge with multicast snooping, or a port to which multicast is flooded.
-    pub has_multicast: bool,
-    /// Whether it is a bridge that asks its ports for their groups.
-    pub is_querier: bool,
+    /// The device's flags as a port of a bridge.
+    pub port_flags: PortFlags,
+    /// Whether it is a bridge that learns the multicast groups of its ports.
+    pub snooping: Snooping,
+}
+
+/// How the flags of a bridge's port compare with those that the agent gives the port of a pod.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PortFlags {
+    /// Those of a pod without multicast.
+    Unicast,
+    /// Those of a pod to which multicast and broadcast are flooded.
+    Multicast,
+    /// Other flags, or the device is no port.
+    #[default]
+    Other,
+}
+
+impl PortFlags {
+    /// Returns the flags that the port of a pod must have.
+    pub(in crate::net) const fn of_pod(has_multicast: bool) -> Self {
+        if has_multicast { Self::Multicast } else { Self::Unicast }
+    }
+}
+
+/// The state of a bridge's multicast snooping.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Snooping {
+    /// It is off, or the device is no bridge.
+    #[default]
+    Off,
+    /// It is on.
+    On,
+    /// It is off, but the bridge still asks its ports for their groups. The agent switches both on together.
+    /// When the multicast database is full, the kernel switches only snooping off.
+    Overflowed,
 }
 
 /// The settings of a device of one of the kinds that the agent creates.
@@ -122,15 +152,11 @@ fn add_device_info(device: &mut ObservedDevice, info: &LinkInfo) {
         }
         LinkInfo::Data(InfoData::Bridge(list)) => {
             let filters_vlans = list.contains(&InfoBridge::VlanFiltering(true));
-            device.has_multicast = list.contains(&InfoBridge::MulticastSnooping(true));
-            device.is_querier = list.contains(&InfoBridge::MulticastQuerier(true));
-            device.shape = Shape::Bridge { plain: is_plain(list, device.has_multicast), filters_vlans };
+            device.snooping = snooping(list);
+            device.shape = Shape::Bridge { plain: is_plain(list, device.snooping), filters_vlans };
         }
         LinkInfo::Data(InfoData::Vxlan(list)) => device.shape = vxlan_shape(list),
-        LinkInfo::PortData(InfoPortData::BridgePort(list)) => {
-            device.has_multicast = list.contains(&InfoBridgePort::MulticastFlood(true));
-            device.has_port_flags = has_port_flags(list, device.has_multicast);
-        }
+        LinkInfo::PortData(InfoPortData::BridgePort(list)) => device.port_flags = port_flags(list),
         _ => {}
     }
 }
@@ -142,7 +168,18 @@ fn kind_name(kind: &InfoKind) -> String {
     }
 }
 
-fn is_plain(list: &[InfoBridge], has_multicast: bool) -> bool {
+fn snooping(list: &[InfoBridge]) -> Snooping {
+    if list.contains(&InfoBridge::MulticastSnooping(true)) {
+        Snooping::On
+    } else if list.contains(&InfoBridge::MulticastQuerier(true)) {
+        Snooping::Overflowed
+    } else {
+        Snooping::Off
+    }
+}
+
+fn is_plain(list: &[InfoBridge], snooping: Snooping) -> bool {
+    let has_multicast = snooping == Snooping::On;
     list.iter().all(|info| match info {
         InfoBridge::StpState(state) => *state == BridgeStpState::Disabled,
         InfoBridge::VlanFiltering(on) => !on,
@@ -186,14 +223,19 @@ fn unwanted_vxlan_setting(info: &InfoVxlan) -> Option<&'static str> {
     }
 }
 
-/// Returns whether a port has the flags that [`messages`] gives the port of a pod.
-fn has_port_flags(list: &[InfoBridgePort], has_multicast: bool) -> bool {
+/// Compares a port's flags with those that [`messages`] gives the port of a pod.
+fn port_flags(list: &[InfoBridgePort]) -> PortFlags {
+    let has_multicast = list.contains(&InfoBridgePort::MulticastFlood(true));
     let are_right = list.iter().all(|info| match info {
         InfoBridgePort::Learning(on) | InfoBridgePort::UnicastFlood(on) | InfoBridgePort::Isolated(on) => !on,
         InfoBridgePort::BroadcastFlood(on) => *on == has_multicast,
         _ => true,
     });
-    list.contains(&InfoBridgePort::HairpinMode(true)) && are_right
+    if list.contains(&InfoBridgePort::HairpinMode(true)) && are_right {
+        PortFlags::of_pod(has_multicast)
+    } else {
+        PortFlags::Other
+    }
 }
 
 pub(super) fn mac(bytes: &[u8]) -> Option<Mac> {

@@ -84,7 +84,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
             up: true,
             master: Some(bridge),
             group: PORT_GROUP,
-            has_port_flags: true,
+            port_flags: PortFlags::Unicast,
             ..ObservedDevice::default()
         };
         observed.devices.insert(port.clone(), found);
@@ -160,7 +160,7 @@ fn a_missing_or_changed_object_is_one_step() {
             "adjust the device weave-vx (up, MTU 1450)",
         ),
         (
-            |kernel| kernel.devices.get_mut("vethweone").unwrap().has_port_flags = false,
+            |kernel| kernel.devices.get_mut("vethweone").unwrap().port_flags = PortFlags::Other,
             "set the port flags of vethweone",
         ),
         (|kernel| kernel.devices.get_mut("vethweone").unwrap().group = 0, "make vethweone a port of weave"),
