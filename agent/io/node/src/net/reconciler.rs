@@ -44,6 +44,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weave_kernel::KernelError;
 use weave_kernel::nftables::generation;
+use weave_proto::Names;
 use weave_proto::local::cni::PodPort;
 
 use self::schedule::Schedule;
@@ -127,10 +128,7 @@ struct Reconciler {
     /// Whether a spec has added pods since the last pass.
     has_new_pods: bool,
     macs: ChosenMacs,
-    /// Whether the routes, neighbours and forwarding entries of peers are known to match the spec.
-    are_routes_known: bool,
-    /// Whether the peers' elements of nftables sets are known to match the spec.
-    are_elements_known: bool,
+    known: KnownPeerObjects,
     complete_passes: u64,
     /// The number of the last nftables transaction at the last check. `None` forces the next check.
     generation: Option<u32>,
@@ -145,6 +143,32 @@ struct Reconciler {
     released_addresses: BTreeSet<IpAddr>,
     overlapping_routes: Vec<OverlappingRoute>,
     foreign_firewall: forwarding::ProbeResult,
+}
+
+/// Which objects of peers are known to match the spec.
+#[derive(Clone, Copy)]
+struct KnownPeerObjects {
+    /// Their routes, neighbours and forwarding entries.
+    routes: bool,
+    /// Their elements of nftables sets.
+    elements: bool,
+}
+
+impl KnownPeerObjects {
+    const NONE: Self = Self { routes: false, elements: false };
+    const ALL: Self = Self { routes: true, elements: true };
+
+    /// Returns what is known after a pass whose last plan is `remaining`. The peers' objects are right if no
+    /// device is unusable, and only steps for pods' ports are left.
+    fn after_pass(remaining: &Plan, names: &Names) -> Self {
+        let only_ports_differ = remaining.steps.iter().all(|step| step.port(names).is_some());
+        if remaining.conflicts.is_empty() && only_ports_differ { Self::ALL } else { Self::NONE }
+    }
+
+    /// Returns which objects may differ from the spec.
+    const fn needed_scope(self) -> Scope {
+        if self.routes && self.elements { Scope::Local } else { Scope::Complete }
+    }
 }
 
 /// A local pass has ended early, because only a complete one can make the kernel match.
@@ -177,8 +201,7 @@ impl Reconciler {
             pods: Pods::default(),
             has_new_pods: false,
             macs: ChosenMacs::default(),
-            are_routes_known: false,
-            are_elements_known: false,
+            known: KnownPeerObjects::NONE,
             complete_passes: 0,
             generation: None,
             is_applied: false,
@@ -229,13 +252,13 @@ impl Reconciler {
 
     fn on_route_change(&mut self, scope: Scope) {
         if scope == Scope::Complete {
-            self.are_routes_known = false;
+            self.known.routes = false;
         }
         self.schedule.on_route_change(Instant::now());
     }
 
     fn on_firewall_change(&mut self) {
-        self.are_elements_known = false;
+        self.known.elements = false;
         self.generation = None;
         self.schedule.on_firewall_change(Instant::now());
     }
@@ -253,11 +276,6 @@ impl Reconciler {
         }
     }
 
-    /// Returns which objects may differ from the spec.
-    const fn needed_scope(&self) -> Scope {
-        if self.are_routes_known && self.are_elements_known { Scope::Local } else { Scope::Complete }
-    }
-
     /// Runs a pass if one is due, or if the agent's nftables tables were changed.
     fn check(&mut self) {
         // `next_event` prefers requests, so it reads no notifications while requests keep coming.
@@ -271,20 +289,24 @@ impl Reconciler {
         self.generation = latest;
         // After a report about the agent's tables, compare only these first. That is much cheaper than a
         // complete pass.
-        if has_new_transaction && !self.are_elements_known && !self.schedule.is_pass_due(now) {
-            self.are_elements_known = self.firewall_matches();
+        if has_new_transaction && !self.known.elements && !self.schedule.is_pass_due(now) {
+            self.known.elements = self.firewall_matches();
         }
 
-        let firewall_differs = has_new_transaction && !self.are_elements_known;
+        let firewall_differs = has_new_transaction && !self.known.elements;
         if self.schedule.is_pass_due(now) || firewall_differs {
             self.reconcile();
-        } else if self.is_applied
-            && (has_new_transaction
-                || self.foreign_firewall.is_probe_due(now)
-                || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel))
-            && let Some(spec) = self.spec_for_probes()
-        {
-            // The agent's tables are right, but another program's firewall may now drop the packets of pods.
+        } else if self.is_applied {
+            self.check_foreign_firewalls(has_new_transaction, now);
+        }
+    }
+
+    /// Finds out whether another program's firewall has begun or ceased to drop the packets of pods.
+    fn check_foreign_firewalls(&mut self, has_new_transaction: bool, now: Instant) {
+        let may_have_changed = has_new_transaction
+            || self.foreign_firewall.is_probe_due(now)
+            || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel);
+        if may_have_changed && let Some(spec) = self.spec_for_probes() {
             self.foreign_firewall.update(&mut self.kernel, &spec);
             self.publish_health();
         }
@@ -373,14 +395,13 @@ impl Reconciler {
         }
 
         let may_be_local =
-            self.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
-        if may_be_local && self.run_pass(Scope::Local).is_ok() {
+            self.known.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
+        if may_be_local && let Ok(()) = self.run_pass(Scope::Local) {
             return;
         }
 
         self.complete_passes += 1;
-        self.are_routes_known = false;
-        self.are_elements_known = false;
+        self.known = KnownPeerObjects::NONE;
         let _never_ends_early = self.run_pass(Scope::Complete);
         // The desired and the observed objects have taken 4 kB per peer.
         weave_kernel::sys::release_free_memory();
@@ -439,7 +460,7 @@ impl Reconciler {
         for attempt in 1..=MAX_ATTEMPTS {
             // The following observation includes all changes in its scope that were reported before it.
             self.read_notifications(&[]);
-            if scope < self.needed_scope() {
+            if scope < self.known.needed_scope() {
                 return Err(NeedsCompletePass);
             }
 
@@ -463,28 +484,27 @@ impl Reconciler {
                 return Err(NeedsCompletePass);
             }
             if plan.steps.is_empty() || attempt == MAX_ATTEMPTS {
-                // The peers' objects are right if no device is unusable, and only steps for pods' ports are
-                // left.
-                let is_known = plan.conflicts.is_empty()
-                    && plan.steps.iter().all(|step| step.port(desired.names).is_some());
-                self.are_routes_known = is_known;
-                self.are_elements_known = is_known;
+                self.known = KnownPeerObjects::after_pass(&plan, desired.names);
                 self.publish_bridge(desired, &observed);
                 return Ok(remaining_problems(errors, plan, desired));
             }
 
-            if self.is_applied {
-                self.repairs += 1;
-                if observed.firewall.objects.is_empty() {
-                    self.tables_lost_at = Some(std::time::Instant::now());
-                }
-                log_repair(&plan.steps);
-            } else {
-                log_steps(&plan.steps);
-            }
+            self.note_steps(&plan.steps, &observed);
             errors = self.kernel.execute(&plan.steps);
         }
         Ok(errors)
+    }
+
+    /// Logs steps before they are executed. Counts them as a repair if the last pass had left nothing to do.
+    fn note_steps(&mut self, steps: &[Step], observed: &ObservedState) {
+        if !self.is_applied {
+            return log_steps(steps);
+        }
+        self.repairs += 1;
+        if observed.firewall.objects.is_empty() {
+            self.tables_lost_at = Some(std::time::Instant::now());
+        }
+        log_repair(steps);
     }
 
     fn update_watch_filter(&mut self, desired: &DesiredState) {
@@ -499,17 +519,8 @@ impl Reconciler {
         };
     }
 
-    fn publish_result(&mut self, mut problems: Vec<Problem>) {
-        // Limit the problems that concern no pod, because each peer can have several. Those of pods all stay,
-        // because DEL reports them.
-        let mut of_node = 0;
-        problems.retain(|problem| {
-            of_node += usize::from(problem.port.is_none());
-            problem.port.is_some() || of_node <= MAX_LISTED
-        });
-        if of_node > MAX_LISTED {
-            problems.push(Problem { port: None, text: format!("{} more problems", of_node - MAX_LISTED) });
-        }
+    fn publish_result(&mut self, problems: Vec<Problem>) {
+        let problems = abridge(problems);
 
         for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
             tracing::warn!(problem = %problem.text, "cannot apply the node's network state");
@@ -537,6 +548,20 @@ impl Reconciler {
         };
         publish(&self.channels.health, health);
     }
+}
+
+/// Limits the problems that concern no pod, because each peer can have several. Those of pods all stay,
+/// because DEL reports them.
+fn abridge(mut problems: Vec<Problem>) -> Vec<Problem> {
+    let mut of_node = 0;
+    problems.retain(|problem| {
+        of_node += usize::from(problem.port.is_none());
+        problem.port.is_some() || of_node <= MAX_LISTED
+    });
+    if of_node > MAX_LISTED {
+        problems.push(Problem { port: None, text: format!("{} more problems", of_node - MAX_LISTED) });
+    }
+    problems
 }
 
 /// Returns the state of the bridge. `None` if it does not exist.

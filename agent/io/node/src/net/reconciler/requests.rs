@@ -128,7 +128,18 @@ impl Reconciler {
         }
 
         let mut results = self.configure_ports(&pods);
-        for (pod, result) in pods.iter().zip(&results) {
+        self.watch_or_undo(&pods, &results);
+
+        self.configure_external_pods(&pods, &mut results);
+        self.schedule.on_attach(Instant::now());
+        for (reply, result) in replies.into_iter().zip(results) {
+            send(reply, result);
+        }
+    }
+
+    /// Watches the ports that were configured, and detaches the pods of the others.
+    fn watch_or_undo(&mut self, pods: &[PodPort], results: &[Result<(), NetError>]) {
+        for (pod, result) in pods.iter().zip(results) {
             if result.is_ok() {
                 self.watch_filter.devices.extend(self.kernel.index(&pod.host_interface));
                 self.watch_filter.neighbours.insert(pod.address);
@@ -139,12 +150,6 @@ impl Reconciler {
         if results.iter().any(Result::is_err) {
             // Removes what was configured for the failed pods.
             self.apply_own_change();
-        }
-
-        self.configure_external_pods(&pods, &mut results);
-        self.schedule.on_attach(Instant::now());
-        for (reply, result) in replies.into_iter().zip(results) {
-            send(reply, result);
         }
     }
 

@@ -39,7 +39,7 @@ impl Reconciler {
         };
 
         if !peers_match {
-            self.are_routes_known = false;
+            self.known.routes = false;
         }
         if !peers_match || has_lost_pods {
             self.apply_own_change();
@@ -48,6 +48,7 @@ impl Reconciler {
 
     /// Takes over the MAC addresses that pods have chosen during the agent's last run.
     fn restore_macs(&mut self) {
+        // After an error, the pass that follows reports it, and the pods announce their addresses again.
         let Some(spec) = self.spec_without_peers() else { return };
         let Ok(desired) = desired(&spec) else { return };
         let Ok(observed) = self.kernel.observe(&desired, Scope::Local) else { return };
@@ -78,7 +79,7 @@ impl Reconciler {
     /// state. Returns false if a complete pass is needed.
     fn try_update_peers(&mut self, before: &NodeSpec, after: &NodeSpec) -> bool {
         self.read_notifications(&[]);
-        if self.needed_scope() == Scope::Complete {
+        if self.known.needed_scope() == Scope::Complete {
             return false;
         }
 
