@@ -12,6 +12,7 @@ const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/
 
 /// Returns the number of dropped packets. It starts again at 0 if the VXLAN device is replaced.
 pub fn count(vxlan_port: u16) -> u64 {
+    // A kernel without IPv6 lacks the second table.
     let tables = SOCKETS.iter().filter_map(|table| fs::read_to_string(table).ok());
     tables.map(|table| drops(&table, vxlan_port)).sum()
 }

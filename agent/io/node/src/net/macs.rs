@@ -83,13 +83,9 @@ impl ChosenMacs {
                 continue;
             }
 
-            let is_taken = of_node.contains(&mac)
-                || mac == forward_probe::MAC
-                || pods.iter().any(|other| other.mac == mac.0)
-                || self.accepted.values().any(|&other| other == mac);
             if mac.0 == pod.mac {
                 self.accepted.remove(port);
-            } else if mac.is_unicast() && !is_taken {
+            } else if mac.is_unicast() && !self.is_taken(mac, pods, of_node) {
                 tracing::info!(%port, address = %pod.address, %mac, "a pod uses its own MAC address");
                 self.accepted.insert(port.clone(), mac);
             } else {
@@ -100,6 +96,14 @@ impl ChosenMacs {
             }
         }
         self.accepted != before
+    }
+
+    /// Returns whether a device of the node, the forwarding probe or a pod has this address.
+    fn is_taken(&self, mac: Mac, pods: &[PodPort], of_node: &BTreeSet<Mac>) -> bool {
+        of_node.contains(&mac)
+            || mac == forward_probe::MAC
+            || pods.iter().any(|pod| pod.mac == mac.0)
+            || self.accepted.values().any(|&other| other == mac)
     }
 }
 

@@ -108,6 +108,7 @@ impl UnderlayLookup {
         if is_own { None } else { Some(underlay) }
     }
 
+    /// Returns `None` if a lookup fails: there is no route, or its device has just been removed.
     fn towards(&self, address: IpAddr) -> Option<Underlay> {
         let Ok(Some(index)) = self.route.output_index(None, address) else { return None };
         let device = index_to_name(&self.route, index).ok()?;

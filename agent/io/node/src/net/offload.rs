@@ -96,6 +96,8 @@ fn set_alias(route: &Netlink, device: &str, alias: String) -> io::Result<()> {
 }
 
 /// Returns the warning if an agent has turned the device's offloads off. Removes an outdated alias.
+///
+/// `None` also if the device cannot be read. It is missing before the first pass, and on most nodes for IPv6.
 fn warning(device: &str) -> Option<String> {
     let route = Netlink::open_route().ok()?;
     let found = route.device(device).ok()??;
@@ -105,6 +107,7 @@ fn warning(device: &str) -> Option<String> {
     })?;
 
     if sys::has_checksum_offload(route.as_fd(), device).ok()? {
+        // An alias that stays causes no warning while the offloads are on.
         let _ = set_alias(&route, device, String::new());
         return None;
     }

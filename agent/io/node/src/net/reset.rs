@@ -61,29 +61,9 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
             .remove(&Step::DeleteDevice { name: name.to_owned(), reason: "reset".to_owned() }, &mut report);
     }
 
-    let mut unreachable = Vec::new();
-    for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
-        let routes = observe::own_routes(&route, &BTreeMap::new(), &[], family);
-        for (key, route) in report.value_or_default(routes) {
-            if route == Route::Unreachable {
-                unreachable.push(Step::DeleteRoute { key, route });
-            } else {
-                remover.remove(&Step::DeleteRoute { key, route }, &mut report);
-            }
-        }
-        let rules = report.value_or_default(RoutingRules::observe(&route, family));
-        for step in rules.removals(None) {
-            remover.remove(&step, &mut report);
-        }
-    }
-
+    let unreachable = remover.remove_routing(&mut report);
     remove_tables(&netfilter, &mut report);
-    match firewall::accept_rules::remove_accepts(&netfilter) {
-        Ok(removed) => report.removed.extend(removed),
-        Err(error) => {
-            report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error })
-        }
-    }
+    remove_accept_rules(&netfilter, &mut report);
 
     for step in &unreachable {
         remover.remove(step, &mut report);
@@ -99,6 +79,26 @@ struct Remover<'a> {
 }
 
 impl Remover<'_> {
+    /// Removes the routes and the routing rules. Returns the steps for the `unreachable` routes, which stay.
+    fn remove_routing(&self, report: &mut ResetReport) -> Vec<Step> {
+        let mut unreachable = Vec::new();
+        for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
+            let routes = observe::own_routes(self.route, &BTreeMap::new(), &[], family);
+            for (key, route) in report.value_or_default(routes) {
+                if route == Route::Unreachable {
+                    unreachable.push(Step::DeleteRoute { key, route });
+                } else {
+                    self.remove(&Step::DeleteRoute { key, route }, report);
+                }
+            }
+            let rules = report.value_or_default(RoutingRules::observe(self.route, family));
+            for step in rules.removals(None) {
+                self.remove(&step, report);
+            }
+        }
+        unreachable
+    }
+
     fn remove(&self, step: &Step, report: &mut ResetReport) {
         match delete_alone(self.route, step, &self.indices) {
             Ok(()) => report.removed.push(removed_object(self.names, step)),
@@ -132,12 +132,25 @@ pub fn delete_device(name: &str, index: u32) -> Result<(), KernelError> {
     delete_alone(&route, &step, &Indices::from([(name.to_owned(), index)]))
 }
 
+/// Names the object that a step has deleted.
+#[expect(clippy::wildcard_enum_match_arm, reason = "a reset has no other steps")]
 fn removed_object(names: &Names, step: &Step) -> String {
-    if let Step::DeleteDevice { name, .. } = step {
-        let kind = if name == names.bridge { "bridge" } else { "device" };
-        return format!("{kind} {name}");
+    match step {
+        Step::DeleteDevice { name, .. } if name == names.bridge => format!("bridge {name}"),
+        Step::DeleteDevice { name, .. } => format!("device {name}"),
+        Step::DeleteRoute { key, route } => format!("route {key} {route}"),
+        Step::DeleteRule { destination, priority } => format!("routing rule {priority} to {destination}"),
+        _ => step.to_string(),
     }
-    step.to_string().trim_start_matches("remove ").to_owned()
+}
+
+fn remove_accept_rules(netfilter: &Netlink, report: &mut ResetReport) {
+    match firewall::accept_rules::remove_accepts(netfilter) {
+        Ok(removed) => report.removed.extend(removed),
+        Err(error) => {
+            report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error })
+        }
+    }
 }
 
 fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {

@@ -89,50 +89,56 @@ impl ReassemblyTimeouts {
 /// the others.
 pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
-    let mut shortages = Vec::new();
-
+    // A limit or a use that cannot be read counts as 0, which is no shortage. The kernel lacks these settings
+    // until it tracks connections.
     let connections = read_number(&sysctls, "net/netfilter/nf_conntrack_count").unwrap_or(0);
     let max = read_number(&sysctls, "net/netfilter/nf_conntrack_max").unwrap_or(0);
-    if is_nearly_full(connections, max, percent) {
-        shortages.push(Ok(Shortage::Connections { max }));
-    }
+    let checks = [
+        Ok(is_nearly_full(connections, max, percent).then_some(Shortage::Connections { max })),
+        port_shortage(connections, percent),
+        neighbour_shortage(&sysctls, IpFamily::V4, connections, percent),
+        neighbour_shortage(&sysctls, IpFamily::V6, connections, percent),
+        Ok(fragment_shortage(&sysctls, percent)),
+    ];
+    checks.into_iter().filter_map(Result::transpose).collect()
+}
 
-    // Each masqueraded port and each address that a pod tries has a tracked connection. So with few
-    // connections, neither ports nor neighbours can be short, and the slow listings are skipped.
-    if is_nearly_full(connections, MASQUERADE_PORTS, percent) {
-        match busiest_masqueraded_destination() {
-            Ok(Some((destination, ports))) if is_nearly_full(ports, MASQUERADE_PORTS, percent) => {
-                shortages.push(Ok(Shortage::MasqueradePorts(destination)));
-            }
-            Ok(_) => {}
-            Err(error) => shortages.push(Err(error)),
-        }
+/// Checks the source ports for masquerading. Each has a tracked connection, so the slow listing is skipped if
+/// there are few `connections`.
+fn port_shortage(connections: u64, percent: u64) -> io::Result<Option<Shortage>> {
+    if !is_nearly_full(connections, MASQUERADE_PORTS, percent) {
+        return Ok(None);
     }
+    let Some((destination, ports)) = busiest_masqueraded_destination()? else { return Ok(None) };
+    Ok(is_nearly_full(ports, MASQUERADE_PORTS, percent).then_some(Shortage::MasqueradePorts(destination)))
+}
 
-    // Each family has its own table of neighbours. Those of other network namespaces fill the same table, and
-    // cannot be listed here. Half of it is left to them.
-    for (family, limit) in [
-        (IpFamily::V4, "net/ipv4/neigh/default/gc_thresh3"),
-        (IpFamily::V6, "net/ipv6/neigh/default/gc_thresh3"),
-    ] {
-        let max_neighbours = read_number(&sysctls, limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
-        if is_nearly_full(connections, max_neighbours, percent) {
-            match unresolved_neighbours(family) {
-                Ok(unresolved) if is_nearly_full(unresolved.len() as u64, max_neighbours, percent) => {
-                    shortages.push(Ok(Shortage::Neighbours(unresolved)));
-                }
-                Ok(_) => {}
-                Err(error) => shortages.push(Err(error)),
-            }
-        }
+/// Checks one family's table of neighbours. Each address that a pod tries has a tracked connection, so the
+/// slow listing is skipped if there are few `connections`.
+fn neighbour_shortage(
+    sysctls: &Sysctls,
+    family: IpFamily,
+    connections: u64,
+    percent: u64,
+) -> io::Result<Option<Shortage>> {
+    let limit = match family {
+        IpFamily::V4 => "net/ipv4/neigh/default/gc_thresh3",
+        IpFamily::V6 => "net/ipv6/neigh/default/gc_thresh3",
+    };
+    // The neighbours of other network namespaces fill the same table, and cannot be listed here. Half of it
+    // is left to them.
+    let max = read_number(sysctls, limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
+    if !is_nearly_full(connections, max, percent) {
+        return Ok(None);
     }
+    let unresolved = unresolved_neighbours(family)?;
+    Ok(is_nearly_full(unresolved.len() as u64, max, percent).then_some(Shortage::Neighbours(unresolved)))
+}
 
-    let max_fragment_memory = read_number(&sysctls, "net/ipv4/ipfrag_high_thresh").unwrap_or(0);
-    let fragment_memory = fragment_memory().unwrap_or(0);
-    if is_nearly_full(fragment_memory, max_fragment_memory, percent) {
-        shortages.push(Ok(Shortage::Fragments));
-    }
-    shortages
+/// Checks the memory for IPv4 fragments. `None` also if the kernel does not show it.
+fn fragment_shortage(sysctls: &Sysctls, percent: u64) -> Option<Shortage> {
+    let max = read_number(sysctls, "net/ipv4/ipfrag_high_thresh").unwrap_or(0);
+    is_nearly_full(fragment_memory().unwrap_or(0), max, percent).then_some(Shortage::Fragments)
 }
 
 fn read_number(sysctls: &Sysctls, key: &str) -> Option<u64> {
