@@ -59,15 +59,28 @@ pub struct DomainOptions {
     pub network: Option<PodNetwork>,
 }
 
+/// The state of the thread that reads DNS packets.
+enum ReaderState {
+    /// No policy with domain names applies to a pod of this node, or the next attempt to start is due.
+    Stopped,
+    /// Dropping the reader ends the thread.
+    Running { _reader: Reader },
+    /// It is needed, but could not start.
+    Failed(io::Error),
+}
+
+impl ReaderState {
+    const fn is_running(&self) -> bool {
+        matches!(self, Self::Running { .. })
+    }
+}
+
 /// The engine's part of the work.
 pub(super) struct Domains {
     options: DomainOptions,
     shared: Shared,
     journal_file: DataFile,
-    /// Runs while a policy with domain names applies to a pod of this node.
-    reader: Option<Reader>,
-    /// Why the reader is needed but does not run.
-    start_error: Option<String>,
+    reader: ReaderState,
     /// A pod that was denied a connection which a name could allow, and that no trusted resolver has
     /// answered.
     unanswered_pod: Option<String>,
@@ -86,8 +99,7 @@ impl Domains {
             options,
             shared,
             journal_file,
-            reader: None,
-            start_error: None,
+            reader: ReaderState::Stopped,
             unanswered_pod: None,
             next_expiry: Instant::now(),
         }
@@ -115,7 +127,9 @@ impl Domains {
         }
         self.next_expiry = now + Duration::from_secs(self.options.min_ttl.into()).min(MAX_EXPIRY_INTERVAL);
         // A reader that could not start gets another attempt at the same pace.
-        self.start_error = None;
+        if let ReaderState::Failed(_) = self.reader {
+            self.reader = ReaderState::Stopped;
+        }
         lock(&self.shared.resolutions).expire(uptime())
     }
 
@@ -126,13 +140,12 @@ impl Domains {
     pub(super) fn follow(&mut self, ruleset: &Ruleset) {
         self.shared.assume(ruleset);
         if ruleset.domain_sets.is_empty() {
-            self.reader = None;
-            self.start_error = None;
-        } else if self.reader.is_none() && self.start_error.is_none() {
-            match Reader::start(self.shared.clone(), &self.journal_file, self.options.min_ttl) {
-                Ok(reader) => self.reader = Some(reader),
-                Err(error) => self.start_error = Some(error.to_string()),
-            }
+            self.reader = ReaderState::Stopped;
+        } else if let ReaderState::Stopped = self.reader {
+            self.reader = match Reader::start(self.shared.clone(), &self.journal_file, self.options.min_ttl) {
+                Ok(reader) => ReaderState::Running { _reader: reader },
+                Err(error) => ReaderState::Failed(error),
+            };
         }
     }
 
@@ -147,7 +160,7 @@ impl Domains {
         let mut ruleset = compiler.ruleset().clone();
         // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all
         // policies.
-        if self.reader.is_some() {
+        if self.reader.is_running() {
             ruleset.resolvers = self.resolvers(compiler);
         }
         self.shared.apply(ruleset)
@@ -185,23 +198,13 @@ impl Domains {
     /// Returns the reasons for which pods may not reach the names that their policies allow.
     pub(super) fn warning(&self, compiler: &Compiler) -> Option<String> {
         let mut found = Vec::new();
-        if let Some(error) = &self.start_error {
-            found.push(format!("domain names in network policies match nothing: {error}"));
+        match &self.reader {
+            ReaderState::Stopped => {}
+            ReaderState::Running { .. } => found.extend(self.resolver_warning(compiler)),
+            ReaderState::Failed(error) => {
+                found.push(format!("domain names in network policies match nothing: {error}"));
+            }
         }
-        if self.reader.is_some() && self.resolvers(compiler).is_empty() {
-            let text = "domain names in network policies match nothing, because no DNS server is known as trusted: \
-                        set WEAVE_POLICY_RESOLVERS to the addresses that pods ask";
-            found.push(format!("{text} {HOW_TO_SET}"));
-        } else if self.reader.is_some()
-            && let Some(pod) = &self.unanswered_pod
-        {
-            let trusted = Vec::from_iter(self.resolvers(compiler).iter().map(ToString::to_string)).join(",");
-            found.push(format!(
-                "domain names allow nothing for {pod} yet, because no trusted DNS server ({trusted}) has answered it: let \
-                 it ask one of them (Docker: --dns), or list them and its server in WEAVE_POLICY_RESOLVERS {HOW_TO_SET}"
-            ));
-        }
-
         let since = uptime().saturating_sub(WARNING_SECONDS);
         if let Some(name) = lock(&self.shared.resolutions).refused_name(since) {
             found.push(format!(
@@ -223,6 +226,23 @@ impl Domains {
             ));
         }
         if found.is_empty() { None } else { Some(found.join("; ")) }
+    }
+
+    /// Returns a warning if no resolver is trusted, or if a pod uses none of the trusted ones.
+    fn resolver_warning(&self, compiler: &Compiler) -> Option<String> {
+        let resolvers = self.resolvers(compiler);
+        if resolvers.is_empty() {
+            return Some(format!(
+                "domain names in network policies match nothing, because no DNS server is known as trusted: \
+                 set WEAVE_POLICY_RESOLVERS to the addresses that pods ask {HOW_TO_SET}"
+            ));
+        }
+        let pod = self.unanswered_pod.as_ref()?;
+        let trusted = Vec::from_iter(resolvers.iter().map(ToString::to_string)).join(",");
+        Some(format!(
+            "domain names allow nothing for {pod} yet, because no trusted DNS server ({trusted}) has answered it: let \
+             it ask one of them (Docker: --dns), or list them and its server in WEAVE_POLICY_RESOLVERS {HOW_TO_SET}"
+        ))
     }
 }
 

@@ -7,7 +7,10 @@ pub(super) fn uptime() -> u64 {
     clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs()
 }
 
-/// Returns what tells this boot from others.
+/// Returns the ID that distinguishes this boot from others.
+///
+/// It is empty if `/proc` hides it. All boots then look the same, which is harmless: the resolutions of an
+/// earlier boot belong to pods that no longer exist.
 pub(super) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
