@@ -60,8 +60,7 @@ impl DenialCounter {
     /// kernel's current counters.
     pub(super) fn update(&mut self, denials: Vec<Denial>, compiler: &Compiler) {
         let mut seen = BTreeMap::new();
-        let mut unlogged = 0;
-        let mut logged = 0;
+        let mut new_connections = 0;
         for denial in denials {
             let Denial { direction, source, destination, protocol, port, packets } = denial;
             let key = ConnectionKey { direction, source, destination, protocol, port };
@@ -74,17 +73,16 @@ impl DenialCounter {
             }
 
             let reason = reason(compiler, &denial);
-            if before.is_none() && logged < MAX_LOGGED {
-                let source = name(compiler, source);
-                let destination = name(compiler, destination);
-                tracing::info!(%source, %destination, %protocol, port, %reason, "network policies denied a connection");
-                logged += 1;
-            } else if before.is_none() {
-                unlogged += 1;
+            if before.is_none() {
+                new_connections += 1;
+                if new_connections <= MAX_LOGGED {
+                    log_denial(compiler, &denial, &reason);
+                }
             }
             self.count(CounterKey { policy: reason, direction, protocol, port }, new);
         }
 
+        let unlogged = new_connections.saturating_sub(MAX_LOGGED);
         if unlogged > 0 {
             tracing::info!(connections = unlogged, "network policies denied further connections");
         }
@@ -114,6 +112,13 @@ impl DenialCounter {
     }
 }
 
+fn log_denial(compiler: &Compiler, denial: &Denial, reason: &str) {
+    let &Denial { protocol, port, .. } = denial;
+    let source = name(compiler, denial.source);
+    let destination = name(compiler, denial.destination);
+    tracing::info!(%source, %destination, %protocol, port, %reason, "network policies denied a connection");
+}
+
 /// Returns a warning if one of the kernel's lists is nearly full. It names the source with more than a tenth
 /// of the entries that has the most. The kernel has one list per direction and family.
 pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Option<String> {
@@ -138,6 +143,14 @@ pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Opti
 
 /// Returns the policies or the rule that denied a connection, in whichever direction.
 pub fn denied_by(compiler: &Compiler, connection: &Connection<'_>) -> String {
+    reason_in(denying_direction(compiler, connection), compiler, connection)
+}
+
+/// Returns whose policies have denied a connection: the sender's (egress) or the receiver's (ingress).
+///
+/// The current policies may allow it in both directions. The receiver is then blamed if it is a pod whose
+/// labels are unknown, or if the sender is no pod and so has no policies.
+fn denying_direction(compiler: &Compiler, connection: &Connection<'_>) -> Direction {
     let Connection { source, destination, .. } = *connection;
     let verdict = evaluate(compiler.cluster(), connection);
     let is_named =
@@ -145,9 +158,7 @@ pub fn denied_by(compiler: &Compiler, connection: &Connection<'_>) -> String {
     let is_receiver_unknown = destination.pod.is_none() && is_named(destination.address);
     let is_sender_no_pod = source.pod.is_none() && !is_named(source.address);
     let blames_receiver = !verdict.ingress.is_allowed() || is_receiver_unknown || is_sender_no_pod;
-    let direction =
-        if verdict.egress.is_allowed() && blames_receiver { Direction::Ingress } else { Direction::Egress };
-    reason_in(direction, compiler, connection)
+    if verdict.egress.is_allowed() && blames_receiver { Direction::Ingress } else { Direction::Egress }
 }
 
 /// Returns the policies or the rule that denied the connection.

@@ -306,7 +306,8 @@ impl PolicyEngine {
         let is_first = is_policy && self.compiler.cluster().policies.is_empty();
         let is_list_of_pods = matches!(change, Change::Pods(Update::All(_)));
 
-        if self.compiler.update(change) && had_policies {
+        let has_changed = self.compiler.update(change);
+        if has_changed && had_policies {
             self.schedule_save(if is_policy { Changed::Policies } else { Changed::Pods });
         }
         if is_list_of_pods {
