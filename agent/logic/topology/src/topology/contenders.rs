@@ -143,7 +143,7 @@ impl Topology {
     /// Forgets a contender whose connection has ended.
     pub(super) fn on_contender_ended(&mut self, link: LinkId, reason: Reason, now: Instant) {
         if let Some(dial) = self.contenders.remove(link).and_then(|contender| contender.up.dial) {
-            self.connector.on_dial_failed(dial, reason, &mut self.rng, now);
+            self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
         }
     }
 }
