@@ -8,6 +8,9 @@ pub enum NetError {
     /// A request to the kernel failed.
     #[error(transparent)]
     Kernel(#[from] KernelError),
+    /// The reconciler's thread or its runtime could not be created.
+    #[error("cannot start the thread for the node's network: {0}")]
+    Start(std::io::Error),
     /// Pods could not be added to the guard.
     #[error("{0}")]
     Firewall(String),

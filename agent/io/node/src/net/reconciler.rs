@@ -84,7 +84,7 @@ pub(super) fn start(sysctls: Sysctls, channels: ReconcilerChannels) -> Result<()
     std::thread::Builder::new()
         .name("weave-net".to_owned())
         .spawn(move || run_thread(sysctls, channels, &opened))
-        .map_err(|error| KernelError::Socket { what: "thread", error })?;
+        .map_err(NetError::Start)?;
     result.recv().unwrap_or(Err(NetError::Ended))
 }
 
@@ -97,7 +97,7 @@ fn run_thread(
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            drop(opened.send(Err(KernelError::Socket { what: "event", error }.into())));
+            drop(opened.send(Err(NetError::Start(error))));
             return;
         }
     };
