@@ -6,7 +6,7 @@ use super::Source;
 const ONLY_WITH_KUBERNETES: [&str; 3] = [
     "agent/daemon/kube/",
     "agent/daemon/controllers/src/attachment/standing.rs",
-    "agent/daemon/launch/src/join_cluster.rs",
+    "agent/daemon/launch/src/join_cluster",
 ];
 
 /// A text with one of these parts says that it is about Kubernetes, or about a machine that has joined a cluster's mesh.
