@@ -72,10 +72,11 @@ impl Universe {
                 }
             }
 
-            total += opinion_size(&opinion);
+            let replaced = self.opinions.get(&peer).map_or(0, opinion_size);
+            let new_total = total - replaced + opinion_size(&opinion);
             // Any member can send opinions, so their size is limited. Those of the voters are always kept, or
             // no vote could end.
-            if total > MAX_OPINIONS_SIZE && !self.voters_after(&self.due_removals()).contains(&peer) {
+            if new_total > MAX_OPINIONS_SIZE && !self.voters_after(&self.due_removals()).contains(&peer) {
                 continue;
             }
 
@@ -83,6 +84,7 @@ impl Universe {
                 return Err(Rejection::Forged { by: peer, what: "a vote" });
             }
             self.opinions.insert(peer, opinion);
+            total = new_total;
             self.effects.learned = true;
         }
         Ok(())
@@ -383,4 +385,70 @@ fn opinion_size(opinion: &Opinion) -> usize {
         size += checkpoint.owners.len() + checkpoint.entries.len() + checkpoint.removed.len();
     }
     size
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "the simulated time needs a start")]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Instant;
+
+    use weave_proto::peer::ipam::Founding;
+    use weave_simnet::Named;
+
+    use super::*;
+    use crate::{Config, Mode, Notary};
+
+    /// So many opinions with [`MAX_ENTRIES`] requests fit, and leave room for small ones.
+    const LARGE_THAT_FIT: usize = MAX_OPINIONS_SIZE / (OPINION_SIZE + MAX_ENTRIES);
+
+    fn name(index: usize) -> PeerName {
+        let [high, low] = u16::try_from(index).unwrap().to_be_bytes();
+        PeerName::from_bits([2, 0, 0, 0, high, low])
+    }
+
+    /// Returns a signed opinion that requests so many `removals`.
+    fn opinion(universe: &Universe, by: PeerName, version: u64, removals: usize) -> Opinion {
+        let notary = Notary { me: by, universe: universe.notary.universe, signer: Arc::new(Named(by)) };
+        let stance = Stance { removes: (0..removals).map(name).collect(), ..Stance::default() };
+        notary.sign_opinion(0, version, stance)
+    }
+
+    /// Returns a universe whose only voter is peer 0. The next peers have filled it with large opinions.
+    fn nearly_full() -> Universe {
+        let me = name(0);
+        let range = "10.32.0.0/20".parse().unwrap();
+        let config = Config { me, signer: Arc::new(Named(me)), range, mode: Mode::Observer, alone: false };
+        let founding = Founding { founders: [me].into(), nonce: 0 };
+        let mut universe = Universe::new(&config, founding, Base::FirstSplit, Instant::now()).unwrap();
+        for peer in (1..=LARGE_THAT_FIT).map(name) {
+            universe.opinions.insert(peer, opinion(&universe, peer, 1, MAX_ENTRIES));
+        }
+        universe
+    }
+
+    #[test]
+    fn skipped_opinion_leaves_room_for_later_ones() {
+        let mut universe = nearly_full();
+        let large = name(100);
+        let small = name(101);
+        let theirs =
+            [(large, opinion(&universe, large, 1, MAX_ENTRIES)), (small, opinion(&universe, small, 1, 1))];
+
+        universe.merge_opinions(theirs.into()).unwrap();
+
+        assert!(!universe.opinions.contains_key(&large));
+        assert!(universe.opinions.contains_key(&small));
+    }
+
+    #[test]
+    fn replaced_opinion_leaves_room_for_its_next_version() {
+        let mut universe = nearly_full();
+        let peer = name(1);
+        let theirs = [(peer, opinion(&universe, peer, 2, MAX_ENTRIES))];
+
+        universe.merge_opinions(theirs.into()).unwrap();
+
+        assert_eq!(universe.opinions[&peer].version, 2);
+    }
 }
