@@ -19,8 +19,11 @@
 //! A store from before 0.1.0 has its removals in another form, until the first checkpoint: `decisions`.
 
 mod adoption;
+mod consent;
 mod decisions;
 mod merge;
+mod next_checkpoint;
+mod opinions;
 mod presence;
 mod vote;
 
@@ -120,7 +123,8 @@ impl Universe {
 
         match universe.ring.merge(&donations, &universe.notary).refused {
             Some(Refused::Forged { .. }) => Err(RestoreError::Signatures),
-            Some(_) | None => Ok(universe),
+            // Other refused donations only have no effect. Neighbours send the valid ones again.
+            Some(Refused::NotOwned { .. } | Refused::Large) | None => Ok(universe),
         }
     }
 

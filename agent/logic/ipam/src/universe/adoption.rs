@@ -1,8 +1,6 @@
-//! Decides whether this peer adopts a checkpoint, by its signatures and by what this peer has seen itself.
+//! Merges the checkpoints of other peers, and adopts a later one.
 //!
-//! Signatures alone protect nobody, because a malicious member can invent owners, and these become voters in
-//! time. So a peer that has stayed connected also checks who loses addresses. Each such owner must have been
-//! *away* (out of reach for some seconds), or must consent. A later checkpoint that is not adopted yet is
+//! A checkpoint is adopted once it has all the [consent](super::consent) that it needs. Until then, it is
 //! kept as an *offer*.
 //!
 //! A peer that has just returned is not [steady](super::presence), and cannot judge who was away. It
@@ -23,7 +21,7 @@ use super::presence::{MIN_ABSENCE, RETURN_PERIOD};
 use super::vote::FORCED_SKIP;
 use super::{Universe, VOTERS};
 use crate::effects::Inheritance;
-use crate::paxos::{Proposer, majority};
+use crate::paxos::Proposer;
 use crate::rejection::Rejection;
 use crate::ring::Ring;
 
@@ -99,8 +97,11 @@ impl Universe {
     fn adopt_or_keep(&mut self, signed: SignedCheckpoint, donations: &[Donation]) -> Result<bool, Rejection> {
         let now = self.presence.now;
         let mut ring = self.ring.rebased(signed.checkpoint.clone())?;
+        // Refused donations have no effect. The caller merges `donations` again, and reports them if the
+        // checkpoint is adopted. The evidence may be older than this peer's base, so its refusal is no fault.
         ring.merge(donations, &self.notary);
         self.merge_donations(&signed.evidence);
+
         let since = self.offer.as_ref().map_or(now, |offer| offer.since);
         if !self.objectors(&signed, &ring).is_empty() {
             self.offer = Some(Offer { signed, ring, since, received: now });
@@ -136,6 +137,7 @@ impl Universe {
             return false;
         }
 
+        // A donation that the offered ring refuses has no effect on it, and has no sender to blame.
         let donations: Vec<Donation> = self.ring.donations().copied().collect();
         offer.ring.merge(&donations, &self.notary);
         if !self.objectors(&offer.signed, &offer.ring).is_empty() {
@@ -159,129 +161,11 @@ impl Universe {
         is_near && self.outnumbers(&offer.ring) && self.conflict().is_some()
     }
 
-    /// Returns true if `next` is the ring of a smaller mesh that was cut off from this one: it has fewer
-    /// owners, and lists none of the present ones, neither as an owner nor as removed.
-    fn outnumbers(&self, next: &Ring) -> bool {
-        let present = self.present_owners();
-        let is_known = next.base().removed.iter().any(|(peer, _)| present.contains(peer));
-        // Machines outside a cluster cannot make the checkpoint that would overtake the other one.
-        let has_voter = present.iter().any(|owner| self.presence.may_vote(*owner));
-        has_voter && !is_known && present.is_disjoint(next.owners()) && present.len() > next.owners().len()
-    }
-
-    /// Returns the owners that are not away.
-    fn present_owners(&self) -> BTreeSet<PeerName> {
-        self.ring.owners().iter().copied().filter(|owner| !self.presence.is_away(*owner)).collect()
-    }
-
     /// Returns true if this peer yields to a checkpoint that takes addresses from it, and has not adopted it
     /// yet.
     pub(crate) fn may_have_lost_addresses(&self) -> bool {
         let Some(offer) = &self.offer else { return false };
         self.yields() && self.ring.losers(&offer.ring).contains(&self.notary.me)
-    }
-
-    /// Returns the peers whose consent the checkpoint lacks. If there are none, this peer can adopt it.
-    /// `next` is its ring.
-    fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> BTreeSet<PeerName> {
-        // A peer without addresses has nothing to lose, and may know too little of the ring to judge.
-        if self.owns_nothing() {
-            return BTreeSet::new();
-        }
-        if self.outnumbers(next) {
-            return self.present_owners();
-        }
-
-        // A machine outside the cluster may have missed generations of Nodes, so it cannot tell who the
-        // voters are. After its return, it trusts a checkpoint that leaves it its addresses.
-        let me = self.notary.me;
-        if !self.presence.may_vote(me) && !self.presence.is_steady() && !self.ring.losers(next).contains(&me)
-        {
-            return BTreeSet::new();
-        }
-
-        let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
-        let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
-        // A peer that has become an owner after the checkpoint cannot sign it, so it abstains.
-        let is_later = |peer: &PeerName| {
-            !staying.contains(peer) && self.ring.is_owner_only_since(*peer, signed.checkpoint.number)
-        };
-        let missing =
-            self.missing_voters(|peer| has_signed(peer) || is_later(peer), |peer| !staying.contains(peer));
-        if !missing.is_empty() {
-            return missing;
-        }
-        if !self.presence.is_steady() || has_signed(&self.notary.me) {
-            return BTreeSet::new();
-        }
-
-        // Most voters have signed. But this peer was not away, so it knows who else was present and must
-        // consent to its loss. Addresses from a revoked peer need no consent: it may have given them away
-        // behind a partition, unknown to the voters.
-        let removed_revoked = &self.presence.revoked - &staying;
-        let mut losers = self.ring.losers_except_through(&removed_revoked, next);
-        losers.retain(|peer| !self.presence.was_away(*peer) && !has_signed(peer) && !self.has_yielded(*peer));
-        losers
-    }
-
-    /// Returns the voters that have not signed, or nobody if most have. `is_dropped` selects the owners that
-    /// are to be removed.
-    ///
-    /// A peer that was away cannot know who the voters are now. But the oldest owners that it knows are
-    /// voters, unless they were removed.
-    pub(super) fn missing_voters(
-        &self,
-        has_signed: impl Fn(&PeerName) -> bool,
-        is_dropped: impl Fn(&PeerName) -> bool,
-    ) -> BTreeSet<PeerName> {
-        let mut owners = self.electors();
-        let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
-        // If one of the three oldest owners is gone, its place may have gone to an owner that this peer does
-        // not know.
-        let knows_all = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
-        owners.retain(|peer| !is_gone(peer));
-
-        // A voter that abstains counts neither for nor against. If all of the oldest owners abstain, the next
-        // oldest decide.
-        for group in owners.chunks(VOTERS) {
-            let mut signers = 0;
-            let mut missing = BTreeSet::new();
-            for &peer in group {
-                let signed = has_signed(&peer);
-                let abstains = if is_dropped(&peer) {
-                    // The owner consents to its own removal.
-                    signed || self.has_yielded(peer)
-                } else if !self.presence.may_vote(self.notary.me) {
-                    // A machine outside the cluster cannot tell whether an absent owner is outside, too, and
-                    // will never sign.
-                    !signed && self.presence.is_away(peer)
-                } else {
-                    // This peer has just returned, and cannot know whether it is still a voter.
-                    peer == self.notary.me && !signed && !knows_all && self.has_yielded(peer)
-                };
-                if abstains {
-                    continue;
-                }
-                if signed {
-                    signers += 1;
-                } else {
-                    missing.insert(peer);
-                }
-            }
-
-            let voters = signers + missing.len();
-            if voters > 0 {
-                return if signers >= majority(voters) { BTreeSet::new() } else { missing };
-            }
-        }
-        BTreeSet::new()
-    }
-
-    fn has_yielded(&self, peer: PeerName) -> bool {
-        if peer == self.notary.me {
-            return !self.presence.is_steady();
-        }
-        self.opinions.get(&peer).is_some_and(|opinion| opinion.stance.yields)
     }
 
     /// Makes the checkpoint the base. `ring` is its ring.

@@ -2,52 +2,83 @@
 
 use std::collections::BTreeMap;
 
-use weave_proto::peer::checkpoint::{Base, CheckpointState};
+use weave_proto::PeerName;
+use weave_proto::peer::checkpoint::{Base, CheckpointState, Opinion};
 use weave_proto::peer::ipam::{Donation, IpamPhase, UniverseState};
 
 use super::{Universe, ring_of};
 use crate::rejection::Rejection;
 use crate::ring::{self, MalformedRing, Refused};
 
+/// How another peer's base relates to this peer's, after the two were merged.
+#[derive(Debug, Clone, Copy)]
+enum TheirBase {
+    Same,
+    /// An earlier base, or an imported one that this peer does not trust.
+    Earlier,
+    /// A later checkpoint that this peer has not adopted.
+    Offered,
+}
+
 impl Universe {
     /// Merges the state of another peer of this universe.
     pub(crate) fn merge(&mut self, theirs: CheckpointState) -> Result<(), Rejection> {
-        let CheckpointState { universe: UniverseState { donations, removals, .. }, base, opinions } = theirs;
-        let is_same_base = match base {
-            Base::Checkpoint(signed) if signed.checkpoint >= *self.ring.base() => {
-                let is_adopted = self.merge_checkpoint(signed, &donations)?;
-                if !is_adopted {
-                    // The other peer has a later checkpoint, which this one has not adopted. Sending it this
-                    // state again would change nothing.
-                    self.merge_donations(&donations);
-                    self.effects.peer_is_behind = false;
-                    return Ok(());
+        let CheckpointState { universe, base, opinions } = theirs;
+        match self.merge_base(base, &universe.donations)? {
+            TheirBase::Same => self.merge_on_same_base(&universe, opinions),
+            TheirBase::Earlier => {
+                let refused = self.merge_donations(&universe.donations);
+                match refused.filter(is_invalid_in_any_ring) {
+                    Some(refused) => Err(refused.into()),
+                    None => Ok(()),
                 }
-                true
             }
-            Base::Checkpoint(_) | Base::FirstSplit | Base::Imported(_) => self.merge_earlier_base(base)?,
-        };
-
-        let mut refused = self.merge_donations(&donations);
-        let mut unproven_removal = None;
-        if is_same_base {
-            // Repeat until nothing changes: a removal counts only for an owner, and an heir's donations count
-            // only after the removal.
-            while self.checkpoint_number() == 0 {
-                let merged = self.merge_decisions(&removals);
-                unproven_removal = unproven_removal.or(merged.rejection);
-                if !merged.ring_changed {
-                    break;
-                }
-                refused = self.merge_donations(&donations);
+            TheirBase::Offered => {
+                // The donations belong to the offered ring, so a refusal is no fault of the sender. Sending it
+                // this state again would change nothing.
+                self.merge_donations(&universe.donations);
+                self.effects.peer_is_behind = false;
+                Ok(())
             }
-            self.merge_opinions(opinions)?;
         }
+    }
 
-        // The sender computes its ring from another base, or with a removal that is not accepted here. Then a
-        // donation that has no effect here may be valid there, so it is not reported as a fault.
-        if !is_same_base || removals.keys().any(|peer| !self.ring.heirs().contains_key(peer)) {
-            refused.take_if(|refused| matches!(refused, Refused::NotOwned { .. }));
+    fn merge_base(&mut self, theirs: Base, donations: &[Donation]) -> Result<TheirBase, Rejection> {
+        match theirs {
+            Base::Checkpoint(signed) if signed.checkpoint >= *self.ring.base() => {
+                let is_adopted = self.merge_checkpoint(signed, donations)?;
+                Ok(if is_adopted { TheirBase::Same } else { TheirBase::Offered })
+            }
+            Base::Checkpoint(_) | Base::FirstSplit | Base::Imported(_) => {
+                Ok(self.merge_earlier_base(theirs)?)
+            }
+        }
+    }
+
+    /// Merges the donations, removals and opinions of a peer with the same base.
+    fn merge_on_same_base(
+        &mut self,
+        theirs: &UniverseState,
+        opinions: BTreeMap<PeerName, Opinion>,
+    ) -> Result<(), Rejection> {
+        let UniverseState { donations, removals, .. } = theirs;
+        let mut refused = self.merge_donations(donations);
+        let mut unproven_removal = None;
+        // Only the time before the first checkpoint has removals. Repeat until nothing changes: a removal
+        // counts only for an owner, and an heir's donations count only after the removal.
+        while self.checkpoint_number() == 0 {
+            let merged = self.merge_decisions(removals);
+            unproven_removal = unproven_removal.or(merged.rejection);
+            if !merged.ring_changed {
+                break;
+            }
+            refused = self.merge_donations(donations);
+        }
+        self.merge_opinions(opinions)?;
+
+        let has_other_ring = removals.keys().any(|peer| !self.ring.heirs().contains_key(peer));
+        if has_other_ring {
+            refused = refused.filter(is_invalid_in_any_ring);
         }
         match refused.map(Rejection::Donation).or(unproven_removal) {
             Some(rejection) => Err(rejection),
@@ -75,9 +106,8 @@ impl Universe {
         true
     }
 
-    /// Merges a base that is no later checkpoint. Returns true if the two peers' rings have the same base
-    /// now.
-    fn merge_earlier_base(&mut self, theirs: Base) -> Result<bool, MalformedRing> {
+    /// Merges a base that is no later checkpoint.
+    fn merge_earlier_base(&mut self, theirs: Base) -> Result<TheirBase, MalformedRing> {
         let merged = match (theirs, &self.base) {
             (Base::Imported(theirs), Base::Imported(ours)) => {
                 let merged = ring::merge_imported(ours, &theirs);
@@ -87,7 +117,7 @@ impl Universe {
             (theirs @ Base::Imported(_), Base::FirstSplit) if self.owns_nothing() => theirs,
             (theirs, ours) => {
                 self.effects.peer_is_behind |= theirs != *ours;
-                return Ok(theirs == *ours);
+                return Ok(if theirs == *ours { TheirBase::Same } else { TheirBase::Earlier });
             }
         };
 
@@ -97,7 +127,7 @@ impl Universe {
             self.base = merged;
             self.effects.note_learned_ring();
         }
-        Ok(true)
+        Ok(TheirBase::Same)
     }
 
     /// Returns the donations that turn an `earlier` state into this one. `None` if more than donations
@@ -131,4 +161,10 @@ impl Universe {
         self.effects.peer_is_behind |= merged.peer_is_behind;
         merged.refused
     }
+}
+
+/// Returns true if the refusal is a fault even of a sender with another base or other removals. A giver that
+/// owns nothing in this peer's ring may be the owner in that sender's.
+const fn is_invalid_in_any_ring(refused: &Refused) -> bool {
+    !matches!(refused, Refused::NotOwned { .. })
 }

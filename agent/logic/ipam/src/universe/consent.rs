@@ -1,0 +1,158 @@
+//! Finds the peers whose consent a checkpoint lacks, by its signatures and by what this peer has seen itself.
+//!
+//! Signatures alone protect nobody, because a malicious member can invent owners, and these become voters in
+//! time. So a peer that has stayed connected also checks who loses addresses. Each such owner must have been
+//! *away* (out of reach for some seconds), or must consent: by signing, or by [yielding](super::adoption).
+
+use std::collections::BTreeSet;
+
+use weave_proto::PeerName;
+use weave_proto::peer::checkpoint::SignedCheckpoint;
+
+use super::{Universe, VOTERS};
+use crate::paxos::majority;
+use crate::ring::Ring;
+
+/// How a voter counts for a checkpoint or a removal.
+#[derive(Debug, Clone, Copy)]
+enum Consent {
+    Given,
+    Missing,
+    /// The voter counts neither for nor against.
+    Abstained,
+}
+
+impl Universe {
+    /// Returns the peers whose consent the checkpoint lacks. If there are none, this peer can adopt it.
+    /// `next` is its ring.
+    pub(super) fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> BTreeSet<PeerName> {
+        // A peer without addresses has nothing to lose, and may know too little of the ring to judge.
+        if self.owns_nothing() {
+            return BTreeSet::new();
+        }
+        if self.outnumbers(next) {
+            return self.present_owners();
+        }
+        if self.trusts_as_outside_machine(next) {
+            return BTreeSet::new();
+        }
+
+        let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
+        let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
+        // A peer that has become an owner after the checkpoint cannot sign it, so it abstains.
+        let is_later = |peer: &PeerName| {
+            !staying.contains(peer) && self.ring.is_owner_only_since(*peer, signed.checkpoint.number)
+        };
+        let missing =
+            self.missing_voters(|peer| has_signed(peer) || is_later(peer), |peer| !staying.contains(peer));
+        if !missing.is_empty() {
+            return missing;
+        }
+        if !self.presence.is_steady() || has_signed(&self.notary.me) {
+            return BTreeSet::new();
+        }
+
+        // Most voters have signed. But this peer was not away, so it knows who else was present and must
+        // consent to its loss. Addresses from a revoked peer need no consent: it may have given them away
+        // behind a partition, unknown to the voters.
+        let removed_revoked = &self.presence.revoked - &staying;
+        let mut losers = self.ring.losers_except_through(&removed_revoked, next);
+        losers.retain(|peer| !self.presence.was_away(*peer) && !has_signed(peer) && !self.has_yielded(*peer));
+        losers
+    }
+
+    /// Returns true if this peer is a machine outside the cluster that has just returned, and `next` leaves it
+    /// its addresses. It may have missed generations of Nodes, so it cannot tell who the voters are.
+    fn trusts_as_outside_machine(&self, next: &Ring) -> bool {
+        let me = self.notary.me;
+        !self.presence.may_vote(me) && !self.presence.is_steady() && !self.ring.losers(next).contains(&me)
+    }
+
+    /// Returns true if `next` is the ring of a smaller mesh that was cut off from this one: it has fewer
+    /// owners, and lists none of the present ones, neither as an owner nor as removed.
+    pub(super) fn outnumbers(&self, next: &Ring) -> bool {
+        let present = self.present_owners();
+        let is_known = next.base().removed.iter().any(|(peer, _)| present.contains(peer));
+        // Machines outside a cluster cannot make the checkpoint that would overtake the other one.
+        let has_voter = present.iter().any(|owner| self.presence.may_vote(*owner));
+        has_voter && !is_known && present.is_disjoint(next.owners()) && present.len() > next.owners().len()
+    }
+
+    /// Returns the owners that are not away.
+    fn present_owners(&self) -> BTreeSet<PeerName> {
+        self.ring.owners().iter().copied().filter(|owner| !self.presence.is_away(*owner)).collect()
+    }
+
+    /// Returns the voters that have not signed, or nobody if most have. `is_dropped` selects the owners that
+    /// are to be removed.
+    ///
+    /// A peer that was away cannot know who the voters are now. But the oldest owners that it knows are
+    /// voters, unless they were removed.
+    pub(super) fn missing_voters(
+        &self,
+        has_signed: impl Fn(&PeerName) -> bool,
+        is_dropped: impl Fn(&PeerName) -> bool,
+    ) -> BTreeSet<PeerName> {
+        let mut owners = self.electors();
+        let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
+        // If one of the three oldest owners is gone, its place may have gone to an owner that this peer does
+        // not know.
+        let knows_voters = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
+        owners.retain(|peer| !is_gone(peer));
+
+        // If all of the oldest owners abstain, the next oldest decide.
+        for group in owners.chunks(VOTERS) {
+            let mut signers = 0;
+            let mut missing = BTreeSet::new();
+            for &peer in group {
+                let consent = if is_dropped(&peer) {
+                    self.consent_of_dropped(peer, has_signed(&peer))
+                } else if has_signed(&peer) {
+                    Consent::Given
+                } else {
+                    self.consent_without_signature(peer, knows_voters)
+                };
+                match consent {
+                    Consent::Given => signers += 1,
+                    Consent::Missing => {
+                        missing.insert(peer);
+                    }
+                    Consent::Abstained => {}
+                }
+            }
+
+            let voters = signers + missing.len();
+            if voters > 0 {
+                return if signers >= majority(voters) { BTreeSet::new() } else { missing };
+            }
+        }
+        BTreeSet::new()
+    }
+
+    /// Returns how a voter counts that is to be removed. If it consents to that, it leaves the vote to the
+    /// others.
+    fn consent_of_dropped(&self, voter: PeerName, has_signed: bool) -> Consent {
+        if has_signed || self.has_yielded(voter) { Consent::Abstained } else { Consent::Missing }
+    }
+
+    /// Returns how a voter counts that stays an owner, and has not signed.
+    fn consent_without_signature(&self, voter: PeerName, knows_voters: bool) -> Consent {
+        let me = self.notary.me;
+        let abstains = if self.presence.may_vote(me) {
+            // If this peer has just returned, it cannot know whether it is still a voter.
+            voter == me && !knows_voters && self.has_yielded(voter)
+        } else {
+            // A machine outside the cluster cannot tell whether an absent owner is outside, too, and will
+            // never sign.
+            self.presence.is_away(voter)
+        };
+        if abstains { Consent::Abstained } else { Consent::Missing }
+    }
+
+    fn has_yielded(&self, peer: PeerName) -> bool {
+        if peer == self.notary.me {
+            return !self.presence.is_steady();
+        }
+        self.opinions.get(&peer).is_some_and(|opinion| opinion.stance.yields)
+    }
+}
