@@ -169,6 +169,13 @@ impl DonorView<'_> {
     fn request_deadline(&self, now: Instant) -> Instant {
         now + if is_large_mesh(self.peers) { LARGE_MESH_DONOR_TIMEOUT } else { DONOR_TIMEOUT }
     }
+
+    /// Returns how long shares may be uneven before this peer asks for balance, with a random part.
+    fn balance_delay(&self, rng: &mut impl Rng) -> Duration {
+        let can_wait = is_large_mesh(self.peers) && self.owned >= ENOUGH_FOR_PODS;
+        let delay = if can_wait { LARGE_MESH_BALANCE_DELAY } else { BALANCE_DELAY };
+        delay.mul_f64(1.0 + rng.random::<f64>())
+    }
 }
 
 /// A request to another peer that is not answered yet.
@@ -240,8 +247,24 @@ struct Round {
     starts_at: Option<Instant>,
     /// The donors that have denied or not answered in the present step.
     tried: BTreeSet<PeerName>,
-    /// Whether the round has reached the step that asks for leftovers.
-    wants_leftovers: bool,
+    step: RoundStep,
+}
+
+/// What a round asks the donors for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum RoundStep {
+    #[default]
+    Shares,
+    Leftovers,
+}
+
+/// The donors that own so much more than this peer that it may ask them for balance.
+#[derive(Default)]
+struct LargerDonors {
+    /// Those that have not denied recently, with the number of their addresses.
+    willing: Vec<(PeerName, u128)>,
+    /// When the first of the others may be asked again.
+    first_retry: Option<Instant>,
 }
 
 impl SpaceRequester {
@@ -295,14 +318,14 @@ impl SpaceRequester {
             return RequestAction::Wait;
         }
 
-        if !self.round.wants_leftovers {
+        if self.round.step == RoundStep::Shares {
             if let Some(donor) = donor_for_share(view, &self.round.tried, rng) {
                 return self.ask(donor, SpaceNeed::Share, rng, view.request_deadline(now));
             }
             if let Some(address) = view.quarantined {
                 return RequestAction::CutQuarantine(address);
             }
-            self.round = Round { wants_leftovers: true, ..Round::default() };
+            self.round = Round { step: RoundStep::Leftovers, ..Round::default() };
         }
 
         if let Some(&donor) = view.donors.keys().find(|peer| !self.round.tried.contains(peer)) {
@@ -322,28 +345,14 @@ impl SpaceRequester {
             return RequestAction::Wait;
         }
 
-        // Only a donor that owns much more is asked. If all such donors have denied, wait until the first may
-        // be asked again.
         self.balance_denied.retain(|_, until| *until > now);
-        let mut willing = Vec::new();
-        let mut first_retry = None;
-        for (&peer, donor) in view.donors {
-            if donor.owned <= view.owned.saturating_mul(BALANCED_RATIO) {
-                continue;
-            }
-            match self.balance_denied.get(&peer) {
-                Some(&retry_at) => first_retry = earlier(first_retry, Some(retry_at)),
-                None => willing.push((peer, donor.owned)),
-            }
-        }
+        let LargerDonors { willing, first_retry } = self.larger_donors(view);
         if willing.is_empty() {
             self.balance_at = first_retry;
             return RequestAction::Wait;
         }
 
-        let can_wait = is_large_mesh(view.peers) && view.owned >= ENOUGH_FOR_PODS;
-        let delay = if can_wait { LARGE_MESH_BALANCE_DELAY } else { BALANCE_DELAY };
-        let after_delay = now + delay.mul_f64(1.0 + rng.random::<f64>());
+        let after_delay = now + view.balance_delay(rng);
         let ask_at = *self.balance_at.get_or_insert(after_delay);
         if now < ask_at {
             return RequestAction::Wait;
@@ -353,6 +362,20 @@ impl SpaceRequester {
         let Some(donor) = among_largest(&willing, rng) else { return RequestAction::Wait };
         let want = SpaceNeed::Balance { owned: u64::try_from(view.owned).unwrap_or(u64::MAX) };
         self.ask(donor, want, rng, view.request_deadline(now))
+    }
+
+    fn larger_donors(&self, view: &DonorView<'_>) -> LargerDonors {
+        let mut larger = LargerDonors::default();
+        for (&peer, donor) in view.donors {
+            if donor.owned <= view.owned.saturating_mul(BALANCED_RATIO) {
+                continue;
+            }
+            match self.balance_denied.get(&peer) {
+                Some(&retry_at) => larger.first_retry = earlier(larger.first_retry, Some(retry_at)),
+                None => larger.willing.push((peer, donor.owned)),
+            }
+        }
+        larger
     }
 
     /// Opens a request that the donor must answer before `until`.

@@ -128,38 +128,51 @@ impl Election {
         self.effects.peer_is_behind |=
             self.candidacies.iter().any(|(peer, ours)| is_later(ours, theirs.get(peer)));
 
-        let mut rejection = None;
-        if let Some(ours) = self.expected()
-            && let Some((&peer, other)) = theirs.iter().find(|(_, other)| other.founders != ours)
-        {
-            rejection = Some(Rejection::Founders { peer, theirs: other.founders, ours });
-        }
+        let other_count = self.find_other_founder_count(&theirs);
+        let has_later_own =
+            theirs.get(&self.me).is_some_and(|own| is_later(own, self.candidacies.get(&self.me)));
+        let have_all_fitted = self.keep_later_candidacies(theirs);
 
+        if has_later_own {
+            // This peer has forgotten votes that it has cast, so it must not vote again.
+            self.role = VoterRole::Observer;
+            return Err(Rejection::OldStore);
+        }
+        if !have_all_fitted {
+            return Err(Rejection::TooManyCandidates);
+        }
+        match other_count {
+            // A peer that was given no number expects none once the candidates disagree.
+            Some(rejection) if self.expected().is_some() => Err(rejection),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Returns the rejection of the first candidate that expects another number of founders than this peer.
+    fn find_other_founder_count(&self, theirs: &BTreeMap<PeerName, Candidacy>) -> Option<Rejection> {
+        let ours = self.expected()?;
+        let (&peer, other) = theirs.iter().find(|(_, other)| other.founders != ours)?;
+        Some(Rejection::Founders { peer, theirs: other.founders, ours })
+    }
+
+    /// Keeps the candidacies that are later than the known ones. Returns false if a new candidate exceeds
+    /// `MAX_VOTERS`, and is left out.
+    fn keep_later_candidacies(&mut self, theirs: BTreeMap<PeerName, Candidacy>) -> bool {
+        let mut have_all_fitted = true;
         for (peer, candidacy) in theirs {
             let known = self.candidacies.get(&peer);
             if !is_later(&candidacy, known) {
                 continue;
             }
-            if peer == self.me {
-                // This peer has forgotten votes that it has cast, so it must not vote again.
-                self.role = VoterRole::Observer;
-                rejection = Some(Rejection::OldStore);
-            }
             let is_update = known.is_some_and(|known| known.version > 0);
             if is_update || self.candidacies.len() < MAX_VOTERS {
                 self.effects.learned = true;
                 self.candidacies.insert(peer, candidacy);
-            } else if rejection != Some(Rejection::OldStore) {
-                rejection = Some(Rejection::TooManyCandidates);
+            } else {
+                have_all_fitted = false;
             }
         }
-
-        // A peer that was given no number expects none once the candidates disagree.
-        match rejection {
-            Some(Rejection::Founders { .. }) if self.expected().is_none() => Ok(()),
-            Some(rejection) => Err(rejection),
-            None => Ok(()),
-        }
+        have_all_fitted
     }
 
     /// Advances the election as far as the reachable peers permit. Returns its result if there is one.
@@ -252,15 +265,11 @@ impl Election {
     ) -> Option<Founding> {
         let me = self.me;
         let quorum = majority(lock.members.len());
-        let mut votes: Votes<'_, Founding> = Votes::new();
-        for (peer, other) in &self.candidacies {
-            if *peer != me && lock.members.contains(peer) && other.lock.as_ref() == Some(lock) {
-                votes.insert(*peer, &other.vote);
-            }
-        }
+        let mut votes = other_votes(&self.candidacies, lock, me);
 
         let mut mine = self.candidacies.get(&me)?.vote.clone();
-        if paxos::follow(&mut mine, &votes, |_| true) {
+        let has_followed = paxos::follow(&mut mine, &votes, |_| true);
+        if has_followed {
             self.proposer.yield_to_others(rng, now);
         }
 
@@ -269,9 +278,12 @@ impl Election {
         // The proposer with the highest ballot opens no other, because gossip repeats lost answers.
         let has_highest_ballot = mine.promised.is_some_and(|ballot| ballot.proposer == me);
         let may_propose = founders.len() >= quorum && !has_highest_ballot;
-        let rank = lock.members.range(..me).count();
-        if may_propose && self.proposer.schedule_turn(rank, Duration::ZERO, now) <= now {
-            paxos::open_ballot(&mut mine, me);
+        if may_propose {
+            let rank = lock.members.range(..me).count();
+            let turn = self.proposer.schedule_turn(rank, Duration::ZERO, now);
+            if turn <= now {
+                paxos::open_ballot(&mut mine, me);
+            }
         }
         paxos::propose(&mut mine, me, &votes, |promises| {
             if promises.len() < quorum {
@@ -353,6 +365,21 @@ impl Election {
             None => WaitingFor::Founders { present: self.candidates(expected, reachable).len(), expected },
         }
     }
+}
+
+/// Returns the votes of the members that have locked on `lock`, without that of `me`.
+fn other_votes<'a>(
+    candidacies: &'a BTreeMap<PeerName, Candidacy>,
+    lock: &Electorate,
+    me: PeerName,
+) -> Votes<'a, Founding> {
+    let mut votes = Votes::new();
+    for (&peer, other) in candidacies {
+        if peer != me && lock.members.contains(&peer) && other.lock.as_ref() == Some(lock) {
+            votes.insert(peer, &other.vote);
+        }
+    }
+    votes
 }
 
 /// Returns true if `candidacy` is a later version than the `known` one. Versions count from 1.

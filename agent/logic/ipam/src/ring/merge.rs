@@ -66,24 +66,34 @@ impl Ring {
         let new: Vec<Donation> =
             theirs.iter().copied().filter(|donation| self.is_new(donation)).copied().collect();
 
-        let mut refused = None;
-        let mut changed_here = false;
-        if !new.is_empty() {
-            let merged = self.with_donations(&new);
-            refused = merged.verify(&new, notary).err();
-            if refused.is_none() {
-                changed_here = merged.donations != self.donations;
-                *self = merged;
-                let not_owned = new.iter().find(|donation| self.is_from_non_owner(donation));
-                refused = not_owned.map(|donation| Refused::not_owned(donation, notary));
-            }
-        }
+        let (changed_here, refused) = match self.insert_verified(&new, notary) {
+            Ok(changed_here) => (changed_here, self.refusal_of_non_owner(&new, notary)),
+            Err(refused) => (false, Some(refused)),
+        };
 
         // Two peers whose donations do not fit into one ring must not send them to each other again and
         // again.
         let peer_is_behind =
             refused != Some(Refused::Large) && self.donations.values().any(|ours| !theirs.contains(ours));
         Merged { changed_here, peer_is_behind, refused }
+    }
+
+    /// Adds the `new` donations, either all or none. Returns true if any has an effect.
+    fn insert_verified(&mut self, new: &[Donation], notary: &Notary) -> Result<bool, Refused> {
+        if new.is_empty() {
+            return Ok(false);
+        }
+        let merged = self.with_donations(new);
+        merged.verify(new, notary)?;
+        let has_changed = merged.donations != self.donations;
+        *self = merged;
+        Ok(has_changed)
+    }
+
+    /// Returns the refusal of the first of the `merged` donations whose giver did not own its block.
+    fn refusal_of_non_owner(&self, merged: &[Donation], notary: &Notary) -> Option<Refused> {
+        let donation = merged.iter().find(|donation| self.is_from_non_owner(donation))?;
+        Some(Refused::not_owned(donation, notary))
     }
 
     /// Adds the result of another peer's [`Self::donations_since`], either completely or not at all.
